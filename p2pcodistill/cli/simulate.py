@@ -10,7 +10,15 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.cli.parsing import SUGGESTED_WAIT_S, Commands, add_set, positive, require_file_first
+from p2pcodistill.cli.parsing import (
+    SUGGESTED_WAIT_S,
+    Commands,
+    add_set,
+    add_ways,
+    positive,
+    require_file_first,
+    with_way,
+)
 from p2pcodistill.errors import ConfigError
 
 _EPILOG = """\
@@ -18,11 +26,12 @@ examples:
   p2pcodistill simulate pair
   p2pcodistill simulate simulations/pair.toml --data corpus/
   p2pcodistill simulate train.py --sites 3 --topology ring -- --data part{number}.csv
-  p2pcodistill simulate -m lab.train --global-model
+  p2pcodistill simulate -m lab.train --outer-optimizer orthogonal
   p2pcodistill simulate --resume latest
 
-A script's sites codistil, then also average, then train alone. In its arguments,
-{name}, {number}, {num_sites}, {seed} and {folder} stand for those of the site.
+A script's sites codistil, also average, train a global model with the outer
+optimizer orthogonal, and train alone; a flag for one way leaves out the other ways.
+In its arguments, {name}, {number}, {num_sites}, {seed} and {folder} are the site's.
 
 A simulation that was stopped, be it by Ctrl-C, kill or a reboot, can be resumed in
 its run folder. Arms and trials that had finished are not run again.
@@ -33,6 +42,7 @@ _FOR_SCRIPTS = {
     "site": "[[sites]]",
     "ranks": "group.num_ranks",
     "global_model": "[global_model]",
+    "outer_optimizer": "global_model.outer_optimizer",
     "average": "codistillation.averaging_share",
     "cross_site": "cross_site",
     "bandwidth_mbit": "[[links]]",
@@ -109,13 +119,7 @@ def add_simulate(commands: Commands) -> None:
     script.add_argument(
         "--ranks", metavar="N", type=positive, help="the script's ranks at each site (default: 1)"
     )
-    way = script.add_mutually_exclusive_group()
-    way.add_argument(
-        "--average", action="store_true", default=None, help="only try the way that also averages weights"
-    )
-    way.add_argument(
-        "--global-model", action="store_true", default=None, help="let the script's sites train one model"
-    )
+    add_ways(script, "only try the way that also averages weights")
     script.add_argument(
         "--cross-site",
         action="store_true",
@@ -186,7 +190,7 @@ def _scenario_of_script(path: Path, options: argparse.Namespace) -> dict[str, An
     from p2pcodistill.core.topology.build import default_members
 
     assigned = override({}, options.set)
-    kind = "global-model" if options.global_model or "global_model" in assigned else "codistilled"
+    ways = _ways(options, assigned)
     table: dict[str, Any] = {
         "name": "-".join(re.findall(r"[A-Za-z0-9]+", path.stem))[:40] or "script",
         "report": {"title": options.module or path.name},
@@ -195,24 +199,12 @@ def _scenario_of_script(path: Path, options: argparse.Namespace) -> dict[str, An
             "script_arguments": options.arguments or [],
             "num_ranks": options.ranks or 1,
         },
-        "arms": [{"name": kind, "kind": kind}, {"name": "alone", "kind": "alone"}],
+        "arms": [*ways, {"name": "alone", "kind": "alone"}],
     }
-    waits = {} if "wait_s" in str(assigned.get("codistillation")) else {"wait_s": SUGGESTED_WAIT_S}
-    if kind == "codistilled":
-        table["arms"][0]["codistillation"] = waits
-    averaged = {
-        "name": "averaged",
-        "kind": "codistilled",
-        "codistillation": {"averaging_share": "auto"} | waits,
-    }
-    has_chosen = kind == "global-model" or "averaging_share" in str(assigned.get("codistillation"))
-    if options.average and (has_chosen or "arms" in assigned):
-        raise ConfigError("--set has chosen a way already: leave out --average")
-    if options.average:
-        table["arms"][0] = averaged
-    elif not (has_chosen or assigned.keys() & {"arms", "search"}) and _may_average(assigned):
-        table["arms"].insert(1, averaged)
-        table["report"]["extra_arms"] = ["averaged"]
+    if options.outer_optimizer:
+        table["global_model"] = {"outer_optimizer": options.outer_optimizer}
+    if len(ways) > 1:
+        table["report"]["extra_arms"] = [arm["name"] for arm in ways[1:]]
     if options.sites == 1 or len(options.site or ()) == 1:
         raise ConfigError(
             "one site has nobody to learn from: give --sites 2 or more, or --site once for each site"
@@ -227,15 +219,38 @@ def _scenario_of_script(path: Path, options: argparse.Namespace) -> dict[str, An
     return table | _given(options, "cross_site")
 
 
-def _may_average(assigned: dict[str, Any]) -> bool:
+def _ways(options: argparse.Namespace, assigned: dict[str, Any]) -> list[dict[str, Any]]:
+    """The arms in which the sites work together, as nodes do with `--wait`. `assigned` has the keys of `--set`."""
+    from p2pcodistill.core.config.codistillation import CHOSEN_PACE, USUAL_MIN_EXCHANGES
+
+    keys = given if isinstance(given := assigned.get("codistillation"), dict) else {}
+    waits = {} if "wait_s" in keys else {"wait_s": SUGGESTED_WAIT_S}
+    pace = {} if CHOSEN_PACE & keys.keys() else {"min_exchanges": USUAL_MIN_EXCHANGES}
+    codistilled = {"name": "codistilled", "kind": "codistilled", "codistillation": waits}
+    averaged = codistilled | {"name": "averaged", "codistillation": {"averaging_share": "auto"} | waits}
+    one_model: dict[str, Any] = {"name": "global-model", "kind": "global-model", "codistillation": pace}
+    has_chosen = "averaging_share" in keys or "arms" in assigned
+    if options.average and (has_chosen or "global_model" in assigned):
+        raise ConfigError("--set has chosen a way already: leave out --average")
+    if "global_model" in with_way({}, options):
+        return [one_model]
+    if options.average:
+        return [averaged]
+    if has_chosen or "search" in assigned:
+        return [codistilled]
+    one_model["global_model"] = {"outer_optimizer": "orthogonal"}
+    if "wait_s" in keys:  # a global model has that key in its own table
+        one_model["global_model"]["wait_s"], pace["wait_s"] = keys["wait_s"], 0
+    return [codistilled, *[averaged] * _may_average(keys), one_model]
+
+
+def _may_average(keys: dict[str, Any]) -> bool:
     from p2pcodistill.core.config.codistillation import CodistillationConfig
     from p2pcodistill.core.config.strict import parse_model
 
     try:
-        parse_model(
-            CodistillationConfig, assigned.get("codistillation", {}) | {"averaging_share": "auto"}, source=""
-        )
-    except (ConfigError, TypeError):
+        parse_model(CodistillationConfig, keys | {"averaging_share": "auto"}, source="")
+    except ConfigError:
         return False
     return True
 

@@ -111,10 +111,19 @@ def _compare(site: str, pairs: _Pairs) -> dict[str, Any]:
         "why": why,
         "num_seeds": len(runs),
         "sample": sample,
+        "time_ratio": _time_ratio(runs),
         "together": _means([ours for ours, _ in runs], [ours for ours, _ in losses]),
         "alone": _means([alone for _, alone in runs], [alone for _, alone in losses]),
         **_tests(runs),
     }
+
+
+def _time_ratio(runs: Sequence[tuple[SiteHistory, SiteHistory]]) -> float | None:
+    """The time together against that alone, both without waiting; None unless all `runs` have measured it."""
+    times_s = [[run.state.times.busy_s for run in both] for both in runs]
+    if not (times_s and all(map(all, times_s))):
+        return None
+    return sum(ours for ours, _ in times_s) / sum(alone for _, alone in times_s)
 
 
 def _tests(runs: Sequence[tuple[SiteHistory, SiteHistory]]) -> dict[str, Any]:
@@ -193,6 +202,10 @@ def verdict_lines(entries: Sequence[Mapping[str, Any]], judge: str = "simulation
         lines.append(" ".join(sentences))
     if judge == "node":  # a simulation has a table for the rest
         lines += filter(None, map(_basis, entries))
+        ratios = filter(None, (entry.get("time_ratio") for entry in entries))
+        lines += [
+            f"Without its waiting, the run took {ratio:.2f} times as long as alone." for ratio in ratios
+        ]
     elif sites := [
         *dict.fromkeys(of["site"] for of in entries if "worse" in of["verdict"] and _has_too_few(of))
     ]:
@@ -232,9 +245,28 @@ def is_harmed(entry: Mapping[str, Any]) -> bool:
     return entry["verdict"].endswith(("worse", "diverged")) and not (is_of_one_seed or _has_too_few(entry))
 
 
-def best_arm(entries: Sequence[Mapping[str, Any]]) -> str | None:
-    """Of the arms in which a site has gained: one that harms the fewest, and then lowers the sites' losses by the largest
-    share. A site without a verdict counts as unchanged, and a harm that may be chance only counts by its size."""
+def best_arms(entries: Sequence[Mapping[str, Any]], arms: Sequence[ArmResult]) -> list[str]:
+    """The arms that are too close to the leading one to tell apart, with that one, and the cheapest first; none if no site
+    has gained. An arm is not close if it harms more sites, or if only the leading one has a gain that is beyond chance."""
+    ranks = _ranks(entries)
+    if not ranks:
+        return []
+    lead, *others = sorted(ranks, key=ranks.__getitem__)
+    sure = {of["arm"] for of in entries if of["verdict"] == "better"}
+    close = [lead] + [
+        arm
+        for arm in others
+        if ranks[arm][0] == ranks[lead][0]
+        and (arm in sure or lead not in sure)
+        and not _is_clearly_ahead(arms, lead, arm)
+    ]
+    ratios = {arm: [of["time_ratio"] for of in entries if of["arm"] == arm] for arm in close}
+    return sorted(close, key=lambda arm: fmean(ratios[arm])) if all(map(all, ratios.values())) else close
+
+
+def _ranks(entries: Sequence[Mapping[str, Any]]) -> dict[str, tuple[int, float]]:
+    """For each arm in which a site has gained: how many it harms, and the mean share by which it changes the sites' losses.
+    A site without a verdict counts as unchanged, and a harm that may be chance only counts by its size."""
     ranks = {}
     for arm in dict.fromkeys(of["arm"] for of in entries if of["verdict"].endswith("better")):
         own = [of for of in entries if of["arm"] == arm]
@@ -247,10 +279,10 @@ def best_arm(entries: Sequence[Mapping[str, Any]]) -> str | None:
             sum(map(is_harmed, own)),
             sum((ours - alone) / max(abs(ours), abs(alone)) for ours, alone in losses) / len(own),
         )
-    return min(ranks, key=ranks.__getitem__, default=None)
+    return ranks
 
 
-def is_clearly_ahead(arms: Sequence[ArmResult], name: str, other: str) -> bool:
+def _is_clearly_ahead(arms: Sequence[ArmResult], name: str, other: str) -> bool:
     """Whether a site ended `better` in the arm `name` than in the arm `other`."""
     return any(
         verdict(_losses(site, pairs)) == "better"
@@ -280,6 +312,8 @@ def verdict_table(entries: Sequence[Mapping[str, Any]]) -> FittedTable:
         keys.insert(0, "arm")
     columns = [Column(key, [entry[key] for entry in entries], is_text=True) for key in keys]
     columns.append(Column("loss (alone)", [cell(entry, "val_loss") for entry in entries]))
+    ratios = [f"{of['time_ratio']:.2f}" if of.get("time_ratio") else ABSENT for of in entries]
+    columns.append(Column("time / alone", ratios, leaves=1))
     metrics = dict.fromkeys(name for entry in entries for name in entry["together"] if name != "val_loss")
     for index, name in enumerate(metrics):
         columns.append(

@@ -19,7 +19,7 @@ from typing import Any, TypeAlias
 
 from p2pcodistill.core.telemetry.state.ending import ending_of
 from p2pcodistill.core.telemetry.state.fetched import fp16_ratio
-from p2pcodistill.report.against_alone import against_alone, best_arm
+from p2pcodistill.report.against_alone import against_alone, best_arms
 from p2pcodistill.report.arms import KINDS, ArmResult, Kind, headline_arms
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.main_metric import main_metric_of
@@ -127,7 +127,7 @@ def summarise(
     if has_script:
         summary["ways"] = ways = against_alone(arms, chosen.get("alone"))
         summary["against_alone"] = [entry for entry in ways if entry["arm"] not in extra_arms]
-        summary["best_way"] = best_arm(ways)
+        summary["best_way"] = next(iter(best_arms(ways, arms)), None)
     summary["arms"] = [_arm_summary(arm, first, is_paired=has_script) for arm in arms]
     summary["notes"] = notes(summary, arms)
     return summary

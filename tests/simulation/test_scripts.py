@@ -6,6 +6,7 @@ import io
 import json
 import math
 import os
+import re
 import tomllib
 from pathlib import Path
 from typing import Any
@@ -17,7 +18,8 @@ from p2pcodistill.assembly import this_site
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.mirror.guard import p2pcodistill_programs as programs
 from p2pcodistill.assembly.plan import SitePlan
-from p2pcodistill.cli.commands import main
+from p2pcodistill.cli.commands import _parser, main
+from p2pcodistill.cli.node import _node_config
 from p2pcodistill.core.config.strict import load_toml, parse_model
 from p2pcodistill.core.group.job.key import JobKey
 from p2pcodistill.core.identity import Identity
@@ -25,11 +27,11 @@ from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.node_events import GroupExited, GroupJoined, NodeStarted
 from p2pcodistill.core.telemetry.records import to_record
-from p2pcodistill.core.telemetry.training_events import Evaluated, TeacherSwapped, TeachersWeighed
+from p2pcodistill.core.telemetry.training_events import Evaluated, TeacherSwapped, TeachersWeighed, TimeSpent
 from p2pcodistill.errors import ConfigError, GroupError
-from p2pcodistill.federated.global_model.events import GlobalModelFinished, GlobalModelJoined
+from p2pcodistill.federated.global_model.events import BudgetSpent, GlobalModelFinished, GlobalModelJoined
 from p2pcodistill.federated.own_model.events import StartFingerprinted
-from p2pcodistill.report.against_alone import against_alone, best_arm, verdict, verdict_lines
+from p2pcodistill.report.against_alone import against_alone, best_arms, verdict, verdict_lines
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.script_result import pass_on_late_warning, require_result
@@ -124,6 +126,9 @@ def test_a_search_tries_a_scripts_arguments_in_every_arm() -> None:
         ("train.py --set mode=virtual", "real nodes"),
         ('train.py --set arms=[{name="a",kind="pooled"}]', "pooled"),
         ('train.py --set search.grid=[{key="training.learning_rate",values=[1]}]', "arguments"),
+        ("train.py --average --global-model", "leave one out"),
+        ("train.py --average --outer-optimizer nesterov", "--outer-optimizer"),
+        ("pair --outer-optimizer nesterov", "global_model.outer_optimizer"),
         ("pair --sites 3", "num_sites"),
         ("--resume latest --seeds 1", "--seeds"),
     ],
@@ -190,7 +195,7 @@ def test_scripts_start_together_and_lone_ones_get_their_share_of_the_budget(proj
 
 
 def test_sites_only_share_gpus_if_there_are_too_few() -> None:
-    together, _, first, second = make_jobs(prepared("--ranks", "2"))
+    together, *_, first, second = make_jobs(prepared("--ranks", "2"))
     gpus = Gpus("abcdefg")
     assert gpus.take(together) == {"0": "a,b", "1": "c,d"}
     assert gpus.take(first) == {"0": "e,f"}
@@ -310,12 +315,20 @@ def script_job(project: Path, *arguments: str) -> ScriptJob:
     )
 
 
-@pytest.mark.parametrize(("arguments", "expected"), [((), 1000), (("--global-model",), 500)])
-def test_a_scripts_own_budget_is_shared_like_that_of_the_file(
-    project: Path, arguments: Any, expected: int
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [((), [1000, 1000, 2000, 1000, 1000]), (("--outer-optimizer", "orthogonal"), [1000, 500, 500])],
+)
+def test_all_arms_get_equally_much_of_a_scripts_own_budget(
+    project: Path, arguments: Any, expected: Any
 ) -> None:
-    told = script_job(project, *arguments).environment("1", {})[this_site.SIMULATION_VARIABLE]
-    assert this_site.Simulation.model_validate_json(told).budget(1000) == expected
+    scenario, budgets = prepared(*arguments), []
+    originals = originals_of(scenario, project)
+    for job in make_jobs(scenario):
+        scripts = ScriptJob(job, scenario, RUN, gpus={}, originals=originals, run_root=RUN.parent)
+        told = scripts.environment("1", {})[this_site.SIMULATION_VARIABLE]
+        budgets.append(this_site.Simulation.model_validate_json(told).budget(1000))
+    assert budgets == expected
 
 
 def test_a_script_that_resumes_an_old_run_is_stopped_at_its_first_step(project: Path) -> None:
@@ -398,46 +411,158 @@ def test_a_global_model_gets_a_verdict_after_early_stopping(losses: tuple[float,
     assert arms[0].has_global_model and against_alone(arms, "alone")[0]["verdict"] == expected
 
 
-def test_the_best_way_harms_the_fewest_sites() -> None:
-    def best(**losses: tuple[float, float]) -> str | None:
-        return best_arm(
-            [
-                {
-                    "arm": arm,
-                    "verdict": verdict([(loss, 1)]),
-                    "num_seeds": 1,
-                    "together": {"val_loss": loss},
-                    "alone": {"val_loss": 1},
-                }
-                for arm, of_sites in losses.items()
-                for loss in of_sites
-            ]
+def spent(busy_s: float, waiting_s: float = 0.0) -> TimeSpent:
+    return TimeSpent(100, busy_s / 2, busy_s / 2, 0.0, 0.0, waiting_s)
+
+
+def compared(**ways: tuple[tuple[float, ...], TimeSpent | None]) -> tuple[list[Any], list[ArmResult]]:
+    """The entries and arms for these losses of each site and times, against a loss of 1 in 10 seconds alone."""
+    num_sites = len(next(iter(ways.values()))[0])
+    arms = [
+        ArmResult(
+            name,
+            "alone" if name == "alone" else "codistilled",
+            0,
+            {
+                str(site): SiteHistory.of(map(to_record, [*filter(None, [time]), *events(loss)]))
+                for site, loss in enumerate(losses)
+            },
         )
+        for name, (losses, time) in (ways | {"alone": ((1.0,) * num_sites, spent(10))}).items()
+    ]
+    return against_alone(arms, "alone"), arms
 
-    assert best(a=(1.003, 0.6), b=(1.0, 0.9)) == "a", "so slight a harm may be chance"
-    assert best(mild=(0.9, 1), good=(0.8, 0.9), harsh=(0.1, 1.1)) == "good"
-    assert best(idle=(1, 1), harmful=(1, 2)) is None
+
+def test_the_best_way_harms_the_fewest_sites() -> None:
+    def best(**losses: tuple[float, float]) -> list[str]:
+        return best_arms(*compared(**{name: (of_sites, None) for name, of_sites in losses.items()}))
+
+    assert best(a=(1.003, 0.6), b=(1.0, 0.9)) == ["a"], "so slight a harm may be chance"
+    assert best(mild=(0.9, 1), good=(0.8, 0.9), harsh=(0.1, 1.1)) == ["good"]
+    assert best(idle=(1, 1), harmful=(1, 2)) == []
 
 
-def reported(codistilled: float, averaged: float, teaching: list[Any], *arguments: str) -> str:
+@pytest.mark.parametrize(
+    ("dear", "cheap", "cheap_time", "expected"),
+    [
+        ((0.5, 0.5), (0.51, 0.51), spent(11, waiting_s=100), ["cheap", "dear"]),
+        ((0.5, 0.5), (0.51, 0.51), None, ["dear", "cheap"]),
+        ((0.5, 0.5), (0.51, 0.6), spent(11), ["dear"]),
+        ((0.5, 1.04), (0.51, 1.06), spent(11), ["dear"]),  # it harms a site
+        ((0.94, 1.0), (0.97, 1.0), spent(11), ["dear"]),  # its gain may be chance
+    ],
+)
+def test_of_ways_that_are_too_close_the_cheaper_is_the_best(
+    dear: Any, cheap: Any, cheap_time: TimeSpent | None, expected: list[str]
+) -> None:
+    assert best_arms(*compared(dear=(dear, spent(16)), cheap=(cheap, cheap_time))) == expected
+
+
+@pytest.mark.parametrize(("time", "expected"), [(spent(13, waiting_s=50), 1.3), (None, None)])
+def test_a_nodes_verdict_gives_the_time_without_waiting(
+    time: TimeSpent | None, expected: float | None
+) -> None:
+    (entry,), _ = compared(together=((0.5,), time))
+    assert entry["time_ratio"] == expected
+    told = [line for line in verdict_lines([entry], "node") if "times as long" in line]
+    assert ["1.30 times" in line for line in told] == [True] * bool(expected)
+
+
+def reported(
+    codistilled: float,
+    averaged: float,
+    teaching: list[Any],
+    *arguments: str,
+    global_model: float = 1.0,
+    left_out: str | None = None,
+) -> str:
     """The output for these losses, against 1 alone."""
     scenario = prepared(*arguments)
-    losses = {"codistilled": codistilled, "averaged": averaged, "alone": 1.0}
+    scenario = scenario.model_copy(
+        update={"arms": tuple(arm for arm in scenario.arms if arm.name != left_out)}
+    )
+    losses = {"codistilled": codistilled, "averaged": averaged, "global-model": global_model, "alone": 1.0}
+    times_s = {"codistilled": 13, "averaged": 16, "global-model": 10.5, "alone": 10}
     for job in make_jobs(scenario):
         for place in node_files(job, RUN):
-            teachers = [] if job.arm.kind == "alone" else teaching
-            write_events(place, teachers + events(losses[job.arm.name], batch=place.site))
+            logged = [spent(times_s[job.arm.name]), *([] if job.arm.kind == "alone" else teaching)]
+            write_events(place, logged + events(losses[job.arm.name], batch=place.site))
             (place.run_folder / "kept-model.safetensors").touch()
     report(scenario, RUN, stream := io.StringIO())
     return stream.getvalue()
+
+
+def test_the_cheapest_of_close_ways_is_named_with_its_time_and_its_flags() -> None:
+    output = reported(0.9, 0.5, taught(1, last_version=90), global_model=0.51)
+    assert "averaged and global-model were too close" in output and "best way was global-model" in output
+    assert "node --global-model --outer-optimizer orthogonal --wait 600 selects" in output
+    assert "site's file" not in output and "global-model-seed0/0/kept-model" in output
+    assert "global-model 1 better 0.5100 (1.000) 1.05" in " ".join(output.split())
+    assert json.loads((RUN / "summary.json").read_text())["best_way"] == "global-model"
+
+
+def test_the_best_way_is_also_named_if_an_arm_is_left_out() -> None:
+    output = reported(0.9, 0.5, taught(1, last_version=90), left_out="global-model")
+    assert "arm global-model is left out" in output and "node --average --wait 600" in output
+
+
+def test_a_budget_that_the_global_model_has_pooled_is_named_for_the_sites_files() -> None:
+    output = reported(0.9, 0.9, [*taught(1, last_version=90), BudgetSpent(1.0, 2000, 1000)], global_model=0.5)
+    assert "write under [global_model]: num_tokens = 2000\n" in output
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        "",
+        "codistillation.wait_s=90",
+        "codistillation.wait_s=0",
+        "codistillation.exchange_interval_steps=7",
+        "codistillation.min_exchanges=12",
+    ],
+)
+def test_a_node_that_follows_the_advice_trains_as_the_best_arm_did(settings: str) -> None:
+    arguments = ["--set", settings] if settings else []
+    output = reported(0.9, 0.9, taught(1, last_version=90), *arguments, global_model=0.5)
+    flags = output.partition("p2pcodistill node ")[2].partition(" selects")[0].split()
+    for table, keys in re.findall(r"under \[(\w+)\]: ([^;\n]*)", output):
+        flags += [f"--set={table}.{key}" for key in keys.split(", ")]
+    node = _node_config(_parser().parse_args(["node", "--name", "0", *flags]))[0]
+    scenario = load_scenario(RUN / "scenario.toml")
+    arm = scenario.of_arm(scenario.arms[2])
+    assert arm.global_model.outer_optimizer == "orthogonal"
+    assert node.global_model.model_dump() == arm.global_model.model_dump()
+    assert node.codistillation.model_dump() == arm.codistillation.model_dump()
+
+
+@pytest.mark.parametrize(
+    ("arguments", "expected"),
+    [
+        ("", {"codistilled": None, "averaged": None, "global-model": "orthogonal"}),
+        (
+            "--set codistillation.teacher_precision=bfloat16",
+            {"codistilled": None, "global-model": "orthogonal"},
+        ),
+        ("--set codistillation.averaging_share=0.5", {"codistilled": None}),
+        ("--average", {"averaged": None}),
+        ("--global-model", {"global-model": "none"}),
+        ("--outer-optimizer nesterov", {"global-model": "nesterov"}),
+        ("--outer-optimizer orthogonal --set global_model.num_tokens=9", {"global-model": "orthogonal"}),
+    ],
+)
+def test_all_ways_are_tried_unless_one_is_chosen(arguments: str, expected: dict[str, str | None]) -> None:
+    scenario = prepared(*arguments.split())
+    tables = {arm.name: scenario.of_arm(arm).global_model for arm in scenario.arms[:-1]}
+    assert {name: table and table.outer_optimizer for name, table in tables.items()} == expected
+    assert scenario.report.extra_arms == (*expected,)[1:]
 
 
 @pytest.mark.parametrize(
     ("losses", "seeds", "named"),
     [
         ((1, 0.982), "0", "No way was clearly better"),
-        ((1.2, 1.2), "0", "A global model was not tried"),
-        ((0.5, 0.495), "0", "too close to tell apart"),
+        ((1.2, 1.2), "0", "No way was better"),
+        ((0.5, 0.495), "0", "least time, the best way was codistilled"),
         ((1, 0.982), "012", "best way was averaged"),
     ],
 )
@@ -455,9 +580,9 @@ def test_a_site_that_loses_with_a_global_model_hears_on_which_rows(verdict: str)
     assert ("its own validation rows" in told) == (verdict == "worse")
 
 
-def test_the_result_of_four_sites_fits_on_a_screen() -> None:
+def test_the_result_of_four_sites_in_three_ways_is_brief() -> None:
     output = reported(1.1, 0.9, taught(1, last_version=90), "--sites", "4")
-    assert sum(math.ceil(len(line) / 80) or 1 for line in output.splitlines()) < 24
+    assert sum(math.ceil(len(line) / 80) or 1 for line in output.splitlines()) < 28
     assert "sites 0, 1, 2 and 3 ended worse than alone" in output and "taught" not in output
     assert "Who learnt from whom" in (RUN / "report.html").read_text()
 
@@ -479,9 +604,7 @@ def test_the_best_way_is_named_and_programs_get_one_verdict_for_each_site() -> N
     assert "steps to match alone</th>" not in (RUN / "report.html").read_text(), "one loss is no curve"
     summary = json.loads((RUN / "summary.json").read_text())
     assert [entry["arm"] for entry in summary["against_alone"]] == ["codistilled"] * 2
-    assert (len(summary["ways"]), summary["best_way"]) == (4, "averaged")
-    for setting in ("averaging_share=0.5", "teacher_precision=bfloat16"):
-        assert len(prepared("--set", f"codistillation.{setting}").arms) == 2
+    assert (len(summary["ways"]), summary["best_way"]) == (6, "averaged")
 
 
 @pytest.mark.parametrize(
@@ -508,6 +631,7 @@ def test_a_program_that_was_refused_withholds_the_verdict(mark: str, line: str, 
 
 
 @pytest.mark.parametrize(("arguments", "wait_s"), [((), 600), (("--set", "codistillation.wait_s=0"), 0)])
-def test_sites_wait_in_both_ways_unless_told_otherwise(arguments: tuple[str, ...], wait_s: int) -> None:
+def test_sites_wait_in_all_ways_unless_told_otherwise(arguments: tuple[str, ...], wait_s: int) -> None:
     scenario = prepared(*arguments)
-    assert [scenario.of_arm(arm).codistillation.wait_s for arm in scenario.arms] == [wait_s, wait_s, 0]
+    assert [scenario.of_arm(arm).codistillation.wait_s for arm in scenario.arms] == [wait_s, wait_s, 0, 0]
+    assert scenario.of_arm(scenario.arms[2]).global_model.wait_s == wait_s

@@ -380,9 +380,11 @@ class NodeProcesses:
         self._runs.append(run)
         try:
             await run.run()
-        except ExceptionGroup as errors:
-            first = _first_leaf(errors)
-            if job.arm.name in self._scenario.report.extra_arms and isinstance(first, GroupError):
+        except (ExceptionGroup, ConfigError, GroupError) as error:
+            first = _first_leaf(error)
+            if job.arm.name in self._scenario.report.extra_arms and isinstance(
+                first, ConfigError | GroupError
+            ):
                 lines = str(first).splitlines()
                 raise _ExtraArmError(job.arm.name, ": ".join([lines[0], *lines[1:][-1:]])) from None
             raise
@@ -390,6 +392,5 @@ class NodeProcesses:
         self._watch.end(job)
 
 
-def _first_leaf(errors: BaseExceptionGroup[BaseException]) -> BaseException:
-    first = errors.exceptions[0]
-    return _first_leaf(first) if isinstance(first, BaseExceptionGroup) else first
+def _first_leaf(error: BaseException) -> BaseException:
+    return _first_leaf(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error

@@ -90,15 +90,16 @@ class ScriptJob:
         return variables
 
     def _simulation(self) -> Simulation:
-        """Beside an arm with a global model, each site of the other arms gets an equal share of its budget."""
-        scenario = self._scenario
-        if scenario.of_arm(self._job.arm).global_model is None:
-            for arm in scenario.arms:
-                if (table := scenario.of_arm(arm).global_model) is not None:
-                    num_shares = len(scenario.sites_of(arm))
-                    return Simulation(
-                        start_file=self._start_file, num_tokens=table.num_tokens, num_shares=num_shares
-                    )
+        """All arms train on equally many tokens. If the user has asked for a global model, each site of the other arms
+        gets an equal share of its budget. Otherwise, the budget is each site's, and an extra global model pools these."""
+        scenario, own = self._scenario, self._job.arm
+        tables = [(arm, table) for arm in scenario.arms if (table := scenario.of_arm(arm).global_model)]
+        asked = [(arm, table) for arm, table in tables if arm.name not in scenario.report.extra_arms]
+        if scenario.of_arm(own).global_model is not None:
+            return Simulation(start_file=self._start_file, num_budgets=1 if asked else len(self._job.sites))
+        for arm, table in asked:
+            num_shares = len(scenario.sites_of(arm))
+            return Simulation(start_file=self._start_file, num_tokens=table.num_tokens, num_shares=num_shares)
         return Simulation(start_file=self._start_file)
 
     def note(self, site: str, record: Record) -> None:

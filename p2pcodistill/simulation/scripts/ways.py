@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
-from p2pcodistill.report.against_alone import is_clearly_ahead, is_harmed
+from p2pcodistill.core.config.codistillation import USUAL_MIN_EXCHANGES
+from p2pcodistill.report.against_alone import best_arms, is_harmed
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.summary import Summary
 from p2pcodistill.simulation.scenario.arms import ArmConfig
@@ -18,58 +20,84 @@ _OWN_ROWS = (
 
 
 def advice(scenario: ScenarioConfig, summary: Summary, arms: Sequence[ArmResult]) -> list[str]:
-    """Which of several ways was best, and what the sites' files need for it."""
-    ways = summary.get("ways", ())
-    left_out = set(scenario.report.extra_arms) - {arm.name for arm in scenario.arms}
-    if ways and left_out:
-        return [f"The script failed in the arm {name}: see its group.log." for name in sorted(left_out)]
+    """Which ways were left out, which of the others was best, and the flags and keys that select it."""
+    if not (ways := summary.get("ways")):
+        return []
+    left_out = [name for name in scenario.report.extra_arms if all(arm.name != name for arm in scenario.arms)]
+    told = [f"The arm {name} is left out, because the sites could not train that way." for name in left_out]
     with_global_model = {arm.name for arm in scenario.arms if scenario.of_arm(arm).global_model is not None}
-    if len({entry["arm"] for entry in ways}) < 2:
+    if len({entry["arm"] for entry in ways}) < 2 and not left_out:
         has_lost = any(of["arm"] in with_global_model and of["verdict"].endswith("worse") for of in ways)
         return [_OWN_ROWS] if has_lost else []
-    is_open = any(entry["verdict"] == "unknown" for entry in ways)
-    if summary["best_way"] is None:
-        untried = "" if with_global_model else " A global model was not tried: add --global-model for that."
-        return [] if is_open else [f"No way was better than training alone.{untried}"]
-    arm = next(arm for arm in scenario.arms if arm.name == summary["best_way"])
-    if not any(of["arm"] == arm.name and of["verdict"] == "better" for of in ways):
-        return [
-            f"No way was clearly better than training alone. More --seeds can tell whether {arm.name} is."
-        ]
-    best = f"The best way{' with a verdict' if is_open else ''} was {arm.name}"
-    others = dict.fromkeys(
-        of["arm"] for of in ways if of["arm"] != arm.name and of["verdict"].endswith("better")
+    if best := best_arms(ways, arms):
+        return told + _on_best(scenario, ways, best, arms)
+    if any(entry["verdict"] == "unknown" for entry in ways):
+        return told
+    untried = (
+        "" if with_global_model or left_out else " A global model was not tried: add --global-model for that."
     )
-    if close := [
-        other
-        for other in others
-        if not (is_clearly_ahead(arms, arm.name, other) or is_clearly_ahead(arms, other, arm.name))
-    ]:
-        best = f"The ways {', '.join(close)} and {arm.name} were too close to tell apart. Just ahead was {arm.name}"
-    caveat = ""
-    if any(of["arm"] == arm.name and is_harmed(of) for of in ways):
-        caveat = ", though not every site should take part"
-    table, flags = scenario.of_arm(arm).codistillation, {}
-    if table.averaging_share == "auto":
-        flags["averaging_share"] = "--average"
-    if table.wait_s and (flags or not table.averaging_share):
-        flags["wait_s"] = f"--wait {table.wait_s:g}"
+    return [*told, f"No way was better than training alone.{untried}"]
+
+
+def _on_best(
+    scenario: ScenarioConfig,
+    ways: Sequence[Mapping[str, Any]],
+    best: Sequence[str],
+    arms: Sequence[ArmResult],
+) -> list[str]:
+    """What to say of the first of the `best` ways."""
+    name, *close = best
+    own = [of for of in ways if of["arm"] == name]
+    if not any(of["verdict"] == "better" for of in own):
+        return [f"No way was clearly better than training alone. More --seeds can tell whether {name} is."]
+    is_open = any(entry["verdict"] == "unknown" for entry in ways)
+    line = f"The best way{' with a verdict' if is_open else ''} was {name}"
+    if close:
+        is_timed = all(of["time_ratio"] for of in ways if of["arm"] in best)
+        line = f"The ways {', '.join(close)} and {name} were too close to tell apart. " + (
+            f"Since it took the least time, the best way was {name}" if is_timed else f"Just ahead was {name}"
+        )
+    arm = next(arm for arm in scenario.arms if arm.name == name)
+    flags, tables = _selection(scenario, arm)
+    budgets = [
+        history.state.budget.spent for run in arms if run.name == name for history in run.sites.values()
+    ]
+    if name in scenario.report.extra_arms and (spent := next(filter(None, budgets), None)):
+        tables["global_model"]["num_tokens"] = spent.budget_tokens  # it has pooled those of the script
     if flags:
-        best += f", which p2pcodistill node {' '.join(flags.values())} selects"
-    needs = [*_needs_of(scenario, arm, flags)]
-    return [f"{best}{caveat}.", *([f"In each site's file, write {'; and '.join(needs)}"] if needs else [])]
+        line += f", which p2pcodistill node {' '.join(flags)} selects"
+    if any(map(is_harmed, own)):
+        line += ", though not every site should take part"
+    needs = [
+        f"under [{table}]: {', '.join(f'{key} = {json.dumps(value)}' for key, value in keys.items())}"
+        for table, keys in tables.items()
+        if keys
+    ]
+    return [f"{line}.", *([f"In each site's file, write {'; and '.join(needs)}"] if needs else [])]
 
 
-def _needs_of(scenario: ScenarioConfig, arm: ArmConfig, flagged: Collection[str]) -> Iterator[str]:
-    """What the sites' files need for this `arm`, beside the `flagged` keys of `[codistillation]`."""
+def _selection(scenario: ScenarioConfig, arm: ArmConfig) -> tuple[list[str], dict[str, dict[str, Any]]]:
+    """The flags with which a node trains as in this `arm`, and by table, the keys that it needs beside them."""
+    run, flags, tables = scenario.of_arm(arm), [], {}
     for name in ("codistillation", "frames", "global_model"):
-        if getattr(scenario.of_arm(arm), name) is None:
-            continue
-        common = getattr(scenario, name)
+        common = getattr(scenario, name) if getattr(run, name) is not None else None
         keys = {} if common is None else common.model_dump(mode="json", exclude_unset=True)
-        keys |= getattr(arm, name) or {}
-        left_out = flagged if name == "codistillation" else ()
-        if lines := [f"{key} = {json.dumps(value)}" for key, value in keys.items() if key not in left_out]:
-            yield f"under [{name}]: {', '.join(lines)}"
-        elif name == "global_model":
-            yield "the table [global_model]"
+        tables[name] = keys | (getattr(arm, name) or {})
+    keys, model = tables["codistillation"], run.global_model
+    if model is not None:
+        flags.append("--global-model")
+        keys.pop("wait_s", None)
+        if model.has_outer_optimizer:
+            flags.append(f"--outer-optimizer {tables['global_model'].pop('outer_optimizer')}")
+        is_usual = keys.get("min_exchanges") == USUAL_MIN_EXCHANGES and "exchange_interval_steps" not in keys
+        if model.wait_s and is_usual:
+            flags.append(f"--wait {model.wait_s:g}")
+            del keys["min_exchanges"]
+            tables["global_model"].pop("wait_s", None)
+        return flags, tables
+    if keys.get("averaging_share") == "auto":
+        flags.append("--average")
+        del keys["averaging_share"]
+    if keys.get("wait_s") and not keys.get("averaging_share"):
+        flags.append(f"--wait {keys.pop('wait_s'):g}")
+    return flags, tables
