@@ -97,10 +97,10 @@ def test_a_native_library_is_stopped_before_it_overwrites_a_large_file(
 
 def test_a_script_that_can_only_codistil_is_still_compared(tmp_path: Path) -> None:
     (tmp_path / "seen.txt").write_text("by hand")
-    # One arm crashes. The other ends well, but leaves nothing to compare.
-    start = "assert 'averaged-seed' not in __file__\nif 'global-model-seed' in __file__: raise SystemExit"
-    run = simulate(tmp_path, start + SCRIPT, "--", "seen.txt")
+    # One arm crashes, and the nodes of the other refuse a setting before the script starts.
+    unfit = "--set=codistillation.published_average_decay=0.9"
+    run = simulate(tmp_path, "assert 'averaged-seed' not in __file__" + SCRIPT, unfit, "--", "seen.txt")
     assert run.returncode == 0, run.stderr
     assert "arm averaged is left out" in run.stdout and "AssertionError" in run.stdout
-    assert "arm global-model is left out" in run.stdout and "never joined" in run.stdout
+    assert "arm global-model is left out" in run.stdout and "published_average_decay is for" in run.stdout
     assert "cannot tell whether sites 0 and 1" in run.stdout and "burn-in" in run.stdout
