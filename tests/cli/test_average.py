@@ -66,6 +66,21 @@ def test_two_ways_are_refused(flags: str, tmp_path: Path) -> None:
         config_of(str(file), *flags.split())
 
 
+def test_the_check_tells_sites_with_unlike_ways_apart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").touch()
+    Identity.generate().save(Path("berlin.key"))
+    node = "node --name berlin --listen tcp://127.0.0.1:0 --script train.py --check "
+    node += f"--peers tokyo=#{Identity.generate().public}"
+    lines = set()
+    for way in ("", "--global-model", "--outer-optimizer nesterov", "--outer-optimizer orthogonal"):
+        assert cli.main([*node.split(), *way.split()]) == 0
+        lines.add(capsys.readouterr().out.partition("the same at every site")[2])
+    assert len(lines) == 4
+
+
 def test_only_the_lead_chooses_a_global_model(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (script := tmp_path / "train.py").touch()
 

@@ -232,6 +232,8 @@ def what_must_agree(config: NodeConfig, plan: SitePlan) -> str:
     """The line that has to be the same at every site."""
     what = "shared examples" if plan.task.exchanges_predictions else "model"
     model = "" if plan.model_digest == UNKNOWN_MODEL else f", {what} {plan.model_digest.hex()[:12]}"
+    if config.global_model is not None and config.global_model.has_outer_optimizer:
+        model += f", outer optimizer {config.global_model.outer_optimizer}"
     if plan.script_digest is not None:
         model += f"; and unless they differ on purpose, script {plan.script_digest}"
     members = plan.topology_digest.hex()[:12]
