@@ -29,7 +29,7 @@ def obstacles(site: str, together: ArmResult, alone: ArmResult, outcome: str) ->
         yield "the model was given other weights after its last validation: log val_loss after that, too"
     if ours.start and lone.start:
         yield from unlike_starts(ours.start, lone.start)
-    yield from _of_global_model(site, ours) if together.has_global_model else _of_teachers(ours, outcome)
+    yield from of_global_model(site, ours) if together.has_global_model else _of_teachers(ours, outcome)
     # Members of a global model may deal a budget among them, by their speed.
     counted = together.sites.keys() & alone.sites.keys() if together.has_global_model else {site}
     num_ours, num_lone = (sum(arm.sites[name].num_steps for name in counted) for arm in (together, alone))
@@ -92,7 +92,8 @@ def unlike_starts(one: StartFingerprinted, other: StartFingerprinted) -> Iterato
         yield f"the runs of a site were validated on other rows: seed their choice with {_SEED}"
 
 
-def _of_global_model(site: str, history: SiteHistory) -> Iterator[str]:
+def of_global_model(site: str, history: SiteHistory) -> Iterator[str]:
+    """Why the last loss of `site` is not that of a model which it has trained with others."""
     end = history.state.global_model and history.state.global_model.finished
     if not end:
         yield "the script never took the global model: call codistiller.finish() after the last step"

@@ -29,7 +29,7 @@ from p2pcodistill.core.telemetry.training_events import (
 )
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import GroupError, UserError
-from p2pcodistill.report.script_result import pass_on_late_warning, require_result
+from p2pcodistill.report.script_result import pass_on_late_warning
 from p2pcodistill.simulation.faults import FaultSchedule, absentees, joiners, told
 from p2pcodistill.simulation.files import NodeFiles, free_ports, loopback, simulator_events, write_node_files
 from p2pcodistill.simulation.hostile import Deed
@@ -41,11 +41,7 @@ from p2pcodistill.simulation.processes.namespaces import SiteNetwork
 from p2pcodistill.simulation.processes.site_process import SiteProcess, describe_exit
 from p2pcodistill.simulation.scenario.faults import NEEDS_RUNNING, FaultConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
-from p2pcodistill.simulation.scripts.job import (
-    ScriptJob,
-    script_at,
-    script_failure,
-)
+from p2pcodistill.simulation.scripts.job import ScriptJob, script_failure
 
 POLL_INTERVAL_S = 0.25
 FAULT_POLL_INTERVAL_S = 0.05
@@ -155,7 +151,7 @@ class JobRun:
             for place in places:
                 if self._scripts is not None and place.site in expected_to_finish(self._job, self._scenario):
                     self._scripts.check()
-                    require_result(script_at(self._job, place), place.run_folder)
+                    self._scripts.require_result(place)
                     pass_on_late_warning(place.run_folder)
         finally:
             try:

@@ -24,7 +24,9 @@ from p2pcodistill.core.telemetry.node_events import GroupExited
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.own_model.events import StartFingerprinted
-from p2pcodistill.report.script_result import OLD_FILES, refusal_in
+from p2pcodistill.report.fairness import of_global_model
+from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.script_result import OLD_FILES, refusal_in, require_result
 from p2pcodistill.simulation.faults import joiners
 from p2pcodistill.simulation.files import NodeFiles, node_files
 from p2pcodistill.simulation.jobs import Job
@@ -117,6 +119,14 @@ class ScriptJob:
                 raise GroupError(
                     f"the script at site {site} has resumed another run at step {step}: {OLD_FILES}"
                 )
+
+    def require_result(self, place: NodeFiles) -> None:
+        """Raise GroupError if the script has left nothing to compare, or in an extra arm, no global model."""
+        script, arm = script_at(self._job, place), self._job.arm
+        require_result(script, place.run_folder)
+        if arm.name in self._scenario.report.extra_arms and self._scenario.of_arm(arm).global_model:
+            for why in of_global_model(place.site, SiteHistory.read(place.events)):
+                raise GroupError(f"at site {place.site}, {why}")
 
     def start_if_ready(self) -> None:
         """Let the scripts train, once all have joined and their nodes have connected."""
