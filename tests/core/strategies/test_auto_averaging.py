@@ -533,3 +533,16 @@ def test_the_reason_for_no_final_mean_is_the_one_that_is_known(
     while site.codistiller.ending.combine(lambda: float(site.validate()), site.num_steps) is None:
         pass
     assert [each.why[: len(why)] for each in site.told(FinalMeanTried)] == [why]
+
+
+def test_a_site_that_has_ruined_its_own_weights_ends_with_those_of_the_neighbour_that_it_suspects() -> None:
+    board = MemoryBoard()
+    site, other = Site(board, "a", "b"), Site(board, "b", "")
+    train(100, site, other)
+    site.model[0].bias.data.fill_(-1e4)  # no unit is active, with or without a mean
+    site.model[2].bias.data.zero_()
+    train(20, other, site)
+    trials = site.codistiller._strategies[1]._trials
+    trials.refused.add("b"), trials.suspected.add("b")
+    assert site.codistiller.try_final_mean(lambda: float(site.validate()))
+    assert site.told(WeightsAdopted)[-1].teacher == "b" and site.validate() < 0.8

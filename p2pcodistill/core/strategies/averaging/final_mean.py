@@ -32,6 +32,8 @@ from p2pcodistill.core.telemetry.training_events import (
     WeightsKept,
 )
 
+_LEFT_OUT = "was left out of the last mean, too"
+
 
 class FinalMean:
     """Chooses the final weights of a student that has made `num_steps` updates. Every rank has to make the same calls.
@@ -74,8 +76,10 @@ class FinalMean:
         reasons = {name: self._why_not(name) for name in self._bank.teachers}
         names = [name for name, why in reasons.items() if not why]
         has_mean = any(map(self._trials.is_like, names))
-        has_choice = bool(names or self._fresh.buffers()) or self._trials.recent is not None
-        has_changed = has_choice and self._choose(names, evaluate)
+        # A distance does not show which of two sites has diverged, so these are still tried alone.
+        suspects = [name for name, why in reasons.items() if why == _LEFT_OUT and self._trials.is_auto]
+        has_choice = bool(names or suspects or self._fresh.buffers()) or self._trials.recent is not None
+        has_changed = has_choice and self._choose(names, suspects, evaluate)
         if not has_mean:
             why = "; ".join(f"{name} {why or self._trials.why_unlike(name)}" for name, why in reasons.items())
             self._report(FinalMeanTried(self._num_steps, [], None, None, False, why))
@@ -103,11 +107,7 @@ class FinalMean:
             return self._trials.why_unlike(name)
         if name in self._limits.expired:
             return "is too old by now, or not trusted any more"
-        return (
-            "was left out of the last mean, too"
-            if name in self._trials.refused & self._trials.suspected
-            else ""
-        )
+        return _LEFT_OUT if name in self._trials.refused & self._trials.suspected else ""
 
     def _why_not(self, name: str) -> str:
         """Why the weights of this teacher are not tried; empty if they are."""
@@ -122,11 +122,11 @@ class FinalMean:
         is_early &= not self._has_ended(name)
         return self._why_never(name) or (f"was only at step {version.step}" if is_early else "")
 
-    def _choose(self, names: list[str], evaluate: Evaluate) -> bool:
+    def _choose(self, names: list[str], suspects: list[str], evaluate: Evaluate) -> bool:
         """Leave the best candidate in the student. Returns whether the student has changed."""
         step, recent = self._num_steps, self._trials.recent
         self._take_those_of_rank_zero()
-        for name in names:
+        for name in (*names, *suspects):
             self._bank.gather(name, but=self._owners.rank_of)
         first = own = self._copy_to_host()
         first_loss = self._loss(evaluate)
@@ -143,7 +143,7 @@ class FinalMean:
         # The teachers of each candidate, and whether the student is part of it.
         alike = [name for name in names if self._trials.is_like(name)]
         candidates = [(alike, True)] if alike else []
-        candidates += [([name], False) for name in names if self._trials.is_auto]
+        candidates += [([name], False) for name in (*names, *suspects) if self._trials.is_auto]
         # The candidate's running statistics suit sites with like data, and the student's own suit unlike ones.
         losses, statistics = {}, {}
         for index, (teachers, has_own) in enumerate(candidates):
@@ -162,7 +162,7 @@ class FinalMean:
             if not has_own:
                 version = self._bank.versions[teachers[0]]
                 self._report(WeightsAdopted(step, teachers[0], *version, losses[best], own_loss))
-            if teachers[0] not in alike:
+            if not self._trials.is_like(teachers[0]):
                 self._link.start.adopt(self._bank.teachers[teachers[0]].start, self._student.read())
         self._set_statistics(own_fresh if best is None else statistics.get(best, []))
         share_statistics(self._context)
