@@ -202,10 +202,14 @@ class Node(Generic[ConfigT, StateT]):
         not know of the end at all."""
         state, name = self.state, role.name
         has_taken_part = leaves_weights(role, has_published=bool(self._store.frames(name)))
-        if state.has_finished and state.state not in ("failed", "restarting") and has_taken_part:
+        if self._log_shows_finish() and has_taken_part:
             # Only a script can come without training checkpoints. A shortfall may need all members to run again.
             is_complete = self._config.has_own_training and not ending_of(state).shortfalls
             self._store.save_finish((name, *state.teachers) if is_complete else ())
+
+    def _log_shows_finish(self) -> bool:
+        state = self.state
+        return state.has_finished and not state.is_interrupted and state.state not in ("failed", "restarting")
 
     # --- lifecycle -------------------------------------------------------------------------------------------------
 
@@ -372,6 +376,8 @@ class Node(Generic[ConfigT, StateT]):
                 )
                 await _until(self._stop.requested, lingering)
                 await self._deliver()
+        elif self._stop.is_pressed and self._log_shows_finish():  # the script was past its training
+            await site.feed(gossip.TrainingFinished())
         await self._leave(has_failed=False)
         self._folder.job_finished.unlink(missing_ok=True)  # the next start is meant for another job
         if self._stop.is_pressed:

@@ -1,6 +1,7 @@
 """A real node around its site, with workers that finish at once."""
 
 import asyncio
+import json
 import signal
 
 import pytest
@@ -8,15 +9,21 @@ from core.node.worlds import IDENTITIES, KEYS
 from helpers.patience import GENEROUS_S
 
 from p2pcodistill.assembly.config import NodeConfig, PeerConfig
+from p2pcodistill.core.gossip import finished_run
+from p2pcodistill.core.gossip.provenance import Standing
+from p2pcodistill.core.group.link_messages import EventHappened
 from p2pcodistill.core.node import Node, Outcome, process
+from p2pcodistill.core.telemetry.node_events import GroupExited, GroupStarted
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.training_events import AttemptBegun, TrainingEnded, TrainingStarted
 from p2pcodistill.services.features import FEATURES
 
 
 class Workers:
     is_heard = False
 
-    def __init__(self, _config, _plan, folder, _events, _stop, hooks):
-        self.outbox, self.hooks = folder.outbox, hooks
+    def __init__(self, _config, _plan, folder, events, stop, hooks):
+        self.outbox, self.events, self.stop, self.hooks = folder.outbox, events, stop, hooks
 
     async def send(self, message):
         pass
@@ -65,3 +72,40 @@ async def test_a_signal_ends_the_lingering(make_node, monkeypatch):
     monkeypatch.setattr(process, "linger", interrupted)
     async with asyncio.timeout(GENEROUS_S):
         assert await node.run() == Outcome("stopped", 128 + signal.SIGTERM)
+
+
+@pytest.mark.parametrize(("num_before_stop", "has_finished"), [(0, False), (2, False), (3, True)])
+async def test_only_an_end_before_the_stop_finishes_the_run(
+    make_node, monkeypatch, num_before_stop, has_finished
+):
+    told = [
+        TrainingStarted(0, 150, 9, 1, "cpu", ""),
+        AttemptBegun(1, False, "script"),
+        TrainingEnded(150, True, 0.0, 1.0),
+    ]
+
+    async def run(self):
+        await self.hooks.begin_launch()
+        self.events.write(GroupStarted(0, 1, 1))
+        for event in (*told[:num_before_stop], None, *told[num_before_stop:]):
+            if event is None:
+                self.stop.press(signal.SIGINT)
+            else:
+                await self.hooks.hear(EventHappened(to_record(event)))
+        self.events.write(GroupExited(0, None))
+        return False
+
+    async def run_nothing(self):
+        self.stop.press(signal.SIGINT)
+        return False
+
+    for module in (process, finished_run):  # as if it had published
+        monkeypatch.setattr(module, "leaves_weights", lambda *_, **__: True)
+    for launch in (run, run_nothing, run_nothing):
+        monkeypatch.setattr(Workers, "run", launch)
+        node = make_node(0.0)
+        assert await node.run() == Outcome("stopped", 130) and node.state.has_finished
+        record = json.loads((node.run_folder / "store" / "site.json").read_text())
+        ((_, standing),) = record["attempts"]["own"]
+        assert (record["finished_with"] is not None) == has_finished
+        assert Standing.decode(bytes.fromhex(standing)).has_finished == has_finished

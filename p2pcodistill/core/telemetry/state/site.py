@@ -197,6 +197,8 @@ class CoreState:
     _num_frame_bytes: int | None = None
     has_finished: bool = False
     """Whether training is over."""
+    is_interrupted: bool = False
+    """Whether a signal has stopped the last launch before that. It may have a result, but the run may begin again."""
     abandoned: str | None = None
     """Why the run will not be resumed."""
     is_refused: bool = False
@@ -368,7 +370,10 @@ class CoreState:
                 self.stalled = event
             case AdmissionAwaited():
                 self.state, self.admission_awaited = "admission", printable(event.in_words)
-            case NodeStopping() | MembersChanged(restarts=True):
+            case NodeStopping():
+                self.state = "stopping"
+                self.is_interrupted |= not self.has_finished
+            case MembersChanged(restarts=True):
                 self.state = "stopping"
             case RunAbandoned():
                 self.state, self.abandoned = "stopping", printable(event.in_words)
@@ -411,7 +416,7 @@ class CoreState:
                 self.state, self.awaited, self.has_finished = "no job", event, False
             case GroupStarted():
                 self.state = "starting"
-                self.has_finished = self.only_evaluates = self.is_refused = False
+                self.has_finished = self.only_evaluates = self.is_refused = self.is_interrupted = False
                 self.ended_ahead, self._unpublished_step = None, 0
                 self.warnings.clear()
             case GroupJoined():
