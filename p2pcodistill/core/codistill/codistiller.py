@@ -528,6 +528,7 @@ class CoreCodistiller:
         self._stopwatch.switch("training")
         self._begin_log()
         self._num_steps += 1
+        self.ending.note_update()
         num_tokens = self._progress.end_update(num_tokens, self._ranks)
         self._checks.after_update(self._num_steps)
         self._start.after_update()

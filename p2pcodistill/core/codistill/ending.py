@@ -93,7 +93,7 @@ class Ending:
         self._averages = any(each.has_ending and each.tries_weights for each in strategies)
         self._running: Iterator[None] | None = None
         self._conclusion, self._is_compared = conclusion, is_compared
-        self._is_unpublished = self._has_trainer = self._has_changed = False
+        self._is_unpublished = self._has_trainer = self._has_changed = self._has_updated = False
         self._ended_step: int | None = None  # a restart from its weights does not choose again
         self._concluded_step: int | None = None
         self._state = RunState.NEW
@@ -107,6 +107,10 @@ class Ending:
     def note_progress(self, done_share: float | None, *, is_last: bool = False) -> None:
         """So much of the planned length is done, if that is known."""
         self._enter(after_step(done_share, is_last=is_last))
+
+    def note_update(self) -> None:
+        """This launch has trained, so a file of an earlier one is not its result, even after the same step."""
+        self._has_updated = True
 
     def leave_loop(self, *, has_failed: bool = False) -> None:
         """The script makes no more updates."""
@@ -239,7 +243,8 @@ class Ending:
             return
         self._concluded_step = step
         is_partial = collaboration.stop_requested and bool(self._combiners)
-        if is_partial and self._context.ranks.broadcast_object(self._conclusion.is_written(step)):
+        may_keep_earlier = is_partial and not self._has_updated
+        if may_keep_earlier and self._context.ranks.broadcast_object(self._conclusion.is_written(step)):
             return  # that one may have the others' last weights
         has_changed = self._has_changed and not self._has_trainer
         has_file = self._conclusion.write(step, has_changed=has_changed, is_partial=is_partial)

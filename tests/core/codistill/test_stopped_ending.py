@@ -81,9 +81,18 @@ def test_a_script_that_obeys_the_stop_has_none_even_beyond_its_plan(tmp_path, nu
     assert site.end() == (False, False) and not site.exchange.published[-1].is_last
 
 
-def test_a_stopped_ending_does_not_replace_the_result_of_an_earlier_one(tmp_path):
-    assert Site(tmp_path).train(4).end() == (True, True)
-    assert Site(tmp_path, seed=1).stop().train(4).end() == (False, True)
+@pytest.mark.parametrize("num_updates", [0, 1, 4])
+def test_a_stopped_ending_only_replaces_an_earlier_result_if_its_launch_has_trained(tmp_path, num_updates):
+    first, second = Site(tmp_path).train(4 - num_updates), Site(tmp_path, seed=1)
+    if num_updates < 4:
+        second.codistiller.load_state_dict(first.codistiller.state_dict())
+    assert first.train(num_updates).end() == (True, True)
+    assert second.stop().codistiller._stop_vote.poll()
+    second.train(num_updates).codistiller.finish()
+    second.codistiller.close()
+    load_weights(loaded := nn.Sequential(linear(9)), tmp_path)
+    assert not torch.equal(first.model[0].weight, second.model[0].weight)
+    assert torch.equal(loaded[0].weight, (second if num_updates else first).model[0].weight)
 
 
 def test_close_ends_a_run_early_unless_an_error_has_led_to_it(tmp_path):
