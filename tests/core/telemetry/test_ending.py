@@ -21,6 +21,7 @@ from p2pcodistill.core.telemetry.node_events import (
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.state.ending import ending_of, has_declined_all
 from p2pcodistill.core.telemetry.training_events import (
+    AttemptBegun,
     EvaluatingStarted,
     FinalMeanTried,
     SnapshotSkipped,
@@ -252,3 +253,47 @@ def test_a_kept_model_that_is_a_neighbours_is_called_so(step: int, is_mean_kept:
     assert told == [Naming("kept the weights of tokyo", "0.500", "1.000")] * (
         step == 1000 and not is_mean_kept
     )
+
+
+ADOPTED = WeightsAdopted(0, "tokyo", 1, 0, None, None)
+ABORTED = [
+    PeerConnected("tokyo"),
+    AttemptBegun(1, False, ""),
+    PUBLISHED,
+    SWAPPED,
+    ADOPTED,
+    WeightsAveraged(200, "tokyo", 1, 100, 1.0, 2.0),
+    StepMeasured(900, 1.0, None, 0.1, 1.0, 0.0, 1.0),
+    FinalMeanTried(900, ["tokyo"], 2.0, 1.0, True),
+    NodeStopping("SIGINT"),
+    started(),
+]
+
+
+@pytest.mark.parametrize("is_node_new", [True, False])
+@pytest.mark.parametrize("early", [[], [ANNOUNCED, TeacherSwapped(0, "tokyo", 1, 100), ADOPTED, PUBLISHED]])
+def test_an_attempt_from_step_0_counts_only_its_own_launch(early: list[Event], is_node_new: bool) -> None:
+    launch = [
+        GroupStarted(0, 1, 1),
+        *early,
+        TrainingStarted(0, 1000, 9, 1, "cpu", ""),
+        AttemptBegun(2, False, ""),
+    ]
+    before = ABORTED if is_node_new else [*ABORTED[:-2], GroupExited(1, 1.0)]
+    heard = [] if is_node_new else [PeerConnected("tokyo"), ANNOUNCED]
+    again, fresh = state_after(*before, *launch), state_after(*heard, *launch)
+    assert ending_of(again) == ending_of(fresh) and ending_of(again).is_fault == (not early)
+    counted, expected = (
+        replace(of.learning.of("tokyo"), heard_s=[], in_use_since_s=None) for of in (again, fresh)
+    )
+    assert counted == expected
+    assert (again.final_mean, again.adopted, again.num_published) == (
+        (None, ADOPTED, 1) if early else (None, None, 0)
+    )
+
+
+@pytest.mark.parametrize("begun", [[AttemptBegun(1, True, "")], []], ids=["resumed", "older release"])
+def test_other_launches_go_on_counting(begun: list[Event]) -> None:
+    state = state_after(*ABORTED, GroupStarted(0, 1, 1), *begun)
+    assert (state.learning.of("tokyo").num_averaged, state.adopted, state.num_published) == (1, ADOPTED, 1)
+    assert state.final_mean is not None and not ending_of(state).is_fault

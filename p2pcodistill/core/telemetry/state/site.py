@@ -50,6 +50,7 @@ from p2pcodistill.core.telemetry.state.teachers import TeacherTracker
 from p2pcodistill.core.telemetry.state.times import TimeTotals
 from p2pcodistill.core.telemetry.state.totals import TrafficTotals
 from p2pcodistill.core.telemetry.training_events import (
+    AttemptBegun,
     EndedAhead,
     Evaluated,
     EvaluatingStarted,
@@ -167,7 +168,7 @@ class CoreState:
     """Empty, like `teachers`, if the log does not say who of the neighbours is what."""
     connected_peers: set[str] = field(default_factory=set)
     known_peers: set[str] = field(default_factory=set)
-    """Peers that have been connected at any time."""
+    """Peers that have been connected at any time, except for those that only an earlier attempt has met."""
     finished_peers: set[str] = field(default_factory=set)
     """Peers that have left because their training is over."""
     last_peers: set[str] = field(default_factory=set)
@@ -216,7 +217,9 @@ class CoreState:
     adopted: WeightsAdopted | None = None
     """When a teacher's weights last replaced the site's."""
     num_published: int = 0
-    """Checkpoints that this site has published."""
+    """Checkpoints that this site has published in its last attempt."""
+    _num_published_earlier: int = 0  # before this launch
+    _is_mean_earlier: bool = False
     published_s: float | None = None
     """When it published the last one."""
     unpublished: str | None = None
@@ -418,7 +421,10 @@ class CoreState:
                 self.state = "starting"
                 self.has_finished = self.only_evaluates = self.is_refused = self.is_interrupted = False
                 self.ended_ahead, self._unpublished_step = None, 0
+                self._num_published_earlier, self._is_mean_earlier = self.num_published, True
                 self.warnings.clear()
+            case AttemptBegun(is_resumed=False):
+                self._forget_earlier_attempts()
             case GroupJoined():
                 self.has_joined = True
             case StateKept() | TrainingCheckpointed():
@@ -468,7 +474,7 @@ class CoreState:
             case WeightsAdopted():
                 self.adopted = event
             case FinalMeanTried():
-                self.final_mean, self.mean_awaited = event, None
+                self.final_mean, self.mean_awaited, self._is_mean_earlier = event, None, False
             case Refused() if self.is_expected(event):
                 pass
             case Refused():
@@ -483,6 +489,18 @@ class CoreState:
                 self._refuse(
                     teacher, event.reason, f"teacher {teacher} of step {event.teacher_step}: {event.why}"
                 )
+
+    def _forget_earlier_attempts(self) -> None:
+        """Keep only what this launch has counted. `learning` has done so already."""
+        self.num_published -= self._num_published_earlier
+        self._num_published_earlier, self.mean_awaited = 0, None
+        self.known_peers &= self.learning.met_peers | self.connected_peers
+        if not self.num_published:
+            self.published_s = None
+        if self._is_mean_earlier:
+            self.final_mean = None
+        if all(teacher.adopted_step is None for teacher in self.learning.teachers.values()):
+            self.adopted = None
 
     @property
     def kept_neighbour(self) -> WeightsAdopted | None:

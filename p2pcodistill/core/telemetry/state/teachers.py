@@ -15,6 +15,7 @@ from p2pcodistill.core.telemetry.node_events import (
     VersionAnnounced,
 )
 from p2pcodistill.core.telemetry.training_events import (
+    AttemptBegun,
     BurnInPlanned,
     FinalMeanAwaited,
     FinalMeanTried,
@@ -201,13 +202,36 @@ class TeacherTracker:
     _num_steps: int = 0
     _loaded: set[str] = field(default_factory=set)  # in this launch
     _gated_earlier: set[str] = field(default_factory=set)  # before this launch
+    _launch: TeacherTracker | None = None
+    """What this launch alone has counted, until it tells whether it resumes an attempt."""
 
     def of(self, name: str) -> TeacherState:
         """What is known of this teacher."""
         return self.teachers.setdefault(name, TeacherState())
 
     def update(self, event: Event, time_s: float = 0.0) -> None:
-        """Take `event`, which was recorded at `time_s`, into account; most kinds change nothing."""
+        """Take `event`, which was recorded at `time_s`, into account; most kinds change nothing. An attempt
+        that begins anew drops what earlier launches have counted."""
+        match event:
+            case NodeStarted():
+                self._launch = TeacherTracker()
+            case GroupStarted():  # what the node has heard is not told again
+                known = self._launch or self
+                heard = {
+                    name: TeacherState(announced=each.announced, heard_s=[*each.heard_s])
+                    for name, each in known.teachers.items()
+                }
+                self._launch = TeacherTracker(heard, 0, self.burn_in_steps, {*known.met_peers})
+            case AttemptBegun():
+                launch, self._launch = self._launch, None
+                if launch is not None and not event.is_resumed:
+                    self.teachers = {name: launch.of(name) for name in self.teachers}
+                    self.step, self.met_peers = launch.step, launch.met_peers
+        self._take(event, time_s)
+        if self._launch is not None:
+            self._launch._take(event, time_s)
+
+    def _take(self, event: Event, time_s: float) -> None:
         match event:
             case StepMeasured() | StepsCounted():
                 self.step = event.step
