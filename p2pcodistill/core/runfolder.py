@@ -34,6 +34,7 @@ import fcntl
 import json
 import os
 import shutil
+import sys
 import tempfile
 import time
 import zlib
@@ -168,15 +169,15 @@ class RunPaths:
         self.aside = self.training / ASIDE_FOLDER
         self.model = path / "model.safetensors"
 
-    def set_aside(self, *also: Path) -> None:
+    def set_aside(self, *also: Path) -> Path | None:
         """Move the training checkpoints, and `also` these paths, into a new folder of `aside`. The saved models stay in
-        use until new ones replace them, so they are linked there. Raises OSError."""
+        use until new ones replace them, so they are linked there. Returns that folder, if one was needed. Raises OSError."""
         moved = sorted(
             {*self.training.glob("step-*"), self.training / OWN_PROGRESS_FOLDER, *also} - {self.aside}
         )
         linked = [path for pattern in _SAVED_MODELS for path in self.path.glob(pattern)]
         if not (found := [path for path in (*linked, *moved) if path.exists()]):
-            return
+            return None
         self.aside.mkdir(parents=True, exist_ok=True)
         folder = Path(tempfile.mkdtemp(prefix=time.strftime("%Y%m%d-%H%M%S-"), dir=self.aside))
         (folder / _TRAINING).mkdir()
@@ -190,6 +191,7 @@ class RunPaths:
                 _link(path, target)
         for changed in (folder / _TRAINING, folder, self.aside, self.training):
             sync(changed)
+        return folder
 
 
 def _link(source: Path | str, target: Path | str) -> None:
@@ -254,8 +256,12 @@ class RunFolder(RunPaths):
 
     def _clear_start(self, description: Mapping[str, Any]) -> None:
         """The store only has what other sites have sent, which stays of use to the same site in the same run."""
-        left = [path for pattern in _OF_A_START for path in self.path.glob(pattern)]
-        self.set_aside(*left, *([] if _is_same_site(_recorded(self.path), description) else [self.store]))
+        left = [path for pattern in _OF_A_START for path in self.path.glob(pattern) if path != self.aside]
+        store = [] if _is_same_site(_recorded(self.path), description) else [self.store]
+        if (folder := self.set_aside(*left, *store)) and left:  # at once, since this start may fail, too
+            sys.stderr.write(
+                f"p2pcodistill: the settings have changed, so the files of the earlier start are now in {folder}\n"
+            )
 
     def close(self) -> None:
         """Release the lock."""

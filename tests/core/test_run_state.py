@@ -139,3 +139,18 @@ def test_the_stored_log_of_an_unfinished_script_shows_no_finished_run() -> None:
         3,
         False,
     ) and "no result" in state.failure
+
+
+def test_a_correction_names_the_folder_if_it_sets_aside_more_than_the_store(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    started(tmp_path)
+    (tmp_path / "training/notes.txt").touch()
+    correct(tmp_path)
+    (moved,) = tmp_path.glob("training/set-aside/*/training/notes.txt")
+    (line,) = capsys.readouterr().err.splitlines()
+    assert str(moved.parents[1]) in line
+    (tmp_path / "store").mkdir()
+    correct(tmp_path, FIRST)
+    correct(tmp_path, FIRST | {"run": "another"})
+    assert not (tmp_path / "store").exists() and not capsys.readouterr().err
