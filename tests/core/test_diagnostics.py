@@ -99,4 +99,5 @@ def test_no_code_of_the_ranks_has_a_channel_of_its_own() -> None:
         for path in (package / folder).rglob("*.py")
         if channel.search(path.read_text(encoding="utf-8"))
     }
-    assert found == {"core/diagnostics.py", "core/telemetry/training_events.py"}
+    of_node = {"core/node/workers/supervise.py"}  # it speaks for ranks that never join
+    assert found - of_node == {"core/diagnostics.py", "core/telemetry/training_events.py"}

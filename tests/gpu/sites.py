@@ -30,7 +30,7 @@ from p2pcodistill.core.group.link_messages import (
 )
 from p2pcodistill.core.group.machine import submit
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.training_events import StepsCounted
+from p2pcodistill.core.telemetry.training_events import StepsCounted, TimeSpent
 
 NAMES = ("berlin", "tokyo")
 INTERVAL_STEPS = 12
@@ -96,7 +96,7 @@ class Wire(exchange.GroupExchange):
         return super().prepare(offer)
 
     def report(self, event: Event) -> None:
-        self.num_uses += not isinstance(event, StepsCounted)  # which goes by the clock
+        self.num_uses += not isinstance(event, StepsCounted | TimeSpent)  # which go by the clock
         super().report(event)
 
     def settle(self) -> None:

@@ -20,10 +20,12 @@ import p2pcodistill
 from p2pcodistill.core import strategies
 from p2pcodistill.core.models.forward import map_tensors
 from p2pcodistill.core.strategies import base
+from p2pcodistill.core.validation.judge import Judge
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated import global_model
 
 FedProx = runpy.run_path(str(Path(__file__).parents[2] / "examples" / "fedprox.py"))["FedProx"]
+
 NUM_STEPS = INTERVAL_STEPS + 8
 LOSSES = {
     "classes": lambda logits, labels: F.cross_entropy(logits, labels),
@@ -182,6 +184,14 @@ def train(sites, way, monkeypatch, second_device="cuda:0"):
     (kind,) = (kind for kind in all_strategies() if kind.__name__ == way.strategy)
     set_up, setup = [], kind.setup
     monkeypatch.setattr(kind, "setup", lambda self, context: (set_up.append(self), setup(self, context)))
+    asking = Judge.asking
+
+    def ask(judge, *purpose):  # a step in which the site validates is no plain one
+        for wire in sites.wires.values():
+            wire.num_uses += 1
+        return asking(judge, *purpose)
+
+    monkeypatch.setattr(Judge, "asking", ask)
     scripts = {name: Script(sites, name, way, second_device) for name in NAMES}
     assert len(set_up) == len(NAMES)
     losses_before = [script.evaluate() for script in scripts.values()]

@@ -63,8 +63,8 @@ def test_each_arm_is_tried_with_each_combination_that_it_can_have() -> None:
         for arm in trials.arms
     ]
     assert tried == [
-        *(("alone", rate, 0.0, "fitted") for rate in RATES),
-        *(("smoothed", rate, share, "fitted") for rate in RATES for share in (0.0, 0.1)),
+        *(("alone", rate, 0.0, "auto") for rate in RATES),
+        *(("smoothed", rate, share, "auto") for rate in RATES for share in (0.0, 0.1)),
         *(("codistilled", rate, 0.0, weight) for rate in RATES for weight in (0.5, 1.0)),
     ]
     assert len({arm.name for arm in trials.arms}) == len(trials.arms)

@@ -193,8 +193,7 @@ class CoreCodistiller:
         no_teachers = TeacherBank(part, (), forward_stateless)
         no_gate = Gate((), config.gate_margin, no_teachers.device, criterion=criterion, loss=config.loss)
         self._stopwatch = Stopwatch(clock, no_teachers.device)
-        self.time_log: TimeLog | None = None
-        """Tells the node what the time has gone into, once `tell_times` has been called."""
+        self._time_log: TimeLog | None = None
         forward = functools.partial(call_plainly, forward) if forward else forward_stateless
         judge_of = functools.partial(
             Judge,
@@ -275,8 +274,15 @@ class CoreCodistiller:
         )
 
     def tell_times(self) -> None:
-        """For a site whose clock is real: tell the node, until `close`, what the run's time goes into."""
-        self.time_log = TimeLog(self._stopwatch, self.report, self.context.clock)
+        """For a site whose clock is real: tell the node, until `stop_timing`, what the run's time goes into."""
+        self._time_log = TimeLog(self._stopwatch, self.report, self.context.clock)
+
+    def stop_timing(self) -> None:
+        """The run is over: tell the node of the rest of its time."""
+        self._stopwatch.switch(None)
+        time_log, self._time_log = self._time_log, None
+        if time_log is not None:
+            time_log.tell(self._num_steps, is_last=True)
 
     def _make_conclusion(self) -> Conclusion:
         return Conclusion()
@@ -557,8 +563,8 @@ class CoreCodistiller:
     def _note_state(self) -> None:
         """Whatever a script does once the training has ended is not the run's time."""
         self._stopwatch.switch("waiting" if self.is_held else None if self._has_ended else "training")
-        if self.time_log is not None:
-            self.time_log.tell(self._num_steps)
+        if self._time_log is not None:
+            self._time_log.tell(self._num_steps)
 
     @property
     def _planned_steps(self) -> int:
@@ -965,9 +971,7 @@ class CoreCodistiller:
                 self._checks.before_close(self._num_steps)
         self.validations.is_closed = True
         self._collaboration.close()
-        self._stopwatch.switch(None)
-        if self.time_log is not None:
-            self.time_log.tell(self._num_steps, is_last=True)
+        self.stop_timing()
         if self._exchange is not None:
             is_finished = self.ending.is_over and not has_failed
             self._log.end(self._num_steps, is_finished=is_finished, exchange_s=self.exchange_s)

@@ -330,6 +330,7 @@ class Training:
             self.ending.save_results(self.kept_model, has_steps=False)
         if finished and self.saves_model:
             self.final_mean.conclude()
+        self._codistiller.stop_timing()
         self.report(TrainingEnded(self._step, finished, self._codistiller.exchange_s, self._duration_s))
 
     # --- for phases, and for the arms of simulations ---------------------------------------------------------------------

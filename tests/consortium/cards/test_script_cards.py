@@ -23,7 +23,9 @@ from p2pcodistill.consortium.cards.card import Card
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.group.program import digest_script
 from p2pcodistill.core.node import Node, process
+from p2pcodistill.core.node.workers import supervise
 from p2pcodistill.core.node.workers.traceback_type import exception_in
+from p2pcodistill.core.run_state import RunState
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingStarted
 from p2pcodistill.errors import CrashLoopError
 from p2pcodistill.federated.cross_site.events import ModelTested
@@ -39,6 +41,9 @@ FRAMES = 'Traceback (most recent call last):\n  File "t.py", line 1, in <module>
 @pytest.fixture(autouse=True)
 def quick_cards(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process, "keep_freed_buffers", lambda: None)
+    monkeypatch.setattr(
+        supervise.Supervisor, "_state_at_exit", lambda *_: RunState.ADVANCED
+    )  # no script joins
     monkeypatch.setattr(cards, "MIN_INTERVAL_S", 0.05)
     monkeypatch.setattr(cards, "INTERVAL_PER_MEMBER_S", 0.0)
     monkeypatch.setattr(cards, "DELIVERY_TIMEOUT_S", GENEROUS_S)

@@ -32,12 +32,14 @@ def replicas_get_a_large_tensor_piece_by_piece(rank: int) -> None:
     model = nn.Linear(5, 6)
     sent = {"weight": torch.arange(30.0).view(6, 5).half(), "bias": torch.arange(6.0)}
     known = {name: each if rank == 1 else each.to("meta") for name, each in sent.items()}
-    transfers = Transfers(ModelPart.of(model), sent, Ranks(dist.group.WORLD))
+    transfers = Transfers(part := ModelPart.of(model), sent, Ranks(dist.group.WORLD))
     with (
         mock.patch("p2pcodistill.core.distributed.transfers._PIECE_NUMBERS", 8),
         mock.patch.object(transfers, "_empty", wraps=transfers._empty) as allocate,
     ):
-        model.load_state_dict(dict(transfers.distribute(known, dict.fromkeys(sent, 1))), strict=False)
+        model.load_state_dict(
+            dict(transfers.distribute(known, dict.fromkeys(sent, 1), into=part)), strict=False
+        )
     assert all(torch.equal(each, sent[name].float()) for name, each in model.state_dict().items())
     assert [call.args[0] for call in allocate.mock_calls] == ([] if rank == 1 else [8, 8, 8, 6, 6])
 

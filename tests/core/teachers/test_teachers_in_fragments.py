@@ -83,6 +83,8 @@ class Walker:
         self._name, self._run = name, run
         self.model = make_model(*run.shapes.get(name, ()))
         self.codistiller = join(self.model)
+        if run.trusts_stored:
+            self.codistiller.context.link._attempt.trust(run.nodes)
         self._generator = torch.Generator().manual_seed(ord(name) + 1000 * len(run.launches))
         run.launches.append(name)
         self._launch = run.launches.count(name)
@@ -122,6 +124,7 @@ class Run:
     ) -> None:
         self.shapes: dict[str, tuple[int, ...]] = {}
         self.starting: set[str] = set()
+        self.trusts_stored = False  # as a student does that resumes, although its teacher is down
         self.step_size = 0.01
         self.averages = "averaging_share" in (table or {})
         self.ruined: tuple[str, int] | None = None
@@ -232,6 +235,7 @@ def test_a_teacher_that_dies_between_two_fragments_leaves_its_last_version(
     assert run.copies.students["a"].codistiller.teacher_versions["b"] == whole_version
     run.nodes["a"].kill()
     run.taught.clear()
+    run.trusts_stored = True
     run.go(3.0, "ac")
     assert run.versions("a", "b") == run.versions("c", "b") == [whole_version]
     run.go(4.0, "b")
@@ -339,6 +343,7 @@ def test_a_run_that_was_stored_in_whole_frames_goes_on() -> None:
     for node in run.nodes.values():
         node.kill()
     run.taught.clear()
+    run.trusts_stored = True
     run.go(1.0, "a")
     assert run.versions("a", "b") == [(1, 8)] and run.nodes["a"].store.chain("b")[-1].part is Part.WHOLE
     run.go(3.0, "b")

@@ -168,7 +168,7 @@ def test_a_member_with_another_frozen_backbone_is_refused(published: str) -> Non
     berlin, tokyo = pair(first, second, {"published": published})
     train(berlin, tokyo)
     assert torch.equal(first.backbone.weight, before)
-    assert any(word in berlin.codistiller.global_model.refused["tokyo"] for word in ("Frozen", "freeze"))
+    assert any(word in berlin.codistiller.global_model.refused["tokyo"] for word in ("frozen", "freeze"))
 
 
 THRESHOLDS = {
