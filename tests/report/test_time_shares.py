@@ -164,3 +164,8 @@ def test_only_the_largest_share_gets_advice() -> None:
     state = state_after(FITTED, *PUBLISHED, spent(training=100, teachers=100, exchanges=200))
     (line,) = time_lines(state, config_of({}))
     assert "exchange_interval_steps" in line and "--average" not in line
+
+
+def test_a_stored_log_tells_its_time_and_its_idle_neighbour() -> None:
+    state = read_state(Path(__file__).with_name("stored-time.jsonl"))
+    assert state.times.seconds["training"] == 8 and state.learning.teachers["lagos"].teaching_since is None

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
+from pathlib import Path
 
 import pytest
 import torch
@@ -112,3 +114,10 @@ def test_a_resumed_run_has_no_new_extra_passes() -> None:
     resumed = Run(10.0)
     resumed.budget.load_state_dict(Run(10.0).train(100, "fit", extra_share=1.0).budget.state_dict())
     assert not resumed.train(100, "fit", extra_share=1.0).counts
+
+
+def test_a_stored_budget_has_its_debts() -> None:
+    run = Run(10.0)
+    run.budget.load_state_dict(json.loads(Path(__file__).with_name("stored-budget.json").read_text()))
+    assert not run.train(1000, "fit", extra_share=1.0).counts
+    assert run.train(300, "fit", extra_share=1.0).counts == {"fit": 1}

@@ -43,7 +43,6 @@ from p2pcodistill.core.telemetry.training_events import (
     TeacherExpired,
     TeacherGated,
     TeacherSwapped,
-    TimeSpent,
     TrainingCheckpointed,
     TrainingEnded,
     TrainingStarted,
@@ -466,7 +465,7 @@ def test_a_finished_run_that_is_started_again_evaluates_and_publishes_once_more(
     val_loss = [event.val_loss for event in stub_node.events if isinstance(event, Evaluated)][-1]
     crashes = crash_at(monkeypatch, 0)
     assert_same_model(run(spec), model_tensors)
-    _counted, evaluated, ended = (event for event in stub_node.events if not isinstance(event, TimeSpent))
+    _counted, _begun, evaluated, _spent, ended = stub_node.events
     assert isinstance(evaluated, Evaluated) and (evaluated.step, evaluated.val_loss) == (12, val_loss)
     assert isinstance(ended, TrainingEnded) and ended.finished and ended.step == 12
     assert [frame.step for frame in stub_node.frames] == [12]
