@@ -22,7 +22,9 @@ from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.node_events import FramePublished, GroupJoined, GroupStarted, NodeStarted
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.state.saving import saved
+from p2pcodistill.core.telemetry.state.times import TimeTotals
 from p2pcodistill.core.telemetry.training_events import (
+    AttemptBegun,
     EvaluatingStarted,
     TeachersAwaited,
     TeacherSwapped,
@@ -169,3 +171,12 @@ def test_only_the_largest_share_gets_advice() -> None:
 def test_a_stored_log_tells_its_time_and_its_idle_neighbour() -> None:
     state = read_state(Path(__file__).with_name("stored-time.jsonl"))
     assert state.times.seconds["training"] == 8 and state.learning.teachers["lagos"].teaching_since is None
+
+
+@pytest.mark.parametrize(("is_resumed", "waiting_s"), [(True, 60.0), (False, 0.0)])
+def test_the_time_of_an_aborted_attempt_does_not_count(is_resumed: bool, waiting_s: float) -> None:
+    times = TimeTotals()
+    times.update(TimeSpent(5, 1.0, 0.0, 0.0, 0.0, 60.0), 0.0)
+    times.update(AttemptBegun(1, is_resumed, ""), 0.0)
+    times.update(TimeSpent(5, 1.0, 0.0, 0.0, 0.0, 0.0), 0.0)
+    assert times.seconds["waiting"] == waiting_s

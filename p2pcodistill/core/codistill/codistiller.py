@@ -641,8 +641,7 @@ class CoreCodistiller:
         elif self._collaboration.is_held:
             self._start.before_poll()
             self._checks.before_poll()
-            with self._stopwatch.doing("exchanges"):
-                self._collaboration.poll()
+            self._collaboration.poll()
             self._checks.before_update()
             if not self.is_held:
                 self._start.after_wait()

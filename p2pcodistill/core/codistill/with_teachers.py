@@ -209,15 +209,18 @@ class WithTeachers(Collaboration):
 
     def sync(self, step: int) -> None:
         """See `Link`."""
-        self.rounds.conclude(step)
-        self.rounds.run(step)
-        self.stop_vote.poll()
+        # With several ranks, merely looking takes a good part of a long wait.
+        with self._stopwatch.doing("exchanges" if self.rounds.may_swap else "waiting"):
+            self.rounds.conclude(step)
+            self.rounds.run(step)
+            self.stop_vote.poll()
 
     def awaits_last(self, step: int, teachers: Collection[str]) -> bool:
         """See `Link`."""
-        self._deliveries.look(step)
-        names = [name for name in self._waiting.training() if name in teachers]
-        return self._waiting.poll(step, names, is_end=True)
+        with self._stopwatch.doing("waiting"):
+            self._deliveries.look(step)
+            names = [name for name in self._waiting.training() if name in teachers]
+            return self._waiting.poll(step, names, is_end=True)
 
     def hold(self, teachers: Collection[str]) -> None:
         """See `Link`."""
@@ -303,7 +306,8 @@ class WithTeachers(Collaboration):
         self.sync(step)
         self._deliveries.look(step)
         if self._run_clock.is_put_off and self._deliveries.is_complete:
-            self._publish(step, is_last=False)
+            with self._stopwatch.doing("exchanges"):
+                self._publish(step, is_last=False)
         self._is_held = self._waiting.poll(step, self._waiting.behind(step))
 
     def _offer_start(self, step: int, *, is_declined: bool = False) -> None:
