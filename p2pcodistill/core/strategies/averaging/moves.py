@@ -172,17 +172,18 @@ def distance_and_size(
 ) -> tuple[float, float]:
     """On every rank: the root mean squares of the difference between these tensors, and of the `own` ones. Ranks may
     name different tensors."""
-    norms = [
-        torch.linalg.vector_norm(each, dtype=_wide(each)).float()
-        for name in names
-        for rows in _rows_of(own[name])
-        for each in (
-            _beside(theirs[name][rows], own[name]).to(own[name].dtype) - own[name][rows],
-            own[name][rows],
-        )
-    ]
+    pieces = [(name, rows) for name in names for rows in _rows_of(own[name])]
+    # Allocated beforehand: small results between large temporary tensors would let the host's heap grow by a whole model.
+    norms = torch.zeros(
+        len(pieces), 2, dtype=torch.float32, device=own[pieces[0][0]].device if pieces else "cpu"
+    )
+    for index, (name, rows) in enumerate(pieces):
+        mine = own[name][rows]
+        difference = theirs[name][rows].to(mine.device, non_blocking=mine.is_cuda).to(mine.dtype) - mine
+        for column, each in enumerate((difference, mine)):
+            norms[index, column] = torch.linalg.vector_norm(each, dtype=_wide(each)).to(norms.device)
     count = torch.tensor([sum(own[name].numel() for name in names)], dtype=torch.float64, device="cpu")
-    sums = torch.cat([on_host_at_once(norms).double().view(-1, 2).square().sum(0), count])
+    sums = torch.cat([norms.cpu().double().square().sum(0), count])
     ranks.all_reduce(sums)
     distance, size = (sums[:2] / sums[2].clamp_min(1)).sqrt().tolist()
     return distance, size
