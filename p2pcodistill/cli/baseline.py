@@ -22,7 +22,7 @@ from p2pcodistill.core.node.workers.supervise import StopSwitch
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, RunPaths, is_locked, lock_folder
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.log import EventLog
-from p2pcodistill.core.telemetry.state.ending import ending_of
+from p2pcodistill.core.telemetry.state.ending import ending_of, shows_finish
 from p2pcodistill.errors import GroupError, RunFolderError, UserError, escaped
 from p2pcodistill.federated.own_model.events import BaselineAdvanced
 from p2pcodistill.report.history import SiteHistory
@@ -55,7 +55,7 @@ class ScriptBaseline:
         """Whether the run has finished well, and lacks its baseline. The script must not be started with peers then."""
         self._plan.check_run_folder()
         history = SiteHistory.read(self._run.events)
-        has_ended_well = history.state.has_finished and not ending_of(history.state).is_fault
+        has_ended_well = shows_finish(history.state) and not ending_of(history.state).is_fault
         can_compare = bool(self._plan.neighbours and history.evaluations)
         return has_ended_well and can_compare and compare_with_baseline(self._run.path, history) is None
 

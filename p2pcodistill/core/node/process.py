@@ -60,7 +60,7 @@ from p2pcodistill.core.telemetry.node_events import (
     Refused,
 )
 from p2pcodistill.core.telemetry.records import Record
-from p2pcodistill.core.telemetry.state.ending import ending_of
+from p2pcodistill.core.telemetry.state.ending import ending_of, shows_finish
 from p2pcodistill.core.telemetry.state.saving import read_state_of, saved
 from p2pcodistill.core.telemetry.state.site import StateT
 from p2pcodistill.core.telemetry.training_events import AttemptBegun, TeacherSwapped
@@ -202,14 +202,10 @@ class Node(Generic[ConfigT, StateT]):
         not know of the end at all."""
         state, name = self.state, role.name
         has_taken_part = leaves_weights(role, has_published=bool(self._store.frames(name)))
-        if self._log_shows_finish() and has_taken_part:
+        if shows_finish(state) and has_taken_part:
             # Only a script can come without training checkpoints. A shortfall may need all members to run again.
             is_complete = self._config.has_own_training and not ending_of(state).shortfalls
             self._store.save_finish((name, *state.teachers) if is_complete else ())
-
-    def _log_shows_finish(self) -> bool:
-        state = self.state
-        return state.has_finished and not state.is_interrupted and state.state not in ("failed", "restarting")
 
     # --- lifecycle -------------------------------------------------------------------------------------------------
 
@@ -376,7 +372,7 @@ class Node(Generic[ConfigT, StateT]):
                 )
                 await _until(self._stop.requested, lingering)
                 await self._deliver()
-        elif self._stop.is_pressed and self._log_shows_finish():  # the script was past its training
+        elif self._stop.is_pressed and shows_finish(self.state):  # the script was past its training
             await site.feed(gossip.TrainingFinished())
         await self._leave(has_failed=False)
         self._folder.job_finished.unlink(missing_ok=True)  # the next start is meant for another job

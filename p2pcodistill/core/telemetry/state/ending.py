@@ -42,6 +42,11 @@ class Ending:
     is_fault: bool = False
 
 
+def shows_finish(state: CoreState) -> bool:
+    """Whether the run has finished. An attempt that was stopped or has failed may have a result, but may begin again."""
+    return state.has_finished and not state.is_interrupted and state.state not in ("failed", "restarting")
+
+
 def tell_endings(site: str, state: CoreState) -> list[str]:
     """A sentence for each thing that did not come about at `site`."""
     return [f"{site} has finished, but {shortfall}" for shortfall in ending_of(state).shortfalls]

@@ -1,0 +1,55 @@
+"""`--baseline` compares the attempt that made the result with a lone run of that attempt, and of no other."""
+
+import contextlib
+from pathlib import Path
+
+import pytest
+
+from p2pcodistill.assembly.config import NodeConfig, parse_peer
+from p2pcodistill.cli.baseline import ScriptBaseline
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.identity import Identity
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.log import EventLog
+from p2pcodistill.core.telemetry.node_events import GroupExited, GroupJoined, GroupStarted, NodeStopping
+from p2pcodistill.core.telemetry.training_events import (
+    AttemptBegun,
+    Evaluated,
+    TrainingEnded,
+    TrainingStarted,
+)
+from p2pcodistill.federated.own_model.events import HeldOutCounted, StartFingerprinted
+
+RUN = Path("runs/run-berlin")
+ANEW = AttemptBegun(1, False, "")
+
+
+@pytest.fixture(autouse=True)
+def baseline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ScriptBaseline:
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").write_text("")
+    Identity.generate().save(Path("berlin.key"))
+    peer = parse_peer(f"tokyo=tcp://127.0.0.1:1#{Identity.generate().public}")
+    table = {"name": "berlin", "peers": [peer.model_dump()], "group": {"script": "train.py"}}
+    return ScriptBaseline(parse_model(NodeConfig, table, source=""), tmp_path)
+
+
+def log(*events: Event, folder: Path = RUN) -> None:
+    folder.mkdir(parents=True, exist_ok=True)
+    with contextlib.closing(EventLog(folder / "events.jsonl")) as file:
+        for event in events:
+            file.write(event)
+
+
+def launch(*events: Event, batch: str | None = "first", step: int = 0) -> list[Event]:
+    """Without a `batch`, it lacks --baseline."""
+    noted = [HeldOutCounted(50, "row", False), StartFingerprinted(step, "w", batch)] if batch else []
+    begun = GroupStarted(0, 1, 1), GroupJoined(), *noted, TrainingStarted(step, 9, 9, 1, "cpu", "")
+    return [*begun, *events, Evaluated(9, 0.5, 0, {}), TrainingEnded(9, True, 0, 1), GroupExited(0, None)]
+
+
+def test_an_attempt_that_ran_on_after_a_stop_is_trained_again(baseline: ScriptBaseline) -> None:
+    log(*launch(ANEW, NodeStopping("SIGINT")))
+    assert not baseline.is_all_that_is_left()
+    log(*launch(ANEW), NodeStopping("SIGINT"))  # only its waiting is stopped
+    assert baseline.is_all_that_is_left()
