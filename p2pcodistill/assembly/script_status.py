@@ -13,6 +13,7 @@ from p2pcodistill.core.telemetry.node_events import (
     NodeStopped,
 )
 from p2pcodistill.core.telemetry.state.site import CoreState, printable
+from p2pcodistill.core.telemetry.training_events import AttemptBegun
 
 
 @dataclass
@@ -51,6 +52,10 @@ class ScriptStatus(CoreState):
             case ScriptCompared():
                 self._script_compared = event
                 self.state = "serving" if self.state == "baseline" else self.state
+
+    def begins_attempt(self, event: Event) -> bool:
+        """Whether `event` shows that the launch has begun at step 0, so that earlier ones no longer count."""
+        return isinstance(event, AttemptBegun) and not event.is_resumed
 
     @property
     def script_compared(self) -> ScriptCompared | None:

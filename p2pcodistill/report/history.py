@@ -143,7 +143,7 @@ class SiteHistory:
     finished: bool = False
     """Training recorded its end, and was not stopped early. See also `reached_end`."""
     start: StartFingerprinted | None = None
-    """What a script in a simulation first began with."""
+    """What the last attempt of a script that is compared with training alone began with."""
     spoilers: list[str] = field(default_factory=list)
     """Why the last launch cannot be compared with another run."""
     last_evaluation: Evaluated | None = None
@@ -178,6 +178,8 @@ class SiteHistory:
         elapsed = Elapsed(counts_pauses=counts_pauses)
         last_step = 0
         awaited_s: float | None = None  # when the wait for the teachers' last weights began
+        start: StartFingerprinted | None = None  # of this launch, like `counted`
+        counted: dict[bool, HeldOutCounted] = {}
         for record in _without_refused_launches(migrated(records)):
             event = state.update(record)
             if event is None:
@@ -191,6 +193,8 @@ class SiteHistory:
                 last_step = event.step
                 continue
             note_peers(history.peers, event, state)
+            if state.begins_attempt(event):
+                history.start, history._counted = start, {**counted}
             match event:  # the most frequent ones first
                 case VersionAnnounced() | FrameFetched() | LinkMeasured():
                     pass
@@ -218,9 +222,9 @@ class SiteHistory:
                         state.global_model and state.global_model.finished
                     )
                 case HeldOutCounted():
-                    history._counted[event.is_logged] = event
+                    history._counted[event.is_logged] = counted[event.is_logged] = event
                 case StartFingerprinted():
-                    history.start = history.start or event
+                    history.start, start = history.start or event, event
                 case ComparisonSpoilt():
                     history.spoilers.append(printable(event.why))
                 case NodeStarted():
@@ -228,7 +232,7 @@ class SiteHistory:
                 case GroupStarted():
                     history.num_group_starts += 1
                     history.spoilers.clear()
-                    awaited_s = None
+                    awaited_s, start, counted = None, None, {}
                 case FinalMeanAwaited() | TeachersAwaited(phase="end") if awaited_s is None:
                     awaited_s = elapsed_s
                 case TrainingStarted():

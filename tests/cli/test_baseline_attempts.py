@@ -18,10 +18,14 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingEnded,
     TrainingStarted,
 )
+from p2pcodistill.federated.global_model.events import GlobalModelJoined
 from p2pcodistill.federated.own_model.events import HeldOutCounted, StartFingerprinted
+from p2pcodistill.report.history import SiteHistory
 
 RUN = Path("runs/run-berlin")
-ANEW = AttemptBegun(1, False, "")
+EVENTS = RUN / "events.jsonl"
+ANEW, RESUMED = AttemptBegun(1, False, ""), AttemptBegun(1, True, "")
+GLOBAL = GlobalModelJoined(["tokyo"], 1.0, False)
 
 
 @pytest.fixture(autouse=True)
@@ -53,3 +57,23 @@ def test_an_attempt_that_ran_on_after_a_stop_is_trained_again(baseline: ScriptBa
     assert not baseline.is_all_that_is_left()
     log(*launch(ANEW), NodeStopping("SIGINT"))  # only its waiting is stopped
     assert baseline.is_all_that_is_left()
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "batch"),
+    [
+        (ANEW, launch(ANEW, batch="second"), "second"),
+        (ANEW, launch(ANEW, batch=None), None),
+        (GLOBAL, launch(GLOBAL, batch="second"), "second"),
+        (GLOBAL, launch(GLOBAL, batch="second", step=5), "first"),
+        (ANEW, launch(RESUMED, batch="second", step=5), "first"),
+        (GroupJoined(), launch(batch="second"), "first"),
+    ],
+    ids=["corrected", "without the flag", "global model", "resumed global model", "resumed", "older release"],
+)
+def test_the_start_is_that_of_the_attempt_with_the_result(
+    first: Event, second: list[Event], batch: str | None
+) -> None:
+    log(*launch(first), *second)
+    history = SiteHistory.read(EVENTS)
+    assert (history.start and history.start.batch, bool(history.held_out())) == (batch, bool(batch))
