@@ -9,11 +9,12 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import (
     EarlierTrainingFound,
     GroupExited,
+    GroupStarted,
     NodeStarted,
     NodeStopped,
 )
 from p2pcodistill.core.telemetry.state.site import CoreState, printable
-from p2pcodistill.core.telemetry.training_events import AttemptBegun
+from p2pcodistill.core.telemetry.training_events import AttemptBegun, TrainingRefused
 
 
 @dataclass
@@ -29,6 +30,7 @@ class ScriptStatus(CoreState):
     earlier_training: EarlierTrainingFound | None = None
     """What the weights contain that their user may have meant to get rid of."""
     _script_compared: ScriptCompared | None = None
+    _compared_before_launch: ScriptCompared | None = None
 
     def take(self, event: Event) -> None:
         """See `CoreState`."""
@@ -52,6 +54,12 @@ class ScriptStatus(CoreState):
             case ScriptCompared():
                 self._script_compared = event
                 self.state = "serving" if self.state == "baseline" else self.state
+            case GroupStarted():
+                self._compared_before_launch = self._script_compared
+            case TrainingRefused():
+                self._script_compared = self._script_compared or self._compared_before_launch
+            case _ if self.begins_attempt(event):
+                self._script_compared = None
 
     def begins_attempt(self, event: Event) -> bool:
         """Whether `event` shows that the launch has begun at step 0, so that earlier ones no longer count."""
@@ -59,6 +67,6 @@ class ScriptStatus(CoreState):
 
     @property
     def script_compared(self) -> ScriptCompared | None:
-        """The verdict of `--baseline`. It no longer counts once the run is longer."""
+        """The verdict of `--baseline`. It no longer counts once the run is longer, or has begun anew."""
         compared = self._script_compared
         return compared if compared is not None and compared.step == self.step else None

@@ -27,7 +27,12 @@ from p2pcodistill.errors import GroupError, RunFolderError, UserError, escaped
 from p2pcodistill.federated.own_model.events import BaselineAdvanced
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.script_result import OLD_FILES, pass_on_late_warning, require_result
-from p2pcodistill.report.site_baseline import baseline_events, compare_with_baseline, mark_done
+from p2pcodistill.report.site_baseline import (
+    baseline_events,
+    compare_with_baseline,
+    mark_done,
+    set_outdated_aside,
+)
 from p2pcodistill.report.site_result import site_warnings
 from p2pcodistill.report.terminal.last_screen import LastScreen
 from p2pcodistill.report.terminal.view import make_view
@@ -144,7 +149,8 @@ class ScriptBaseline:
         return status
 
     def _clear_folder(self) -> None:
-        """An earlier baseline was stopped, has failed, or is that of a shorter run."""
+        """An earlier baseline was stopped, has failed, or is that of a shorter run. That of an earlier attempt is kept."""
+        set_outdated_aside(self._run.path)
         if entries(self._folder):
             if not mirrored(self._folder, Path("/")).exists():
                 raise RunFolderError(

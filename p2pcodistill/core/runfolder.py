@@ -169,6 +169,11 @@ class RunPaths:
         self.aside = self.training / ASIDE_FOLDER
         self.model = path / "model.safetensors"
 
+    def new_aside_folder(self) -> Path:
+        """An empty folder in `aside`. Raises OSError."""
+        self.aside.mkdir(parents=True, exist_ok=True)
+        return Path(tempfile.mkdtemp(prefix=time.strftime("%Y%m%d-%H%M%S-"), dir=self.aside))
+
     def set_aside(self, *also: Path) -> Path | None:
         """Move the training checkpoints, and `also` these paths, into a new folder of `aside`. The saved models stay in
         use until new ones replace them, so they are linked there. Returns that folder, if one was needed. Raises OSError."""
@@ -178,8 +183,7 @@ class RunPaths:
         linked = [path for pattern in _SAVED_MODELS for path in self.path.glob(pattern)]
         if not (found := [path for path in (*linked, *moved) if path.exists()]):
             return None
-        self.aside.mkdir(parents=True, exist_ok=True)
-        folder = Path(tempfile.mkdtemp(prefix=time.strftime("%Y%m%d-%H%M%S-"), dir=self.aside))
+        folder = self.new_aside_folder()
         (folder / _TRAINING).mkdir()
         for path in found:
             target = folder / path.relative_to(self.path)

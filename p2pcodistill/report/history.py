@@ -96,6 +96,8 @@ class SiteHistory:
     """What is known of the site at the end."""
     start_unix_s: float | None = None
     """The time of the first record."""
+    attempt_unix_s: float = 0.0
+    """When the last attempt began at step 0, if the log tells."""
     evaluations: Curve = field(default_factory=list)
     """Held-out loss."""
     evaluation_details: dict[int, EvaluationDetail] = field(default_factory=dict)
@@ -194,7 +196,7 @@ class SiteHistory:
                 continue
             note_peers(history.peers, event, state)
             if state.begins_attempt(event):
-                history.start, history._counted = start, {**counted}
+                history.start, history._counted, history.attempt_unix_s = start, {**counted}, time_s
             match event:  # the most frequent ones first
                 case VersionAnnounced() | FrameFetched() | LinkMeasured():
                     pass

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import contextlib
 import math
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.script_events import ScriptCompared
 from p2pcodistill.assembly.state import read_state
-from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE
+from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE, RunPaths
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.federated.cross_site.events import LONE, ModelTested
 from p2pcodistill.report.against_alone import against_alone, verdict_lines
@@ -28,6 +29,18 @@ def mark_done(run_folder: Path, history: SiteHistory) -> None:
     (run_folder / BASELINE_FOLDER / _DONE_FILE).write_text(f"{history.num_steps}\n", encoding="ascii")
 
 
+def set_outdated_aside(run_folder: Path) -> None:
+    """Move a script's baseline away if it is that of an earlier attempt, so that nobody loads its model. Raises OSError."""
+    run, folder = RunPaths(run_folder), run_folder / BASELINE_FOLDER
+    lone = SiteHistory.read(folder / EVENTS_FILE)
+    if lone.start_unix_s and _is_of_earlier_attempt(lone, SiteHistory.read(run.events)):
+        shutil.move(folder, run.new_aside_folder())
+
+
+def _is_of_earlier_attempt(lone: SiteHistory, history: SiteHistory) -> bool:
+    return (lone.start_unix_s or math.inf) < history.attempt_unix_s
+
+
 def lone_arm(run_folder: Path, site: str) -> ArmResult:
     """The baseline within `run_folder`."""
     return ArmResult(
@@ -40,9 +53,13 @@ def compare_with_baseline(run_folder: Path, history: SiteHistory) -> dict[str, A
     folder, site = run_folder / BASELINE_FOLDER, history.state.site
     with contextlib.suppress(FileNotFoundError, NotADirectoryError, ValueError):
         if int((folder / _DONE_FILE).read_bytes()) == history.num_steps:
-            together = ArmResult("together", "codistilled", 0, {site: history})
-            (entry,) = against_alone([together, lone_arm(run_folder, site)], "alone")
-            return entry | {"is_start_checked": history.start is not None}
+            together, lone = (
+                ArmResult("together", "codistilled", 0, {site: history}),
+                lone_arm(run_folder, site),
+            )
+            if not _is_of_earlier_attempt(lone.sites[site], history):
+                (entry,) = against_alone([together, lone], "alone")
+                return entry | {"is_start_checked": history.start is not None}
     return None
 
 

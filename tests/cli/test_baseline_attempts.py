@@ -1,14 +1,18 @@
 """`--baseline` compares the attempt that made the result with a lone run of that attempt, and of no other."""
 
+import asyncio
 import contextlib
 from pathlib import Path
 
 import pytest
 
 from p2pcodistill.assembly.config import NodeConfig, parse_peer
+from p2pcodistill.assembly.state import read_state
+from p2pcodistill.cli import main
 from p2pcodistill.cli.baseline import ScriptBaseline
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.identity import Identity
+from p2pcodistill.core.node.process import Node, Outcome
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.node_events import GroupExited, GroupJoined, GroupStarted, NodeStopping
@@ -16,11 +20,13 @@ from p2pcodistill.core.telemetry.training_events import (
     AttemptBegun,
     Evaluated,
     TrainingEnded,
+    TrainingRefused,
     TrainingStarted,
 )
 from p2pcodistill.federated.global_model.events import GlobalModelJoined
 from p2pcodistill.federated.own_model.events import HeldOutCounted, StartFingerprinted
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.site_baseline import compare_with_baseline
 
 RUN = Path("runs/run-berlin")
 EVENTS = RUN / "events.jsonl"
@@ -77,3 +83,66 @@ def test_the_start_is_that_of_the_attempt_with_the_result(
     log(*launch(first), *second)
     history = SiteHistory.read(EVENTS)
     assert (history.start and history.start.batch, bool(history.held_out())) == (batch, bool(batch))
+
+
+@pytest.fixture
+def lone_runs(baseline: ScriptBaseline, monkeypatch: pytest.MonkeyPatch) -> list[Path]:
+    """The run has finished with a verdict. Lone runs only write their log."""
+    made: list[Path] = []
+
+    async def run_node(self: ScriptBaseline, _originals: object) -> int:
+        log(*launch(ANEW), folder=self._folder)
+        (self._folder / "group.log").touch()
+        made.append(self._folder)
+        return 0
+
+    monkeypatch.setattr(ScriptBaseline, "_run_node", run_node)
+    log(*launch(ANEW))
+    (RUN / "group.log").touch()
+    asyncio.run(baseline.conclude())
+    baseline.was_tried = False
+    assert has_verdict() == (True, True)
+    return made
+
+
+def has_verdict() -> tuple[bool, bool]:
+    """On the last screen, and in `status`."""
+    return bool(compare_with_baseline(RUN, SiteHistory.read(EVENTS))), bool(
+        read_state(EVENTS).script_compared
+    )
+
+
+@pytest.mark.parametrize("begun", [[ANEW], [GLOBAL, TrainingStarted(0, 9, 9, 1, "cpu", "")]])
+def test_a_new_attempt_gets_a_new_baseline_and_the_old_one_is_kept(
+    baseline: ScriptBaseline, lone_runs: list[Path], begun: list[Event]
+) -> None:
+    old = (RUN / "baseline/events.jsonl").read_bytes()
+    log(*launch(*begun))
+    assert has_verdict() == (False, False) and baseline.is_all_that_is_left()
+    asyncio.run(baseline.conclude())
+    assert has_verdict() == (True, True) and len(lone_runs) == 2
+    assert [path.read_bytes() for path in RUN.glob("training/set-aside/*/baseline/events.jsonl")] == [old]
+
+
+@pytest.mark.usefixtures("lone_runs")
+@pytest.mark.parametrize("begun", [ANEW, RESUMED])
+def test_without_the_flag_no_lone_model_of_an_earlier_attempt_stays_in_place(
+    monkeypatch: pytest.MonkeyPatch, begun: AttemptBegun
+) -> None:
+    async def run(node: Node, _afterwards: None) -> Outcome:
+        for opened in (node._store, node._events, node._folder):
+            opened.close()
+        log(*launch(begun, batch=None))
+        return Outcome("finished", 0)
+
+    monkeypatch.setattr(Node, "run", run)
+    peer = f"tokyo=tcp://127.0.0.1:1#{Identity.generate().public}"
+    assert main(["node", "--name", "berlin", "--peer", peer, "--script", "train.py"]) == 0
+    assert (RUN / "baseline").exists() == begun.is_resumed
+    assert any(RUN.glob("training/set-aside/*/baseline")) != begun.is_resumed
+
+
+@pytest.mark.usefixtures("lone_runs")
+def test_a_refused_second_training_leaves_the_verdict() -> None:
+    log(GroupStarted(0, 1, 1), ANEW, TrainingRefused(1), GroupExited(2, None))
+    assert has_verdict() == (True, True)
