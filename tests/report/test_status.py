@@ -36,6 +36,7 @@ from p2pcodistill.core.telemetry.training_events import (
     FinalMeanTried,
     StepMeasured,
     TeacherGated,
+    TeacherRefused,
     TeacherSwapped,
     TrainingEnded,
     TrainingStarted,
@@ -251,3 +252,11 @@ def test_a_link_s_bottleneck_is_told_with_its_remedy(tmp_path: Path) -> None:
     )
     assert "12 connections" in shown(folder) and "tcp_wmem" in shown(folder)
     assert as_json(folder)["links"]["tokyo"]["bottleneck"] == "send-buffer"
+
+
+def test_a_wrong_schema_is_no_longer_shown_once_it_is_corrected(tmp_path: Path) -> None:
+    refused = TeacherRefused(90, "tokyo", 1, 75, "wrong-schema", "other weights")
+    assert "wrong-schema" in shown(write(tmp_path, *TRAINING, refused))
+    assert "wrong-schema" not in shown(write(tmp_path, TeacherSwapped(0, "tokyo", 2, 1)))
+    assert "wrong-schema" in shown(write(tmp_path, refused))
+    assert as_json(tmp_path)["num_refusals_by_reason"]["wrong-schema"] == 2

@@ -11,7 +11,7 @@ from p2pcodistill.consortium.cards.advice import Advice, difference_in_words
 from p2pcodistill.consortium.cards.card import Card, Gain, Scores, full_card, rounded
 from p2pcodistill.consortium.cards.model_table import ModelTable
 from p2pcodistill.consortium.cards.notices import failure_in_words
-from p2pcodistill.core.telemetry.state.ending import ending_of
+from p2pcodistill.core.telemetry.state.ending import tell_endings
 from p2pcodistill.core.telemetry.state.scores import MAIN_METRICS
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.federated.cross_site.events import LONE, ConsensusSaved
@@ -424,7 +424,7 @@ def _groups_in_words(groups: Mapping[str, Sequence[str]]) -> str:
 
 def _problems(state: SiteState, members: Sequence[Member]) -> Iterable[str]:
     site = state.site
-    yield from (f"{site} has finished, but {shortfall}" for shortfall in ending_of(state).shortfalls)
+    yield from tell_endings(site, state)
     yield from (f"{site} warns: {warning}" for warning in state.warnings)
     yield from (f"{site} {cross_site_news(event)}" for event in state.untested.values())
     if withheld := state.notices.get(f"withheld {site}"):

@@ -20,7 +20,7 @@ from p2pcodistill.core.telemetry.state.ending import ending_of
 from p2pcodistill.core.telemetry.state.site import ENDED, printable
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
 from p2pcodistill.core.words import aligned_lines, counted
-from p2pcodistill.errors import RunFolderError
+from p2pcodistill.errors import RunFolderError, SchemaMismatchError
 from p2pcodistill.federated.global_model.status import state_in_words
 from p2pcodistill.report.convergence import convergence_in_words
 from p2pcodistill.report.figure_words import byte_count, number
@@ -261,7 +261,11 @@ class SiteStatus:
             yield "warning", printable(reading.in_words(state.site))
         refusals = state.refusals
         yield from (("waiting", absence) for absence in refusals.open_absences)
-        if refusals.refused:
+        taken = {name for name, teacher in state.learning.teachers.items() if teacher.is_last_taken}
+        is_corrected = refusals.refused.keys() == {SchemaMismatchError.reason} and taken.issuperset(
+            each.peer for each in refusals.open if each.reason == SchemaMismatchError.reason
+        )
+        if refusals.refused and not is_corrected:
             yield "refused", f"{refusals_in_words(refusals.refused)}, the last: {refusals.last_refused}"
         for kind, words, _ in troubles.troubles_of(state):
             if kind in ("publishing", "stall"):

@@ -19,7 +19,7 @@ from p2pcodistill.core.telemetry.node_events import (
     VersionAnnounced,
 )
 from p2pcodistill.core.telemetry.records import to_record
-from p2pcodistill.core.telemetry.state.ending import ending_of, has_declined_all
+from p2pcodistill.core.telemetry.state.ending import ending_of, has_declined_all, tell_endings
 from p2pcodistill.core.telemetry.training_events import (
     AttemptBegun,
     EvaluatingStarted,
@@ -297,3 +297,10 @@ def test_other_launches_go_on_counting(begun: list[Event]) -> None:
     state = state_after(*ABORTED, GroupStarted(0, 1, 1), *begun)
     assert (state.learning.of("tokyo").num_averaged, state.adopted, state.num_published) == (1, ADOPTED, 1)
     assert state.final_mean is not None and not ending_of(state).is_fault
+
+
+def test_a_stopped_site_is_not_said_to_have_finished() -> None:
+    assert tell_endings("berlin", state_after(PUBLISHED))[0].startswith("berlin has finished, but")
+    assert tell_endings("berlin", state_after(PUBLISHED, NodeStopping("SIGINT")))[0].startswith(
+        "berlin was stopped"
+    )

@@ -49,7 +49,8 @@ def shows_finish(state: CoreState) -> bool:
 
 def tell_endings(site: str, state: CoreState) -> list[str]:
     """A sentence for each thing that did not come about at `site`."""
-    return [f"{site} has finished, but {shortfall}" for shortfall in ending_of(state).shortfalls]
+    how = "was stopped, and" if state.is_interrupted else "has finished, but"
+    return [f"{site} {how} {shortfall}" for shortfall in ending_of(state).shortfalls]
 
 
 def cautions_of(state: CoreState) -> list[str]:

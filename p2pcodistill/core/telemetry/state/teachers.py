@@ -88,6 +88,8 @@ class TeacherState:
     """Which limit on staleness or age its version exceeds."""
     num_refused: int = 0
     """Versions that arrived and could not become teachers."""
+    is_last_taken: bool = False
+    """Whether a version has come into use since the last one that was refused."""
     last_refusal: str = ""
     first_step: int | None = None
     """After how many steps it first came into use."""
@@ -181,7 +183,7 @@ class TeacherState:
 
     def use(self, version: Version, time_s: float) -> None:
         """`version` replaced the one before."""
-        self.in_use, self.expired, self.progress = version, None, None
+        self.in_use, self.expired, self.progress, self.is_last_taken = version, None, None, True
         self.in_use_since_s = next((heard_s for heard, heard_s in self.heard_s if heard == version), time_s)
         self.heard_s = [heard for heard in self.heard_s if heard[0] > version]
 
@@ -311,6 +313,7 @@ class TeacherTracker:
                 self._note(self.of(event.teacher), event.step)
             case TeacherRefused():
                 self.of(event.teacher).num_refused += 1
+                self.of(event.teacher).is_last_taken = False
                 self.of(event.teacher).last_refusal = event.why
             case WeightsAveraged():
                 teacher = self.of(event.teacher)
