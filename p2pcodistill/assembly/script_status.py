@@ -59,6 +59,7 @@ class ScriptStatus(CoreState):
             case TrainingRefused():
                 self._script_compared = self._script_compared or self._compared_before_launch
             case _ if self.begins_attempt(event):
+                self.times.begin_attempt()
                 self._script_compared = None
 
     def begins_attempt(self, event: Event) -> bool:

@@ -22,7 +22,6 @@ from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.node_events import FramePublished, GroupJoined, GroupStarted, NodeStarted
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.state.saving import saved
-from p2pcodistill.core.telemetry.state.times import TimeTotals
 from p2pcodistill.core.telemetry.training_events import (
     AttemptBegun,
     EvaluatingStarted,
@@ -175,8 +174,11 @@ def test_a_stored_log_tells_its_time_and_its_idle_neighbour() -> None:
 
 @pytest.mark.parametrize(("is_resumed", "waiting_s"), [(True, 60.0), (False, 0.0)])
 def test_the_time_of_an_aborted_attempt_does_not_count(is_resumed: bool, waiting_s: float) -> None:
-    times = TimeTotals()
-    times.update(TimeSpent(5, 1.0, 0.0, 0.0, 0.0, 60.0), 0.0)
-    times.update(AttemptBegun(1, is_resumed, ""), 0.0)
-    times.update(TimeSpent(5, 1.0, 0.0, 0.0, 0.0, 0.0), 0.0)
-    assert times.seconds["waiting"] == waiting_s
+    state = SiteState()
+    for event in (
+        TimeSpent(5, 1.0, 0.0, 0.0, 0.0, 60.0),
+        AttemptBegun(1, is_resumed, ""),
+        TimeSpent(5, 1.0, 0.0, 0.0, 0.0, 0.0),
+    ):
+        state.update(to_record(event))
+    assert state.times.seconds["waiting"] == waiting_s

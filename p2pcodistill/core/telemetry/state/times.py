@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import GroupStarted
-from p2pcodistill.core.telemetry.training_events import AttemptBegun, TeachersAwaited, TimeSpent, WaitEnded
+from p2pcodistill.core.telemetry.training_events import TeachersAwaited, TimeSpent, WaitEnded
 
 ACTIVITIES = ("training", "teachers", "validation", "exchanges", "waiting")
 
@@ -29,10 +29,12 @@ class TimeTotals:
                     self.seconds[name] = self.seconds.get(name, 0.0) + spent_s
             case TeachersAwaited() | WaitEnded():
                 self.note_wait(event.phase if isinstance(event, TeachersAwaited) else None, time_s)
-            case AttemptBegun(is_resumed=False):
-                self.seconds, self._waits_s = {}, {}
             case GroupStarted():
                 self._wait = None
+
+    def begin_attempt(self) -> None:
+        """Forget the time of earlier ones."""
+        self.seconds, self._waits_s = {}, {}
 
     def note_wait(self, phase: str | None, time_s: float) -> None:
         """From `time_s` on, the site waits in this `phase`; with None, in none."""
