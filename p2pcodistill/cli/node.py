@@ -201,7 +201,6 @@ def _node(options: argparse.Namespace) -> int:
         from p2pcodistill.core.node.process import RESTARTING
         from p2pcodistill.core.node.workers.program import require_program
         from p2pcodistill.core.runfolder import RunPaths
-        from p2pcodistill.report.site_baseline import set_outdated_aside
         from p2pcodistill.report.terminal.progress import gain_in_words
         from p2pcodistill.report.terminal.view import make_view
         from p2pcodistill.services.features import FEATURES
@@ -293,6 +292,8 @@ def _node(options: argparse.Namespace) -> int:
         if outcome.reason == "finished" and options.describe:
             print_table_one(node.run_folder)
         if config.group.program is not None:
+            from p2pcodistill.report.site_baseline import set_outdated_aside
+
             set_outdated_aside(node.run_folder)
         status = outcome.exit_status
         if baseline is not None and not status:

@@ -402,7 +402,12 @@ def test_a_stopped_run_checkpoints_and_goes_on_bit_for_bit(
 
     class SignallingLink(RankLink):
         def __init__(self, address: str, token: str, on_message: Callable[[Any], None]) -> None:
-            super().__init__(address, token, lambda message: (on_message(message), received.set()))
+            def hear(message: Any) -> None:
+                on_message(message)
+                if isinstance(message, StopRequested):  # the node also sends others
+                    received.set()
+
+            super().__init__(address, token, hear)
 
     next_batch = LanguageModelTask.next_batch
     calls = iter(range(10**6))
