@@ -34,6 +34,21 @@ def test_the_page_shows_the_summaries() -> None:
     assert [name for name in claims.tables() if f"<!-- claims: {name} -->" not in text] == []
 
 
+def test_a_cell_holds_at_most_one_figure() -> None:
+    rows = [row for table in claims.tables().values() for row in table["rows"]]
+    crowded = [cell for row in rows for cell in row if len(claims.keys_in([cell])) > 1]
+    assert crowded == [], "give each figure a row or a column of its own in tools/claims.toml"
+
+
+def test_each_table_gives_the_work_of_each_row() -> None:
+    for name, table in claims.tables().items():
+        for _, *cells in table["rows"]:
+            by_column = dict(zip(table["columns"], cells, strict=True))
+            works = [cell for column, cell in by_column.items() if column.startswith("work")]
+            assert works, f"the table {name} has no column for the work"
+            assert all(float(work) > 0 for work in works)
+
+
 def test_no_scenario_has_changed_since_its_summary() -> None:
     summaries = claims.stored()
     assert summaries.keys() <= {*reproduce.CLAIMS, *reproduce.WITH_OWN_DATA}
