@@ -1,17 +1,20 @@
-"""`price`: what joining costs a site in work and time, and the loss of the model that it saves, at real nodes.
+"""`price`: what each way costs a site in work and time, and the loss of the model that it saves, at real nodes.
 
-    python -m benchmarks price DATA JOB ... [SEED ...]
+    python -m benchmarks price DATA JOB ... [SEED ...] [search]
 
-The jobs `text`, `scarce`, `long` and `codistilled` train the transformer of `versus_torchft`, and their DATA is a folder of
-.txt or .txt.xz files. `photos` and `scarce-photos` train the network of examples/cifar10.py on photos of 16 pixels, and
-their DATA is as for the benchmark `photos`. The seed is 0 by default. 1000 steps take about a minute of two cores.
+The jobs `text`, `scarce`, `long` and `three` train the transformer of `versus_torchft`, and their DATA is a folder of
+.txt or .txt.xz files. `photos` trains the network of examples/cifar10.py on photos of 16 pixels, and its DATA is as for
+the benchmark `photos`. The seed is 0 by default. A way takes about a minute of one core for 1000 steps.
 
-Sites have `--average --wait`, except in `codistilled`. Each also trains alone, from the same start and on the same batches.
+The sites train in each of the job's `WAYS`, with an upload of 10 Mbit/s. Each also trains `alone`, from the same start
+and on the same batches, and alone for `longer`: for as many steps as give it the work of the dearest way.
+All take the learning rate that suits a lone site. With the word `search`, a lone site only tries that rate, half of it
+and twice it, and gives its validation loss as the figure `price_tried`.
 
 - The figure is the work: the rows that have gone through the model and its copies, against those alone. A training row
   counts three times.
 - `time` is the processor time of the training thread up to the end of `finish()`, against that alone.
-- `loss` is that of the saved model on test rows, and `lone_loss` that of the lone one.
+- `loss` is that of the saved model on test rows, and `gain` the share by which it is below the loss alone.
 - `training`, `teachers`, `validation`, `exchanges` and `waiting` are the shares of the time that the site itself reports.
 """
 
@@ -19,18 +22,20 @@ from __future__ import annotations
 
 import itertools
 import json
-import statistics
 import sys
 import tempfile
-from dataclasses import dataclass
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any
+from statistics import fmean
+from typing import Any, TypeAlias
 
 import numpy as np
 
 from benchmarks.cost.price_site import PARTS, PriceSite
 from benchmarks.figure import print_figure
 from benchmarks.learning import pretraining_job
+from benchmarks.learning.late_links import LINK
 from benchmarks.learning.photos import read_photos, resized
 from benchmarks.sites.processes import ROOT, run_modules
 from benchmarks.sites.site_pair import write_node_files
@@ -38,16 +43,26 @@ from p2pcodistill.assembly.state import read_state
 from p2pcodistill.core.runfolder import EVENTS_FILE
 from p2pcodistill.errors import UserError
 
+WAYS = {
+    "codistilled": "--wait 600",
+    "averaged": "--average --wait 600",
+    "global": "--outer-optimizer orthogonal --wait 600",
+}
+"""The flags of the nodes."""
+
+Sites: TypeAlias = list[dict[str, float]]
+
 
 @dataclass(frozen=True)
 class Job:
     """Each site has `num_rows` to train on. A step takes 16 windows of text, or 32 photos."""
 
     num_rows: int
+    rate: float = 0.004
     is_text: bool = True
     num_steps: int = 1000
     num_sites: int = 2
-    averages: bool = True
+    ways: tuple[str, ...] = (*WAYS,)
 
     @property
     def sizes(self) -> tuple[int, int, int]:
@@ -63,10 +78,9 @@ class Job:
 JOBS = {
     "text": Job(16_000),
     "scarce": Job(920),
-    "long": Job(64_000, num_steps=4000),
-    "codistilled": Job(920, num_sites=3, averages=False),
-    "photos": Job(6000, is_text=False),
-    "scarce-photos": Job(2000, is_text=False),
+    "photos": Job(2000, is_text=False),
+    "long": Job(64_000, num_steps=4000, ways=("averaged",)),
+    "three": Job(920, num_sites=3, ways=("codistilled",)),
 }
 
 
@@ -81,8 +95,10 @@ def read_rows(source: str, *, is_text: bool) -> dict[str, Any]:
     return {"": pieces[:, : pieces.shape[1] // length * length].reshape(-1, length)}
 
 
-def deal(folder: Path, rows: dict[str, Any], job: Job, seed: int) -> None:
-    """Give each site a file with its rows, which nobody else has. Raises UserError if there are too few."""
+def deal(folder: Path, rows: dict[str, Any], job: Job, seed: int) -> list[Path]:
+    """Give each site a file with its rows, which nobody else has. Returns where they are to leave their results.
+
+    Raises UserError if there are too few rows."""
     num_rows, num_needed = len(rows[""]), job.num_sites * sum(job.sizes)
     if num_rows < num_needed:
         raise UserError(f"the data have {num_rows:,} rows, and this job needs {num_needed:,}: give it more")
@@ -90,26 +106,64 @@ def deal(folder: Path, rows: dict[str, Any], job: Job, seed: int) -> None:
     for index, (site, hand) in enumerate(zip(job.sites, hands, strict=True)):
         parts = zip(PARTS, np.split(hand, np.cumsum(job.sizes[:-1])), strict=True)
         arrays = {part + suffix: array[own] for part, own in parts for suffix, array in rows.items()}
-        settings = {"num_steps": job.num_steps, "seed": seed, "batch_seed": 100 * seed + index}
-        np.savez(folder / f"{site}.npz", **arrays, **settings)
+        settings = {"num_steps": job.num_steps, "rate": job.rate, "seed": seed}
+        np.savez(folder / f"{site}.npz", **arrays, **settings, batch_seed=100 * seed + index)
+    return [folder / f"{site}.json" for site in job.sites]
 
 
-def measure(folder: Path, job: Job) -> dict[str, list[float]]:
-    """Train the sites in `folder` together, and then alone. Returns each figure for each site."""
-    table = {"averaging_share": "auto", "wait_s": 600} if job.averages else {}
-    write_node_files(
-        folder, PriceSite.__module__, {"topology": "ring", "codistillation": table}, sites=job.sites
-    )
-    nodes = [["p2pcodistill", "node", str(folder / f"{site}.toml")] for site in job.sites]
-    run_modules(nodes, folder, {"PYTHONPATH": str(ROOT)})
-    found = []
-    for site in job.sites:
-        lone = PriceSite(result := folder / f"{site}.json")
-        figures = json.loads(result.read_text())
-        figures["time"] = figures.pop("thread_s") / lone.train()["thread_s"]
-        figures["lone_loss"] = lone.test()["loss"]
-        found.append(figures | read_state(folder / site / EVENTS_FILE).time_shares)
+def alone(rows: dict[str, Any], job: Job, seed: int) -> Sites:
+    """Each site trains without a node."""
+    with tempfile.TemporaryDirectory() as folder:
+        return [site.train() | site.test() for site in map(PriceSite, deal(Path(folder), rows, job, seed))]
+
+
+def together(rows: dict[str, Any], job: Job, seed: int, way: str) -> Sites:
+    """The sites train at nodes on a ring."""
+    settings = {"topology": "ring", "max_upload_mbit": LINK.bandwidth_mbit}
+    with tempfile.TemporaryDirectory() as name:
+        results = deal(folder := Path(name), rows, job, seed)
+        write_node_files(folder, PriceSite.__module__, settings, sites=job.sites)
+        nodes = [
+            ["p2pcodistill", "node", f"{each.with_suffix('.toml')}", *WAYS[way].split()] for each in results
+        ]
+        run_modules(nodes, folder, {"PYTHONPATH": str(ROOT)})
+        return [
+            json.loads(each.read_text()) | read_state(folder / each.stem / EVENTS_FILE).time_shares
+            for each in results
+        ]
+
+
+def _against(sites: Sites, lone: Sites) -> dict[str, Any]:
+    found = [
+        site
+        | {
+            "work": site["passes"] / own["passes"],
+            "time": site["thread_s"] / own["thread_s"],
+            "gain": 1 - site["loss"] / own["loss"],
+        }
+        for site, own in zip(sites, lone, strict=True)
+    ]
     return {key: [round(each[key], 4) for each in found] for key in found[0]}
+
+
+def measure(rows: dict[str, Any], job: Job, seed: int) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Each arm's name, and each of its figures for each site."""
+    lone, most_work = alone(rows, job, seed), 1.0
+    yield "alone", _against(lone, lone)
+    for way in job.ways:
+        yield way, (each := _against(together(rows, job, seed, way), lone))
+        most_work = max(most_work, fmean(each["work"]))
+    yield (
+        "longer",
+        _against(alone(rows, replace(job, num_steps=round(most_work * job.num_steps)), seed), lone),
+    )
+
+
+def _search(rows: dict[str, Any], name: str, seed: int) -> None:
+    for rate in (JOBS[name].rate * factor for factor in (0.5, 1, 2)):
+        (site,) = alone(rows, replace(JOBS[name], rate=rate, num_sites=1), seed)
+        loss, case = round(site["val_loss"], 4), f"{name}-{rate:g} seed {seed}"
+        print_figure("price_tried", loss, "validation loss", on="a lone site", case=case)
 
 
 def main(arguments: list[str]) -> None:
@@ -120,20 +174,21 @@ def main(arguments: list[str]) -> None:
         )
         return
     source, *words = arguments
-    if unknown := [word for word in words if word not in JOBS and not word.isdecimal()]:
-        raise UserError(f"{unknown[0]!r} is no seed, and none of {', '.join(JOBS)}")
+    if unknown := [word for word in words if word not in (*JOBS, "search") and not word.isdecimal()]:
+        raise UserError(f"{unknown[0]!r} is no seed, and none of {', '.join(JOBS)} and search")
     names, seeds = [word for word in words if word in JOBS], [int(word) for word in words if word.isdecimal()]
     if len(kinds := {JOBS[name].is_text for name in names}) != 1:
         raise UserError(f"after the data, name jobs that are all on text or all on photos: {', '.join(JOBS)}")
     rows = read_rows(source, is_text=kinds.pop())
     for seed, name in itertools.product(seeds or [0], names):
+        if "search" in words:
+            _search(rows, name, seed)
+            continue
         job = JOBS[name]
-        with tempfile.TemporaryDirectory() as folder:
-            deal(Path(folder), rows, job, seed)
-            each: dict[str, Any] = measure(Path(folder), job)
-        on = f"{job.num_sites} real nodes, {job.num_steps} steps, {job.num_rows} rows a site"
-        work = round(statistics.fmean(each["work"]), 4)
-        print_figure("price", work, "of the work alone", on=on, case=f"{name} seed {seed}", **each)
+        on = f"{job.num_sites} sites, {job.num_steps} steps at a rate of {job.rate:g}, {job.num_rows} rows a site"
+        for arm, each in measure(rows, job, seed):
+            work, case = round(fmean(each["work"]), 4), f"{name}-{arm} seed {seed}"
+            print_figure("price", work, "of the work alone", on=on, case=case, **each)
 
 
 if __name__ == "__main__":

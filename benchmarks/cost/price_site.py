@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import sys
 import time
-from collections import Counter
 from pathlib import Path
 
 import numpy as np
@@ -15,11 +14,10 @@ from torch.nn import functional
 
 import p2pcodistill
 from benchmarks.learning.pretraining_job import Transformer
+from benchmarks.work import Work
 from examples import cifar10
 
 PARTS = ("training", "validation", "test")
-_TRAINING_PASSES = 3
-"""A backward pass costs two forward passes."""
 
 
 class PriceSite:
@@ -30,14 +28,13 @@ class PriceSite:
         with np.load(result.with_suffix(".npz")) as stored:
             self._parts = {part: _tensors(stored[part], stored.get(f"{part}_labels")) for part in PARTS}
             self._num_steps, seed = int(stored["num_steps"]), int(stored["seed"])
+            self._learning_rate = float(stored["rate"])
             self._generator = torch.Generator().manual_seed(int(stored["batch_seed"]))
         torch.manual_seed(seed)
         inputs = self._parts["training"][0]
         self._is_text = not inputs.is_floating_point()
-        self._num_rows = Counter[bool]()
-        network = Transformer() if self._is_text else cifar10.network(inputs.shape[-1])
-        self.model = nn.Sequential(_turnstile(self._num_rows), network)
-        self._batch_size, self._learning_rate = (16, 0.01) if self._is_text else (32, 0.005)
+        self._work, self._batch_size = Work(), 16 if self._is_text else 32
+        self.model = self._work.watch(Transformer() if self._is_text else cifar10.network(inputs.shape[-1]))
         self._optimizer = torch.optim.AdamW(self.model.parameters(), weight_decay=0.1, fused=True)
 
     def loss(self, model: nn.Module, part: str = "validation") -> Tensor:
@@ -47,10 +44,13 @@ class PriceSite:
 
     def join(self) -> p2pcodistill.Codistiller:
         """As a user's script does."""
-        return p2pcodistill.join(self.model, self._optimizer, validate=self.loss, num_steps=self._num_steps)
+        num_rows = len(self._parts["training"][0])
+        return p2pcodistill.join(
+            self.model, self._optimizer, validate=self.loss, num_steps=self._num_steps, weight=num_rows
+        )
 
     def train(self, codistiller: p2pcodistill.Codistiller | None = None) -> dict[str, float]:
-        """Make all steps. Returns the `work` against training alone, and the processor time of this thread."""
+        """Make all steps. Returns the `passes` that `Work` has counted, and the processor time of this thread."""
         start_s, order = time.thread_time(), torch.empty(0, dtype=torch.long)
         for step in range(self._num_steps):
             if len(order) < self._batch_size:
@@ -59,8 +59,7 @@ class PriceSite:
             self._update(rows, (step + 0.5) / self._num_steps, codistiller)
         if codistiller is not None:
             codistiller.finish()
-        work = 1 + self._num_rows[False] / (_TRAINING_PASSES * self._num_rows[True])
-        return {"work": work, "thread_s": time.thread_time() - start_s}
+        return {"passes": self._work.num_passes, "thread_s": time.thread_time() - start_s}
 
     def _update(self, rows: Tensor, progress: float, codistiller: p2pcodistill.Codistiller | None) -> None:
         """The rate rises for a twentieth of the run, and then falls to zero. Photos are shifted, and half are mirrored."""
@@ -71,6 +70,7 @@ class PriceSite:
         logits = self.model(inputs)
         loss = _cross_entropy(logits, targets)
         (loss if codistiller is None else loss + codistiller.loss(logits, inputs, targets)).backward()
+        nn.utils.clip_grad_norm_(self.model.parameters(), 1.0, foreach=True)
         self._optimizer.param_groups[0]["lr"] = self._learning_rate * min(20 * progress, 1 - progress)
         self._optimizer.step()
         self._optimizer.zero_grad()
@@ -79,19 +79,9 @@ class PriceSite:
 
     @torch.no_grad()
     def test(self) -> dict[str, float]:
-        """The `loss` of the model as it is."""
-        return {"loss": self.loss(self.model.eval(), "test").item()}
-
-
-def _turnstile(num_rows: Counter[bool]) -> nn.Module:
-    """A layer that, like all its copies, counts the rows that pass, by whether they are trained on."""
-
-    class Turnstile(nn.Module):
-        def forward(self, inputs: Tensor) -> Tensor:
-            num_rows[self.training and torch.is_grad_enabled()] += len(inputs)
-            return inputs
-
-    return Turnstile()
+        """The losses of the model as it is."""
+        self.model.eval()
+        return {"val_loss": self.loss(self.model).item(), "loss": self.loss(self.model, "test").item()}
 
 
 def _tensors(rows: np.ndarray, labels: np.ndarray | None) -> tuple[Tensor, Tensor]:

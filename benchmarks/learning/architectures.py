@@ -23,6 +23,7 @@ from benchmarks.kept_runs import KeptRuns, cpu_s
 from benchmarks.learning.late_links import TABLES, site_names, train_together
 from benchmarks.learning.random_draw import ARCHITECTURES, Hand, Job, deal
 from benchmarks.learning.random_site import Site, network, train_alone
+from benchmarks.work import TRAINING_PASSES
 from examples.speakers import NUM_RECORDINGS
 from p2pcodistill.core.topology.build import build_topology
 
@@ -40,7 +41,9 @@ class _WithOwn(Site):
 
     def _build(self, shape: Sequence[int]) -> nn.Module:
         kinds = itertools.islice(itertools.cycle(ARCHITECTURES), self._turn, None)
-        self._networks = {name: network(self.job, next(kinds), shape) for name in self._names}
+        self._networks = {
+            name: self.work.watch(network(self.job, next(kinds), shape)) for name in self._names
+        }
         return self._networks[self._name]
 
     def _options(self) -> dict[str, Any]:
@@ -66,7 +69,7 @@ class _WithAll(_WithOwn):
 
 
 def measure(job: Job, folder: Path, seed: int, arm: str) -> dict[str, Any]:
-    """The test error of each site's own network, its upload, and the processor time of all."""
+    """The test error of each site's own network, its work, its upload, and the processor time of all."""
     hands, kind = deal(job, folder, seed), _WithAll if arm == "averaged" else _WithOwn
 
     def make(index: int, join: Any = None) -> Site:
@@ -78,8 +81,13 @@ def measure(job: Job, folder: Path, seed: int, arm: str) -> dict[str, Any]:
         sites, sent = [train_alone(make(index)) for index in range(len(hands))], [0]
     else:
         sites, sent = train_together(make, len(hands), TABLES[arm], seed, job.topology)
+    num_rows = (job.num_epochs * each for each in job.num_rows)
+    work = [
+        round(site.work.num_passes / (TRAINING_PASSES * each), 4)
+        for site, each in zip(sites, num_rows, strict=True)
+    ]
     errors = [round(fmean(site.errors()), 4) for site in sites]
-    return {"own": errors, "bytes": sent, "cpu_s": round(cpu_s() - start_s, 1)}
+    return {"own": errors, "work": work, "bytes": sent, "cpu_s": round(cpu_s() - start_s, 1)}
 
 
 def main(arguments: list[str]) -> None:

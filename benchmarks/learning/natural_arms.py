@@ -1,10 +1,11 @@
-"""The arms of the benchmark `natural_sites`. Each returns, for each site, its test errors and the bytes that it has sent."""
+"""The arms of the benchmark `natural_sites`. Each returns, for each site, its passes, test errors and sent bytes."""
 
 from __future__ import annotations
 
 import json
 import tempfile
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -17,6 +18,7 @@ from benchmarks.learning.natural_jobs import (
     Job,
     consensus_errors,
     errors_of,
+    figures_of,
     joined,
     make_learner,
     travelling,
@@ -26,9 +28,6 @@ from benchmarks.sites.site_pair import write_node_files
 from examples.speakers import Learner, cosine
 from p2pcodistill.federated.cross_site.consensus import plain_mean
 
-TUNING_FACTORS = [cosine(0.7 + 0.06 * epoch) for epoch in range(5)]
-"""After a server's last round, a site goes through the last 30 % of the schedule again, in five epochs."""
-
 Sites: TypeAlias = list[dict[str, float]]
 
 
@@ -37,14 +36,15 @@ def alone(job: Job, hands: Sequence[Hand], seed: int) -> Sites:
     learners = [make_learner(job, hand, seed, index) for index, hand in enumerate(hands)]
     for learner in learners:
         learner.train(job.factors)
-    return [*map(errors_of, learners, hands)]
+    return [*map(figures_of, learners, hands)]
 
 
 def pooled(job: Job, hands: Sequence[Hand], seed: int) -> Sites:
-    """One model trains on the rows of all sites, for as many epochs."""
+    """One model trains on the rows of all sites, for as many epochs. A site's passes are those of its rows."""
     learner = make_learner(job, hands[0]._replace(train=joined([hand.train for hand in hands])), seed, 0)
     learner.train(job.factors)
-    return [errors_of(learner, hand) for hand in hands]
+    passes_a_row = learner.work.num_passes / learner.num_rows
+    return [errors_of(learner, hand) | {"passes": passes_a_row * len(hand.train.targets)} for hand in hands]
 
 
 def average(clients: Sequence[Sequence[torch.Tensor]], weights: Sequence[float]) -> None:
@@ -55,21 +55,33 @@ def average(clients: Sequence[Sequence[torch.Tensor]], weights: Sequence[float])
             tensor.copy_(mean)
 
 
+def server_plan(num_epochs: int, *, has_equal_epochs: bool) -> tuple[int, list[float]]:
+    """A server's rounds, and the factors for the learning rate in the epochs that each site then fine-tunes.
+
+    These go through the last 30 % of a cosine. They are five further epochs, or come out of the script's own: five as
+    well, but at most a third."""
+    num_tuned = min(5, num_epochs // 3) if has_equal_epochs else 5
+    factors = [cosine(0.7 + 0.3 * epoch / num_tuned) for epoch in range(num_tuned)]
+    return num_epochs - num_tuned * has_equal_epochs, factors
+
+
 def with_server(job: Job, hands: Sequence[Hand], seed: int, arm: str) -> Sites:
     """`fedavg` has a round after each epoch, and `tuned` then fine-tunes at each site. `best_server` also weighs the sites
-    equally, and leaves them their statistics of batch norm. Clients keep the state of their optimizer."""
+    equally, and leaves them their statistics of batch norm. So does `equal_server`, within the epochs of a lone site.
+    Clients keep the state of their optimizer."""
     learners = [make_learner(job, hand, seed, index) for index, hand in enumerate(hands)]
-    is_best = arm == "best_server"
+    is_best = arm in ("best_server", "equal_server")
+    num_rounds, tuning_factors = server_plan(job.num_epochs, has_equal_epochs=arm == "equal_server")
     clients = [travelling(learner.model, with_buffers=not is_best) for learner in learners]
-    for factor in job.factors:
+    for factor in replace(job, num_epochs=num_rounds).factors:
         for learner in learners:
             learner.train([factor])
         average(clients, [1] * len(clients) if is_best else job.num_rows)
     if arm != "fedavg":
         for learner in learners:
-            learner.train(TUNING_FACTORS)
-    num_bytes = job.num_epochs * sum(tensor.nbytes for tensor in clients[0])
-    return [errors | {"bytes": num_bytes} for errors in map(errors_of, learners, hands)]
+            learner.train(tuning_factors)
+    num_bytes = num_rounds * sum(tensor.nbytes for tensor in clients[0])
+    return [errors | {"bytes": num_bytes} for errors in map(figures_of, learners, hands)]
 
 
 class _Student:
@@ -93,7 +105,7 @@ def in_virtual_time(job: Job, hands: Sequence[Hand], seed: int, tables: Mapping[
     )
     learners = [student.learner for student in students]
     sites = [
-        errors_of(learner, hand) | {"bytes": num_bytes}
+        figures_of(learner, hand) | {"bytes": num_bytes}
         for learner, hand, num_bytes in zip(learners, hands, sent, strict=True)
     ]
     if tables == TABLES["averaged"]:  # virtual nodes do not pass the last weights on, as --cross-site does

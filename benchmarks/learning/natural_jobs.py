@@ -19,6 +19,7 @@ from PIL import Image
 from torch import nn
 
 import p2pcodistill
+from benchmarks.work import Work
 from examples import speakers
 from examples.speakers import Learner, Rows, Source
 
@@ -180,9 +181,20 @@ def _read_reviews(folder: Path) -> list[Source]:
 
 
 def make_learner(job: Job, hand: Hand, seed: int, index: int, join: Any = p2pcodistill.join) -> Any:
-    """The `Learner` or `TextLearner` of the site with this `index`. All sites begin with the same weights."""
+    """The `Learner` or `TextLearner` of the site with this `index`, with its `work`. All sites start alike."""
     torch.manual_seed(seed)
-    rows, batch_seed = (hand.train, hand.held_out), 100 * seed + index
+    work = Work()
+    learner = _learner(
+        job, hand, 100 * seed + index, lambda model, **options: join(work.watch(model), **options)
+    )
+    learner.work = work
+    if job.name == "reviews":  # the Trainer joins by itself
+        work.watch(learner.model)
+    return learner
+
+
+def _learner(job: Job, hand: Hand, batch_seed: int, join: Any) -> Any:
+    rows = hand.train, hand.held_out
     if job.name == "reviews":
         from benchmarks.learning.text_learner import TextLearner
 
@@ -207,6 +219,11 @@ def travelling(model: nn.Module, *, with_buffers: bool = True) -> list[torch.Ten
 def errors_of(learner: Any, hand: Hand) -> dict[str, float]:
     """On the test rows."""
     return {"own": learner.error(hand.own), "new": learner.error(hand.new)}
+
+
+def figures_of(learner: Any, hand: Hand) -> dict[str, float]:
+    """The `passes` that a learner has made until now, and its test errors."""
+    return {"passes": learner.work.num_passes} | errors_of(learner, hand)
 
 
 def consensus_errors(learner: Any, hand: Hand) -> dict[str, float]:

@@ -17,7 +17,7 @@ import torch
 from safetensors.torch import load_file
 
 import p2pcodistill
-from benchmarks.learning.natural_jobs import Hand, Job, consensus_errors, errors_of, make_learner, travelling
+from benchmarks.learning.natural_jobs import Hand, Job, consensus_errors, figures_of, make_learner, travelling
 from examples.speakers import Rows
 
 
@@ -45,7 +45,7 @@ def worker() -> None:
     else:
         learner.train(job.factors)
         learner.codistiller.finish()
-    errors = errors_of(learner, hand)
+    errors = figures_of(learner, hand)
     if (file := p2pcodistill.site().folder / "consensus.safetensors").exists():
         if unknown := learner.model.load_state_dict(load_file(file), strict=False).unexpected_keys:
             raise RuntimeError(f"the consensus model has the unknown tensor {unknown[0]}")
@@ -65,7 +65,7 @@ def flower_client(result: Path, address: str) -> None:
             learner.train([factors.pop(0)])
         else:
             num_bytes = job.num_epochs * sum(array.nbytes for array in arrays)
-            result.write_text(json.dumps(errors_of(learner, hand) | {"bytes": num_bytes}))
+            result.write_text(json.dumps(figures_of(learner, hand) | {"bytes": num_bytes}))
 
     take_part(address, arrays, learner.num_rows, train)
 

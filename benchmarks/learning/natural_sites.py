@@ -35,7 +35,7 @@ from benchmarks.learning.late_links import TABLES
 from benchmarks.learning.natural_jobs import JOBS, Hand, Job, deal, make_learner, read
 from benchmarks.sites.processes import FLOWER
 
-ARMS = ("alone", *TABLES, "fedavg", "tuned", "best_server", "pooled")
+ARMS = ("alone", *TABLES, "fedavg", "tuned", "best_server", "equal_server", "pooled")
 
 
 def measure(job: Job, hands: Sequence[Hand], seed: int, arm: str, *, at_nodes: bool) -> dict[str, Any]:

@@ -15,6 +15,8 @@ from typing import Any
 import numpy as np
 import torch
 
+import p2pcodistill
+from benchmarks.work import TRAINING_PASSES, Work
 from examples.cifar10 import Learner
 
 
@@ -30,9 +32,19 @@ class PhotoSite(Learner):
         self.settings = settings = {name: int(array) for name, array in data.items() if not array.ndim}
         self._result, self._test_set = result, (data["test_x"], data["test_y"], data["mix"])
         self._start_s: float | None = None
+        self._work = Work()
+
+        def watched(model: torch.nn.Module, **options: Any) -> Any:
+            return (join or p2pcodistill.join)(self._work.watch(model), **options)
+
         torch.manual_seed(settings["start_seed"])
         super().__init__(
-            data["x"], data["y"], settings["num_steps"], settings["batch_seed"], settings["batch_size"], join
+            data["x"],
+            data["y"],
+            settings["num_steps"],
+            settings["batch_seed"],
+            settings["batch_size"],
+            watched,
         )
 
     def update(self) -> bool:
@@ -44,9 +56,12 @@ class PhotoSite(Learner):
         return goes_on
 
     def test(self, **more: float) -> None:
-        """Write the accuracies, the validation loss and, if steps have a set length, the time since the first."""
+        """Write the accuracies, the work against training alone, and the validation loss.
+
+        If steps have a set length, add the time since the first."""
         if self.settings["step_ms"] and self._start_s:
             more["seconds"] = round(time.monotonic() - self._start_s)
+        more["work"] = self._work.num_passes / (TRAINING_PASSES * self._batch_size * self._num_steps)
         more["val_loss"] = self.validate(self.model.eval()).item()
         self._result.write_text(json.dumps(self.accuracies(*self._test_set) | more))
 

@@ -5,8 +5,10 @@
 FOLDER holds the data of the benchmarks `natural_sites` and `photos`, under names that begin with `free-spoken-digit`,
 `PRSA_Data`, `sent` and `cifar`. `random_draw.py` describes the families. Our sites run in virtual time.
 
-Each arm is compared with the same lone run. `reseeded` trains alone once more, which shows what chance does, and `tuned` is
-the best simple server of `natural_sites`. `codistilled` is the default way, and `averaged` has `--average`.
+Each arm is compared with the same lone run. `reseeded` trains alone once more, which shows what chance does. `tuned` is
+the best simple server of `natural_sites`, which trains five epochs more, and `equal` the same within the lone site's epochs.
+`codistilled` is the default way, `averaged` has `--average`, and `global` has `--outer-optimizer orthogonal`.
+The sites of a server or a global model all begin with the same weights.
 The same command with the same code resumes.
 """
 
@@ -27,26 +29,28 @@ import torch
 from benchmarks.figure import print_figure
 from benchmarks.kept_runs import KeptRuns
 from benchmarks.learning.late_links import TABLES, train_together
-from benchmarks.learning.natural_arms import TUNING_FACTORS, average
+from benchmarks.learning.natural_arms import average, server_plan
 from benchmarks.learning.natural_jobs import travelling
 from benchmarks.learning.random_draw import FAMILIES, SCHEDULES, Hand, Job, deal, draw, locate
 from benchmarks.learning.random_site import Site, train_alone
 
 _OTHER_SEED = 1_000_000
+_GLOBAL = {"codistillation": {"wait_s": 600.0}, "global_model": {"outer_optimizer": "orthogonal"}}
 
 
-def _tuned(job: Job, hands: Sequence[Hand], seed: int) -> list[Site]:
+def _tuned(job: Job, hands: Sequence[Hand], seed: int, *, has_equal_epochs: bool) -> list[Site]:
     """A round after each epoch. Sites that would keep their best epoch also go on from their best round."""
     sites = [Site(replace(job, has_own_seeds=False), hand, seed, index) for index, hand in enumerate(hands)]
-    for epoch in range(job.num_epochs):
+    num_rounds, tuning_factors = server_plan(job.num_epochs, has_equal_epochs=has_equal_epochs)
+    for epoch in range(num_rounds):
         for site in sites:
-            all(site.epoch(SCHEDULES[job.schedule](epoch / job.num_epochs)))
+            all(site.epoch(SCHEDULES[job.schedule](epoch / num_rounds)))
         average([travelling(site.model, with_buffers=False) for site in sites], [1] * len(sites))
         for site in sites:
             site.note_epoch()
     for site in sites:
         site.restore_best()
-        for factor in TUNING_FACTORS:
+        for factor in tuning_factors:
             all(site.epoch(factor))
             site.note_epoch()
         site.restore_best()
@@ -54,15 +58,22 @@ def _tuned(job: Job, hands: Sequence[Hand], seed: int) -> list[Site]:
 
 
 def _results(sites: Sequence[Site]) -> dict[str, Any]:
-    return {"errors": [site.errors() for site in sites], "losses": [site.held_out_loss() for site in sites]}
+    passes = [site.work.num_passes for site in sites]
+    return {
+        "passes": passes,
+        "errors": [site.errors() for site in sites],
+        "losses": [site.held_out_loss() for site in sites],
+    }
 
 
 def baselines(job: Job, hands: Sequence[Hand], seed: int) -> dict[str, Any]:
-    """Each site's errors and validation loss, in the arms without the library."""
+    """Each site's passes, errors and validation loss, in the arms without the library."""
     return {
         arm: _results([train_alone(Site(job, hand, own_seed, index)) for index, hand in enumerate(hands)])
         for arm, own_seed in (("alone", seed), ("reseeded", seed + _OTHER_SEED))
-    } | {"tuned": _results(_tuned(job, hands, seed))}
+    } | {
+        arm: _results(_tuned(job, hands, seed, has_equal_epochs=arm == "equal")) for arm in ("tuned", "equal")
+    }
 
 
 def together(job: Job, hands: Sequence[Hand], seed: int) -> dict[str, Any]:
@@ -71,18 +82,27 @@ def together(job: Job, hands: Sequence[Hand], seed: int) -> dict[str, Any]:
     def make(index: int, join: Any) -> Site:
         return Site(job, hands[index], seed, index, join)
 
+    def make_member(index: int, join: Any) -> Site:
+        weighed = functools.partial(join, weight=job.num_rows[index])
+        return Site(replace(job, has_own_seeds=False), hands[index], seed, index, weighed)
+
+    ways = {way: (make, TABLES[way]) for way in ("codistilled", "averaged")} | {
+        "global": (make_member, _GLOBAL)
+    }
     return {
-        way: _results(train_together(make, len(hands), TABLES[way], seed, job.topology)[0])
-        for way in ("codistilled", "averaged")
+        way: _results(train_together(maker, len(hands), tables, seed, job.topology)[0])
+        for way, (maker, tables) in ways.items()
     }
 
 
 def against(found: Mapping[str, Any], alone: Mapping[str, Any]) -> dict[str, Any]:
-    """For each site: the rise of its test error, the standard error of that, and whether the lone model validates better."""
+    """For each site: the rise of its test error, the standard error of that, its work against training alone, and whether
+    the lone model validates better."""
     rises = [np.subtract(*pair) for pair in zip(found["errors"], alone["errors"], strict=True)]
     return {
         "rise": [round(each.mean(), 4) for each in rises],
         "standard_error": [round(each.std(ddof=1) / len(each) ** 0.5, 4) for each in rises],
+        "work": np.divide(found["passes"], alone["passes"]).round(3).tolist(),
         "prefers_alone": [
             not loss <= lone for loss, lone in zip(found["losses"], alone["losses"], strict=True)
         ],
@@ -116,7 +136,10 @@ def main(arguments: list[str]) -> None:
         found |= kept.result(f"{name} together", run, together, seed)
         alone = found.pop("alone")
         for arm, result in found.items():
-            case, each = f"{options.family}-{arm} seed {seed}", against(result, alone)
+            case, each = (
+                f"{options.family}-{arm} seed {seed}",
+                against(result, alone) | {"num_rows": job.num_rows},
+            )
             mean = round(float(np.mean(each["rise"])), 4)
             print_figure("random_jobs", mean, "rise of the test error", on=job.data, case=case, **each)
 

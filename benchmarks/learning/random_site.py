@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.learning.random_draw import DATA_SETS, SCHEDULES, Hand, Job
+from benchmarks.work import Work
 
 _WIDTH, _NUM_PATCHES = 32, 8
 
@@ -68,7 +69,7 @@ class Site:
     """The site with this `index`. Without `join`, it calls nothing of the library."""
 
     def __init__(self, job: Job, hand: Hand, seed: int, index: int, join: Any = None) -> None:
-        self.job, self.hand, self.index = job, hand, index
+        self.job, self.hand, self.index, self.work = job, hand, index, Work()
         self._classifies = not hand.train.targets.is_floating_point()
         self._criterion: Any = functional.cross_entropy if self._classifies else functional.mse_loss
         torch.manual_seed(100 * seed + index * job.has_own_seeds)
@@ -89,7 +90,7 @@ class Site:
         self._updates = self._train()
 
     def _build(self, shape: Sequence[int]) -> nn.Module:
-        return network(self.job, self.job.architecture, shape)
+        return self.work.watch(network(self.job, self.job.architecture, shape))
 
     def _options(self) -> dict[str, Any]:
         return {

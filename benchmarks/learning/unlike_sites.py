@@ -18,6 +18,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.figure import print_figure
+from benchmarks.work import Work
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
@@ -86,9 +87,12 @@ class Student:
         self._training = own[_NUM_VALIDATION_ROWS:][:_NUM_TRAINING_ROWS]
         self._generator = torch.Generator().manual_seed(10 * seed + index)
         torch.manual_seed(10 * seed + index)
-        self._model = Network(site.width)
+        self.work = Work()
+        self._model = self.work.watch(Network(site.width))
         self._optimizer = torch.optim.AdamW(self._model.parameters(), weight_decay=0.05, fused=True)
-        teachers = {str(other): Network(sites[other].width) for other in sites if other != index}
+        teachers = {
+            str(other): self.work.watch(Network(sites[other].width)) for other in sites if other != index
+        }
         self.codistiller = Codistiller(
             self._model,
             config,
@@ -145,14 +149,17 @@ def main() -> None:
     for seed in SEEDS:
         for case, named in CASES.items():
             sites = dict(enumerate(named.values()))
+            lone_passes: dict[str, int] = {}
             for way in ("alone", "codistilled", *["written"] * (case == "subjects")):
                 for index, (name, student) in enumerate(zip(named, train(sites, way, seed), strict=True)):
+                    passes = student.work.num_passes
                     print_figure(
                         "unlike_sites",
                         round(student.test_loss(sites[index].text), 4),
                         "nats a byte",
                         on=f"{NUM_STEPS} steps",
                         case=f"{name}-{way} seed {seed}",
+                        work=round(passes / lone_passes.setdefault(name, passes), 4),
                         other=round(student.test_loss(sites[1 - index].text), 4),
                     )
 

@@ -5,11 +5,14 @@
     python -m benchmarks versus_torchft FOLDER [ARM ...] [--seeds N ...] [--reuse-search]
 
 The arms are `alone`, `adamw` and `muon` (both data-parallel), `torchft`, `nesterov` (nodes with torchft's outer optimizer),
-`orthogonal` (nodes with ours, at 2 Mbit/s) and `sparseloco`; `pretraining_job.py` has what they train. Each of these
-searches its learning rate on validation text with the first of three seeds. The loss on test text counts.
-`torchft`, `nesterov` and `sparseloco` also search their outer settings. With `--reuse-search`, an arm takes what its
-stored search has chosen, if that was on the same text. Run the nodes on an idle machine: the slower a step is, the fewer
-steps late a frame comes.
+`orthogonal` (nodes with ours, at 2 Mbit/s) and `sparseloco`; `pretraining_job.py` has what they train. Four more tell the
+gain of an optimizer from that of the neighbours: `alone-orthogonal` is a node without any, and `alone-muon`,
+`nesterov-muon` and `orthogonal-muon` have Muon at the sites.
+
+Each of these arms searches its learning rate on validation text with the first of three seeds. The loss on test text counts.
+`torchft`, `sparseloco` and those with Nesterov momentum also search their outer settings. With `--reuse-search`, an arm takes
+what its stored search has chosen, if that was on the same text. Run the nodes on an idle machine: the slower a step is, the
+fewer steps late a frame comes.
 
 The arms with sparse steps search nothing. `sparse` and `sparse-often` take the rate that was best for `orthogonal`. So does
 `sixteen`, whose sixteen sites have a quarter of the batch.
@@ -72,11 +75,17 @@ OUTER_SETTINGS = ((1.0, 0.6), (0.7, 0.9), (0.7, 0.8))
 _SEARCHED = {
     "torchft": OUTER_SETTINGS,
     "nesterov": OUTER_SETTINGS,
+    "nesterov-muon": OUTER_SETTINGS,
     "sparseloco": ((1.0, 0.95), (2.0, 0.95), (0.5, 0.95)),
 }
 _SPARSE = {"learning_rate": 4e-3}
 _FIXED = {"sparse": _SPARSE, "sparse-often": _SPARSE, "sixteen": _SPARSE | {"num_sites": 16, "batch_size": 2}}
 """The jobs of the arms that search nothing."""
+_TABLES = {
+    "topology": "full",
+    "global_model": {"outer_optimizer": "orthogonal"},
+    "codistillation": {"exchange_interval_steps": INTERVAL_STEPS},
+}
 WEAK_LINK_MBIT = 2
 _MAX_RATES = 6
 _TIMEOUT_S = 7200
@@ -106,7 +115,7 @@ def main(arguments: list[str]) -> None:
         text = write_pieces(options.texts, pieces)
         measure = partial(measure_seeds, seeds=options.seeds, text=text)
         for name in names:
-            first = Job(str(pieces), FIRST_RATE, SEEDS[0], uses_muon=name == "muon")
+            first = Job(str(pieces), FIRST_RATE, SEEDS[0], uses_muon=name.endswith("muon"))
             arm = cache(ARMS[name])  # the search's best run is also that of the first seed
             if name in _FIXED:
                 measure(name, arm, replace(first, **_FIXED[name]))
@@ -237,20 +246,22 @@ def run_torchft(job: Job) -> Outcome:
 
 def run_nodes(job: Job, *, settings: Mapping[str, Any]) -> Outcome:
     """Nodes with the outer optimizer `orthogonal`, and with these further keys in their files."""
-    tables = {
-        "topology": "full",
-        "global_model": {"outer_optimizer": "orthogonal"},
-        "codistillation": {"exchange_interval_steps": INTERVAL_STEPS},
-    }
     with tempfile.TemporaryDirectory() as temporary:
         folder = Path(temporary)
         job.write(folder)
-        write_node_files(
-            folder, "benchmarks.learning.pretraining_job", {**tables, **settings}, sites=job.sites
-        )
+        write_node_files(folder, Trainee.__module__, {**_TABLES, **settings}, sites=job.sites)
         if job.num_sites > len(SITES):  # a relay for each pair would take much of the machine
             return _run_directly(folder)
         return asyncio.run(_run_through_relays(folder))
+
+
+def run_lone_node(job: Job) -> Outcome:
+    """The first site as the only member of a global model with `orthogonal`."""
+    with tempfile.TemporaryDirectory() as temporary:
+        job.write(folder := Path(temporary))
+        write_node_files(folder, Trainee.__module__, _TABLES, sites=SITES[:1])
+        with running_nodes(folder, SITES[:1]) as nodes:
+            return _outcomes(nodes, folder)[0]
 
 
 def run_nesterov(job: Job) -> Outcome:
@@ -323,11 +334,15 @@ def _outcomes(processes: Mapping[str, subprocess.Popen[bytes]], folder: Path) ->
 
 ARMS: dict[str, Arm] = {
     "alone": partial(run_in_one_place, sites=SITES[:1]),
+    "alone-orthogonal": run_lone_node,
+    "alone-muon": partial(run_in_one_place, sites=SITES[:1]),
     "adamw": partial(run_in_one_place, sites=SITES),
     "muon": partial(run_in_one_place, sites=SITES),
     "torchft": run_torchft,
     "nesterov": run_nesterov,
     "orthogonal": partial(run_nodes, settings={"max_upload_mbit": WEAK_LINK_MBIT}),
+    "nesterov-muon": run_nesterov,
+    "orthogonal-muon": partial(run_nodes, settings={"max_upload_mbit": WEAK_LINK_MBIT}),
     "sparse": partial(run_sparse, interval_steps=SPARSE_INTERVAL_STEPS, upload_mbit=0.5),
     "sparse-often": partial(run_sparse, interval_steps=6, upload_mbit=WEAK_LINK_MBIT),
     "sixteen": partial(run_sparse, interval_steps=10, upload_mbit=WEAK_LINK_MBIT),

@@ -168,7 +168,7 @@ def main(arguments: Sequence[str]) -> None:
 
     def at_nodes(way: str, link: str, seed: int, mbit: float | None) -> Figures:
         found = measure(data, job, seed, way, mbit)
-        kept = ("exchanges", "means", "waiting", "bytes", "frame_bytes", "keyframe_bytes")
+        kept = ("work", "exchanges", "means", "waiting", "bytes", "frame_bytes", "keyframe_bytes")
         tell(
             f"{way}-{link}",
             seed,

@@ -49,7 +49,7 @@ def on_text(graph: str, seed: int) -> dict[str, Any]:
 
 
 def on_photos(data: dict[str, Any], graph: str, seed: int, job: Job = JOB) -> dict[str, Any]:
-    """The sites' mean test accuracy on all classes as the `value`, and each one's accuracy on its `own` mix, and bytes."""
+    """The sites' mean test accuracy on all classes as the `value`, and each one's `own` accuracy, work and bytes."""
     sites: list[PhotoSite] = []
     sent: list[int] = []
     with tempfile.TemporaryDirectory() as name:
@@ -70,8 +70,8 @@ def on_photos(data: dict[str, Any], graph: str, seed: int, job: Job = JOB) -> di
         for site in sites:
             site.test()
         tested = [json.loads(file.read_text()) for file in files]
-    own = [round(each["own"], 4) for each in tested]
-    return {"value": round(fmean(each["all"] for each in tested), 4), "own": own, "bytes": sent or [0]}
+    of_each = {key: [round(each[key], 4) for each in tested] for key in ("own", "work")}
+    return {"value": round(fmean(each["all"] for each in tested), 4), **of_each, "bytes": sent or [0]}
 
 
 def _make(files: list[Path], index: int, join: Any) -> _Site:
