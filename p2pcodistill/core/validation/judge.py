@@ -263,12 +263,8 @@ class Judge:
     def _has_batches(self) -> bool:
         return self.shown_step >= 0 and self._works("batches")
 
-    def has_time(self, step: int) -> bool:
-        """For a script's strategies: whether the site's budget allows one more `asking` about other weights."""
-        return self.time.allows("mean")
-
     @contextlib.contextmanager
-    def asking(self, purpose: Purpose | None = "mean") -> Iterator[None]:
+    def asking(self, purpose: Purpose | None) -> Iterator[None]:
         """The context for `loss`, without gradients, for which the `purpose` pays. Within it, all candidates are judged on
         the same rows."""
         self.is_asking = True

@@ -40,7 +40,7 @@ def served(way, student, teachers, **options):
 @pytest.mark.parametrize("way", WAYS)
 def test_it_judges_whatever_weights_the_student_has(way):
     site, judge = served(way, model(1), {"a": model(3)}, weight=1.0, strategies=[Strategy()])
-    with judge.asking():
+    with judge.asking("mean"):
         for skill in (1, math.nan, 3):
             site.student.load_state_dict(model(skill).state_dict())
             assert judge.loss() == pytest.approx(validate(model(skill)).item(), nan_ok=True)
@@ -51,7 +51,7 @@ def test_a_trainers_failure_is_told_and_leaves_no_judge():
     site = Site(model(1), {"a": model(3)}, weight=1.0)
     judge = site.codistiller.context.judge
     judge.serve(validate=lambda _: 1 / 0, advice="mend it")
-    with judge.asking():
+    with judge.asking("mean"):
         assert math.isnan(judge.loss()) and not judge.is_available
     assert "ZeroDivisionError" in site.all(WorkerWarned)[0].why
 

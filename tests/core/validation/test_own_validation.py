@@ -264,7 +264,7 @@ def test_a_step_within_autocast_validates_the_present_weights() -> None:
     with torch.autocast("cpu", torch.bfloat16):
         site.student(HELD)
         site.student.weight.data.mul_(3)
-        with (judge := site.codistiller.context.judge).asking():
+        with (judge := site.codistiller.context.judge).asking("mean"):
             loss = judge.loss()
     assert loss == pytest.approx(LOSSES["classes"](model(3)).item(), rel=0.01)
 
