@@ -125,7 +125,7 @@ def join(
             if you pass targets to `Codistiller.loss`. Without `validate`, distillation weights minimise it, too. The
             default is the usual one for the `outputs`.
         validate: `validate(model)` returns the site's own validation loss, which the distillation weights then minimise.
-            `Codistiller.step` calls it on every rank, in eval mode and without gradients, for about a tenth of the training
+            `Codistiller.step` calls it on every rank, in eval mode and without gradients, for about 3 % of the training
             time. It gets the model without wrappers, which then answers like a mixture with its teachers.
         test: `test(model)` returns up to eight named figures and the number of test rows, as in `({"auc": 0.91}, 200)`.
             `Codistiller.finish` calls it after all choices, on every rank, in eval mode and without gradients; rank 0's
