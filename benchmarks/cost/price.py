@@ -58,7 +58,7 @@ class Job:
     """Each site has `num_rows` to train on. A step takes 16 windows of text, or 32 photos."""
 
     num_rows: int
-    rate: float = 0.004
+    rate: float
     is_text: bool = True
     num_steps: int = 1000
     num_sites: int = 2
@@ -76,11 +76,11 @@ class Job:
 
 
 JOBS = {
-    "text": Job(16_000),
-    "scarce": Job(920),
-    "photos": Job(2000, is_text=False),
-    "long": Job(64_000, num_steps=4000, ways=("averaged",)),
-    "three": Job(920, num_sites=3, ways=("codistilled",)),
+    "text": Job(16_000, 0.004),
+    "scarce": Job(920, 0.008),
+    "photos": Job(2000, 0.008, is_text=False),
+    "long": Job(64_000, 0.004, num_steps=4000, ways=("averaged",)),
+    "three": Job(920, 0.008, num_sites=3, ways=("codistilled",)),
 }
 
 

@@ -10,9 +10,9 @@ gain of an optimizer from that of the neighbours: `alone-orthogonal` is a node w
 `nesterov-muon` and `orthogonal-muon` have Muon at the sites.
 
 Each of these arms searches its learning rate on validation text with the first of three seeds. The loss on test text counts.
-`torchft`, `sparseloco` and those with Nesterov momentum also search their outer settings. With `--reuse-search`, an arm takes
-what its stored search has chosen, if that was on the same text. Run the nodes on an idle machine: the slower a step is, the
-fewer steps late a frame comes.
+`torchft`, `sparseloco` and those with Nesterov momentum also search their outer settings. With `--reuse-search`, an arm
+takes what its stored search has chosen, if that was on the same text. Run the nodes on an idle machine: the slower a step
+is, the fewer steps late a frame comes.
 
 The arms with sparse steps search nothing. `sparse` and `sparse-often` take the rate that was best for `orthogonal`. So does
 `sixteen`, whose sixteen sites have a quarter of the batch.
