@@ -78,7 +78,7 @@ class Job:
 JOBS = {
     "text": Job(16_000, 0.004),
     "scarce": Job(920, 0.008),
-    "photos": Job(2000, 0.008, is_text=False),
+    "photos": Job(2000, 0.016, is_text=False),
     "long": Job(64_000, 0.004, num_steps=4000, ways=("averaged",)),
     "three": Job(920, 0.008, num_sites=3, ways=("codistilled",)),
 }
