@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import tempfile
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeAlias
 
@@ -27,6 +26,12 @@ from benchmarks.sites.processes import ROOT, run_flower, run_modules, traffic_of
 from benchmarks.sites.site_pair import write_node_files
 from examples.speakers import Learner, cosine
 from p2pcodistill.federated.cross_site.consensus import plain_mean
+
+TUNING_FACTORS = [cosine(0.7 + 0.06 * epoch) for epoch in range(5)]
+"""After a server's last round, a site goes through the last 30 % of the schedule again, in five epochs."""
+SHARE_WITH_ROUNDS = 0.7
+"""Of the epochs of a server that adds none. On seeds that no table shows, a half was better in some jobs and worse in
+others, and squeezing the schedule to make room for the five epochs was worse in most."""
 
 Sites: TypeAlias = list[dict[str, float]]
 
@@ -55,33 +60,23 @@ def average(clients: Sequence[Sequence[torch.Tensor]], weights: Sequence[float])
             tensor.copy_(mean)
 
 
-def server_plan(num_epochs: int, *, has_equal_epochs: bool) -> tuple[int, list[float]]:
-    """A server's rounds, and the factors for the learning rate in the epochs that each site then fine-tunes.
-
-    These go through the last 30 % of a cosine. They are five further epochs, or come out of the script's own: five as
-    well, but at most a third."""
-    num_tuned = min(5, num_epochs // 3) if has_equal_epochs else 5
-    factors = [cosine(0.7 + 0.3 * epoch / num_tuned) for epoch in range(num_tuned)]
-    return num_epochs - num_tuned * has_equal_epochs, factors
-
-
 def with_server(job: Job, hands: Sequence[Hand], seed: int, arm: str) -> Sites:
     """`fedavg` has a round after each epoch, and `tuned` then fine-tunes at each site. `best_server` also weighs the sites
-    equally, and leaves them their statistics of batch norm. So does `equal_server`, within the epochs of a lone site.
-    Clients keep the state of their optimizer."""
+    equally, and leaves them their statistics of batch norm. So does `equal_server`, which adds no epoch, but ends its
+    rounds early. Clients keep the state of their optimizer."""
     learners = [make_learner(job, hand, seed, index) for index, hand in enumerate(hands)]
-    is_best = arm in ("best_server", "equal_server")
-    num_rounds, tuning_factors = server_plan(job.num_epochs, has_equal_epochs=arm == "equal_server")
+    is_equal, is_best = arm == "equal_server", arm.endswith("_server")
     clients = [travelling(learner.model, with_buffers=not is_best) for learner in learners]
-    for factor in replace(job, num_epochs=num_rounds).factors:
+    num_rounds = round(SHARE_WITH_ROUNDS * job.num_epochs) if is_equal else job.num_epochs
+    for factor in job.factors[:num_rounds]:
         for learner in learners:
             learner.train([factor])
         average(clients, [1] * len(clients) if is_best else job.num_rows)
     if arm != "fedavg":
         for learner in learners:
-            learner.train(tuning_factors)
+            learner.train(job.factors[num_rounds:] if is_equal else TUNING_FACTORS)
     num_bytes = num_rounds * sum(tensor.nbytes for tensor in clients[0])
-    return [errors | {"bytes": num_bytes} for errors in map(figures_of, learners, hands)]
+    return [figures | {"bytes": num_bytes} for figures in map(figures_of, learners, hands)]
 
 
 class _Student:

@@ -29,7 +29,7 @@ import torch
 from benchmarks.figure import print_figure
 from benchmarks.kept_runs import KeptRuns
 from benchmarks.learning.late_links import TABLES, train_together
-from benchmarks.learning.natural_arms import average, server_plan
+from benchmarks.learning.natural_arms import SHARE_WITH_ROUNDS, TUNING_FACTORS, average
 from benchmarks.learning.natural_jobs import travelling
 from benchmarks.learning.random_draw import FAMILIES, SCHEDULES, Hand, Job, deal, draw, locate
 from benchmarks.learning.random_site import Site, train_alone
@@ -41,16 +41,17 @@ _GLOBAL = {"codistillation": {"wait_s": 600.0}, "global_model": {"outer_optimize
 def _tuned(job: Job, hands: Sequence[Hand], seed: int, *, has_equal_epochs: bool) -> list[Site]:
     """A round after each epoch. Sites that would keep their best epoch also go on from their best round."""
     sites = [Site(replace(job, has_own_seeds=False), hand, seed, index) for index, hand in enumerate(hands)]
-    num_rounds, tuning_factors = server_plan(job.num_epochs, has_equal_epochs=has_equal_epochs)
-    for epoch in range(num_rounds):
+    schedule = [SCHEDULES[job.schedule](epoch / job.num_epochs) for epoch in range(job.num_epochs)]
+    num_rounds = round(SHARE_WITH_ROUNDS * job.num_epochs) if has_equal_epochs else job.num_epochs
+    for factor in schedule[:num_rounds]:
         for site in sites:
-            all(site.epoch(SCHEDULES[job.schedule](epoch / num_rounds)))
+            all(site.epoch(factor))
         average([travelling(site.model, with_buffers=False) for site in sites], [1] * len(sites))
         for site in sites:
             site.note_epoch()
     for site in sites:
         site.restore_best()
-        for factor in tuning_factors:
+        for factor in schedule[num_rounds:] if has_equal_epochs else TUNING_FACTORS:
             all(site.epoch(factor))
             site.note_epoch()
         site.restore_best()
