@@ -187,13 +187,15 @@ def test_the_pages_that_messages_and_comments_name_exist() -> None:
 def test_the_readme_quotes_the_stored_figures() -> None:
     readme = (ROOT / "README.md").read_text()
     measured = (ROOT / "benchmarks/RESULTS.md").read_text()
-    rows = re.findall(r"^\| \[.*?\]\(benchmarks/RESULTS.md#([\w-]+)\).*? \|(.*)", readme, re.MULTILINE)
-    assert rows
     sections = dict(zip(anchors(ROOT / "benchmarks/RESULTS.md"), re.split(r"\n#+ ", measured), strict=True))
-    for anchor, cells in rows:
-        figures = re.findall(r"\d+\.\d+", cells)
-        missing = [each for each in figures if not re.search(rf"\| {each}[% ]", sections[anchor])]
-        assert figures and missing == [], anchor
+    num_figures = 0
+    for line in readme.splitlines():
+        if linked := re.findall(r"\]\(benchmarks/RESULTS.md#([\w-]+)\)", line):
+            tables_of_line = "".join(sections[anchor] for anchor in linked)
+            figures = re.findall(r"\d+\.\d+%?|\d+%", line)
+            assert [each for each in figures if f"| {each} " not in tables_of_line] == [], line
+            num_figures += len(figures)
+    assert num_figures
 
 
 def test_each_promise_to_the_officer_names_tests_that_exist() -> None:

@@ -3,8 +3,10 @@
 `python -m benchmarks --store NAME` stores a summary in `benchmarks/summaries/`. `benchmarks/rows.toml` has the words of
 each row, and no result. The page asks for what stands between two comments:
 
-    <!-- benchmarks: graphs -->    a table of rows.toml, `natural-sites` or `random-jobs`
+    <!-- benchmarks: graphs -->    a table of rows.toml, `natural-sites` or `random-jobs FAMILY`
     <!-- end of benchmarks -->
+
+The table `choice` stands in the README and in the manual instead, without the names of its runs.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from tools import blocks, natural_sites, random_jobs
 from tools.blocks import digest_in
 
 PAGE = Path(__file__).parent.parent / "benchmarks/RESULTS.md"
+PAGES = (PAGE, *(PAGE.parents[1] / name for name in ("README.md", "docs/explanations/choosing.md")))
 TABLES = tomllib.loads(PAGE.with_name("rows.toml").read_text(encoding="utf-8"))
 NOT_MEASURED = "not measured yet"
 _PLACEHOLDER = re.compile(r"\{(?P<figure>[^.:}]+)(?:\.(?P<field>[\w.]+))?:(?P<format>[^}±]+)(?P<range>±)?\}")
@@ -48,9 +51,9 @@ def stored() -> Summaries:
 
 
 def with_benchmarks(text: str, summaries: Summaries) -> str:
-    """The text of the page, with the figures of these summaries."""
+    """The text of a page, with the figures of these summaries."""
 
-    def block(name: str) -> list[str]:
+    def block(name: str, *family: str) -> list[str]:
         if name == "natural-sites":
             runs = summaries["natural_sites"]
             return _with_origin(
@@ -58,8 +61,10 @@ def with_benchmarks(text: str, summaries: Summaries) -> str:
             )
         if name == "random-jobs":
             runs = summaries["random_jobs"]
-            return _with_origin(random_jobs.table(runs), _origin("random_jobs", runs))
+            return _with_origin(random_jobs.table(runs, *family), _origin("random_jobs", runs))
         rows = [row(cells, summaries) for cells in TABLES[name]["rows"]]
+        if name == "choice":
+            return blocks.table(TABLES[name]["columns"], *(cells[:-1] for cells in rows))
         return _table(TABLES[name]["columns"], *rows)
 
     return blocks.with_blocks(text, "benchmarks", block)
@@ -129,8 +134,9 @@ def _origin(benchmark: str, runs: Sequence[summary.Run]) -> str:
 
 
 if __name__ == "__main__":
-    PAGE.write_text(with_benchmarks(PAGE.read_text(encoding="utf-8"), stored()), encoding="utf-8")
-    print(f"wrote {PAGE}", file=sys.stderr)
+    for page in PAGES:
+        page.write_text(with_benchmarks(page.read_text(encoding="utf-8"), stored()), encoding="utf-8")
+        print(f"wrote {page}", file=sys.stderr)
     results = natural_sites.results_of(summary.stored("natural_sites"))
     if digest_in(natural_sites.PICTURE) != natural_sites.digest(results):
         natural_sites.draw(results)

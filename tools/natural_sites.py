@@ -34,10 +34,11 @@ _ARMS = {
     "fedavg": "FedAvg",
     "flower": "FedAvg by Flower",
     "tuned": "FedAvg, fine-tuned",
-    "best_server": "best simple server",
+    "equal_server": "best simple server",
+    "best_server": "the same, five epochs longer",
     "pooled": "pooled data",
 }
-_IN_TABLE = ("alone", "averaged", "fedavg")
+_IN_TABLE = ("alone", "codistilled", "averaged", "global", "fedavg", "equal_server", "best_server", "pooled")
 
 Seeds: TypeAlias = Mapping[int, Mapping[str, Any]]
 Results: TypeAlias = Mapping[str, Mapping[str, Seeds]]
@@ -71,22 +72,36 @@ def _errors(seeds: Seeds, field: str) -> list[float]:
     return [100 * fmean(line[field]) for line in seeds.values()]
 
 
-def _worst(seeds: Seeds, alone: Seeds) -> str:
+def _worst(seeds: Seeds, alone: Seeds) -> float:
     """The largest rise of a site's own error over training alone, as a mean over the seeds that both have."""
     rises = [np.subtract(seeds[seed]["own"], alone[seed]["own"]) for seed in seeds if seed in alone]
-    return f"{100 * np.mean(rises, axis=0).max():+z.1f}"
+    return float(100 * np.mean(rises, axis=0).max())
+
+
+def _work(seeds: Seeds, alone: Seeds) -> float:
+    return float(
+        np.mean([np.divide(seeds[seed]["passes"], alone[seed]["passes"]) for seed in seeds if seed in alone])
+    )
 
 
 def table(results: Results) -> list[list[str]]:
-    """The heading, and a row for each job with the errors on the sites' own data."""
-    worst = "worst site against alone: codistilled, averaged, global"
-    rows = [["job", *(_ARMS[arm] for arm in _IN_TABLE), worst, "upload in MB: averaged, FedAvg"]]
-    for job, measured in results.items():
-        arms = {arm.removesuffix("-nodes"): seeds for arm, seeds in reversed([*measured.items()])}
-        errors = (f"{fmean(_errors(arms[arm], 'own')):.1f}" for arm in _IN_TABLE)
-        rises = (_worst(arms[arm], arms["alone"]) for arm in ("codistilled", "averaged", "global"))
-        sent = (fmean(fmean(line["bytes"]) for line in arms[arm].values()) for arm in ("averaged", "fedavg"))
-        rows.append([_JOBS[job], *errors, ", ".join(rises), ", ".join(f"{each / 1e6:.1f}" for each in sent)])
+    """The heading, and a row for each arm: its error on the sites' own data in each job, and figures of all jobs."""
+    jobs = [
+        {arm.removesuffix("-nodes"): seeds for arm, seeds in reversed([*each.items()])}
+        for each in results.values()
+    ]
+    rows = [["way", *(_JOBS[job] for job in results), "worst site against alone", "work", "a site's upload"]]
+    for arm in (arm for arm in _IN_TABLE if all(arm in arms for arms in jobs)):
+        sent = fmean(fmean(fmean(line.get("bytes", [0])) for line in arms[arm].values()) for arms in jobs)
+        rows.append(
+            [
+                _ARMS[arm],
+                *(f"{fmean(_errors(arms[arm], 'own')):.1f}" for arms in jobs),
+                f"{max(_worst(arms[arm], arms['alone']) for arms in jobs):+z.1f}" * (arm != "alone"),
+                f"{fmean(_work(arms[arm], arms['alone']) for arms in jobs):.2f}",
+                f"{sent / 1e6:.1f} MB" * bool(sent),
+            ]
+        )
     return rows
 
 

@@ -1,4 +1,4 @@
-"""The table of the benchmark `random_jobs`. It shows what its summary holds, and nothing else."""
+"""The tables of the benchmark `random_jobs`. They show what its summary holds, and nothing else."""
 
 from __future__ import annotations
 
@@ -10,22 +10,34 @@ from benchmarks.summary import Run, by_case_and_seed
 
 _ARMS = {
     "reseeded": "alone, with another seed",
-    "tuned": "best simple server",
+    "equal": "best simple server",
+    "tuned": "the same, five epochs longer",
     "codistilled": "`--wait`",
     "averaged": "`--average --wait`",
+    "global": "global model, `orthogonal`",
 }
-_HEADING = ["arm", "sites", "better", "worse", "worse after choosing", "mean change", "worst change"]
+_HEADING = [
+    "better",
+    "worse",
+    "worse after choosing",
+    "mean change",
+    "at the largest site",
+    "worst change",
+    "work",
+]
 
 
-def table(runs: Sequence[Run]) -> list[list[str]]:
-    """The heading, and a row for each arm of the `short` jobs."""
+def table(runs: Sequence[Run], family: str) -> list[list[str]]:
+    """The heading, and a row for each arm of the jobs of this family."""
     lines = by_case_and_seed(runs, "random_jobs")
-    of_arm = {arm: [line for (case, _), line in lines.items() if case == f"short-{arm}"] for arm in _ARMS}
-    return [_HEADING, *([words, *_figures(of_arm[arm])] for arm, words in _ARMS.items())]
+    of_arm = {arm: [line for (case, _), line in lines.items() if case == f"{family}-{arm}"] for arm in _ARMS}
+    jobs = of_arm["averaged"]
+    counted = f"{len(jobs)} {family} jobs, {sum(len(line['rise']) for line in jobs)} sites"
+    return [[counted, *_HEADING], *([words, *_figures(of_arm[arm])] for arm, words in _ARMS.items())]
 
 
 def _figures(lines: Sequence[Mapping[str, Any]]) -> list[str]:
-    """A site that has diverged, and so has no finite error, is worse."""
+    """A site that has diverged, and so has no finite error, is worse. Jobs of equal sites have no largest one."""
     sites = [
         site
         for line in lines
@@ -37,10 +49,11 @@ def _figures(lines: Sequence[Mapping[str, Any]]) -> list[str]:
         len(harmed),
         harmed.count(False),
     )
-    rises = [100 * rise for rise, _, _ in sites]
+    rises = [rise for rise, _, _ in sites]
+    unequal = [line for line in lines if len({*line["num_rows"]}) > 1]
+    of_largest = [line["rise"][line["num_rows"].index(max(line["num_rows"]))] for line in unequal]
     return [
-        str(len(sites)),
-        *(f"{each} ({each / len(sites):.0%})" for each in counts),
-        f"{fmean(rises):+z.1f}",
-        f"{max(rises):+z.1f}",
+        *(f"{each / len(sites):.0%}" for each in counts),
+        *(f"{100 * each:+z.1f}" for each in (fmean(rises), fmean(of_largest), max(rises))),
+        f"{fmean(work for line in lines for work in line['work']):.2f}",
     ]

@@ -9,6 +9,7 @@ import wave
 import zipfile
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,7 @@ from PIL import Image
 
 from benchmarks import kept_runs
 from benchmarks.learning import natural_arms, natural_jobs, natural_sites
+from benchmarks.learning.late_links import TABLES
 from benchmarks.learning.natural_jobs import JOBS, Hand, deal, read
 from benchmarks.summary import Run
 from examples import speakers
@@ -138,15 +140,21 @@ def test_each_arm_learns_and_only_some_end_with_one_model(
 ) -> None:
     states = []
 
-    def errors_of(learner: Any, hand: Hand) -> dict[str, float]:
+    def recorded(function: Any, learner: Any, hand: Hand) -> dict[str, float]:
         states.append(torch.cat([each.flatten() for each in natural_jobs.travelling(learner.model)]))
-        return natural_jobs.errors_of(learner, hand)
+        return function(learner, hand)
 
-    monkeypatch.setattr(natural_arms, "errors_of", errors_of)
+    for name in ("errors_of", "figures_of"):
+        monkeypatch.setattr(natural_arms, name, partial(recorded, getattr(natural_jobs, name)))
     found = natural_sites.measure(TINY, hands, 0, arm, at_nodes=False)
     assert found["own"][0] < 0.4
     assert torch.equal(*states) == (arm in ("global", "fedavg", "pooled"))
     assert (min(found.get("bytes", [0])) > 0) == (arm not in ("alone", "pooled"))
+    work = found["passes"][0] / (3 * TINY.num_epochs * TINY.num_rows[0])
+    if arm in TABLES:
+        assert 1 <= work < 2
+    else:
+        assert work == pytest.approx(17 / 12 if arm in ("tuned", "best_server") else 1)
     if arm == "averaged":
         assert found["consensus_new"][0] == found["consensus_new"][1] < 0.4
 
@@ -174,7 +182,7 @@ def test_the_trainer_goes_on_from_round_to_round(tmp_path: Path) -> None:
     pretrained = str(tiny_models.save_encoder(tmp_path / "model"))
     job = replace(JOBS["reviews"], num_rows=(48, 16), num_epochs=12, rate=1e-2, pretrained=pretrained)
     found = natural_sites.measure(job, deal(job, read(job, str(tmp_path)), 0), 0, "fedavg", at_nodes=False)
-    assert found["new"] == [0, 0]
+    assert found["new"] == [0, 0] and found["passes"] == [3 * 12 * 48, 3 * 12 * 16]
 
 
 @pytest.mark.parametrize(
@@ -203,17 +211,21 @@ def test_a_command_resumes_unless_the_code_has_changed(
 
 def test_the_table_compares_each_site_with_itself() -> None:
     def line(*own: float, **more: Any) -> dict[str, Any]:
-        return {"own": own, "new": [0.5, 0.7], "cpu_s": 3} | more
+        return {"own": own, "new": [0.5, 0.7], "passes": [10, 30]} | more
 
     figures = {
         "natural_sites air-alone seed 0": line(0.1, 0.5),
         "natural_sites air-alone seed 1": line(0.2, 0.6),
         "natural_sites air-codistilled seed 0": line(0.3, 0.1),
-        "natural_sites air-averaged seed 0": line(0.1, 0.3, bytes=[1e5, 3e5]),
+        "natural_sites air-averaged seed 0": line(0.1, 0.3, bytes=[1e5, 3e5], passes=[15, 33]),
         "natural_sites air-averaged-nodes seed 0": line(0.9, 0.9, bytes=[1e6, 1e6]),
         "natural_sites air-global-nodes seed 1": line(0.25, 0.35),
         "natural_sites air-fedavg seed 1": line(0.25, 0.35, bytes=[1e6, 2e6]),
     }
     assert page.table(page.results_of([Run("", "", "", figures)]))[1:] == [
-        ["air quality, 100 x squared error", "35.0", "20.0", "30.0", "+20.0, +0.0, +5.0", "0.2, 1.5"]
+        ["alone", "35.0", "", "1.00", ""],
+        ["codistilled", "20.0", "+20.0", "1.00", ""],
+        ["`--average --wait`", "20.0", "+0.0", "1.30", "0.2 MB"],
+        ["global model", "30.0", "+5.0", "1.00", ""],
+        ["FedAvg", "30.0", "+5.0", "1.00", "1.5 MB"],
     ]

@@ -27,20 +27,20 @@ def threads() -> Iterator[None]:
 
 
 def test_no_row_is_dealt_twice_and_too_few_are_refused(tmp_path: Path) -> None:
-    price.deal(tmp_path, TEXT, price.Job(100), 0)
+    price.deal(tmp_path, TEXT, price.Job(100, 0.01), 0)
     rows = []
     for file in tmp_path.glob("*.npz"):
         with np.load(file) as stored:
             rows += [row.tobytes() for part in PARTS for row in stored[part]]
     assert len({*rows}) == len(rows) == 2 * (100 + 256 + 1000)
     with pytest.raises(UserError, match="3,000 rows"):
-        price.deal(tmp_path, TEXT, price.Job(1000), 0)
+        price.deal(tmp_path, TEXT, price.Job(1000, 0.01), 0)
 
 
 def test_a_teacher_in_each_step_adds_a_third_to_the_work(tmp_path: Path) -> None:
-    price.deal(tmp_path, TEXT, price.Job(40, num_steps=20), 0)
+    price.deal(tmp_path, TEXT, price.Job(40, 0.01, num_steps=20), 0)
     lone, site = (PriceSite(tmp_path / f"site{index}.json") for index in range(2))
-    assert lone.train()["work"] == 1
+    assert (lone_passes := lone.train()["passes"]) == 3 * 20 * 16
     board, config = (
         MemoryBoard(),
         CodistillationConfig(burn_in_steps=0, weight=1.0, agreement_interval_steps=1),
@@ -49,7 +49,7 @@ def test_a_teacher_in_each_step_adds_a_third_to_the_work(tmp_path: Path) -> None
     teacher.step()
     teacher.publish()
     student = Codistiller(site.model, config, exchange=board.exchange("b", ["a"]), teachers=[{"a": 1.0}])
-    assert 1.25 < site.train(student)["work"] < 1.35  # the first steps have no teacher yet
+    assert 1.25 < site.train(student)["passes"] / lone_passes < 1.35  # the first steps have no teacher yet
 
 
 def test_sites_on_photos_run_at_real_nodes(tmp_path: Path) -> None:
@@ -58,14 +58,17 @@ def test_sites_on_photos_run_at_real_nodes(tmp_path: Path) -> None:
         "": np.broadcast_to(25 * labels[:, None, None, None], (3200, 16, 16, 3)).astype(np.uint8),
         "_labels": labels,
     }
-    job = price.Job(100, is_text=False, num_steps=40)
-    price.deal(tmp_path, rows, job, 0)
-    figures = price.measure(tmp_path, job)
-    assert min(figures["work"]) > 1 and figures["teachers"] == [0, 0] and min(figures["exchanges"]) > 0
-    assert max(figures["loss"] + figures["lone_loss"]) < np.log(10)
+    job = price.Job(100, 0.005, is_text=False, num_steps=40, ways=("averaged", "global"))
+    found = dict(price.measure(rows, job, 0))
+    averaged = found["averaged"]
+    assert min(averaged["work"]) > 1 and averaged["teachers"] == [0, 0] and min(averaged["exchanges"]) > 0
+    assert max(loss for each in found.values() for loss in each["loss"]) < np.log(10)
+    assert found["alone"]["work"] == [1, 1] and found["alone"]["gain"] == [0, 0]
+    dearest = max(np.mean(found[way]["work"]) for way in job.ways)
+    assert found["longer"]["work"] == pytest.approx([dearest] * 2, abs=0.5 / job.num_steps + 1e-4)
 
 
 @pytest.mark.parametrize("words", [[], ["text", "photos"], ["txt"]])
 def test_jobs_that_cannot_run_are_refused_before_any_data_are_read(words: list[str]) -> None:
-    with pytest.raises(UserError, match="scarce-photos"):
+    with pytest.raises(UserError, match="text, scarce, photos"):
         price.main(["missing", *words])

@@ -40,8 +40,11 @@ def test_each_arm_learns() -> None:
     given = job, deal(job, Path(), 0), 0
     found = random_jobs.baselines(*given) | random_jobs.together(*given)
     assert all(fmean(each["errors"][0]) < 0.6 for each in found.values())
-    assert len({tuple(each["losses"]) for each in found.values()}) == 4
-    assert found["codistilled"] == found["alone"]  # its teachers are still waiting
+    assert len({tuple(each["losses"]) for each in found.values()}) == 6
+    assert found["codistilled"]["errors"] == found["alone"]["errors"]  # its teachers are still waiting
+    lone = found["alone"]["passes"]
+    assert found["equal"]["passes"] == lone and found["tuned"]["passes"][0] > 1.5 * lone[0]
+    assert found["averaged"]["passes"][0] > lone[0]
 
 
 def test_missing_data_are_named_before_any_run(tmp_path: Path) -> None:
@@ -50,26 +53,30 @@ def test_missing_data_are_named_before_any_run(tmp_path: Path) -> None:
 
 
 def test_the_table_counts_clear_changes() -> None:
-    def run(*num_wrong: int, losses: list[float]) -> dict[str, Any]:
+    def run(*num_wrong: int, losses: list[float], passes: int) -> dict[str, Any]:
         return {
             "errors": [[1] * each + [0] * (100 - each) for each in num_wrong],
             "losses": losses,
+            "passes": [passes] * 4,
         }
 
-    line = random_jobs.against(run(10, 22, 30, 50, losses=[1, 1, 1, 3]), run(20, 20, 20, 20, losses=[2] * 4))
-    figures = {
-        f"random_jobs short-{arm} seed 0": line for arm in ("reseeded", "tuned", "codistilled", "averaged")
-    }
-    rows = page.table([Run("", "", "", figures | {"random_jobs long-averaged seed 1": line})])
-    assert rows[-1] == ["`--average --wait`", "4", "1 (25%)", "2 (50%)", "1 (25%)", "+8.0", "+30.0"]
+    found, alone = (
+        run(10, 22, 30, 50, losses=[1, 1, 1, 3], passes=90),
+        run(20, 20, 20, 20, losses=[2] * 4, passes=60),
+    )
+    line = random_jobs.against(found, alone) | {"num_rows": [5, 9, 5, 5]}
+    arms = ("reseeded", "tuned", "equal", "codistilled", "averaged", "global")
+    figures = {f"random_jobs short-{arm} seed 0": line for arm in arms}
+    rows = page.table([Run("", "", "", figures | {"random_jobs long-averaged seed 1": line})], "short")
+    assert rows[0][0] == "1 short jobs, 4 sites"
+    assert rows[-2] == ["`--average --wait`", "25%", "50%", "25%", "+8.0", "+2.0", "+30.0", "1.50"]
 
 
 def test_a_small_site_gains_by_training_all_architectures() -> None:
     job = replace(TINY, num_rows=(120, 20), num_steps=60)
-    alone, taught, averaged = (
-        architectures.measure(job, Path(), 0, arm)["own"] for arm in architectures.ARMS
-    )
-    assert averaged[1] < 0.8 * alone[1] and taught != alone
+    alone, taught, averaged = (architectures.measure(job, Path(), 0, arm) for arm in architectures.ARMS)
+    assert averaged["own"][1] < 0.8 * alone["own"][1] and taught["own"] != alone["own"]
+    assert alone["work"] == [1, 1] and 1 < taught["work"][0] < 2 <= averaged["work"][0]
 
 
 def test_the_example_trains_both_networks_and_saves_its_own(

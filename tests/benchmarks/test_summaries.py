@@ -31,13 +31,15 @@ NO_BENCHMARKS = {
 
 
 def shown() -> str:
-    return page.with_benchmarks(page.PAGE.read_text(), page.stored())
+    return page.with_benchmarks("".join(each.read_text() for each in page.PAGES), page.stored())
 
 
-def test_the_page_shows_the_summaries() -> None:
-    assert page.PAGE.read_text() == shown(), "run `make docs`"
-    names = (*page.TABLES, "natural-sites", "random-jobs")
-    assert [name for name in names if f"<!-- benchmarks: {name} -->" not in page.PAGE.read_text()] == []
+def test_the_pages_show_the_summaries() -> None:
+    text = "".join(each.read_text() for each in page.PAGES)
+    assert text == shown(), "run `make docs`"
+    assert text.count("<!-- benchmarks: choice -->") == 2
+    names = (*page.TABLES, "natural-sites", "random-jobs short", "random-jobs long")
+    assert [name for name in names if f"<!-- benchmarks: {name} -->" not in text] == []
 
 
 def test_the_picture_of_natural_sites_shows_their_summary() -> None:

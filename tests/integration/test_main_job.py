@@ -75,10 +75,12 @@ def result_of(site) -> torch.nn.Module:
     return model
 
 
-async def test_the_command_of_the_readme_at_three_sites_with_two_ranks_each(sites) -> None:
+@pytest.mark.parametrize("flags", ["", "--average"], ids=["as-printed", "averaging"])
+async def test_the_command_of_the_readme_at_three_sites_with_two_ranks_each(sites, flags: str) -> None:
     made = make(sites, "run", "berlin", "lagos", "lima")
+    command = command_in(ROOT / "README.md", "p2pcodistill node").replace("--wait", f"{flags} --wait")
     for site in made:
-        await site.start(command=typed_at(site, made, command_in(ROOT / "README.md", "p2pcodistill node")))
+        await site.start(command=typed_at(site, made, command))
     await end_without_a_warning(made)
 
     for number, site in enumerate(made):
@@ -86,7 +88,9 @@ async def test_the_command_of_the_readme_at_three_sites_with_two_ranks_each(site
         assert first_line.endswith(f"{site.name} trains with 2 ranks on the CPU")
         state = read_state(site.run_folder / "events.jsonl")
         averaged = {name for name, teacher in state.learning.teachers.items() if teacher.has_given_weights}
-        assert averaged == {other.name for other in made} - {site.name}
+        neighbours = {other.name for other in made} - {site.name}
+        assert {each["teacher"] for each in site.all("teacher-swapped")} == neighbours
+        assert averaged == (neighbours if flags else set())
         images, labels = DDP["load_data"](SimpleNamespace(number=number, num_sites=3))[2].tensors
         accuracy = (result_of(site)(images).argmax(dim=1) == labels).float().mean().item()
         assert (
