@@ -44,12 +44,12 @@ _KEYS_OF_FLAGS: dict[str, tuple[str, ...]] = {
 }
 _COULD_AVERAGE = (
     "This site learns from its neighbours' predictions alone. Sites with the same architecture often gain more if all "
-    "pass --average; codistillation.averaging_share = 0 hides this line."
+    "pass --average, or train a global model; codistillation.averaging_share = 0 hides this line."
 )
 _EPILOG = """\
 examples:
   p2pcodistill node --name berlin --listen tcp://0.0.0.0:5600 \\
-      --script train.py --ranks 8 --average --wait 600 --topology ring \\
+      --script train.py --ranks 8 --wait 600 --topology ring \\
       --peers 'lagos=tcp://lagos.example:5600#IDENTITY' \\
               'lima=tcp://lima.example:5600#IDENTITY' -- --lr 3e-4
   p2pcodistill node nodes/two-sites/berlin.toml
