@@ -196,6 +196,11 @@ def test_the_readme_quotes_the_stored_figures() -> None:
             assert [each for each in figures if f"| {each} " not in tables_of_line] == [], line
             num_figures += len(figures)
     assert num_figures
+    shares = re.search(
+        r"helped (\d+%) of the sites and harmed (\d+%) in short jobs, against (\d+%) and (\d+%)", readme
+    )
+    averaged = re.findall(r"^\| `--average --wait` \| (\d+%) \| (\d+%) \|", measured, re.MULTILINE)
+    assert shares and [*shares.groups()] == [each for row in averaged for each in row]
 
 
 def test_each_promise_to_the_officer_names_tests_that_exist() -> None:

@@ -6,7 +6,7 @@ FOLDER holds the data of the benchmarks `natural_sites` and `photos`, under name
 `PRSA_Data`, `sent` and `cifar`. `random_draw.py` describes the families. Our sites run in virtual time.
 
 Each arm is compared with the same lone run. `reseeded` trains alone once more, which shows what chance does. `tuned` is
-the best simple server of `natural_sites`, which trains five epochs more, and `equal` the same within the lone site's epochs.
+the best simple server of `natural_sites`, which trains five epochs more, and `equal` the same within the script's epochs.
 `codistilled` is the default way, `averaged` has `--average`, and `global` has `--outer-optimizer orthogonal`.
 The sites of a server or a global model all begin with the same weights.
 The same command with the same code resumes.
@@ -39,11 +39,16 @@ _GLOBAL = {"codistillation": {"wait_s": 600.0}, "global_model": {"outer_optimize
 
 
 def _tuned(job: Job, hands: Sequence[Hand], seed: int, *, has_equal_epochs: bool) -> list[Site]:
-    """A round after each epoch. Sites that would keep their best epoch also go on from their best round."""
+    """A round after each epoch. Sites that would keep their best epoch also go on from their best round.
+
+    With equal epochs, early stopping ends the rounds once it holds at all sites, and then each site's fine-tuning."""
     sites = [Site(replace(job, has_own_seeds=False), hand, seed, index) for index, hand in enumerate(hands)]
     schedule = [SCHEDULES[job.schedule](epoch / job.num_epochs) for epoch in range(job.num_epochs)]
     num_rounds = round(SHARE_WITH_ROUNDS * job.num_epochs) if has_equal_epochs else job.num_epochs
-    for factor in schedule[:num_rounds]:
+    for epoch, factor in enumerate(schedule[:num_rounds]):
+        if has_equal_epochs and all(site.stops for site in sites):
+            num_rounds = epoch
+            break
         for site in sites:
             all(site.epoch(factor))
         average([travelling(site.model, with_buffers=False) for site in sites], [1] * len(sites))
@@ -54,6 +59,8 @@ def _tuned(job: Job, hands: Sequence[Hand], seed: int, *, has_equal_epochs: bool
         for factor in schedule[num_rounds:] if has_equal_epochs else TUNING_FACTORS:
             all(site.epoch(factor))
             site.note_epoch()
+            if has_equal_epochs and site.stops:
+                break
         site.restore_best()
     return sites
 

@@ -131,8 +131,14 @@ class Site:
                 self._best_loss, self._num_stale_epochs = loss, 0
                 self._best_state = copy.deepcopy(self.model.state_dict())
 
+    @property
+    def stops(self) -> bool:
+        """Whether the script's rule for early stopping holds."""
+        return self.job.keeps == "stops" and self._num_stale_epochs >= max(5, self.job.num_epochs // 8)
+
     def restore_best(self) -> None:
         """Go back to the weights that `note_epoch` has remembered, if any."""
+        self._num_stale_epochs = 0
         if self._best_state is not None:
             self.model.load_state_dict(self._best_state)
 
@@ -141,7 +147,7 @@ class Site:
         for epoch in range(job.num_epochs):
             yield from self.epoch(SCHEDULES[job.schedule](epoch / job.num_epochs))
             self.note_epoch()
-            if job.keeps == "stops" and self._num_stale_epochs >= max(5, job.num_epochs // 8):
+            if self.stops:
                 break
         self.restore_best()
         if self._codistiller:

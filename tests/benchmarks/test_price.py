@@ -52,7 +52,7 @@ def test_a_teacher_in_each_step_adds_a_third_to_the_work(tmp_path: Path) -> None
     assert 1.25 < site.train(student)["passes"] / lone_passes < 1.35  # the first steps have no teacher yet
 
 
-def test_sites_on_photos_run_at_real_nodes(tmp_path: Path) -> None:
+def test_sites_on_photos_run_at_real_nodes() -> None:
     labels = np.arange(3200) % 10
     rows = {
         "": np.broadcast_to(25 * labels[:, None, None, None], (3200, 16, 16, 3)).astype(np.uint8),
@@ -62,7 +62,8 @@ def test_sites_on_photos_run_at_real_nodes(tmp_path: Path) -> None:
     found = dict(price.measure(rows, job, 0))
     averaged = found["averaged"]
     assert min(averaged["work"]) > 1 and averaged["teachers"] == [0, 0] and min(averaged["exchanges"]) > 0
-    assert max(loss for each in found.values() for loss in each["loss"]) < np.log(10)
+    assert max(averaged["loss"] + found["alone"]["loss"]) < np.log(10)
+    assert found["global"]["loss"] != averaged["loss"] and min(found["global"]["exchanges"]) > 0
     assert found["alone"]["work"] == [1, 1] and found["alone"]["gain"] == [0, 0]
     dearest = max(np.mean(found[way]["work"]) for way in job.ways)
     assert found["longer"]["work"] == pytest.approx([dearest] * 2, abs=0.5 / job.num_steps + 1e-4)

@@ -47,6 +47,12 @@ def test_each_arm_learns() -> None:
     assert found["averaged"]["passes"][0] > lone[0]
 
 
+def test_only_the_server_with_equal_epochs_stops_early_like_the_script() -> None:
+    job = replace(TINY, num_steps=120, rate=0.1, keeps="stops")
+    found = random_jobs.baselines(job, deal(job, Path(), 0), 0)
+    assert found["equal"]["passes"][0] < 3 * job.num_epochs * job.num_rows[0] < found["tuned"]["passes"][0]
+
+
 def test_missing_data_are_named_before_any_run(tmp_path: Path) -> None:
     with pytest.raises(SystemExit, match="has no cifar"):
         random_jobs.main([str(tmp_path), "photos", "0", "1"])
