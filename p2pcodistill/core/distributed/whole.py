@@ -71,24 +71,25 @@ class Whole:
 
     def is_finite(self) -> bool:
         """Whether all numbers are."""
-        return all(_is_finite(self.read(*span)) for span in self.spans())
+        return all(is_finite(self.read(*span)) for span in self.spans())
 
     def finite(self, name: str) -> Whole:
         """The same, whose reader raises NonFiniteError at such a number. That spares a pass."""
 
         def read(start: int, stop: int) -> Tensor:
-            if not _is_finite(piece := self.read(start, stop)):
+            if not is_finite(piece := self.read(start, stop)):
                 raise NonFiniteError(f"{name!r} is not finite")
             return piece
 
         return replace(self, read=read)
 
 
-def _is_finite(piece: Tensor) -> bool:
-    """The ends of the range tell that several times as fast as `isfinite`. Floats of one byte have neither."""
+def is_finite(piece: Tensor) -> bool:
+    """The ends of the range tell that several times as fast as `isfinite`, and without its temporary copies. Floats of one
+    byte have neither."""
     if piece.is_complex():
         piece = torch.view_as_real(piece)
-    if not piece.is_floating_point():
+    if not (piece.is_floating_point() and piece.numel()):
         return True
     return bool(torch.stack(torch.aminmax(piece.float() if piece.itemsize == 1 else piece)).isfinite().all())
 

@@ -6,6 +6,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
 from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.distributed.whole import is_finite
 from p2pcodistill.core.models.sharding import reshard
 from p2pcodistill.core.strategies.base import Context
 
@@ -22,8 +23,8 @@ def has_diverged(context: Context) -> bool:
     model = context.model
     reshard(model)
     tensors = [*(weight for weight in model.parameters() if weight.requires_grad), *norm_statistics(model)]
-    is_finite = all(to_local(tensor.detach()).isfinite().all() for tensor in tensors)
-    return not context.ranks.min_max(int(is_finite))[0]
+    is_sound = all(is_finite(to_local(tensor.detach())) for tensor in tensors)
+    return not context.ranks.min_max(int(is_sound))[0]
 
 
 def may_checkpoint(context: Context) -> bool:
