@@ -76,7 +76,8 @@ def add_ways(parser: argparse._ActionsContainer, average_help: str) -> None:
     parser.add_argument(
         "--outer-optimizer",
         choices=("orthogonal", "nesterov"),
-        help="train one model with this outer optimizer: from scratch, orthogonal suits AdamW and SGD, and nesterov (DiLoCo) suits Muon",
+        help="train one model with this outer optimizer: from scratch, orthogonal suits AdamW and SGD, "
+        "and nesterov (DiLoCo) suits Muon",
     )
 
 

@@ -25,3 +25,11 @@ def test_one_bad_number_is_found_without_a_copy(gpu: Machine, dtype: torch.dtype
     gpu.reset_peaks()
     assert has_diverged(context) == (not math.isfinite(value))
     assert gpu.peak_bytes["cuda:0"] < 1.05 * embedding.nbytes
+
+
+@pytest.mark.parametrize("value", [1.0, math.inf])
+def test_a_conjugate_view_is_checked_too(value: float) -> None:
+    model = nn.ParameterList([torch.tensor([[1j, complex(0, value)]]).mH])
+    assert model[0].is_conj()
+    context: Any = SimpleNamespace(model=model, ranks=Ranks())
+    assert has_diverged(context) == math.isinf(value)

@@ -88,7 +88,7 @@ def is_finite(piece: Tensor) -> bool:
     """The ends of the range tell that several times as fast as `isfinite`, and without its temporary copies. Floats of one
     byte have neither."""
     if piece.is_complex():
-        piece = torch.view_as_real(piece)
+        piece = torch.view_as_real(piece.resolve_conj())
     if not (piece.is_floating_point() and piece.numel()):
         return True
     return bool(torch.stack(torch.aminmax(piece.float() if piece.itemsize == 1 else piece)).isfinite().all())
