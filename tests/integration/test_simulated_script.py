@@ -99,7 +99,10 @@ def test_a_script_that_can_only_codistil_is_still_compared(tmp_path: Path) -> No
     (tmp_path / "seen.txt").write_text("by hand")
     # One arm crashes, and the nodes of the other refuse a setting before the script starts.
     unfit = "--set=codistillation.published_average_decay=0.9"
-    run = simulate(tmp_path, "assert 'averaged-seed' not in __file__" + SCRIPT, unfit, "--", "seen.txt")
+    # With the default burn-in, a site that gets a checkpoint in time lets that teacher wait, and ties with training alone.
+    burn_in = "--set=codistillation.burn_in_steps=100"
+    script = "assert 'averaged-seed' not in __file__" + SCRIPT
+    run = simulate(tmp_path, script, unfit, burn_in, "--", "seen.txt")
     assert run.returncode == 0, run.stderr
     assert "arm averaged is left out" in run.stdout and "AssertionError" in run.stdout
     assert "arm global-model is left out" in run.stdout and "published_average_decay is for" in run.stdout
