@@ -276,7 +276,7 @@ def _node(options: argparse.Namespace) -> int:
                 node.served_step = node.state.step
             if node.warning is not None:
                 print(f"p2pcodistill: {node.warning}", file=sys.stderr)
-            if config.could_average and not (options.evaluate or options.describe):
+            if config.could_average and node.has_teachers and not (options.evaluate or options.describe):
                 print(_COULD_AVERAGE)
             with advising_new_run(options.words, config, base_folder, lambda: node.state.is_refused):
                 while (outcome := await node.run(train_baseline if tells_gain else None)) is RESTARTING:

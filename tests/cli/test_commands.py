@@ -233,8 +233,8 @@ def test_a_check_says_that_only_predictions_leave_the_site(folder, capsys):
     assert capsys.readouterr().out == Naming("only predictions", "no weights")
 
 
-@pytest.mark.parametrize("num_steps", [20, 21])
-def test_a_run_that_is_all_burn_in_is_told_so_at_once_and_may_start(folder, capsys, monkeypatch, num_steps):
+@pytest.fixture
+def stopping_at_once(monkeypatch):
     async def stop_at_once(node, *_):
         node._events.close()
         node._store.close()
@@ -242,6 +242,33 @@ def test_a_run_that_is_all_burn_in_is_told_so_at_once_and_may_start(folder, caps
         return SimpleNamespace(reason="stopped", exit_status=0)
 
     monkeypatch.setattr("p2pcodistill.core.node.Node.run", stop_at_once)
+
+
+@pytest.mark.parametrize(("edges", "learns"), [("berlin tokyo {}", False), ("tokyo berlin {}", True)])
+def test_a_site_without_a_teacher_is_told_so_at_its_start(folder, capsys, stopping_at_once, edges, learns):
+    (folder / "sites.edgelist").write_text(edges)
+    assert (
+        main(
+            [
+                "node",
+                str(folder / "berlin.toml"),
+                "--task",
+                "clicks",
+                "--topology",
+                str(folder / "sites.edgelist"),
+            ]
+        )
+        == 0
+    )
+    told = "".join(capsys.readouterr())
+    assert (told == Naming("learns from nobody", "from tokyo to berlin")) is not learns
+    assert ("learns from its neighbours" in told) is learns
+
+
+@pytest.mark.parametrize("num_steps", [20, 21])
+def test_a_run_that_is_all_burn_in_is_told_so_at_once_and_may_start(
+    folder, capsys, stopping_at_once, num_steps
+):
     file = folder / "berlin.toml"
     file.write_text(
         f'name = "berlin"\nlisten = "tcp://127.0.0.1:0"\ntask.name = "clicks"\ntraining.num_steps = {num_steps}\n'

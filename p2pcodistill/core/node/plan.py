@@ -183,6 +183,12 @@ class CorePlan(Generic[ConfigT]):
     def warning(self) -> str | None:
         """What the user should know at once, although the site can start."""
         weight = self._codistillation.weight
+        if self.students and not self.teachers:
+            name, student = self._config.name, self.students[0]
+            return (
+                f"{name} only teaches, and learns from nobody: the topology {self._config.topology} has no edge to it. "
+                f"Edges are directed: if {name} is to learn, too, add one from {student} to {name} at all sites"
+            )
         if weight == self._config.codistillation.weight or not self.teachers:
             return None
         return (

@@ -219,6 +219,11 @@ class Node(Generic[ConfigT, StateT]):
         """What the user should know at once, although the site can start."""
         return self._plan.warning
 
+    @property
+    def has_teachers(self) -> bool:
+        """Whether the topology gives the site any."""
+        return bool(self._plan.teachers)
+
     def successor(self) -> Node[ConfigT, StateT]:
         """The node that goes on after this one has ended with RESTARTING. Make and run it at once, in the same event
         loop: signals wait for it. Raises UserError."""
