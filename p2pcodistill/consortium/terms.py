@@ -76,7 +76,10 @@ def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str,
         f"every member that {listed.lead_name} or a successor admits, also later, unless this site pins the members",
     )
     if relays := [member.name for member in listed.members if member.only_relays]:
-        yield from _under("relays", _what_relays_see(relays, config))
+        yield (
+            "relays",
+            f"not to {' or '.join(relays)}, which only sees who sends how many bytes to whom, and when",
+        )
 
 
 def _what_may_be_run(config: NodeConfig) -> Iterator[str]:
@@ -92,12 +95,6 @@ def _what_may_be_run(config: NodeConfig) -> Iterator[str]:
         yield f"epsilon = {config.privacy.epsilon:g} covers all runs together, so more runs mean more noise in each"
     elif not config.only_relays:
         yield "each run sends what is listed below, and many runs can reveal more than one"
-
-
-def _what_relays_see(relays: Iterable[str], config: NodeConfig) -> Iterator[str]:
-    yield f"not to {' or '.join(relays)}, which only sees who sends how many bytes to whom, and when"
-    if config.lets_relays_read:
-        yield "unless it or a member runs a version before 0.2.0: the node then warns; relays_may_read = false refuses that"
 
 
 def _under(heading: str, texts: Iterable[str]) -> Iterator[tuple[str, str]]:

@@ -88,13 +88,12 @@ async def test_sites_that_only_dial_out_check_each_other_through_the_relay(membe
 
 
 @pytest.mark.parametrize("may_read", [True, False])
-async def test_an_older_relay_is_named_and_is_a_fault_if_it_may_not_read(members, monkeypatch, may_read):
+async def test_an_older_relay_is_a_fault_whatever_the_file_allows(members, monkeypatch, may_read):
     monkeypatch.setattr(check_peers, "SPLICING_VERSION", check_peers.PROTOCOL_VERSION + 1)
     found = (
         await members.check_beside_relay(members.config("ward", relays_may_read=may_read, revoked=["clinic"]))
     )["hub"]
-    assert (Naming("updated", "can read") in found.facts) == may_read
-    assert [fault.what.endswith("update hub") for fault in found.faults] == ([] if may_read else [True])
+    assert [fault.what.endswith("update hub") for fault in found.faults] == [True]
 
 
 async def test_a_refusal_of_the_peer_is_not_blamed_on_the_proxy(members):

@@ -324,12 +324,7 @@ def test_a_lead_without_data_relays_for_sites_that_only_dial_out(desks: Any) -> 
     assert (plan.training_members, plan.relays, plan.out_of_reach) == (("tokyo", "lima"), ("berlin",), {})
 
     run_file, config = RunFile.read(desks.mail("lima")), config_of(desks, "lima")
-    assert not config.relays_may_read and not config_of(desks, "berlin").relays_may_read
-    for may_read, sums in ((True, None), (False, None), (True, config.sums)):
-        changed = config.model_copy(update={"relays_may_read": may_read, "sums": sums})
-        terms = list(describe_terms(run_file, changed))
-        assert dict(terms)["relays"] == Naming("not to berlin", "bytes")
-        assert ("before 0.2.0" in terms[-1][1]) == (may_read and sums is None)
+    assert dict(describe_terms(run_file, config))["relays"] == Naming("not to berlin", "bytes")
 
 
 @pytest.mark.parametrize(

@@ -69,10 +69,6 @@ def test_a_network_on_a_table_is_told_of_its_own_sums_and_not_of_a_regressions()
     assert "Hessian" not in network and "--describe`, the counts" in network and "validation rows" in network
 
 
-def test_a_site_with_sums_lets_no_relay_read() -> None:
-    assert site().lets_relays_read and not site(sums={}, relays_may_read=True).lets_relays_read
-
-
 def test_a_file_without_the_table_is_told_what_it_misses() -> None:
     assert "last layer starts at random" in what_is_missed(site()) and not [*what_is_summed(site())]
     assert what_is_missed(site(sums={})) is None and what_is_missed(site(task={})) is None

@@ -122,7 +122,7 @@ async def train_through_restarts(
         assert links == {("hub", None), *((other, "hub") for other in others)}
         assert {record["origin"] for record in site.all("frame-fetched", step=NUM_STEPS)} == others
     assert len(hub.all("node-started")) == 2 and not hub.all("group-started")
-    assert not hub.all("relay-started") and not hub.all("relay-reads")
+    assert not hub.all("relay-started")
     num_fetched_bytes = sum(record["num_bytes"] for record in ward.all("frame-fetched"))
     assert (hub.folder / "tap").stat().st_size > num_fetched_bytes, "it has all gone through there"
     assert (
@@ -154,18 +154,15 @@ async def test_sites_that_only_dial_out_end_with_one_model_although_proxy_and_re
     require_no_password(sites.folder, USER)
 
 
-async def test_an_older_relay_still_serves_and_the_same_search_finds_everything_there(sites: Sites) -> None:
-    hub, training = make_members(sites, ["north", "south"])
+async def test_a_relay_that_claims_to_be_older_is_refused(sites: Sites) -> None:
+    hub, (north, _) = make_members(sites, ["north", "south"])
     await hub.start(command=(*as_a_relay_is_installed(hub.folder / "tap", "old"), "node", str(hub.file)))
-    for site in training:
-        await site.start()
-    for member in (*training, hub):
-        assert await member.wait() == 0, member.log()
-    assert len({site.model_bytes() for site in training}) == 1
-    for paths in ([hub.folder / "tap"], hub.run_folder.rglob("*")):
-        assert what_it_holds(paths, training) == {"manifest", "card", "weights"}
-    warning = Naming("hub", "before 0.2.0", "can read", "checkpoints and card")
-    assert (sites.folder / "north.log").read_text() == warning
+    await north.start()
+    await north.until("refused", lambda record: "update hub" in record["why"])
+    assert not north.all("peer-connected")
+    for member in (north, hub):
+        member.kill()
+        await member.wait()
 
 
 async def test_a_relay_is_checked_and_stopped_without_torch(sites: Sites) -> None:

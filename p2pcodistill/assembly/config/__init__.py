@@ -245,11 +245,6 @@ class NodeConfig(CoreConfig):
         """Whether the reference loop trains `task` here."""
         return not (self.has_own_training or self.only_relays)
 
-    @property
-    def lets_relays_read(self) -> bool:
-        """No release that needs a relay to read can be in a run with `[sums]`, so only a lie would ask for it there."""
-        return self.relays_may_read and self.sums is None
-
 
 class FormerMembers(StrictModel):
     """Those who have left a global model."""

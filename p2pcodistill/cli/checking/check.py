@@ -201,10 +201,7 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
     if not is_own and plan.task.exchanges_predictions:
         yield "only predictions on the shared examples leave this site, and no weights"
     if config.only_relays:
-        yield (
-            f"trains nothing, and passes on the connections between {', '.join(plan.neighbours)}, which it cannot read "
-            "unless one of them runs a version before 0.2.0"
-        )
+        yield f"trains nothing, and passes on the connections between {', '.join(plan.neighbours)}, which it cannot read"
     elif config.only_tests:
         yield f"trains nothing, and tests the models of those with cross_site among {', '.join(plan.neighbours)}"
     else:
@@ -212,9 +209,7 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
     if config.cross_site and config.trains:
         yield "its final weights go to all members with cross_site or only_tests"
     if blind := ", ".join(plan.detours.relays):
-        older = "unless they or a member run a version before 0.2.0 (relays_may_read = false refuses that)"
-        older = older if config.lets_relays_read else "even if they or a member run a version before 0.2.0"
-        yield f"relays that see only sizes and times, {older}: {blind}"
+        yield f"relays that see only sizes and times: {blind}"
     if reading := [name for name in plan.relays if name not in plan.detours.relays]:
         yield f"relays that train, and can read the checkpoints that they pass on: {', '.join(reading)}"
     if plan.proxy is not None:

@@ -32,6 +32,7 @@ from p2pcodistill.core.gossip.messages import (
     Refusal,
     Terms,
 )
+from p2pcodistill.core.gossip.relay_filter import too_old_to_splice
 from p2pcodistill.core.node.plan import UNKNOWN_MODEL
 from p2pcodistill.core.runfolder import is_locked
 from p2pcodistill.core.transport.base import Cause, Closed, Opened, Received, Rejected, split_address
@@ -156,7 +157,6 @@ class PeerCheck:
         self._plan = plan
         self._refused, self._has_lead = plan.roster.refused, config.consortium is not None
         self._only_relays, self._relay_members = config.only_relays, config.relay_members
-        self._relays_may_read = config.lets_relays_read
         self._peers = [name for name in dict.fromkeys(plan.dialled) if name not in self._refused]
         self._handshake = Handshake(
             run=config.run,
@@ -352,7 +352,7 @@ class PeerCheck:
         if self._only_relays or peer in self._relay_members:
             found.facts += [] if self._only_relays else ["it only relays"]
             if theirs.newest_version < SPLICING_VERSION:
-                self._warn_of_reading(found)
+                found.faults.append(Fault(Stage.AGREEING, too_old_to_splice(peer)))
         elif UNKNOWN_MODEL in (theirs.model_digest, ours.model_digest):
             found.facts.append("a script makes the model, which cannot be compared")
         elif self._plan.task.exchanges_predictions:
@@ -376,16 +376,6 @@ class PeerCheck:
             found.facts.append(
                 "another model, as listed" if peer in self._plan.teacher_tasks else "same model"
             )
-
-    def _warn_of_reading(self, found: PeerFindings) -> None:
-        """This site or the peer only relays, and the peer's release cannot splice."""
-        if self._only_relays:
-            found.facts.append("so this relay can read what it exchanges")
-        elif self._relays_may_read:
-            found.facts.append("until it is updated, it can read what this site sends through it")
-        else:
-            what = f"{found.peer} could read what it passes on, which this site's file refuses: update {found.peer}"
-            found.faults.append(Fault(Stage.AGREEING, what))
 
     def _expected_model(self, peer: str) -> bytes:
         task = self._plan.teacher_tasks.get(peer)

@@ -97,7 +97,7 @@ def own_table(options: argparse.Namespace) -> dict[str, Any]:
         "trains_baseline": options.baseline,
         **{name: {key: value for key, value in inner.items() if value} for name, inner in tables.items()},
     }
-    return {key: value for key, value in table.items() if value} | {"relays_may_read": False}
+    return {key: value for key, value in table.items() if value}
 
 
 def _words_of(arguments: str | None) -> list[str]:

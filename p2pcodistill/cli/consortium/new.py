@@ -49,7 +49,6 @@ _HEAD = """\
 name = "{name}"
 run = "{run}"                   # the same at all sites
 listen = "tcp://0.0.0.0:5600"   # open this port for the peers; one side of each link is enough
-relays_may_read = false         # not even a relay that claims to be too old to pass on encrypted connections
 """
 _TOPOLOGY = """\
 topology = "{topology}"               # who teaches whom, the same at all sites

@@ -156,7 +156,7 @@ def read_card(statement: Statement) -> Card:
         raise MalformedError(f"{where} is not valid: {first['msg']}") from None
 
 
-TOPIC = Topic("card", max_bytes=MAX_CARD_BYTES, check=read_card, follows_frames=True)
+TOPIC = Topic("card", max_bytes=MAX_CARD_BYTES, check=read_card)
 
 
 def read_cards(statements: Mapping[str, Statement]) -> dict[str, Card]:

@@ -92,7 +92,7 @@ class Follower:
                 check=lambda statement: kinds[statement.topic][1].decode(statement.body),
                 verify=self._verify,
                 precedes_agreement=True,
-                follows_frames=name == CARDS,
+                describes_site=name == CARDS,
             )
             for name, (noun, _) in kinds.items()
         }

@@ -97,4 +97,4 @@ class StudyMembership(MembershipState):
         needs_relays = config.public_address is None and not any(one.only_relays for one in listed.members)
         reachable = [peer.name for peer in config.peers if peer.address and peer.name in taking_part]
         relays = tuple(reachable[: MAX_RELAYS * needs_relays])
-        return config.model_copy(update={"relays": relays, "relays_may_read": False})
+        return config.model_copy(update={"relays": relays})

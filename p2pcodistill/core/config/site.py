@@ -170,10 +170,8 @@ class CoreConfig(StrictModel):
     only_tests: bool = False
     """Train nothing and send no weights: the script only tests the models of the sites with `cross_site`. All others set
     the same key in their `[[peers]]` table of it."""
-    relays_may_read: bool = True
-    """Whether a member with `only_relays` gets this site's checkpoints and card if it, or a member behind it, runs a version
-    before 0.2.0, which needs this. The node then warns. With `false`, the site exchanges nothing that way. With `[sums]`,
-    which those versions lack, it never does. `new` and `accept` write `false`."""
+    relays_may_read: bool = False
+    """Has no effect: a member with `only_relays` reads neither checkpoints nor cards."""
     proxy: Annotated[str, read_by(check_proxy)] | None = None
     """Dial peers through this proxy: `http://HOST:PORT`, `https://HOST:PORT` or `socks5://HOST:PORT`, with `USER@` before
     the host if it needs a login; or `environment`, for what the variables `https_proxy` and `no_proxy` say; none: dial
@@ -403,11 +401,6 @@ class CoreConfig(StrictModel):
     def public_address(self) -> str | None:
         """The address at which other sites reach this site, if the site knows it."""
         return None
-
-    @property
-    def lets_relays_read(self) -> bool:
-        """Whether a relay gets the site's frames if an older release needs that."""
-        return self.relays_may_read
 
 
 ConfigT = TypeVar("ConfigT", bound=CoreConfig)

@@ -285,7 +285,7 @@ class Subscribe:
 
 @dataclass(frozen=True, slots=True)
 class Outdated:
-    """The sender, which only relays, says whether `member` runs a release that needs it to read frames. Since version 9."""
+    """The sender, which only relays, asks to read frames for an older `member`. It is ignored. Since version 9."""
 
     member: str
     is_outdated: bool

@@ -36,7 +36,7 @@ from p2pcodistill.core.gossip.messages import Announce, Hello
 from p2pcodistill.core.gossip.pacing import Pacing
 from p2pcodistill.core.gossip.publishing import Publishing
 from p2pcodistill.core.gossip.recovering import Recovery
-from p2pcodistill.core.gossip.relay_filter import OlderMembers, RelayFilter
+from p2pcodistill.core.gossip.relay_filter import RelayFilter
 from p2pcodistill.core.gossip.relaying import Sharing
 from p2pcodistill.core.gossip.role import Role, StoredState
 from p2pcodistill.core.gossip.serving import Serving
@@ -130,14 +130,8 @@ class Gossip:
             window_bytes=window_bytes,
             keeps_onward=role.neighbours_of is None,
         )
-        self._relay_filter = (
-            OlderMembers(site)
-            if site in role.relay_members
-            else RelayFilter(role, topics or {}, self._serving.origin_of)
-        )
-        hooks = SessionHooks(
-            self._hello_to, self._enter, self._obey, self._leave, self._relay_filter.notice_for
-        )
+        self._relay_filter = RelayFilter(role, topics or {})
+        hooks = SessionHooks(self._hello_to, self._enter, self._obey, self._leave, self._relay_filter.check)
         self._sessions = Sessions(
             self._handshake, self._transfers, self.statements, hooks, ping_interval_s=ping_interval_s
         )
@@ -179,7 +173,6 @@ class Gossip:
             serving=self._serving,
             finishing=self._finishing,
             relay_after_s=relay_after_s,
-            may_follow=self._relay_filter.may_follow,
         )
 
     @property
@@ -299,7 +292,6 @@ class Gossip:
                     *self._sessions.tick(now_s),
                     *self._sharing.tick(now_s),
                     *self._recovery.tick(now_s),
-                    *self._relay_filter.tick(),
                     *self._finished_run.tick(now_s),
                 ]
             case events.FrameLost(frame_id):
@@ -429,8 +421,6 @@ class Gossip:
                 self.attempts.hear(peer, message)
             case messages.Finished():
                 return [*self._sharing.finish(peer, message), *self._finished_run.hear(peer, message, now_s)]
-            case messages.Outdated():
-                return self._relay_filter.hear(peer, message)
         return []
 
     def _hear(self, peer: str, announce: Announce, now_s: float) -> list[Action]:
@@ -548,7 +538,6 @@ class Gossip:
             and version >= messages.RECOVERY_VERSION
         )
         return [
-            *self._relay_filter.open(peer, hello),
             *([send(peer, said)] if said else ()),  # it may have a new folder
             *(self._recovery.open(peer, now_s) if may_hold_own else ()),
             *self._publishing.open(peer, _credible(hello.known_incarnation_of_you, self.incarnation), now_s),
@@ -561,7 +550,6 @@ class Gossip:
         self._on_detour.pop(peer, None)
         self._withholding.close(peer)
         self._finished_run.close(peer)
-        self._relay_filter.close(peer)
         self._transfers.close(peer)
         self._publishing.close(peer)
         self._recovery.close(peer)

@@ -101,16 +101,15 @@ class Sharing:
         serving: Serving,
         finishing: Finishing,
         relay_after_s: float,
-        may_follow: Callable[[str, str], bool],
     ) -> None:
-        """The keys of the `members` and the `ready` peers change outside. `may_follow` tells whether a peer may be asked
-        to relay a teacher. The rest is as in `Gossip`."""
+        """The keys of the `members` and the `ready` peers change outside. The rest is as in `Gossip`."""
         self._site, self._members, self._ready = role.name, members, ready
         self._teachers, self._students_of = dict.fromkeys(role.teachers), role.students_of
         self._announcements, self._transfers = announcements, transfers
         self._serving, self._finishing = serving, finishing
-        self._relays, self._neighbours_of = role.is_relay, role.neighbours_of
-        self._relay_search = RelaySearch(role.teachers, relay_after_s=relay_after_s, may_ask=may_follow)
+        self._relays = role.is_relay and role.name not in role.relay_members
+        self._neighbours_of = role.neighbours_of
+        self._relay_search = RelaySearch(role.teachers, relay_after_s=relay_after_s, never=role.relay_members)
         self._chains = serving.chains
         self.relayed: dict[str, _Relayed] = {}
         """The origins whose frames are fetched only for others."""
@@ -601,11 +600,9 @@ def _last_checkpoint(frames: Sequence[SignedManifest], held: Version | None) -> 
 class RelaySearch:
     """The teachers that this site cannot reach, and the peers that it asks, one after the other, to relay them."""
 
-    def __init__(
-        self, teachers: Collection[str], *, relay_after_s: float, may_ask: Callable[[str, str], bool]
-    ) -> None:
-        """`may_ask` tells whether a peer may be asked for a teacher."""
-        self._after_s, self._may_ask = relay_after_s, may_ask
+    def __init__(self, teachers: Collection[str], *, relay_after_s: float, never: Collection[str]) -> None:
+        """The peers in `never` are not asked, since they may read no frames."""
+        self._after_s, self._never = relay_after_s, never
         self.relays: dict[str, str] = {}
         """By teacher: the peer that was asked to relay it, and has not declined."""
         self.proven: dict[str, str] = {}
@@ -679,9 +676,7 @@ class RelaySearch:
                 since_s = self._parted_s[teacher] = now_s
             if now_s - since_s >= self._after_s:
                 tried = self._tried.setdefault(teacher, {})
-                peer = next(
-                    (peer for peer in ready if peer not in tried and self._may_ask(peer, teacher)), None
-                )
+                peer = next((peer for peer in ready if peer not in tried and peer not in self._never), None)
                 if peer is not None:
                     tried[peer] = None
                     self.relays[teacher], self._news_s[teacher] = peer, now_s

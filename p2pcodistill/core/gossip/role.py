@@ -34,8 +34,6 @@ class Role:
     """Whether this site passes on the frames of a teacher that a peer cannot reach."""
     relay_members: Collection[str] = ()
     """The members that only relay; this site may be one. See `relay_filter`."""
-    relays_may_read: bool = True
-    """Whether the `relay_members` get this site's frames if an older release needs that."""
     model_digest: bytes = bytes(MODEL_DIGEST_BYTES)
     """What peers are told of this site's model (see `Terms`)."""
     neighbours_of: Mapping[str, Collection[str]] | None = None

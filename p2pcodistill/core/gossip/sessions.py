@@ -92,8 +92,6 @@ class _State(Enum):
     READY = auto()
     REFUSED = auto()
     REFUSED_BY_PEER = auto()
-    NOTIFIED = auto()
-    """The peer was sent a notice and a new hello. Until it answers that, it is not listened to."""
 
 
 @dataclass(slots=True)
@@ -138,8 +136,8 @@ class SessionHooks(NamedTuple):
     """A ready peer says something that is not about the session itself. May raise RefusedError."""
     leave: Callable[[str, str, float], list[Action]]
     """A peer is no longer ready, and why."""
-    notice_for: Callable[[str, Hello], str | None]
-    """What the user of a peer with this hello has to read first, if anything. It is sent as a refusal that ends at once."""
+    check: Callable[[str, Hello], None]
+    """Raises HelloMismatchError for a peer that cannot have a session although it agrees."""
 
 
 class Sessions:
@@ -263,7 +261,7 @@ class Sessions:
         return []
 
     def _take_hello(self, peer: str, hello: Hello, now_s: float) -> list[Action]:
-        if self._states[peer] in (_State.AWAITING_HELLO, _State.NOTIFIED):
+        if self._states[peer] is _State.AWAITING_HELLO:
             return self._greet(peer, hello, now_s)
         self._unanswered[peer] = hello
         if self._states[peer] is _State.REFUSED:
@@ -277,12 +275,9 @@ class Sessions:
             return refusal
         try:
             self._handshake.check(peer, hello)
+            self._hooks.check(peer, hello)
         except HelloMismatchError as error:
             return self._shut_out(peer, error, now_s) + self._open_statements(peer, hello, agrees=False)
-        if (notice := self._hooks.notice_for(peer, hello)) is not None:
-            actions = [send(peer, messages.Refusal(RefusedError.reason, notice)), *self._say_hello(peer)]
-            self._states[peer] = _State.NOTIFIED
-            return actions
         self._states[peer], self.ready[peer] = _State.READY, _Ready(heard_s=now_s)
         return [
             Report(node_events.PeerConnected(peer)),

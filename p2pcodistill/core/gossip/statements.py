@@ -44,7 +44,7 @@ class Topic:
     verified, and raises RefusedError for a statement that this site does not accept. `precedes_agreement`: it is also
     exchanged with peers of the same run that are refused for their members or topology, because it may settle that.
     `verify` takes the place of `signers` and their keys as members: it raises RefusedError unless a statement is genuine.
-    `follows_frames`: a relay that has to read a site's frames also gets the site's statement, to pass it on with them.
+    `describes_site`: a member that only relays does not get it, although it precedes agreement.
     """
 
     noun: str
@@ -53,7 +53,7 @@ class Topic:
     check: Callable[[Statement], object] | None = None
     precedes_agreement: bool = False
     verify: Callable[[Statement], object] | None = None
-    follows_frames: bool = False
+    describes_site: bool = False
 
 
 def sign_statement(

@@ -23,7 +23,7 @@ from p2pcodistill.core.telemetry import node_events
 from p2pcodistill.errors import NotAgreedError
 
 TOPIC_NAME = "withheld"
-TOPIC = Topic("list of revoked members", follows_frames=True)
+TOPIC = Topic("list of revoked members")
 PATIENCE_S = 10.0
 """A peer subscribes right behind its hello. One that has not done so after this time never will."""
 

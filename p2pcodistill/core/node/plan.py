@@ -282,7 +282,6 @@ class CorePlan(Generic[ConfigT]):
             max_frame_bytes=config.max_frame_bytes,
             is_relay=config.is_relay and not config.only_tests,
             relay_members=config.relay_members,
-            relays_may_read=config.lets_relays_read,
             model_digest=self.model_digest,
             neighbours_of=flooded_neighbours(self.topology) if self.teachers else None,
             mismatch_advice=self.mismatch_advice,

@@ -251,33 +251,13 @@ class ContributionSought(Event):
 
 @dataclass(frozen=True, slots=True)
 class RelayReads(Event):
-    """The member `relay`, which only relays, has to read what it passes on for the `older` members, as their release cannot
-    encrypt through it. It may be among them itself; if there are none, that is over. `is_refused`: this site
-    does not let it."""
+    """Only in stored logs: the member `relay` had to read what it passed on for the `older` members, unless that
+    `is_refused`."""
 
     name: ClassVar[str] = "relay-reads"
     relay: str
     older: list[str]
     is_refused: bool = False
-
-    def in_words(self, site: str) -> str:
-        """What this means for `site`, as a sentence."""
-        if not self.older:
-            return f"no member needs {self.relay} to read what it passes on any more"
-        names = ", ".join(self.older)
-        cause = f"{names} {'runs' if len(self.older) == 1 else 'run'} a version before 0.2.0"
-        if site == self.relay:
-            return f"{cause}, so this relay can read and stores what it passes on for that: update {names}"
-        if self.is_refused:
-            whom = "nothing" if self.relay in self.older else f"nothing with {names}"
-            return (
-                f"{cause}, and this site has [sums] or relays_may_read = false, so it exchanges {whom} through "
-                f"{self.relay}: update {names}"
-            )
-        return (
-            f"{cause}, so the relay {self.relay} can read this site's checkpoints and card: update {names}, or refuse "
-            "that with relays_may_read = false"
-        )
 
 
 @dataclass(frozen=True, slots=True)

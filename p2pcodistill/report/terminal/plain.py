@@ -32,7 +32,6 @@ from p2pcodistill.core.telemetry.node_events import (
     PeerRecovered,
     PeerSuspected,
     Refused,
-    RelayReads,
     RelayStarted,
     RelayStopped,
     RunAbandoned,
@@ -355,8 +354,6 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return f"is connected with {peer} through {relay}, encrypted from end to end"
         case ContributionSought():
             return f"has lost what it has contributed: fetches that from {event.peer}, and goes on from there"
-        case RelayReads():
-            return f"{'warning: ' if event.older else ''}{event.in_words(progress.site)}"
         case RelayStarted():
             return f"relays {published_in_words(progress)}s of {event.origin} to {event.student}"
         case RelayStopped():

@@ -164,7 +164,6 @@ class SiteStatus:
                 for peer in state.neighbours
                 for link in (state.links.get(peer),)
             },
-            "reading_relays": [name for name, one in state.reading_relays.items() if not one.is_refused],
             "num_refusals_by_reason": dict(state.refusals.by_reason),
             "last_refusal": state.refusals.last,
             "free_bytes": self.disk.free,
@@ -257,8 +256,6 @@ class SiteStatus:
             yield "link", f"{peer}: {self._link_in_words(peer)}"
             if peer in state.links and (notice := bottleneck_sentence(state.links[peer])):
                 yield "", notice
-        for reading in state.reading_relays.values():
-            yield "warning", printable(reading.in_words(state.site))
         refusals = state.refusals
         yield from (("waiting", absence) for absence in refusals.open_absences)
         taken = {name for name, teacher in state.learning.teachers.items() if teacher.is_last_taken}

@@ -112,7 +112,7 @@ def test_a_relay_gets_the_queue_but_no_cards(at):
     queue, cards = (
         send("hub", replace(signed(membership), topic=one, signer="tokyo")) for one in (QUEUE, CARDS)
     )
-    assert RelayFilter(role, tokyo.topics, lambda _: None).screen([queue, cards]) == [queue]
+    assert RelayFilter(role, tokyo.topics).screen([queue, cards]) == [queue]
 
 
 def test_the_study_that_version_0_8_0_stored_opens():

@@ -36,7 +36,6 @@ from p2pcodistill.core.telemetry.node_events import (
     PeerRecovered,
     PeerSuspected,
     Refused,
-    RelayReads,
     RunAbandoned,
     TeacherRelayed,
     TrafficMeasured,
@@ -179,7 +178,6 @@ class CoreState:
     """Who relays the checkpoints of each teacher that cannot be reached."""
     spliced: dict[str, str] = field(default_factory=dict)
     """Through which relay the last connection with each peer ran, unless it was direct."""
-    reading_relays: dict[str, RelayReads] = field(default_factory=dict)
     """The relays that older releases need to read."""
     suspected_peers: dict[str, float] = field(default_factory=dict)
     """Peers that have a session but do not answer, and how many seconds they had been silent when this was noticed."""
@@ -360,7 +358,6 @@ class CoreState:
                 self._num_farewells.clear()
                 self.relays.clear()
                 self.spliced.clear()
-                self.reading_relays.clear()
                 self.suspected_peers.clear()
                 self.links.clear()
                 self._quarantines.clear()
@@ -395,10 +392,6 @@ class CoreState:
                 self.refusals.note_connected(event.peer, is_last=not self.missing_neighbours)
             case MemberTrustChanged(is_trusted=False):
                 self.relays.pop(event.member, None)
-            case RelayReads(older=[]):
-                self.reading_relays.pop(event.relay, None)
-            case RelayReads():
-                self.reading_relays[event.relay] = event
             case TeacherRelayed(teacher, str(relay)):
                 self.relays[teacher] = relay
             case TeacherRelayed():
