@@ -128,6 +128,10 @@ class CrashLoopError(GroupError):
     exit_status = 3
 
 
+class LateFailureError(GroupError):
+    """The script has failed after its `finish`. No restart may train over that result."""
+
+
 class UnfinishedError(GroupError):
     """The script has exited with 0 in the middle of its training. The node keeps that status."""
 

@@ -61,6 +61,7 @@ class ScriptBaseline:
         self._plan.check_run_folder()
         history = SiteHistory.read(self._run.events)
         has_ended_well = shows_finish(history.state) and not ending_of(history.state).is_fault
+        has_ended_well &= history.state.state != "failed"  # the script has lines left to run
         can_compare = bool(self._plan.neighbours and history.evaluations)
         return has_ended_well and can_compare and compare_with_baseline(self._run.path, history) is None
 

@@ -62,6 +62,12 @@ def show_result(
         drop_output()
 
 
+def lacks_result(config: NodeConfig, folder: Path) -> bool:
+    """Whether the script's `finish` was to write a result into `folder`, and could not."""
+    unsaved = read_state(folder / EVENTS_FILE).unsaved_model
+    return unsaved is not None and not (unsaved.is_unwritable or config.uses_task)
+
+
 def _verdict_and_files(config: NodeConfig, folder: Path, state: SiteState) -> Iterator[str]:
     entry = None
     if (folder / BASELINE_FOLDER).is_dir() and not config.uses_task:

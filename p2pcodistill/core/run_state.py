@@ -3,8 +3,10 @@
     NEW ── a step, or anything sent ──> BEGUN ── near the planned length ──> ADVANCED ── the last step ──> TRAINED
                                           └──────── finish() or close(), unless a stop or an error came first ───┘
 
-A NEW run binds nothing, and a TRAINED one has a result that no stop takes away. `after_exit` says what the node does once
-the workers have gone. Nothing here does I/O.
+    TRAINED ── finish() is through, and no stop came first ──> FINISHED
+
+A NEW run binds nothing, a TRAINED one has a result that no stop takes away, and no error makes a FINISHED one train again.
+`after_exit` says what the node does once the workers have gone. Nothing here does I/O.
 """
 
 from __future__ import annotations
@@ -28,9 +30,10 @@ class RunState(Enum):
     BEGUN = auto()
     ADVANCED = auto()
     TRAINED = auto()
+    FINISHED = auto()
 
 
-Exit: TypeAlias = Literal["finished", "stopped", "unfinished", "failed", "crashed"]
+Exit: TypeAlias = Literal["finished", "stopped", "unfinished", "failed", "failed late", "crashed"]
 """Only workers that have `crashed` are launched again."""
 
 
@@ -54,14 +57,16 @@ def after_step(done_share: float | None, *, is_last: bool = False) -> RunState:
 
 def after_loop(state: RunState, *, is_stopped: bool, has_failed: bool = False) -> RunState:
     """The state once the script calls `finish` or `close`. It may end its training whenever it likes."""
-    if state is RunState.TRAINED or not (is_stopped or has_failed):
-        return RunState.TRAINED
-    return RunState.BEGUN if has_failed else state
+    if state in (RunState.TRAINED, RunState.FINISHED):
+        return state
+    return RunState.BEGUN if has_failed else state if is_stopped else RunState.TRAINED
 
 
 def after_exit(state: RunState, status: int, *, is_stopped: bool, would_repeat: bool) -> Exit:
     """What it means that the workers have ended with this `status`. `would_repeat`: the library knows why they have
     failed, and only the user can change that."""
+    if status != 0 and state is RunState.FINISHED and not is_stopped:
+        return "failed late"
     if status != 0 and would_repeat:
         return "failed"
     if is_stopped:

@@ -17,7 +17,7 @@ from p2pcodistill.core.telemetry.state.saving import read_state_of
 from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.errors import RunFolderError
 
-NEW, BEGUN, ADVANCED, TRAINED = RunState
+NEW, BEGUN, ADVANCED, TRAINED, FINISHED = RunState
 FIRST = {"run": "trial", "name": "berlin", "group": {"num_ranks": 2}, "codistillation": {"weight": 1.0}}
 CORRECTED = FIRST | {"group": {"num_ranks": 1}}
 
@@ -48,10 +48,17 @@ def test_only_a_script_that_ends_by_its_own_choice_is_trained_early() -> None:
 
 def test_a_status_of_0_does_not_finish_a_run_that_has_only_begun() -> None:
     exits = [after_exit(state, 0, is_stopped=False, would_repeat=False) for state in RunState]
-    assert exits == ["unfinished", "unfinished", "finished", "finished"]
+    assert exits == ["unfinished", "unfinished", "finished", "finished", "finished"]
     assert after_exit(BEGUN, 0, is_stopped=True, would_repeat=False) == "stopped"
     assert after_exit(BEGUN, 1, is_stopped=False, would_repeat=False) == "crashed"
     assert after_exit(BEGUN, 1, is_stopped=True, would_repeat=True) == "failed"
+
+
+def test_no_error_after_finish_leads_to_a_restart() -> None:
+    assert after_loop(FINISHED, is_stopped=False, has_failed=True) is FINISHED
+    assert after_exit(TRAINED, 1, is_stopped=False, would_repeat=False) == "crashed"
+    assert after_exit(FINISHED, 1, is_stopped=False, would_repeat=False) == "failed late"
+    assert after_exit(FINISHED, 137, is_stopped=True, would_repeat=False) == "stopped"
 
 
 def started(path: Path, *events: Event, description: dict[str, Any] = FIRST) -> None:

@@ -20,6 +20,8 @@ from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.group import exchange, joining
 from p2pcodistill.core.group.link_messages import (
     EventHappened,
+    Finishing,
+    FinishRecorded,
     FrameOffered,
     FrameReady,
     FrameTaken,
@@ -51,6 +53,8 @@ class _Link:
         wire = self._wire
         if isinstance(message, EventHappened):
             wire.events.append(from_record(message.record))
+        if isinstance(message, Finishing):
+            wire.obey(FinishRecorded())
         if not isinstance(message, FrameReady):
             return
         path, version = Path(message.path), (wire.incarnation, message.step)

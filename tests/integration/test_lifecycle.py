@@ -273,7 +273,7 @@ async def test_what_only_the_user_can_mend_is_one_line_and_not_tried_again(sites
 async def test_a_full_disk_ends_the_node_with_one_line_and_keeps_what_was_complete(sites):
     script = sites.folder / "hoard.py"
     script.write_text(HOARD)
-    (site,) = sites.make("berlin", peers=[], group={"script": str(script)})
+    (site,) = sites.make("berlin", peers=[], group={"script": str(script), "stop_grace_s": 1.0})
     # The largest file that the node may write stands in for the disk; SIGXFSZ is ignored, so that writing fails.
     limit = "import resource, signal, sys; signal.signal(signal.SIGXFSZ, signal.SIG_IGN); "
     limit += "resource.setrlimit(resource.RLIMIT_FSIZE, (60_000, 60_000)); "

@@ -682,7 +682,8 @@ class CoreCodistiller:
 
         If the site has used `validate`, or the weights change here, the final model's loss is logged, unless the script has
         logged one for these weights.
-        If the script does not call `close`, that happens when it exits.
+        Once this returns, the run has finished: the node does not restart a script that fails later. If the script does not
+        call `close`, that happens when it exits.
 
         Args:
             evaluate: Returns the validation loss of the model as it is then, in place of `validate`. With it, members
@@ -956,7 +957,7 @@ class CoreCodistiller:
     def close(self) -> None:
         """Deliver what was published and end the exchange. Safe to call twice.
 
-        If an exception is being handled, it reports that training has not finished.
+        If an exception is being handled, it reports that training has not finished, unless `finish` has returned.
         """
         atexit.unregister(self.close_at_exit)
         self._start.stop_watching()
@@ -972,7 +973,7 @@ class CoreCodistiller:
         self._collaboration.close()
         self.stop_timing()
         if self._exchange is not None:
-            is_finished = self.ending.is_over and not has_failed
+            is_finished = self.ending.is_finished or (self.ending.is_over and not has_failed)
             self._log.end(self._num_steps, is_finished=is_finished, exchange_s=self.exchange_s)
             self._exchange.close()
             preemption.stop_listening()

@@ -3,6 +3,7 @@
 choose   publish, wait for the others, combine, record the loss, (a trainer saves), publish what is kept
 write    the kept model goes into a file, which all later figures are about
 test     and tell the node the figures
+finish   the node records that the result is final
 
 A stop ends all waiting and testing. If the run is trained by then (see `run_state`), its model is still written.
 """
@@ -120,13 +121,19 @@ class Ending:
 
     def _enter(self, state: RunState) -> None:
         if state is not self._state:
-            self._state, self._collaboration.is_trained = state, state is RunState.TRAINED
+            self._state = state
+            self._collaboration.is_trained = state in (RunState.TRAINED, RunState.FINISHED)
             self._tell(state)
 
     @property
     def is_cut_short(self) -> bool:
         """Whether a stop has ended the training before its time, so that there is no result."""
         return self._collaboration.is_cut_short
+
+    @property
+    def is_finished(self) -> bool:
+        """Whether the ending is through, and no stop has come before. No later error changes that."""
+        return self._state is RunState.FINISHED
 
     @property
     def is_over(self) -> bool:
@@ -268,6 +275,7 @@ class Ending:
             yield
             if self._collaboration.stop_requested:
                 return
+        self._enter(RunState.FINISHED)
 
     def _choose_evaluator(self, given: Evaluate, step: int) -> Evaluate:
         judge = self._judge

@@ -46,6 +46,8 @@ from p2pcodistill.core.group.link_messages import (
     AttemptsKnown,
     CheckpointWanted,
     CopyWanted,
+    Finishing,
+    FinishRecorded,
     FragmentArrived,
     FrameOffered,
     FrameTaken,
@@ -404,6 +406,7 @@ class GroupExchange(RankExchange):
         """What the node has told the ranks."""
         self._pid = os.getpid()
         self._told_s = -math.inf
+        self._has_finished, self._finish_recorded = False, threading.Event()
         self._terminated_path = (
             node.terminated_path if isinstance(node, LaunchSpec) and is_rank_zero else None
         )
@@ -472,6 +475,21 @@ class GroupExchange(RankExchange):
             self._frame_broadcast.require_working()
         return super().prepare(offer)
 
+    def obey(self, order: NodeOrder) -> None:
+        """See `RankExchange`."""
+        if isinstance(order, FinishRecorded):
+            self._finish_recorded.set()
+        else:
+            super().obey(order)
+
+    def record_finish(self) -> None:
+        """On rank 0: return once the node knows that the run has finished, unless it is away. This overtakes the last
+        frames, which may take long."""
+        if self._link is not None:
+            self._has_finished = True
+            self._link.send(Finishing())
+            self._finish_recorded.wait(CLOSE_TIMEOUT_S)
+
     def close(self) -> None:
         """To the node of a job, this says that training has finished, unless it was stopped or an exception is being
         handled."""
@@ -494,8 +512,9 @@ class GroupExchange(RankExchange):
         if os.getpid() != self._pid:
             return  # a forked child has none of the threads to wait for, and link and outbox are its parent's
         if isinstance(self._link, JobLink):
-            self._end_threads(CLOSE_TIMEOUT_S if why_unfinished else RETURN_TIMEOUT_S)
-            self._link.close(0 if why_unfinished else CLOSE_TIMEOUT_S, why_unfinished)
+            is_hasty = bool(why_unfinished) and not self._has_finished
+            self._end_threads(CLOSE_TIMEOUT_S if is_hasty else RETURN_TIMEOUT_S)
+            self._link.close(0 if is_hasty else CLOSE_TIMEOUT_S, why_unfinished)
             warn.connect(None)
             shutil.rmtree(self._outbox, ignore_errors=True)
         else:
@@ -509,6 +528,8 @@ class GroupExchange(RankExchange):
         self.greet(welcome)
         if self._begun is not None:
             self.report(replace(self._begun, is_resumed=True))
+        if self._has_finished:
+            self._link.send(Finishing())
         if self._pace is not None:
             self.tell_pace(self._pace)
         self._sender.begin_again(self._link.take_frames)

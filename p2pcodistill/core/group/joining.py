@@ -27,6 +27,7 @@ from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, CoreSpec, LaunchS
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.diagnostics import note, warn
 from p2pcodistill.core.distributed import preemption
+from p2pcodistill.core.distributed.meeting import awaiting_rank_zero
 from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
 from p2pcodistill.core.group.arguments import common_count, common_function, require_same
 from p2pcodistill.core.group.capacity import Capacity
@@ -176,8 +177,8 @@ def join(
     )
     codistiller.tells_progress = True
     codistiller.tell_times()
-    if launch is not None and is_rank_zero:
-        codistiller.ending.tell_states(functools.partial(_mark_state, launch))
+    if launch is None or launch.group.program is not None:  # the reference loop loses nothing by a restart
+        codistiller.ending.tell_states(functools.partial(_tell_state, launch, exchange, ranks))
     preemption.listen()
     atexit.register(codistiller.close_at_exit)
     sys.excepthook = functools.partial(_tell_last_step, weakref.ref(codistiller), sys.excepthook)
@@ -195,12 +196,16 @@ def _leaving(reached: LaunchSpec | Attachment, why: str) -> Iterator[None]:
         raise
 
 
-def _mark_state(launch: LaunchSpec, state: RunState) -> None:
-    with contextlib.suppress(OSError):  # a full disk must not end the training
-        if state is RunState.BEGUN:
-            launch.unfinished_path.touch()
-        else:
-            launch.unfinished_path.unlink(missing_ok=True)
+def _tell_state(launch: LaunchSpec | None, exchange: GroupExchange, ranks: Ranks, state: RunState) -> None:
+    if state is RunState.FINISHED:
+        with awaiting_rank_zero(ranks):  # any rank may fail in its next line
+            exchange.record_finish()
+    elif launch is not None and ranks.rank == 0:
+        with contextlib.suppress(OSError):  # a full disk must not end the training
+            if state is RunState.BEGUN:
+                launch.unfinished_path.touch()
+            else:
+                launch.unfinished_path.unlink(missing_ok=True)
 
 
 def _tell_last_step(

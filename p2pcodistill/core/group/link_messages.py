@@ -88,6 +88,16 @@ class Left:
 
 
 @dataclass(frozen=True, slots=True)
+class Finishing:
+    """rank -> node: the script's `finish` is about to return, and only waits for `FinishRecorded`."""
+
+
+@dataclass(frozen=True, slots=True)
+class FinishRecorded:
+    """node -> rank: the answer to `Finishing`."""
+
+
+@dataclass(frozen=True, slots=True)
 class VersionKnown:
     """node -> rank: `origin`, a teacher, announced this version `age_s` seconds ago. It may still be on its way."""
 
@@ -248,7 +258,7 @@ class StartWanted:
 _FirstRankMessage: TypeAlias = (
     Joined | FrameReady | ReferenceReady | ChainBroken | EventHappened | Stepping | Left | ServiceRequest
 )
-RankMessage: TypeAlias = _FirstRankMessage | CheckpointWanted | PaceTold
+RankMessage: TypeAlias = _FirstRankMessage | CheckpointWanted | PaceTold | Finishing
 _FirstNodeOrder: TypeAlias = (
     FrameOffered
     | VersionKnown
@@ -263,7 +273,13 @@ _FirstNodeOrder: TypeAlias = (
     | CopyWanted
 )
 NodeOrder: TypeAlias = (
-    _FirstNodeOrder | RunFinished | LinksKnown | StartWanted | FragmentArrived | AttemptsKnown
+    _FirstNodeOrder
+    | RunFinished
+    | LinksKnown
+    | StartWanted
+    | FragmentArrived
+    | AttemptsKnown
+    | FinishRecorded
 )
 """What the node sends after its welcome."""
 NodeMessage: TypeAlias = Welcome | NodeOrder
@@ -278,6 +294,8 @@ _TYPES: tuple[type[Any], ...] = (
     StartWanted,
     FragmentArrived,
     AttemptsKnown,
+    Finishing,
+    FinishRecorded,
 )
 """New types go last, since a job and its node may be of different releases."""
 _PLAIN_TYPES: dict[str, tuple[type, ...]] = {

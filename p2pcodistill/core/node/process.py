@@ -8,7 +8,8 @@ The node knows no feature by name. It is given `Features`, most of which are ser
 If the members change, the node ends in the same orderly way, and its `successor` takes over in the same process.
 So whatever follows from the members is worked out in one place, at the start.
 
-Nothing that a peer sends can stop the node: it is refused. Any other failure stops the node and its workers.
+Nothing that a peer sends can stop the node: it is refused. Any other failure ends the node, once its workers have
+stopped in order.
 """
 
 from __future__ import annotations
@@ -33,6 +34,8 @@ from p2pcodistill.core.gossip.role import Role
 from p2pcodistill.core.group.link_messages import (
     ChainBroken,
     EventHappened,
+    Finishing,
+    FinishRecorded,
     FrameReady,
     Left,
     ReferenceReady,
@@ -49,7 +52,7 @@ from p2pcodistill.core.node.workers import NodeHooks, RankNews, Workers, workers
 from p2pcodistill.core.node.workers.absent import NoWorkers
 from p2pcodistill.core.node.workers.supervise import StopSwitch, first_of
 from p2pcodistill.core.node.world import World
-from p2pcodistill.core.runfolder import is_full_disk
+from p2pcodistill.core.runfolder import FULL_DISK, KEPT_MODEL_FILE, is_full_disk
 from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.log import EventLog
@@ -57,7 +60,9 @@ from p2pcodistill.core.telemetry.node_events import (
     AdmissionAwaited,
     NodeStarted,
     NodeStopped,
+    NodeStopping,
     Refused,
+    ResultFixed,
 )
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.state.ending import ending_of, shows_finish
@@ -67,7 +72,7 @@ from p2pcodistill.core.telemetry.training_events import AttemptBegun, TeacherSwa
 from p2pcodistill.core.transport.buffers import keep_freed_buffers
 from p2pcodistill.core.transport.sockets import Timing
 from p2pcodistill.core.transport.zeromq import ZeroMQTransport
-from p2pcodistill.errors import MachineError, RunFolderError, UnansweredError, UserError
+from p2pcodistill.errors import LateFailureError, MachineError, RunFolderError, UnansweredError, UserError
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -154,9 +159,15 @@ class Node(Generic[ConfigT, StateT]):
             *([subscriber] if subscriber else []),
             recap=lambda: saved(self.state),
         )
+        self._events.on_error, self._runs_workers = self._fail, False
         self._stop = stop or StopSwitch(self._events)
         self._stop.serve(self._events)
-        hooks = NodeHooks(self._begin_launch, self._welcome, self._hear, features.state_type.event_types)
+        hooks = NodeHooks(
+            self._begin_launch,
+            self._welcome,
+            functools.partial(self._guard, self._hear),
+            features.state_type.event_types,
+        )
         self._awaited = next(filter(None, (service.awaited for service in self._services)), None)
         self._workers: Workers
         if self._awaited is not None or has_trained:
@@ -316,7 +327,7 @@ class Node(Generic[ConfigT, StateT]):
     async def _run_tasks(self) -> Outcome:
         async with asyncio.TaskGroup() as tasks:
             pumps = [
-                tasks.create_task(pump(), name=pump.__qualname__)
+                tasks.create_task(self._guard(pump), name=pump.__qualname__)
                 for pump in (
                     self._pump_transport,
                     self._pump_ticks,
@@ -328,13 +339,29 @@ class Node(Generic[ConfigT, StateT]):
                 )
             ]
             pumps += [
-                tasks.create_task(service.run(self), name=type(service).__name__)
+                tasks.create_task(self._guard(service.run, self), name=type(service).__name__)
                 for service in self._services
             ]
             outcome = await self._train()
             for pump in pumps:
                 pump.cancel()
         return outcome
+
+    async def _guard(self, work: Callable[P, Awaitable[None]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+        try:
+            await work(*args, **kwargs)
+        except Exception as error:
+            self._fail(error)
+
+    def _fail(self, error: Exception) -> None:
+        """The node cannot go on. While its workers run, the first `error` waits for them."""
+        if not self._runs_workers:
+            raise error
+        if (stop := self._stop).failure is None:
+            stop.failure, stop.is_patient = error, not (stop.is_pressed or self.state.has_checkpoints)
+            stop.requested.set()
+            why = FULL_DISK if isinstance(error, OSError) and is_full_disk(error) else str(_first_leaf(error))
+            self._events.write(NodeStopping("", why or type(error).__name__))
 
     def _explain(self, error: BaseException) -> BaseException:
         if not isinstance(error, OSError):
@@ -352,9 +379,21 @@ class Node(Generic[ConfigT, StateT]):
 
     # --- the workers -----------------------------------------------------------------------------------------------
 
-    async def _train(self) -> Outcome:
+    async def _run_workers(self) -> bool:
+        self._runs_workers = True
         try:
-            finished = await self._workers.run()
+            return await self._workers.run()
+        finally:
+            self._runs_workers = False
+            if self._stop.failure is not None:
+                raise self._stop.failure
+
+    async def _train(self) -> Outcome:
+        late_failure = None
+        try:
+            finished = await self._run_workers()
+        except* LateFailureError as errors:  # the others still get all that a finished site has for them
+            finished, late_failure = True, _first_leaf(errors)
         except* UserError:  # the others may need this site's last part of a sum to come to the same refusal
             await self._deliver()
             await self._leave(has_failed=True)
@@ -366,7 +405,10 @@ class Node(Generic[ConfigT, StateT]):
         if finished:
             self._has_trained = True
             await site.feed(gossip.TrainingFinished())
-            if self.afterwards and not self._stop.requested.is_set() and not ending_of(self.state).is_fault:
+            has_ended_well = not (
+                late_failure or self._stop.requested.is_set() or ending_of(self.state).is_fault
+            )
+            if self.afterwards and has_ended_well:
                 await self.afterwards(self._events.write, self._stop.inner())
             self.afterwards = None
             # Only its own frames count: it may relay those of others for as long as they train.
@@ -379,8 +421,14 @@ class Node(Generic[ConfigT, StateT]):
                 await self._deliver()
         elif self._stop.is_pressed and shows_finish(self.state):  # the script was past its training
             await site.feed(gossip.TrainingFinished())
-        await self._leave(has_failed=False)
+        await self._leave(has_failed=late_failure is not None)
         self._folder.job_finished.unlink(missing_ok=True)  # the next start is meant for another job
+        if late_failure is not None:
+            kept = self._folder.path / KEPT_MODEL_FILE
+            safe = f", and its result is safe in {kept}" if kept.is_file() else ""
+            raise LateFailureError(
+                f"the run has finished{safe}. Nothing is restarted, but after finish(), {late_failure}"
+            )
         if self._stop.is_pressed:
             return Outcome("stopped", 128 + self._stop.signal)
         if self.trust.has_stopped:
@@ -438,9 +486,18 @@ class Node(Generic[ConfigT, StateT]):
                 self._site.signer.submit(message, self._folder.outbox / Path(message.path).name)
             case ChainBroken():
                 await self._site.break_chain(message)
+            case Finishing():
+                try:
+                    if not self._stop.is_interrupting:
+                        self._events.write(ResultFixed())
+                        await asyncio.to_thread(self._events.sync)
+                finally:
+                    await self._workers.send(FinishRecorded())
             case Left():
                 await self._site.feed(gossip.KeyframeUnavailable())
-                if not self.state.has_finished:  # otherwise, the script may still evaluate its model
+                if not (
+                    self.state.has_finished or self.state.is_fixed
+                ):  # otherwise, the script may still evaluate its model
                     await self._site.feed(gossip.RanksStopped())
             case _:
                 await self._site.pass_to_services(message)

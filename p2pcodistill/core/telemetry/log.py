@@ -46,6 +46,8 @@ class EventLog:
         self._path, self._recap = path, recap
         self._file: TextIO = path.open("a+", encoding="utf-8")
         self._subscribers = list(subscribers)
+        self.on_error: Callable[[OSError], None] = _reraise
+        """Gets the errors of the disk. If it returns, the subscribers still get the event."""
         self._packing: threading.Thread | None = None
         self._num_bytes = self._num_bytes_since_recap = path.stat().st_size
         if _ends_within_a_line(path):  # a killed writer left its last line incomplete
@@ -57,17 +59,30 @@ class EventLog:
 
     def write_record(self, record: Record) -> None:
         """Append a record that was stamped elsewhere (a rank's)."""
-        self._append(record)
+        with self._writing():
+            self._append(record)
         for subscriber in list(self._subscribers):
             try:
                 subscriber(record)
             except OSError:  # it prints into a pipe that nobody reads any more: the site goes on without it
                 self._subscribers.remove(subscriber)
         if self._recap is not None and self._num_bytes_since_recap >= RECAP_INTERVAL_BYTES:
-            if self._num_bytes >= MAX_FILE_BYTES:
-                self._begin_file()
-            self._append(to_record(self._recap()))
+            with self._writing():
+                if self._num_bytes >= MAX_FILE_BYTES:
+                    self._begin_file()
+                self._append(to_record(self._recap()))
             self._num_bytes_since_recap = 0
+
+    def sync(self) -> None:
+        """Let what has been written outlast a loss of power. Raises OSError."""
+        os.fsync(self._file.fileno())
+
+    @contextlib.contextmanager
+    def _writing(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            self.on_error(error)
 
     def _append(self, record: Record) -> None:
         line = json.dumps(record, separators=(",", ":"), allow_nan=False) + "\n"
@@ -80,9 +95,9 @@ class EventLog:
         if self._packing is not None:
             self._packing.join()
         earlier = _earlier_files(self._path)
-        self._file.close()
         self._path.rename(_earlier_file(self._path, max(earlier, default=0) + 1))
-        self._file, self._num_bytes = self._path.open("a+", encoding="utf-8"), 0
+        with self._file:
+            self._file, self._num_bytes = self._path.open("a+", encoding="utf-8"), 0
         self._packing = threading.Thread(target=_pack_all, args=(self._path,), name="pack-events")
         self._packing.start()
 
@@ -92,6 +107,10 @@ class EventLog:
             self._packing.join()
         with contextlib.suppress(OSError):
             self._file.close()
+
+
+def _reraise(error: OSError) -> None:
+    raise error
 
 
 def _ends_within_a_line(path: Path) -> bool:

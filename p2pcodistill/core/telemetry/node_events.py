@@ -65,10 +65,19 @@ class ConfigReloaded(Event):
 
 @dataclass(frozen=True, slots=True)
 class NodeStopping(Event):
-    """A first SIGINT or SIGTERM arrived: the ranks are asked to stop at a step boundary. A second one ends them at once."""
+    """A first SIGINT or SIGTERM arrived: the ranks are asked to stop at a step boundary. A second one ends them at once.
+    Without a `signal`, the node cannot go on because of this `failure`."""
 
     name: ClassVar[str] = "node-stopping"
     signal: str
+    failure: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ResultFixed(Event):
+    """The script's `finish` is through, and no stop came before. The run has finished, however the script ends."""
+
+    name: ClassVar[str] = "result-fixed"
 
 
 @dataclass(frozen=True, slots=True)

@@ -44,5 +44,7 @@ class ModelNotSaved(Event):
     why: str
     has_changed: bool = False
     has_diverged: bool = False
+    is_unwritable: bool = False
+    """Whether no such site writes that file, whatever its weights and its disk."""
     may_follow: bool = False
     """Whether rank 0 tries again as it exits, when it may no longer reach the node. Any file at `path` is then that one."""

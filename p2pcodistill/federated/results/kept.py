@@ -43,6 +43,10 @@ _WAITING: dict[KeptModel, None] = {}
 """Those whose files wait for the exit, in that order."""
 
 
+class _UnwritableError(OSError):
+    """See `ModelNotSaved.is_unwritable`."""
+
+
 @dataclass(frozen=True, slots=True)
 class _Deferred:
     """What the process `pid` has yet to write: the `copies`, or else the tensors of `model` with these `names`."""
@@ -133,13 +137,13 @@ class KeptModel:
         held = {firsts[name] for name in tensors.keys() - left_out}
         left_out = {name for name in left_out if firsts[name] not in held}  # it may have been tied since
         if odd := [name for name in held if not is_plain(tensors[name])]:
-            raise OSError(f"{min(odd)!r} is no plain tensor")
+            raise _UnwritableError(f"{min(odd)!r} is no plain tensor")
         plain = {name: tensors[name] for name in first_names.values() if is_plain(tensors[name])}
         with gathered(self._context.ranks if has_shards(model) else Ranks(), plain) as wholes:
             if wholes is None:
                 return
             if not path.parent.is_dir():
-                raise OSError("rank 0 does not see the node's run folder")
+                raise _UnwritableError("rank 0 does not see the node's run folder")
             described = {firsts[name] for name in left_out}
             prints = {name: fingerprint_of(tensors[name], wholes.get(name)) for name in sorted(described)}
             found = {
@@ -207,6 +211,8 @@ class KeptModel:
         )
         if isinstance(error, NonFiniteError):
             failure = replace(failure, why=f"training has diverged, so {failure.why}", has_diverged=True)
+        elif isinstance(error, _UnwritableError):
+            failure = replace(failure, is_unwritable=True)
         elif self._deferred is not None:
             why = f"{saved.path} was not written by finish(), and is tried once more as the script exits: {error}"
             failure = replace(failure, why=why, may_follow=not Path(saved.path).exists())

@@ -285,6 +285,10 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return "its workers were still starting, so there was nothing to save"
         case GroupExited() if progress.state == "stopping" and event.exit_status == 128 + signal.SIGKILL:
             return f"its workers were killed, as they did not stop in time: {next_start_in_words(progress)}"
+        case GroupExited() if progress.is_fixed and event.exit_status != 0:
+            return f"the run has finished, but its workers then {event.how}{event.last_words}"
+        case NodeStopping(signal=""):
+            return f"its node cannot go on, and ends once the workers have saved or finished: {event.failure}"
         case NodeStopping():
             return troubles.unsaved_stop(progress)
         case Refused(peer=None, reason="configuration") | ConfigReloaded():

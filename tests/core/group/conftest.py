@@ -30,6 +30,8 @@ from p2pcodistill.core.group import joining
 from p2pcodistill.core.group.link import NodeLink
 from p2pcodistill.core.group.link_messages import (
     EventHappened,
+    Finishing,
+    FinishRecorded,
     FrameReady,
     FrameTaken,
     Joined,
@@ -84,6 +86,8 @@ class StubNode:
                 message = await self._link.receive()
                 if isinstance(message, Joined):
                     await self._link.send(Welcome(self.offers, self.known))
+                if isinstance(message, Finishing):
+                    await self._link.send(FinishRecorded())
                 if isinstance(message, FrameReady) and self.accepts is not None:
                     await self._link.send(FrameTaken(message.step, message.base_step, self.accepts))
                 with self._changed:

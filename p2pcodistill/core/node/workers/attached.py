@@ -49,6 +49,7 @@ from p2pcodistill.core.group.link_messages import (
     ChainBroken,
     CheckpointWanted,
     EventHappened,
+    Finishing,
     FragmentArrived,
     FrameOffered,
     FrameReady,
@@ -82,7 +83,7 @@ from p2pcodistill.core.transport.sockets import (
     open_zap,
     send_now,
 )
-from p2pcodistill.errors import MalformedError, NoRoomError, OversizedError
+from p2pcodistill.errors import LateFailureError, MalformedError, NoRoomError, OversizedError
 
 RELAUNCH_S = 120.0
 """How long a node that was killed after its job had finished waits for another."""
@@ -102,6 +103,7 @@ class _Job:
     stepped_s: float = field(default_factory=time.monotonic)
     stall_told_s: float = STALL_TOLD_S
     is_asked_to_stop: bool = False
+    has_finished: bool = False
 
     def __str__(self) -> str:
         return f"process {self.attach.pid} on {_quoted(self.attach.host)}"
@@ -127,7 +129,7 @@ class AttachedWorkers:
         self._job: _Job | None = None
         self._next_jobs: list[_Job] = []  # they wait until the present one turns out to be alive, or gone
         self._num_launches = 0
-        self._has_finished = False
+        self._has_finished, self._late_failure = False, ""
         self._waits_until_s = math.inf
         self._folders: dict[str, str] = {}  # of each teacher's frames: a job can read nothing else
         self._refusals = TokenBucket(1 / 60, burst=5)  # a job that was refused may try again for days
@@ -168,6 +170,8 @@ class AttachedWorkers:
                     door.cancel()
             finally:
                 self._job = None
+        if self._late_failure and not self._stop.requested.is_set():
+            raise LateFailureError(self._late_failure)
         return self._has_finished and not self._stop.requested.is_set()
 
     async def _check_keys(self, zap: zmq.asyncio.Socket) -> None:
@@ -212,9 +216,9 @@ class AttachedWorkers:
         if has_arrivals(job.route.socket):  # perhaps its last words, or it is this node that was slow
             return
         if not is_connected:
-            await self._lose("the last one has gone without a word")
+            await self._lose("has gone without a word")
         elif now_s - job.heard_s > job_messages.SILENCE_S:
-            await self._lose(f"the last one has been silent for {job_messages.SILENCE_S:g} s")
+            await self._lose(f"has been silent for {job_messages.SILENCE_S:g} s")
         elif now_s - job.stepped_s >= job.stall_told_s:
             self._events.write(GroupStalled(now_s - job.stepped_s, ""))
             job.stall_told_s *= 2
@@ -241,7 +245,8 @@ class AttachedWorkers:
             )
             return
         if self._job is not None and self._job.attach.token == job.attach.token:
-            await self._lose("the last one connects again")
+            self._job.has_finished = False  # it says so again
+            await self._lose("connects again")
         self._next_jobs.append(job)
 
     async def _admit(self, job: _Job) -> None:
@@ -260,11 +265,14 @@ class AttachedWorkers:
         _tell(job.route, welcome)
         self._job = _Job(job.route, job.attach)
 
-    async def _lose(self, why: str) -> None:
-        self._job = None
+    async def _lose(self, how: str) -> None:
+        job, self._job = self._job, None
         await self._node.hear(Left())
-        if not self._stop.requested.is_set():
-            self._events.write(JobAwaited(self._address, why))
+        if job is not None and job.has_finished:
+            self._has_finished, self._late_failure = True, f"the job {how}"
+            self._events.write(GroupExited(1, None, self._late_failure))
+        elif not self._stop.requested.is_set():
+            self._events.write(JobAwaited(self._address, f"the last one {how}"))
 
     def _finish(self) -> None:
         self._has_finished = True
@@ -301,6 +309,9 @@ class AttachedWorkers:
                 | PaceTold()
             ):
                 await self._node.hear(message)
+            case Finishing():
+                job.has_finished = not self._stop.is_interrupting
+                await self._node.hear(message)
             case OutboxPart():
                 await self._keep(message)
             case PartWanted():
@@ -314,7 +325,7 @@ class AttachedWorkers:
                 self._finish()
             case Leaving(why_unfinished):
                 _tell(job.route, Farewell())
-                await self._lose(f"the last one {_quoted(why_unfinished)}")
+                await self._lose(_quoted(why_unfinished))
             case _:
                 raise MalformedError(f"rank 0 sent a {type(message).__name__}")
 

@@ -10,6 +10,7 @@ from p2pcodistill.core.group.link_messages import (
     ChainBroken,
     CheckpointWanted,
     EventHappened,
+    Finishing,
     FrameReady,
     Left,
     NodeOrder,
@@ -28,6 +29,7 @@ RankNews: TypeAlias = (
     | ServiceRequest
     | CheckpointWanted
     | PaceTold
+    | Finishing
     | Left
 )
 """The messages of rank 0 that concern the node."""
@@ -45,7 +47,8 @@ class Workers(Protocol):
 
     async def run(self) -> bool:
         """Train, in as many launches as it takes. Returns True if training has finished, and False if the node's switch has
-        stopped it; by then, the node has heard all that the ranks had to say. Raises UserError and OSError."""
+        stopped it; by then, the node has heard all that the ranks had to say. Raises UserError and OSError; after a
+        LateFailureError, training has finished, too."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,6 +9,7 @@ from typing import Any
 from p2pcodistill.core.config.site import CoreConfig, LaunchSpec
 from p2pcodistill.core.group.link import NodeLink
 from p2pcodistill.core.group.link_messages import (
+    Finishing,
     Joined,
     Left,
     NodeOrder,
@@ -23,9 +24,11 @@ from p2pcodistill.core.node.workers.supervise import StopSwitch, Supervisor, fir
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.node_events import GroupJoined, Refused
-from p2pcodistill.errors import MalformedError
+from p2pcodistill.errors import LateFailureError, MalformedError
 
 LAST_WORDS_TIMEOUT_S = 20.0
+_LATE_WORDS_TIMEOUT_S = 2.0
+"""A rank that was killed never says that it has left."""
 
 
 class LaunchedWorkers:
@@ -71,10 +74,15 @@ class LaunchedWorkers:
                     lambda: self._prepare(address), self._ask_to_stop, self._attempts.begin_again
                 )
                 if self._link.joined:  # the last messages of rank 0 may still be on their way
-                    await first_of(self._left, self._stop.at_once, timeout_s=LAST_WORDS_TIMEOUT_S)
+                    timeout_s = (
+                        _LATE_WORDS_TIMEOUT_S if self._supervisor.late_failure else LAST_WORDS_TIMEOUT_S
+                    )
+                    await first_of(self._left, self._stop.at_once, timeout_s=timeout_s)
                 pump.cancel()
         finally:
             self._link.close()
+        if self._supervisor.late_failure:
+            raise LateFailureError(self._supervisor.late_failure)
         return finished
 
     async def _prepare(self, link_address: str) -> LaunchSpec:
@@ -107,6 +115,10 @@ class LaunchedWorkers:
                         await self._link.send(StopRequested())
                 case Stepping():
                     self._supervisor.note_step()
+                case Finishing():
+                    if not self._stop.is_interrupting:
+                        self._supervisor.note_finish()
+                    await self._node.hear(message)
                 case Left():
                     # A script may go on for long, to evaluate its model. The reference loop has nothing left to do.
                     self._supervisor.note_step(is_training=not self._has_script)

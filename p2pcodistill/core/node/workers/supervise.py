@@ -58,6 +58,10 @@ class StopSwitch:
         self.signal = signal.SIGTERM
         self.is_pressed = False
         """Whether a signal has come. The node may also set `requested` itself, to start again with other members."""
+        self.failure: Exception | None = None
+        """Why the node cannot go on, if that has set `requested`."""
+        self.is_patient = False
+        """Whether workers that go on training are then left to finish, since they would lose all that they have done."""
         self.has_successor = False
         """Whether the switch will `serve` another node. The handlers then stay, and the loop keeps signals until then."""
         self._pressed_s = 0.0
@@ -65,6 +69,11 @@ class StopSwitch:
         self._is_inner = False
         self._had_terminal = _has_terminal()
         self._outlives_terminal = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+
+    @property
+    def is_interrupting(self) -> bool:
+        """Whether an attempt that has not finished by now counts as interrupted."""
+        return self.is_pressed or self.failure is not None
 
     def serve(self, events: EventLog) -> None:
         """Begin with a node that has these `events`. Of a former node's stops, only one by a signal still holds."""
@@ -92,6 +101,7 @@ class StopSwitch:
                 self.at_once.set()
             return
         self.signal, self.is_pressed, self._pressed_s = number, True, time.monotonic()
+        self.is_patient = False
         self.requested.set()
         if self._events is not None:
             self._events.write(NodeStopping(number.name))
@@ -153,7 +163,7 @@ class GroupEnd(NamedTuple):
     exception: str | None = None
     library_error: str | None = None
     state: RunState = RunState.ADVANCED
-    """How far workers that have exited with 0 have come."""
+    """How far workers have come that have finished, or have exited with 0."""
 
 
 def _known_reason(spec: LaunchSpec, end: GroupEnd) -> str | None:
@@ -196,7 +206,9 @@ class Supervisor:
         self._has_to_join, self._has_joined = has_to_join, False
         self._spec_path, self._log_path = spec_path, log_path
         self._silent_s: float | None = None  # since the last sign of life; None while none is expected
-        self._has_trained = False
+        self._has_trained = self._has_finished = False
+        self.late_failure = ""
+        """After `run`: how a script has failed whose run had finished."""
 
     def note_join(self) -> None:
         """Rank 0 of this launch has joined the exchange."""
@@ -207,7 +219,13 @@ class Supervisor:
         self._silent_s = 0.0 if is_training else None
         self._has_trained |= is_training
 
+    def note_finish(self) -> None:
+        """The script has come through its `finish`."""
+        self._has_finished = True
+
     def _state_at_exit(self, spec: LaunchSpec) -> RunState:
+        if self._has_finished:
+            return RunState.FINISHED
         if self._has_to_join and not self._has_joined:
             return RunState.NEW
         return RunState.BEGUN if spec.unfinished_path.exists() else RunState.ADVANCED
@@ -276,6 +294,14 @@ class Supervisor:
                         GroupExited(status, None, why.rpartition("\n")[2], exception=end.exception)
                     )
                     raise GroupError(why)
+                case "failed late":
+                    line = (why or last_words).rpartition("\n")[2]
+                    self._events.write(
+                        exited := GroupExited(status, None, line, end.signal, exception=end.exception)
+                    )
+                    told = why or f"their log {self._log_path} ends with:\n{last_words}"
+                    self.late_failure = f"the workers {exited.how}: {told}"
+                    return True
                 case "unfinished":
                     error = self._unfinished(end.state, last_words.rpartition("\n")[2])
                     self._events.write(GroupExited(0, None, str(error), is_unfinished=True))
@@ -308,7 +334,7 @@ class Supervisor:
     async def _run_once(
         self, spec: LaunchSpec, num_restarts: int, ask_to_stop: Callable[[], Awaitable[bool]]
     ) -> GroupEnd:
-        self._silent_s, self._has_joined = 0.0, False
+        self._silent_s, self._has_joined, self._has_finished = 0.0, False, False
         group = await Group.start(spec, self._spec_path, self._log_path)
         self._events.write(GroupStarted(attempt=num_restarts, num_ranks=spec.group.num_ranks, pid=group.pid))
         ended = asyncio.create_task(group.wait(), name="group")
@@ -317,11 +343,14 @@ class Supervisor:
         try:
             hung = asyncio.create_task(self._wait_until_hung(group, warnings), name="hung")
             await first_of(ended, self._stop.requested, hung)
-            hung.cancel()
             is_to_stop = not ended.done() and not hung.done()
             were_starting = is_to_stop and not await ask_to_stop()
             if is_to_stop and not were_starting:
+                while self._may_train_on() and not (ended.done() or hung.done()):
+                    await first_of(ended, timeout_s=HANG_CHECK_INTERVAL_S)
+                hung.cancel()
                 await first_of(ended, self._stop.at_once, timeout_s=self._config.stop_grace_s)
+            hung.cancel()
             ended_by_itself = ended.done()
             status = await group.kill()
             if ended_by_itself and spec.terminated_path.exists():
@@ -332,7 +361,7 @@ class Supervisor:
             has_raised = ended_by_itself and status != 0 and fatal_signal in (None, "SIGABRT")
             raised = (group.exception(), group.library_error()) if has_raised else (None, None)
             end = GroupEnd(status, group.last_words(), fatal_signal, were_starting, *raised)
-            return end if status else end._replace(state=self._state_at_exit(spec))
+            return end if status and not self._has_finished else end._replace(state=self._state_at_exit(spec))
         finally:
             spawning.cancel()
             await group.kill()
@@ -340,6 +369,9 @@ class Supervisor:
             warnings.pass_on()
             if group.guard_was_killed:  # its processes are now children of this process
                 await asyncio.to_thread(kill_descendants)
+
+    def _may_train_on(self) -> bool:
+        return self._stop.is_patient and self._has_trained and self._silent_s is not None
 
     async def _warn_of_spawning(self, group: Group) -> None:
         if self._config.num_ranks == 1 or self._config.program is None:

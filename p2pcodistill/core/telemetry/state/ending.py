@@ -44,7 +44,8 @@ class Ending:
 
 def shows_finish(state: CoreState) -> bool:
     """Whether the run has finished. An attempt that was stopped or has failed may have a result, but may begin again."""
-    return state.has_finished and not state.is_interrupted and state.state not in ("failed", "restarting")
+    has_ended_well = not state.is_interrupted and state.state not in ("failed", "restarting")
+    return state.is_fixed or (state.has_finished and has_ended_well)
 
 
 def tell_endings(site: str, state: CoreState) -> list[str]:

@@ -36,6 +36,7 @@ from p2pcodistill.core.telemetry.node_events import (
     PeerRecovered,
     PeerSuspected,
     Refused,
+    ResultFixed,
     RunAbandoned,
     TeacherRelayed,
     TrafficMeasured,
@@ -196,6 +197,8 @@ class CoreState:
     _num_frame_bytes: int | None = None
     has_finished: bool = False
     """Whether training is over."""
+    is_fixed: bool = False
+    """Whether the last launch has come through its `finish`. It may still be running."""
     is_interrupted: bool = False
     """Whether a signal has stopped the last launch before that. It may have a result, but the run may begin again."""
     abandoned: str | None = None
@@ -372,7 +375,9 @@ class CoreState:
                 self.state, self.admission_awaited = "admission", printable(event.in_words)
             case NodeStopping():
                 self.state = "stopping"
-                self.is_interrupted |= not self.has_finished
+                self.is_interrupted |= not (self.has_finished or self.is_fixed)
+            case ResultFixed():
+                self.is_fixed = True
             case MembersChanged(restarts=True):
                 self.state = "stopping"
             case RunAbandoned():
@@ -413,7 +418,7 @@ class CoreState:
             case GroupStarted():
                 self.state = "starting"
                 self.has_finished = self.only_evaluates = self.is_refused = self.is_interrupted = False
-                self.ended_ahead, self._unpublished_step = None, 0
+                self.ended_ahead, self._unpublished_step, self.is_fixed = None, 0, False
                 self._num_published_earlier, self._is_mean_earlier = self.num_published, True
                 self.warnings.clear()
             case AttemptBegun(is_resumed=False):
@@ -432,11 +437,13 @@ class CoreState:
             case WarningWithdrawn() if whole(event.why) in self.warnings:
                 self.warnings.remove(whole(event.why))
             case GroupExited():
+                has_failed = event.is_unfinished or (event.exit_status != 0 and self.state != "stopping")
+                self.failure = printable(event.last_line) if has_failed and event.restart_in_s is None else ""
                 if event.restart_in_s is not None:
                     self.state, self.last_crash = "restarting", event
-                elif event.is_unfinished or (event.exit_status != 0 and self.state != "stopping"):
-                    self.state, self.failure = "failed", printable(event.last_line)
-                elif self.state != "stopping":
+                elif has_failed and not self.is_fixed:
+                    self.state = "failed"
+                elif self.state != "stopping" or self.is_fixed:
                     self.has_finished = True
                     if self.state in ("training", "evaluating", "averaging") and self.neighbours:
                         self.state = "serving"  # a script that logs nothing does not tell its end

@@ -19,7 +19,7 @@ from p2pcodistill.core.group.link_messages import (
 from p2pcodistill.core.telemetry import training_events
 from p2pcodistill.federated.sums.asking import SumAnswered, SumAsked
 
-OF_VERSION_11 = [
+OF_VERSION_12 = [
     "Attach version token host pid num_ranks",
     "TurnedAway why",
     "Attached spec",
@@ -56,6 +56,8 @@ OF_VERSION_11 = [
     "StartWanted origin incarnation step footer asked_s",
     "FragmentArrived offer",
     "AttemptsKnown incarnation proven",
+    "Finishing",
+    "FinishRecorded",
 ]
 
 
@@ -67,7 +69,7 @@ def test_other_messages_need_another_version():
         " ".join([kind.__name__, *(field.name for field in dataclasses.fields(kind))])
         for kind in (carried.get(kind, kind) for kind in kinds)
     ]
-    assert (JOB_LINK_VERSION, messages) == (11, OF_VERSION_11)
+    assert (JOB_LINK_VERSION, messages) == (12, OF_VERSION_12)
 
 
 def test_other_events_of_training_need_another_version():
@@ -79,7 +81,7 @@ def test_other_events_of_training_need_another_version():
         for field in dataclasses.fields(kind)
     )
     assert (JOB_LINK_VERSION, hashlib.sha256(repr(fields).encode()).hexdigest()[:16]) == (
-        11,
+        12,
         "f13bae27cd04c77c",
     )
 

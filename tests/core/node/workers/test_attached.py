@@ -46,6 +46,8 @@ from p2pcodistill.core.group.job.messages import (
 )
 from p2pcodistill.core.group.link_messages import (
     EventHappened,
+    Finishing,
+    FinishRecorded,
     FrameOffered,
     FrameReady,
     FrameTaken,
@@ -116,6 +118,8 @@ class Berlin:
 
     async def _hear(self, message: RankNews) -> None:
         self.heard.append(message)
+        if isinstance(message, Finishing):
+            await self.workers.send(FinishRecorded())
 
     def all(self, event: str) -> list[Record]:
         return [record for record in self.records if record["event"] == event]
@@ -231,6 +235,17 @@ async def test_a_job_that_is_killed_or_fails_makes_room_for_the_next(berlin):
         Naming("failed", "ValueError: no"),
     ]
     assert berlin.num_launches == 3 and berlin.heard == [Left(), Left()] and not berlin.running.done()
+
+
+async def test_a_job_that_fails_after_its_finish_is_the_last(berlin):
+    link = await berlin.attach()
+    link.send(Finishing())
+    await until(lambda: FinishRecorded() in berlin.told)
+    await asyncio.to_thread(link.close, GENEROUS_S, "has failed with OSError")
+    with pytest.raises(GroupError, match="the job has failed with OSError"):
+        await berlin.running
+    assert len(berlin.all("job-awaited")) == 1
+    await berlin.start()
 
 
 async def test_a_job_whose_machine_has_died_is_replaced_by_one_that_waits(berlin, monkeypatch):
