@@ -3,10 +3,8 @@
 import asyncio
 import os
 import signal
-import stat
 import sys
 from datetime import timedelta
-from pathlib import Path
 from unittest import mock
 
 import psutil
@@ -30,19 +28,18 @@ def process_of(site, part):
 
 
 def require_no_open_rendezvous(site):
-    """Assert that no port of torchrun answers strangers with a rendezvous, and that its folder is private.
+    """Assert that the group only listens on loopback, and that torchrun's store has no rendezvous that it would unpickle."""
+    torchrun = process_of(site, "torchrun")
 
-    torchrun unpickles what its rendezvous holds; over TCP, anyone who reaches the machine could put it there.
-    """
-    for connection in process_of(site, "torchrun").net_connections("tcp"):
-        if connection.status != psutil.CONN_LISTEN:
-            continue
-        store = torch.distributed.TCPStore(
-            "127.0.0.1", connection.laddr.port, is_master=False, timeout=timedelta(seconds=GENEROUS_S)
-        )
-        assert not [key for key in store.list_keys() if "torch.rendezvous" in key]
-    rendezvous = [word for p in site.tree() for word in p.cmdline() if "rendezvous-" in word]
-    assert rendezvous and stat.S_IMODE(Path(rendezvous[0]).parent.stat().st_mode) == 0o700
+    def addresses(process):
+        return [each.laddr for each in process.net_connections("tcp") if each.status == psutil.CONN_LISTEN]
+
+    assert {each.ip for process in (torchrun, *torchrun.children()) for each in addresses(process)} == {
+        "127.0.0.1"
+    }
+    (address,) = addresses(torchrun)
+    store = torch.distributed.TCPStore(*address, is_master=False, timeout=timedelta(seconds=GENEROUS_S))
+    assert not [key for key in store.list_keys() if "torch.rendezvous" in key]
 
 
 async def test_a_killed_rank_and_a_killed_node_resume_bit_identically_without_peers(sites, monkeypatch):

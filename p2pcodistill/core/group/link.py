@@ -129,7 +129,7 @@ def _remove_own_folder(folder: Path) -> None:
             and found.st_uid == os.getuid()
             and stat.S_ISDIR(found.st_mode)
         ):
-            for pattern in ("link", "rendezvous-*", "joined-*"):
+            for pattern in ("link", "joined-*"):
                 for file in folder.glob(pattern):
                     file.unlink()
             folder.rmdir()

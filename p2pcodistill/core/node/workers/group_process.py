@@ -109,8 +109,9 @@ class Group:
                 environment.pop(name, None)
         elif spec.group.num_ranks == 1:
             environment |= _ALONE | {"MASTER_PORT": str(_free_port())}
-        if sys.platform == "linux":  # keep the ranks' sockets off the network, as they share a machine
-            environment |= {"GLOO_SOCKET_IFNAME": "lo", "NCCL_SOCKET_IFNAME": "lo"}
+        # Keep the ranks' sockets off the network, as they share a machine.
+        loopback = "lo" if sys.platform == "linux" else "lo0"
+        environment |= {"GLOO_SOCKET_IFNAME": loopback, "NCCL_SOCKET_IFNAME": loopback}
         with log_path.open("ab") as log:
             log.write(f"--- {datetime.now().astimezone():%Y-%m-%d %H:%M:%S%z}: the workers start\n".encode())
             log.flush()
@@ -183,16 +184,10 @@ def command_of(spec: LaunchSpec) -> list[str]:
         raise GroupError("this node has nothing to launch: set group.script, or job.listen")
     if spec.group.num_ranks == 1:
         return [*guard, *training]
-    # torchrun unpickles what its rendezvous store holds, and a TCP store listens on every interface for anyone. So the
-    # rendezvous of a group is a file, in a folder that only this user can enter.
-    rendezvous = Path(spec.link_address.removeprefix("ipc://")).with_name(f"rendezvous-{spec.link_token}")
-    torchrun = ["-m", "torch.distributed.run", "--max-restarts", "0"]
-    torchrun += ["--nproc-per-node", str(spec.group.num_ranks), "--local-addr", "127.0.0.1"]
+    torchrun = ["-m", "p2pcodistill.core.group.torchrun", "--max-restarts", "0"]
+    torchrun += ["--nproc-per-node", str(spec.group.num_ranks), "--rdzv-id", spec.link_token]
     # Its folder for logs would stay empty, and in the temporary directory for ever.
     torchrun += ["--log-dir", os.devnull]
-    # The file grows with each keep-alive message, which a single machine does not need.
-    torchrun += ["--rdzv-backend", "c10d", "--rdzv-conf", "store_type=file,keep_alive_interval=3600"]
-    torchrun += ["--rdzv-endpoint", str(rendezvous), "--rdzv-id", spec.link_token]
     # Without the dashes, torchrun takes a script's --r or --log for an ambiguous abbreviation of its own flags.
     training.insert(1 if training[0] == "-m" else 0, "--")
     return [*guard, *torchrun, *training]

@@ -345,7 +345,9 @@ def test_torchrun_leaves_nothing_in_the_temporary_folder(
     command = command_of(cast(GroupSpec, spec))
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
 
-    config, *_ = run.config_from_args(run.parse_args(command[command.index("torch.distributed.run") + 1 :]))
+    config, *_ = run.config_from_args(
+        run.parse_args(command[command.index("p2pcodistill.core.group.torchrun") + 1 :])
+    )
 
     assert config.logs_specs.reify({0: {}, 1: {}}).error_files == {0: os.devnull, 1: os.devnull}
     assert list(tmp_path.iterdir()) == []
