@@ -69,6 +69,8 @@ def what_is_summed(config: NodeConfig) -> Iterator[str]:
 def among_whom(sums: SumsConfig) -> str:
     """How many members a sum needs, and what two would learn of each other."""
     pair = "learns the other's part, such as its counts and means, by subtracting its own from the total"
+    if sums.min_members is None:
+        return f"among at least 3 members, unless only two can add: then each {pair}, which sums.min_members = 3 prevents"
     if sums.min_members == 2:
         return f"among at least 2 members; of two, each {pair}, which sums.min_members = 3 prevents"
     if sums.allows_pair:

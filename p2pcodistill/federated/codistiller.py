@@ -142,6 +142,7 @@ class Codistiller(CoreCodistiller):
             optimizer=optimizer,
         )
         self._has_global_weights = False
+        self._resumed_step = 0
         self.sums = Sums(sums, self._ranks, self._stop_vote if self.is_connected else None, self._sleep)
         """Masked sums across members, in the form that does not block; see `sum`."""
         self.own_model_share = own_model_share
@@ -286,9 +287,12 @@ class Codistiller(CoreCodistiller):
             The total, as float64, float32 or int64, with the same bits everywhere. Without a node, that is `tensor`.
 
         Raises:
-            ConfigError: Without the table `[sums]`, for numbers that do not fit, or if too few members may add anything.
+            ConfigError: Without the table `[sums]`, for numbers that do not fit or that differ from those which this
+                call had before a restart, or if too few members may add anything.
             SystemExit: If the node is stopped meanwhile.
         """
+        # Updates that a crash has lost do not come out the same again, and all members have gone on with the first total.
+        options.setdefault("may_differ", 0 < self._resumed_step < self.num_steps)
         total = self.sums.wait(self.sums.add(name, tensor, num_rows=num_rows, **options))
         if not total.members:
             raise ConfigError(
@@ -302,6 +306,7 @@ class Codistiller(CoreCodistiller):
 
     def _load_further_entries(self, state: Mapping[str, Any]) -> None:
         self.sums.load_state_dict(state.get("masked_sums", {}))
+        self._resumed_step = self.num_steps
         self.kept.changes.start = state.get("start_checksums") or self.kept.changes.start
 
 

@@ -36,9 +36,9 @@ class SumsConfig(StrictModel):
     min_rows_per_feature: Annotated[int, Field(ge=2, le=1000)] = 2
     """For a classifier's head, products of embeddings and gradients are only summed if, for each member, the others have
     this many different rows for each number in an embedding. More makes it harder to tell whether a text is among them."""
-    min_members: Annotated[int, Field(ge=2, le=MAX_MEMBERS)] = 2
-    """The site only adds its part to a sum of at least this many members. Masks hide nothing from the other one of two, so
-    `p2pcodistill new` writes 3."""
+    min_members: Annotated[int, Field(ge=2, le=MAX_MEMBERS)] | None = None
+    """The site only adds its part to a sum of at least this many members; none: 3 where three members can add, and otherwise
+    2. Masks hide nothing from the other one of two."""
     allows_pair: bool = False
     """If only two members of the run train, the site adds its part all the same, which the other member then learns.
     `new --lead` writes this beside its `min_members`. It lapses for a site that has its own `min_members`."""

@@ -70,6 +70,11 @@ class OwnParts:
         min_members = self._min_members
         if asked.patience == FOR_ALL:
             min_members = max(min_members, len(asked.among.split()))
+        elif self.rules.min_members is None and not asked.awaits_contributors:
+            # Such a sum may be among those who happen to be there, although a third member could add.
+            among = self._among(asked)
+            if among not in (self.members, self.contributors.before(sum_id) & self.members):
+                min_members = 3
         terms = asked.form, min_members if adds else 0, asked.is_private
         mask_keys = [
             entry.mask_key for entry in (None if own is None else own.says, held) if entry is not None
@@ -146,6 +151,9 @@ class OwnParts:
         if asked.awaits_contributors and (left_out := tally.left_out(best, earlier, among, entered)):
             self._object(sum_id, tally, asked, {*best.members, *left_out}, entered, now_s)
             return self._wait(sum_id, tally, left_out, now_s, is_endless=True, have_added=True)
+        if self._is_needless_pair(tally, best, asked):  # a member that is content with two has proposed it
+            self._object(sum_id, tally, asked, {*best.members, *entered}, entered, now_s)
+            return self._wait(sum_id, tally, among - {*best.members}, now_s, is_endless=True)
         self._publish(sum_id, tally, best, asked)
         parts = tally.parts_for(best.rank)
         sizes = Counter(body.num_bytes for body in parts.values())
@@ -162,7 +170,7 @@ class OwnParts:
             return self._total(tally, best, asked.form, among - entered | self.given_up & among, pieces)
         if asked.awaits_contributors:  # the missing parts may be on their way
             return self._wait(sum_id, tally, missing, now_s, is_endless=True, have_added=True)
-        smaller = tally.propose(entered - missing - self.given_up)
+        smaller = self._propose(tally, entered - missing - self.given_up, asked)
         if smaller is None or not self.is_overdue(tally, now_s):
             return self._wait(sum_id, tally, missing, now_s, is_endless=smaller is None)
         self.given_up.update(missing - {self.name})
@@ -201,8 +209,8 @@ class OwnParts:
         After an earlier proposal, whose total somebody may hold, a newcomer's part would be the difference. So newcomers
         only come in if the others are too few without them.
         """
-        proposal = None if tally.best is None else tally.propose(required)
-        proposal = proposal or tally.propose(entered - self.given_up | required)
+        proposal = None if tally.best is None else self._propose(tally, required, asked)
+        proposal = proposal or self._propose(tally, entered - self.given_up | required, asked)
         is_futile = len(entered) > 1 and not any(tally.entries[name].min_members for name in entered)
         if proposal is None and missing and not is_futile:
             if (
@@ -235,7 +243,9 @@ class OwnParts:
         if last is not None and last.proposal == proposal and self.bodies.has(last.body):
             return False
         is_in = own.says.mask_key in proposal.mask_keys and bool(own.numbers)
-        is_enough = len(proposal.mask_keys) >= self._min_members
+        is_enough = len(proposal.mask_keys) >= self._min_members and not self._is_needless_pair(
+            tally, proposal, asked
+        )
         if not (is_in and is_enough and tally.is_signed(proposal, asked.form)):
             return False
         if asked.awaits_contributors:
@@ -264,7 +274,26 @@ class OwnParts:
     @property
     def _min_members(self) -> int:
         """A member that is only absent still counts, so two never sum by themselves while the run has a third."""
-        return 2 if self.rules.allows_pair and len(self.members) == 2 else self.rules.min_members
+        return 2 if self.rules.allows_pair and len(self.members) == 2 else self.rules.min_members or 2
+
+    def _propose(self, tally: Tally, candidates: Collection[str], asked: SumAsked) -> Proposal | None:
+        proposal = tally.propose(candidates)
+        return None if proposal and self._is_needless_pair(tally, proposal, asked) else proposal
+
+    def _is_needless_pair(self, tally: Tally, proposal: Proposal, asked: SumAsked) -> bool:
+        """Without `min_members`, the site is only one of two once all others have entered, and none of them can add. Its
+        entry has to allow two, since it is signed before that is known."""
+        if (
+            self.rules.min_members is not None
+            or len(proposal.members) != 2
+            or self.name not in proposal.members
+        ):
+            return False
+        if tally.own is not None and tally.own.published == proposal:
+            return False
+        among = self._among(asked)
+        fullest = tally.propose(among) if among <= tally.entries.keys() else None
+        return fullest is None or len(fullest.members) > 2
 
     def _among(self, asked: SumAsked) -> set[str]:
         return self.members.intersection(asked.among.split()) if asked.among else set(self.members)

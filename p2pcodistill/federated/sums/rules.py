@@ -20,7 +20,7 @@ class Rules:
     """The `members` that train are those of a sum. `withdrawals` stand for those that are revoked at first."""
 
     members: Sequence[str]
-    min_members: int
+    min_members: int | None
     wait_s: float
     stage: int
     withdrawals: Sequence[str] = ()

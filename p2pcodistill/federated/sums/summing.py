@@ -122,6 +122,7 @@ class Sums:
         adds_ranks: bool = False,
         is_lasting: bool = False,
         patience: str = UNTIL_ENOUGH,
+        may_differ: bool = True,
     ) -> Steps[SumResult]:
         """Add `tensor` to a sum across all members, without blocking: `total = yield from sums.add(...)`.
 
@@ -137,6 +138,8 @@ class Sums:
             is_lasting: Whether the total stays that of the first `global_model.stage`, instead of being summed anew.
             patience: One of `asking.PATIENCES`. By default, the sum waits without limit while too few members are there,
                 and for each member that has added before.
+            may_differ: Whether the site's part may differ from the one that it has published for this sum before. The
+                total then has the earlier part, and `has_changed` says so.
 
         Returns:
             A generator that yields while it waits, and returns the `SumResult`: float64, float32 or int64, on the tensor's
@@ -178,7 +181,7 @@ class Sums:
         asked = SumAsked(
             name, int(number), form, " ".join(among or ()), is_lasting, is_private, b"", 0, patience
         )
-        return self._receive(asked, self._ask(asked, part, num_rows), part, tensor.device)
+        return self._receive(asked, self._ask(asked, part, num_rows), part, tensor.device, may_differ)
 
     def wait(self, steps: Steps[_T]) -> _T:
         """Run `steps` to their end, and return their result.
@@ -223,7 +226,12 @@ class Sums:
         return None
 
     def _receive(
-        self, asked: SumAsked, answer: SumAnswered | None, part: Tensor, device: torch.device
+        self,
+        asked: SumAsked,
+        answer: SumAnswered | None,
+        part: Tensor,
+        device: torch.device,
+        may_differ: bool,
     ) -> Steps[SumResult]:
         assert self._setup is not None and self._stop_vote is not None
         link = self._setup.link
@@ -231,7 +239,7 @@ class Sums:
             news: list[object] = []
             if link is not None:
                 answer = answer or link.answer(asked.name, asked.number)
-                news = [*(self._read(asked, answer, part) if answer else (None, "", ""))]
+                news = [*(self._read(asked, answer, part, may_differ) if answer else (None, "", ""))]
                 news += (
                     [answer.has_own_part, answer.has_changed, answer.present, answer.absent] if answer else []
                 )
@@ -254,9 +262,17 @@ class Sums:
             self._stop_vote.poll()
             yield
 
-    def _read(self, asked: SumAsked, answer: SumAnswered, part: Tensor) -> tuple[str, str, str]:
+    def _read(
+        self, asked: SumAsked, answer: SumAnswered, part: Tensor, may_differ: bool
+    ) -> tuple[str, str, str]:
         """Replace `part` by the total. Returns its members, the private ones, and what has gone wrong."""
         if answer.has_changed and not asked.is_lasting:
+            if not may_differ:
+                why = (
+                    f"this site has added other numbers to the sum {answer.name!r} before, so its total is out of date: "
+                    "restore them, or to sum anew, see `p2pcodistill continue --help`"
+                )
+                return "", "", why
             warn(
                 f"the sum {answer.name!r} has this site's part as it was when that was first published, though it "
                 "differs now. To sum anew, see `p2pcodistill continue --help`",

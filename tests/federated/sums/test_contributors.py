@@ -146,6 +146,35 @@ def test_long_outages_and_lost_disks_in_a_series_of_sums_give_no_total_of_fewer_
     assert completed(net) == {"abcd"}
 
 
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("of_b", [None, 2])
+@pytest.mark.parametrize(("adds", "expected"), [(True, ([111], "abc")), (False, ([11], "ab"))])
+def test_by_default_two_wait_for_a_third(seed, of_b, adds, expected):
+    net = Parties("abc", seed=seed, min_members={"a": None, "b": of_b, "c": None})
+    net.start("a", "b")
+    ask_all(net, "ab")
+    net.run(3 * WAIT_S)
+    assert not net.published["a"] and totals(net, "ab") == [None] * 2
+    assert net.events["a"] == [SumAwaited("x", ["c"], None, [], False)]
+    net.start("c")
+    ask_all(net, "c", adds=adds)
+    net.run(3 * WAIT_S)
+    assert totals(net, "abc") == [expected] * 3 and completed(net) == {expected[1]}
+
+
+@pytest.mark.parametrize(("adds", "expected"), [(True, ([0], "")), (False, ([11], "ab"))])
+def test_by_default_a_brief_sum_among_two_who_are_left_needs_that_the_third_never_added(adds, expected):
+    net = Parties("abc", min_members=dict.fromkeys("abc"))
+    net.start()
+    ask_all(net, "ab")
+    ask_all(net, "c", adds=adds)
+    net.run()
+    net.kill("c")
+    ask_all(net, "ab", "later", among="a b", patience=UNTIL_OVERDUE)
+    net.run(2 * WAIT_S)
+    assert net.total("a", PARTS["a"], "later") == expected
+
+
 @pytest.mark.parametrize("allows_pair", [False, True])
 def test_two_never_sum_while_a_third_is_a_member_and_else_only_if_they_allow_it(allows_pair):
     net = Parties("abc", min_members=dict.fromkeys("abc", 3), allows_pair=allows_pair)

@@ -38,7 +38,7 @@ def test_one_of_two_dies_in_the_middle_and_the_other_fits_with_a_latecomer_once_
         {"kind": "kill", "sites": ["tokyo"], "at_s": 61.15},  # the two have waited for lima, and begun
         {"kind": "join", "sites": ["lima"], "at_s": 70.0},
     ]
-    sites = Sites(tmp_path, frame, LOGISTIC, faults)
+    sites = Sites(tmp_path, frame, LOGISTIC, faults, min_members=2)
     sites.copies.network.clock.call_at(80.0, lambda: sites.copies.revoke("tokyo", keeps_contribution=True))
     sites.copies.run()
     events = sites.events

@@ -188,7 +188,7 @@ def test_sites_that_lack_classes_are_killed_or_come_late_end_with_one_model(tmp_
         build_topology("full", list(specs)),
         lambda name, join: ReferenceStudent(specs[name], join, clock=lambda: 0.0),
         global_model=table,
-        sums=SumsConfig(),
+        sums=SumsConfig(min_members=2),
         step_time_s=1.0,
         faults=[FaultConfig(kind=kind, sites=(site,), at_s=at_s) for kind, site, at_s in faults],
         on_event=lambda _time_s, _site, event: events.append(event),
@@ -222,7 +222,7 @@ def test_without_steps_a_minority_and_a_site_with_other_rows_do_not_end_well(tmp
             spec_with_sums(tasks[name], tmp_path / name, 0, global_model=table), join, clock=lambda: 0.0
         ),
         global_model=table,
-        sums=SumsConfig(),
+        sums=SumsConfig(min_members=2),
         faults=[FaultConfig(kind="partition", sites=("a", "b"), from_sites=("c", "d", "e"), at_s=0.0)],
         on_event=lambda _time_s, site, event: (
             isinstance(event, GlobalModelFinished) and ends.update({site: event})

@@ -84,7 +84,7 @@ def run(folder, sites, faults=(), *, num_held_out=40, task=NETWORK, corrects=Fal
             task | files,
             name=name,
             training=training,
-            sums={},
+            sums={"min_members": 2},
             global_model={"wait_s": 30, "own_model_share": 0, "corrects_label_shift": corrects},
             codistillation={"exchange_interval_steps": 5},
         )

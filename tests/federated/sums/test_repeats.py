@@ -155,7 +155,7 @@ def test_a_member_that_has_missed_a_description_joins_the_next(
 ) -> None:
     monkeypatch.setattr(ExactFit, "fit", ExactFit.describe)
     late = [{"kind": "kill", "sites": ["tokyo"], "at_s": 0.0}]
-    sites = Sites(tmp_path, patients({"berlin": 60, "lima": 60, "tokyo": 60}), LOGISTIC, late)
+    sites = Sites(tmp_path, patients({"berlin": 60, "lima": 60, "tokyo": 60}), LOGISTIC, late, min_members=2)
     sites.copies.run()
     lacking = dict(sites.events.pop("rows-lacking"))["berlin"]
     assert [*lacking.members] == ["tokyo"]

@@ -1,5 +1,7 @@
 """Sums as a loop calls them, through the nodes' real gossip in virtual time."""
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 from torch import nn
@@ -10,7 +12,9 @@ from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.transport.shaper import UploadCaps
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.sums.asking import SumAnswered
 from p2pcodistill.federated.sums.config import SumsConfig
+from p2pcodistill.federated.sums.summing import Sums, SumSetup
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
@@ -77,3 +81,29 @@ def test_a_script_without_a_node_gets_its_own_part():
     codistiller = p2pcodistill.join(nn.Linear(1, 1))
     assert codistiller.sum("count", torch.tensor([True, False])).tolist() == [1, 0]
     assert unpack(codistiller.state_dict())["masked_sums"] == {"count": 1}
+
+
+class Remembering:
+    """A node that has a total with other numbers of this site."""
+
+    def ask(self, asked):
+        self._asked = asked
+
+    def answer(self, name, number):
+        return SumAnswered(name, number, "a", has_own_part=True, has_changed=True, data=self._asked.data)
+
+
+def test_a_repeated_sum_with_other_numbers_is_refused_unless_lost_updates_are_repeated():
+    codistiller = p2pcodistill.join(nn.Linear(1, 1))
+    vote = SimpleNamespace(is_carried=False)
+    codistiller.sums = Sums(SumSetup(SumsConfig(), Remembering()), codistiller.sums.ranks, vote, None)
+    for prepare in (
+        lambda: None,
+        codistiller.step,
+        lambda: codistiller.load_state_dict(codistiller.state_dict()),
+    ):
+        prepare()
+        with pytest.raises(ConfigError, match=r"other numbers.*'count'.*continue"):
+            codistiller.sum("count", torch.tensor(3))
+    codistiller.step()
+    assert codistiller.sum("count", torch.tensor(3)) == 3
