@@ -42,6 +42,7 @@ VALUE_CHECKS: dict[str, Callable[[Scale], Iterator[Finding]]] = {
 }
 RANK_CHECKS: dict[str, Callable[[ranks.Job], Iterator[Finding]]] = {
     "teachers_on_ranks": ranks.teachers_on_ranks,
+    "offload_on_ranks": ranks.offload_on_ranks,
     "global_model_on_ranks": ranks.global_model_on_ranks,
     "averaging_on_ranks": averaging.averaging_on_ranks,
     "resuming_on_ranks": resuming_on_ranks,

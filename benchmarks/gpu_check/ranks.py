@@ -19,7 +19,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+from torch.distributed.fsdp import CPUOffloadPolicy, MixedPrecisionPolicy, fully_shard
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
@@ -256,6 +256,7 @@ class _StoredTeacher:
             with (folder / file.file_name).open("wb") as sink, torch.no_grad():
                 model.blocks[0].up.weight.mul_(1.5)  # type: ignore[union-attr, operator]
                 encoder.encode(take_snapshot(model, file.step), sink)
+        self.model = model
         self._offer = Offer("tokyo", 1, 2, str(folder), files)
         send = (lambda _: None) if dist.get_rank() == 0 else None
         self._receiver = FrameReceiver(
@@ -319,6 +320,43 @@ def teachers_on_ranks(job: Job) -> Iterator[Finding]:
                     f"at most {most:.2f}",
                     share <= most,
                 )
+
+
+def offload_on_ranks(job: Job) -> Iterator[Finding]:
+    """With FSDP2's CPU offload, a teacher computes with its own weights, whenever it gets its memory. Only GPUs pin."""
+    tokens, mesh = job.tokens(0), init_device_mesh(job.device.type, (dist.get_world_size(),))
+    for when, share in (("at once", 0.0), ("late", "auto")):
+        model = Model(job)
+        for module in (*model.blocks, model):
+            fully_shard(module, mesh=mesh, offload_policy=CPUOffloadPolicy(pin_memory=job.is_gpu))
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        config = CodistillationConfig(burn_in_steps=0, agreement_interval_steps=1, averaging_share=share)
+        with tempfile.TemporaryDirectory() as folder:
+            exchange = _StoredTeacher(Path(folder), ModelPart.of(model), job)
+            codistiller = make_codistiller(
+                model,
+                config,
+                exchange=exchange,
+                teachers=[{"tokyo": 1.0}],
+                outputs="numbers",
+                forward=lambda teacher, tokens, _: (teacher(tokens)[1], None),
+            )
+            try:
+                for _ in range(_NUM_STEPS):
+                    loss, hidden = model(tokens)
+                    optimizer.zero_grad()
+                    (loss + codistiller.loss(hidden, tokens)).backward()
+                    optimizer.step()
+                    codistiller.step()
+                with torch.no_grad():
+                    found, expected = (
+                        each(tokens)[1] for each in (codistiller.teacher_models["tokyo"], exchange.model)
+                    )
+            finally:
+                codistiller.close()
+        error = at_any_rank(float((found - expected).norm() / expected.norm()), job)
+        name = f"the error of an offloaded teacher that gets its memory {when}"
+        yield Finding(name, error, "at most 0.05", error <= 0.05)
 
 
 # --- the global model ----------------------------------------------------------------------------------------------------

@@ -172,7 +172,11 @@ def replace_shards(copied: nn.Module, values: Mapping[int, Tensor]) -> None:
                 # FSDP2 would pad an uneven shard in new memory, unless it knows the padding that a student's has already.
                 local = to_local(getattr(own._module_info.module, own._module_info.param_name).detach())
                 size = own.padded_sharded_param_size.numel()
-                if not local.storage_offset() and local.untyped_storage().nbytes() == size * local.itemsize:
+                is_padded = (
+                    not local.storage_offset() and local.untyped_storage().nbytes() == size * local.itemsize
+                )
+                # With CPU offload, it moves a shard that is not pinned, but goes on gathering from the data that it knows.
+                if is_padded and (not own.pin_memory or local.is_pinned()):
                     own._sharded_param_data = local.as_strided((size,), (1,))
                 own.reset_sharded_param()
 

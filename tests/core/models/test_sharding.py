@@ -31,6 +31,7 @@ from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.distributed.shards import full_tensor, to_local
 from p2pcodistill.core.losses.head_logits import HeadLogits
+from p2pcodistill.core.models.hollow import HollowCopy
 from p2pcodistill.core.models.part import ModelPart, Published
 from p2pcodistill.core.models.sharding import has_shards
 from p2pcodistill.core.telemetry.training_events import WeightsAveraged, WeightsKept
@@ -350,6 +351,35 @@ def weights_are_averaged_part_by_part() -> None:
     assert any(isinstance(event, WeightsAveraged) for event in run.exchange.events)
 
 
+def an_offloaded_teacher_that_gets_its_memory_late_computes_with_its_own_weights() -> None:
+    from torch.distributed.fsdp import CPUOffloadPolicy
+
+    pinned: dict[int, Tensor] = {}
+
+    def pin_memory(tensor: Tensor) -> Tensor:
+        """A CPU build cannot pin. As on a GPU, this makes a copy, whose clones are not pinned."""
+        copy = tensor.clone()
+        return pinned.setdefault(copy.untyped_storage().data_ptr(), copy) if copy.numel() else copy
+
+    def is_pinned(tensor: Tensor) -> bool:
+        return type(tensor) is Tensor and tensor.untyped_storage().data_ptr() in pinned
+
+    with mock.patch.multiple(Tensor, pin_memory=pin_memory, is_pinned=is_pinned):
+        model = shard(Model(), offload_policy=CPUOffloadPolicy())
+        model(tokens := torch.arange(NUM_TOKENS))
+        copy, other = HollowCopy(ModelPart.of(model)), Model()
+        with torch.no_grad(), copy.runnable():
+            copy.part.module(tokens)
+        for _ in range(2):
+            copy.allocate()
+            with torch.no_grad():
+                for each in (*copy.part.module.parameters(), *other.parameters()):
+                    to_local(each).mul_(0.5)
+                torch.testing.assert_close(copy.part.module(tokens), other(tokens))
+            copy.free()
+            other = Model()
+
+
 def the_validation_judges_the_same_means_however_the_model_is_spread() -> None:
     tokens = torch.arange(NUM_TOKENS)[dist.get_rank() :: 2]
 
@@ -520,6 +550,7 @@ CASES = {
         teachers_compute_in_the_students_mixed_precision,
         teachers_share_a_frozen_base,
         weights_are_averaged_part_by_part,
+        an_offloaded_teacher_that_gets_its_memory_late_computes_with_its_own_weights,
         the_validation_judges_the_same_means_however_the_model_is_spread,
         it_resumes_with_its_teacher,
         one_rank_may_save_for_all,
