@@ -16,7 +16,7 @@ from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.distributed.shards import full_tensor
-from p2pcodistill.core.models.device_memory import spare_bytes
+from p2pcodistill.core.models.device_memory import note_update, spare_bytes
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.board import MemoryBoard
@@ -74,15 +74,18 @@ def cuda_graph(scale: Scale) -> Iterator[Finding]:
 
 
 def room(scale: Scale) -> Iterator[Finding]:
-    """What counts as spare after the peaks were reset can be had beside the memory of a step."""
+    """What counts as spare can be had beside the memory of a step, also from the cache, and after a reset of the peaks."""
     if not scale.is_gpu:
         yield Finding("spare memory", "needs a GPU", "none", None)
         return
-    torch.empty(_BLOCK_BYTES, dtype=torch.uint8, device=scale.device)
+    for size in range(1, 4):  # as with batches that grow, no block of the cache serves the next
+        torch.empty(size * _BLOCK_BYTES // 3, dtype=torch.uint8, device=scale.device)
+    note_update(scale.device, 1)
     torch.cuda.reset_peak_memory_stats(scale.device)
     sizes = (_BLOCK_BYTES, spare_bytes(scale.device) - _BLOCK_BYTES // 8)  # the driver keeps a little
     held = [torch.empty(size, dtype=torch.uint8, device=scale.device) for size in sizes]
     left_bytes, _ = torch.cuda.mem_get_info(held[0].device)
+    left_bytes += torch.cuda.memory_reserved(scale.device) - torch.cuda.memory_allocated(scale.device)
     yield Finding("GB left after taking the spare memory", left_bytes / 1e9, "at most 0.5", left_bytes <= 5e8)
 
 

@@ -21,10 +21,12 @@ from p2pcodistill.core.group import capacity
 from p2pcodistill.core.models import device_memory
 from p2pcodistill.core.models.hollow import HollowCopy
 from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.strategies.averaging import roles
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
     FinalMeanTried,
     TeachersWeighed,
+    WarningWithdrawn,
     WeightsAveraged,
     WorkerWarned,
 )
@@ -121,6 +123,16 @@ def test_a_site_without_room_for_a_copy_warns_and_trains_on(
     ring.train()
     assert any("no room" in each.why and named in each.why for each in ring.told(WorkerWarned))
     assert gpu.peak_bytes["cuda:0"] < 1.35 * ring.num_bytes
+
+
+def test_a_teacher_without_room_is_tried_again(gpu: Machine, monkeypatch: pytest.MonkeyPatch) -> None:
+    ring = Ring(of_peers=0.0)
+    monkeypatch.setattr(roles, "_RETRY_STEPS", 8)
+    monkeypatch.setattr(device_memory, "spare_bytes", lambda _: 0 if ring.site.num_steps < 16 else 1 << 30)
+    ring.train()
+    warned = {each.why for each in ring.told(WorkerWarned) if "model of" in each.why}
+    assert len(warned) == 2 and warned <= {each.why for each in ring.told(WarningWithdrawn)}
+    assert all(each.teaches and each.is_allocated for each in ring.site.context.teachers.teachers.values())
 
 
 @pytest.mark.parametrize(("share", "judges"), [("auto", {"rule", "validation"}), (0.5, {""})])

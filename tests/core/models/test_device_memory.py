@@ -1,18 +1,49 @@
 """The room on a GPU, from the figures that its driver and PyTorch give."""
 
+from types import SimpleNamespace
+
 import pytest
 import torch
 
-from p2pcodistill.core.models.device_memory import spare_bytes
+from p2pcodistill.core.models import device_memory
+from p2pcodistill.core.models.device_memory import note_update, spare_bytes
+
+GPU = torch.device("cuda", 0)
+
+
+@pytest.fixture
+def memory(monkeypatch):
+    """Of 80 bytes, 3 are taken outside of PyTorch, and 20 by tensors that last."""
+    now = SimpleNamespace(held=20, peak=20, reserved=70)
+    monkeypatch.setattr(device_memory, "_step_bytes", {})
+    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (77 - now.reserved, 80))
+    monkeypatch.setattr(torch.cuda, "memory_allocated", lambda _: now.held)
+    monkeypatch.setattr(torch.cuda, "max_memory_allocated", lambda _: now.peak)
+    monkeypatch.setattr(torch.cuda, "memory_reserved", lambda _: now.reserved)
+    return now
 
 
 @pytest.mark.parametrize(
     ("peak", "reserved"), [(70, 70), (20, 70), (70, 20)], ids=["plain", "peak-reset", "cache-emptied"]
 )
-def test_neither_the_memory_of_a_step_nor_that_of_nccl_is_spare(peak, reserved, monkeypatch):
-    total, outside_torch = 80, 3
-    monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
-    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (total - outside_torch - reserved, total))
-    monkeypatch.setattr(torch.cuda, "max_memory_allocated", lambda _: peak)
-    monkeypatch.setattr(torch.cuda, "memory_reserved", lambda _: reserved)
-    assert spare_bytes(torch.device("cuda", 0)) == 7
+def test_neither_the_memory_of_a_step_nor_that_of_nccl_is_spare(peak, reserved, memory):
+    memory.peak, memory.reserved = peak, reserved
+    assert spare_bytes(GPU) == 7
+
+
+def test_the_cache_is_spare_beyond_the_peak_of_a_step_also_after_a_reset(memory):
+    memory.peak = 30
+    assert spare_bytes(GPU) == 77 - 33
+    note_update(GPU, 1)
+    memory.peak = 20
+    note_update(GPU, 2)
+    assert spare_bytes(GPU) == 77 - 33
+    memory.held = memory.peak = 30  # a teacher has been given memory from the cache
+    assert spare_bytes(GPU) == 77 - 44
+
+
+def test_a_small_peak_after_a_reset_in_each_step_is_not_taken_for_that_of_the_step(memory):
+    note_update(GPU, 1)
+    memory.peak = 22
+    assert spare_bytes(GPU) == 7

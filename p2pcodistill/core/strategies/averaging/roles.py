@@ -11,13 +11,16 @@ from p2pcodistill.core.teachers.bank import ADVICE_ON_ROOM
 from p2pcodistill.core.telemetry.training_events import TeachersIdle
 from p2pcodistill.core.words import named
 
+_RETRY_STEPS = 50
+"""After so many steps, a teacher that had no room is tried again: other processes may have left the GPU."""
+
 
 class Roles:
     """Says which teachers in the bank of `context` teach, and gives these their memory. All ranks make the same calls."""
 
     def __init__(self, context: Context, trials: MeanTrials) -> None:
         self._context, self._bank, self._trials = context, context.teachers, trials
-        self._too_large: set[str] = set()
+        self._retry_steps: dict[str, int] = {}
         self._told: dict[str, str] = {}
         for name, teacher in self._bank.teachers.items():
             teacher.teaches = not self._bank.is_like_student(name)
@@ -27,18 +30,25 @@ class Roles:
         reasons: dict[str, str] = {}
         for name in self._bank.versions:
             teacher, why = self._bank.teachers[name], self._why_idle(name, step)
-            if not (why or teacher.teaches) and is_training and not self._bank.bring_to_device(name):
+            if not (why or teacher.teaches) and is_training and not self._find_room(name, step):
                 why = "memory"
-                self._too_large.add(name)
-                self._context.warn(
-                    f"there is no room for the model of {named(name)} on {self._bank.device}, so this site does not learn "
-                    f"from its predictions: {ADVICE_ON_ROOM}"
-                )
             teacher.teaches = not why and (is_training or teacher.teaches)
             reasons |= {name: why} if why else {}
         if reasons != self._told:
             self._told = reasons
             self._context.report(TeachersIdle(step, reasons))
+
+    def _find_room(self, name: str, step: int) -> bool:
+        if self._bank.bring_to_device(name):
+            self._context.warn.withdraw(f"room for {name}")
+            return True
+        self._context.warn(
+            f"there is no room for the model of {named(name)} on {self._bank.device}, so this site does not learn "
+            f"from its predictions: {ADVICE_ON_ROOM}",
+            topic=f"room for {name}",
+        )
+        self._retry_steps[name] = step + _RETRY_STEPS
+        return False
 
     def _why_idle(self, name: str, step: int) -> str:
         """See `TeachersIdle`; empty if the loaded teacher is to teach."""
@@ -50,4 +60,4 @@ class Roles:
             return "averaged"
         if not is_wanted and self._trials.may_soon_share_start(name, step):
             return "adoption"
-        return "memory" if name in self._too_large else ""
+        return "memory" if step < self._retry_steps.get(name, 0) else ""
