@@ -28,8 +28,20 @@ _VISIBLE = "CUDA_VISIBLE_DEVICES"
 _DRIVERS = ("/dev/nvidiactl", "/proc/driver/nvidia", "/dev/nvgpu", "/dev/kfd", "/dev/dxg")
 """A machine with a GPU has one of these: NVIDIA's (also of a Jetson), that of ROCm, or that of WSL."""
 _COUNTING_S = 300
-_COUNT = "import torch; print(torch.cuda.device_count(), torch.cuda.is_available())"
-"""The first asks NVML, which also lists GPUs whose driver is too old for this PyTorch."""
+_COUNT = """
+import torch
+count, is_available, lacking = torch.cuda.device_count(), torch.cuda.is_available(), []
+for index in range(count if is_available else 0):
+    try:
+        if "sm_%d%d" % torch.cuda.get_device_capability(index) not in torch.cuda.get_arch_list():
+            torch.ones(1, device=f"cuda:{index}").item()
+    except Exception as error:
+        if "no kernel image" in str(error) or "invalid device function" in str(error):
+            lacking.append(index)
+print(count, is_available, *lacking)
+"""
+"""`device_count` asks NVML, which also lists GPUs whose driver is too old for this PyTorch. A GPU for which PyTorch was not
+built may still run the kernels of another, which only a trial shows."""
 
 
 class UnusableGpusError(DeviceError):
@@ -86,6 +98,7 @@ def with_group_flags(table: dict[str, Any], options: argparse.Namespace, base_fo
             raise DeviceError(
                 f"--ranks gpu: PyTorch sees no GPU{_limit()}. To train on the CPU, give a number, such as --ranks 2"
             )
+        _require_kernels("--ranks gpu", given["num_ranks"])
     return table | {"group": group | given}
 
 
@@ -99,6 +112,20 @@ def use_device(device: str | None, num_ranks: int) -> None:
             f"--device cuda: PyTorch sees {counted(count_gpus(), 'GPU')} for {counted(num_ranks, 'rank')}"
             f"{_limit()}: {advice}"
         )
+    elif device == "cuda":
+        _require_kernels("--device cuda", num_ranks)
+
+
+def _require_kernels(flag: str, num_ranks: int) -> None:
+    if lacking := _without_kernels(num_ranks):
+        raise DeviceError(
+            f"{flag}: this PyTorch has no kernels for {lacking}{_limit()}: install one that is built for that GPU, or "
+            f"choose others with {_VISIBLE}"
+        )
+
+
+def _without_kernels(num_ranks: int) -> str:
+    return ", ".join(f"cuda:{index}" for index in _probe_gpus()[1] if index < num_ranks)
 
 
 def ranks_in_words(config: NodeConfig) -> str:
@@ -114,6 +141,8 @@ def ranks_in_words(config: NodeConfig) -> str:
         return f"{ranks} on unknown devices"
     if not num_gpus:
         return f"{ranks} on the CPU"
+    if lacking := _without_kernels(num_ranks):
+        return f"{ranks} on GPUs, although PyTorch has no kernels for {lacking}{_limit()}"
     if num_gpus < num_ranks:
         return f"{ranks} on only {counted(num_gpus, 'GPU')}{_limit()}"
     gpus = "cuda:0" if num_ranks == 1 else f"cuda:0 to cuda:{num_ranks - 1}"
@@ -121,10 +150,15 @@ def ranks_in_words(config: NodeConfig) -> str:
     return f"{ranks} on {gpus}{spare}{_limit()}"
 
 
-@functools.cache
 def count_gpus() -> int:
-    """The GPUs that the workers will see. Another process counts, since a node never imports PyTorch. Raises DeviceError,
-    which is an UnusableGpusError if PyTorch lists some that it cannot use."""
+    """The GPUs that the workers will see. Raises DeviceError, which is an UnusableGpusError if PyTorch lists some that it
+    cannot use."""
+    return _probe_gpus()[0]
+
+
+@functools.cache
+def _probe_gpus() -> tuple[int, list[int]]:
+    """Their number, and those without kernels. Another process looks, since a node never imports PyTorch."""
     command = [sys.executable, "-P", "-c", _COUNT]
     variables = os.environ | {"PYTORCH_NVML_BASED_CUDA_CHECK": "0"}  # or else both would ask NVML
     try:
@@ -136,7 +170,7 @@ def count_gpus() -> int:
             f"PyTorch has not counted the GPUs within {_COUNTING_S} s: check their driver"
         ) from None
     last = (told.stderr if told.returncode else told.stdout).strip().rpartition("\n")[2]
-    count, _, is_available = last.partition(" ")
+    count, is_available, *lacking = last.split() if " " in last else ("", "")
     if told.returncode or not count.isdecimal():
         raise DeviceError(f"PyTorch cannot count the GPUs ({last}): check its installation")
     if int(count) and is_available != "True":
@@ -144,7 +178,7 @@ def count_gpus() -> int:
             f"PyTorch sees {counted(int(count), 'GPU')}, but cannot use CUDA, as with a driver that is too old: update the "
             "driver, or install a PyTorch that fits it. To train on the CPU, give --device cpu and a number of --ranks"
         )
-    return int(count)
+    return int(count), [*map(int, lacking)]
 
 
 def _limit() -> str:

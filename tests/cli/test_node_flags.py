@@ -38,11 +38,15 @@ def folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def gpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Gpus]:
     """Gives the machine a driver, and other processes a PyTorch that counts so many GPUs."""
 
-    def install(count: int | str, is_available: str = "True") -> None:
+    def install(count: int | str, is_available: str = "True", error: str = "") -> None:
         (tmp_path / "site-packages").mkdir()
         (tmp_path / "site-packages/torch.py").write_text(
             f"import os\nclass cuda:\n    device_count = lambda: {count}\n"
             f"    is_available = lambda: {is_available}\n"
+            "    get_arch_list = lambda: ['sm_80', 'sm_90']\n"
+            "    get_device_capability = lambda index: (6, 1) if index == 1 else (8, 0)\n"
+            f"def ones(size, device):\n    if {error!r}:\n        raise RuntimeError({error!r})\n"
+            "    return type('Tensor', (), {'item': lambda _: 1})()\n"
         )
 
     monkeypatch.setenv("PYTHONPATH", str(tmp_path / "site-packages"))
@@ -50,9 +54,9 @@ def gpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Gpus]:
         monkeypatch.setenv(name, "")  # so that it is put back in any case
         monkeypatch.delenv(name)
     monkeypatch.setattr(node_ranks, "_DRIVERS", [tmp_path])
-    node_ranks.count_gpus.cache_clear()
+    node_ranks._probe_gpus.cache_clear()
     yield install
-    node_ranks.count_gpus.cache_clear()
+    node_ranks._probe_gpus.cache_clear()
 
 
 def test_the_flags_are_spellings_of_keys() -> None:
@@ -166,3 +170,20 @@ def test_gpus_whose_driver_is_too_old_are_refused(
     (error,) = capsys.readouterr().err.splitlines()
     assert "2 GPUs" in error and "driver" in error and not Path("runs").exists()
     assert "on the CPU" in node_ranks.ranks_in_words(config_of("--script a.py"))
+
+
+@pytest.mark.parametrize("line", ["--ranks gpu", "--device cuda --ranks 2"])
+def test_a_gpu_without_kernels_is_refused_if_a_rank_would_take_it(
+    line: str, gpus: Gpus, capsys: pytest.CaptureFixture[str]
+) -> None:
+    gpus(2, error="CUDA error: no kernel image is available for execution on the device")
+    assert main(["node", "--name", "berlin", *line.split()]) == 2
+    (error,) = capsys.readouterr().err.splitlines()
+    assert "no kernels for cuda:1:" in error and not Path("runs").exists()
+    assert "no kernels" in node_ranks.ranks_in_words(config_of("--script a.py --ranks 2"))
+    node_ranks.use_device("cuda", 1)
+
+
+def test_a_gpu_that_is_only_busy_is_not_refused(gpus: Gpus) -> None:
+    gpus(2, error="CUDA error: out of memory")
+    assert config_of("--ranks gpu").group.num_ranks == 2
