@@ -214,6 +214,11 @@ def split_address(text: str) -> tuple[str, int]:
     return host, int(port)
 
 
+def join_address(host: str, port: int) -> str:
+    """The reverse of `split_address`."""
+    return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
+
+
 def is_ip_literal(host: str) -> bool:
     """Whether `host` (without brackets) is an IPv4 or IPv6 address rather than a name."""
     try:

@@ -18,7 +18,7 @@ import zmq.asyncio
 from zmq.utils import z85
 
 from p2pcodistill.core.identity import Identity
-from p2pcodistill.core.transport.base import MAX_PART_BYTES, is_ip_literal, split_address
+from p2pcodistill.core.transport.base import MAX_PART_BYTES, is_ip_literal, join_address, split_address
 from p2pcodistill.core.transport.tcp import borrowed
 from p2pcodistill.errors import AddressError
 
@@ -176,7 +176,7 @@ async def resolve_address(address: str, attempt: int) -> str | None:
         except (OSError, UnicodeError):  # the latter for names that Python's IDNA codec refuses
             return None
         host = str(found[attempt % len(found)][4][0])
-    return f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
+    return join_address(host, port)
 
 
 async def _look_up(host: str, port: int) -> list[Any]:

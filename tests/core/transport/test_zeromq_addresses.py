@@ -35,7 +35,7 @@ from core.transport.zeromq_sites import (
     reached_at,
 )
 from helpers.patience import GENEROUS_S
-from helpers.ports import free_ports
+from helpers.ports import can_use_ipv6, free_ports
 
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.transport import dialling, lanes, sockets, wire, zeromq
@@ -79,15 +79,6 @@ def test_addresses_are_checked_before_anything_starts() -> None:
         ZeroMQTransport(LOW, "ipc:///tmp/socket", {})
     with pytest.raises(AddressError, match=r"the address of tokyo: .* port 0"):
         ZeroMQTransport(LOW, ANYWHERE, {"tokyo": PeerEndpoint(HIGH.public, "tcp://tokyo.example:0")})
-
-
-def can_use_ipv6() -> bool:
-    try:
-        with socket.socket(socket.AF_INET6) as probe:
-            probe.bind(("::1", 0))
-    except OSError:
-        return False
-    return True
 
 
 @pytest.mark.parametrize(

@@ -7,6 +7,7 @@ know that the next one is a new beginning.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import secrets
 import socket
@@ -29,6 +30,7 @@ from p2pcodistill.core.group.job.messages import (
     encode_job_message,
 )
 from p2pcodistill.core.group.link_messages import Welcome
+from p2pcodistill.core.transport.base import join_address, split_address
 from p2pcodistill.errors import GroupError, IdentityError, MachineError, MalformedError
 
 _REDIAL_MS = 250
@@ -45,6 +47,16 @@ def attach_message(num_ranks: int) -> Attach:
     return Attach(job_messages.JOB_LINK_VERSION, token, socket.gethostname(), os.getpid(), num_ranks)
 
 
+def _resolved(address: str, attempt: int) -> str | None:
+    """The addresses of a name take turns, since libzmq only tries the first of one family. None if it has none now."""
+    host, port = split_address(address)
+    try:
+        found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    except (OSError, UnicodeError):
+        return None
+    return join_address(str(found[attempt % len(found)][4][0]), port)
+
+
 class JobConnection:
     """A connection on which the node has welcomed the job, with `spec` (JSON) and `welcome`. For one thread at a time.
 
@@ -54,26 +66,44 @@ class JobConnection:
 
     def __init__(self, job: Job, attach: Attach, goes_on: Callable[[], bool]) -> None:
         self._job = job
+        for attempt in itertools.takewhile(lambda _: goes_on(), itertools.count()):
+            if (address := _resolved(job.address, attempt)) and self._dial(address, attach, goes_on):
+                self._heard_s = time.monotonic()
+                return
+            time.sleep(_REDIAL_MS / 1000)
+        raise MachineError(
+            f"no node has answered at {job.address}: start it with job.listen in its file, on an address that this "
+            "machine can reach; a node whose job has finished takes no other"
+        )
+
+    def _dial(self, address: str, attach: Attach, goes_on: Callable[[], bool]) -> bool:
+        """Returns whether the node has answered at this one of its addresses."""
+        job = self._job
         with contextlib.ExitStack() as resources:
             context: zmq.Context[zmq.Socket[bytes]] = resources.enter_context(zmq.Context())
             self.socket = dealer = resources.enter_context(context.socket(zmq.DEALER))
             dealer.curve_secretkey, dealer.curve_publickey = job.key.secret, job.key.public
             dealer.curve_serverkey = job.key.node_key
-            dealer.linger, dealer.ipv6 = 0, "[" in job.address
+            dealer.linger, dealer.ipv6 = 0, "[" in address
             dealer.sndhwm, dealer.maxmsgsize = _MAX_QUEUED_SENDS, MAX_JOB_MESSAGE_BYTES
             dealer.reconnect_ivl, dealer.connect_timeout = _REDIAL_MS, _DIAL_TIMEOUT_MS
             self.monitor = resources.enter_context(
                 dealer.get_monitor_socket(
-                    zmq.EVENT_HANDSHAKE_SUCCEEDED | zmq.EVENT_HANDSHAKE_FAILED_AUTH | zmq.EVENT_DISCONNECTED
+                    zmq.EVENT_HANDSHAKE_SUCCEEDED
+                    | zmq.EVENT_HANDSHAKE_FAILED_AUTH
+                    | zmq.EVENT_DISCONNECTED
+                    | zmq.EVENT_CLOSED
                 )
             )
             resources.callback(dealer.disable_monitor)
-            dealer.connect(job.address)
-            self.spec, self.welcome = self._attach(attach, goes_on)
+            dealer.connect(address)
+            if (answer := self._attach(attach, goes_on)) is None:
+                return False
+            self.spec, self.welcome = answer
             self._resources = resources.pop_all()
-        self._heard_s = time.monotonic()
+        return True
 
-    def _attach(self, attach: Attach, goes_on: Callable[[], bool]) -> tuple[str, Welcome]:
+    def _attach(self, attach: Attach, goes_on: Callable[[], bool]) -> tuple[str, Welcome] | None:
         address, key = self._job.address, self._job.key
         poller = zmq.Poller()
         poller.register(self.socket, zmq.POLLIN)
@@ -91,6 +121,8 @@ class JobConnection:
                         raise GroupError(f"the node at {address} refuses this job: {why}")
             elif self.monitor in ready:
                 event = recv_monitor_message(self.monitor)["event"]
+                if event == zmq.EVENT_CLOSED:  # no connection has come about
+                    break
                 if event == zmq.EVENT_HANDSHAKE_SUCCEEDED:
                     num_cut = 0
                     self.offer(encode_job_message(attach))
@@ -104,10 +136,7 @@ class JobConnection:
                         f"what listens at {address} is not the node that the job key is for ({key.site}): use the key "
                         f"that this node writes, and the port of its job.listen in {NODE_VARIABLE}"
                     )
-        raise MachineError(
-            f"no node has answered at {address}: start it with job.listen in its file, on an address that this machine "
-            "can reach; a node whose job has finished takes no other"
-        )
+        return None
 
     def _receive(self) -> AnyMessage:
         try:

@@ -11,6 +11,7 @@ import json
 import math
 import random
 import signal
+import socket
 import sys
 import time
 from collections.abc import AsyncIterator, Callable
@@ -21,6 +22,7 @@ from typing import Any
 import pytest
 import torch
 from helpers.patience import GENEROUS_S
+from helpers.ports import can_use_ipv6
 from helpers.wording import Naming
 from hypothesis import given
 from hypothesis import strategies as st
@@ -159,6 +161,27 @@ async def berlin(tmp_path: Path) -> AsyncIterator[Berlin]:
 @functools.cache  # a record has the time at which it was made
 def evaluated(step: int) -> EventHappened:
     return EventHappened(to_record(Evaluated(step, 1.5, 0.0)))
+
+
+@pytest.mark.parametrize("listen", ["127.0.0.1", *(["[::1]"] if can_use_ipv6() else [])])
+async def test_a_job_finds_its_node_at_any_address_of_a_name_that_resolves_late(
+    listen, tmp_path, monkeypatch
+):
+    site, asked = Berlin(tmp_path), []
+
+    def look_up(host, port, **_):
+        asked.append(host)
+        if len(asked) == 1:
+            raise socket.gaierror("not now")
+        return [(0, 0, 0, "", (each, port)) for each in (listen.strip("[]"), "127.0.0.2")]
+
+    async with site.resources:
+        site.address = f"tcp://{listen}:0"
+        await site.start()
+        site.address = site.address.replace(listen, "berlin.example")
+        monkeypatch.setattr(socket, "getaddrinfo", look_up)
+        assert (await site.connect(attach_message(1))).spec and asked == ["berlin.example"] * 3
+        await site.kill()
 
 
 async def test_a_job_is_told_the_settings_and_all_it_sends_arrives_before_it_has_finished(berlin):
