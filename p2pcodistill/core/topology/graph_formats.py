@@ -23,12 +23,15 @@ _NUMBERED = re.compile(r"(?:n|v|node)?[-_ ]?\d+")
 _LABELS = ("label", "name")
 # Gephi writes its name without quotes, which GML does not allow, and weights as `value`.
 _GEPHI = re.compile(r"^\s*Creator\s+Gephi\s*$", re.MULTILINE)
+# C and Python write 1e-05, which networkx would read as 1 and a key `e`. Strings and comments are passed over.
+_WITHOUT_POINT = re.compile(r'"[^"]*"|#.*|(?<![\w.])(\d++)(?=[eE][+-]?\d)')
 
 
 def parse_gml(text: str) -> Graph:
     """Parse GML. Nodes are called by their labels, if all have one, or by their ids."""
     is_from_gephi = _GEPHI.search(text) is not None
-    graph = networkx.parse_gml(_GEPHI.sub("", text), label="id")
+    text = _WITHOUT_POINT.sub(lambda found: f"{found[1]}.0" if found[1] else found[0], _GEPHI.sub("", text))
+    graph = networkx.parse_gml(text, label="id")
     if is_from_gephi:
         for _, _, attributes in graph.edges(data=True):
             attributes.setdefault("weight", attributes.get("value", 1.0))
@@ -49,8 +52,9 @@ def parse_node_link(text: str) -> Graph:
     nodes = [node if isinstance(node, dict) else {"id": node} for node in table["nodes"]]
     ids = [node.get("id", position) for position, node in enumerate(nodes)]
     links = _by_id(table[key], ids, may_be_positions=key == "links")
-    # A multigraph, because others would merge edges that are listed twice.
-    document = table | {"nodes": nodes, key: links, "multigraph": True}
+    # A multigraph, because others would merge edges that are listed twice. networkx 1 wrote the graph's own attributes as a
+    # list, and none of them is used.
+    document = table | {"nodes": nodes, key: links, "multigraph": True, "graph": {}}
     return networkx.node_link_graph(document, edges=key)
 
 

@@ -252,3 +252,19 @@ def test_a_graph_of_too_many_sites_is_refused(tmp_path, name, line):
     (tmp_path / name).write_text("".join(map(line.format, range(1, 5002))))
     with pytest.raises(TopologyError, match="more than 10,000 sites"):
         read_graph_file(tmp_path / name)
+
+
+@pytest.mark.parametrize("number", ["1e-05", "25E+3", "+2e3", "1.5e-05", "10.25e1"])
+def test_gml_has_exponents_also_without_a_point(tmp_path, number):
+    (file := tmp_path / "g.gml").write_text(
+        '# in 1e3 bit/s\ngraph [ directed 1 node [ id 0 label "1e5" ] node [ id 1 label "b-2e1" ]\n'
+        f"edge [ source 0 target 1 weight {number} x1e5 7 ] ]"
+    )
+    assert read_graph_file(file).edges == (("1e5", "b-2e1", float(number)),)
+
+
+@pytest.mark.parametrize("attributes", [[], [["name", "ring"]], None, "ring"])
+def test_node_link_json_loads_whatever_it_says_of_the_graph_itself(tmp_path, attributes):
+    table = {"directed": True, "graph": attributes, "nodes": [{"id": "a"}, {"id": "b"}]}
+    (file := tmp_path / "g.json").write_text(json.dumps(table | {"links": [{"source": 0, "target": 1}]}))
+    assert read_graph_file(file).edges == (("a", "b", 1.0),)
