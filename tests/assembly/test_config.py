@@ -338,3 +338,38 @@ def test_a_node_tells_its_job_of_the_label_shift_as_earlier_jobs_can_read_it(cor
     told = config.model_dump_json()
     assert '"corrects_label_shift":null' not in told
     assert GlobalModelConfig.model_validate_json(told) == config
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        r'group.script = "C:\Users\ada\train.py"',
+        r'group.script = "scripts\train.py"',
+        r"group.script = 'C:\Users\ada\train.py'",
+        r'group.script = "C:\\Users\\ada\\train.py"',
+        r'run_folder = "runs\berlin"',
+        r'run_folder = "runs\"',
+        r'topology = "graphs\ring.gml"',
+        r'group = { script = "a.py", script_arguments = ["--data", "data\new.csv"] }',
+        r'task = { name = "table", data = ["a.csv", "data\rows"] }',
+    ],
+)
+@pytest.mark.parametrize("end", ["", "\r\n"])
+def test_a_path_of_windows_gets_a_message_about_backslashes(tmp_path, line, end):
+    (file := tmp_path / "site.toml").write_text(f'name = "berlin"\n{line}{end}')
+    with pytest.raises(ConfigError, match=r"has a backslash.*forward slashes") as caught:
+        parse_model(NodeConfig, load_toml(file), source=str(file))
+    assert str(caught.value).isprintable()
+
+
+def test_escapes_in_other_text_and_odd_names_that_exist_are_left_alone(tmp_path):
+    (tmp_path / "old\\runs").mkdir()
+    arguments = ["\t", "Q:\n{question}\nA:", "Be brief.\nUse German.", r"\d+\.csv"]
+    table = {
+        "name": "b",
+        "run_folder": "old\\runs/b",
+        "group": {"script": "a.py", "script_arguments": arguments},
+    }
+    assert [
+        *parse_model(NodeConfig, table, source=str(tmp_path / "b.toml")).group.script_arguments
+    ] == arguments

@@ -439,6 +439,8 @@ def parse_peer(text: str) -> PeerConfig:
 class CoreSpec(StrictModel):
     """What any ranks have to be told by their node to take part in the exchange."""
 
+    is_typed = False
+
     site: str
     run: str = ""
     """Name of the run. Versions of teachers are only comparable within one run."""

@@ -15,11 +15,12 @@ import typing
 import unicodedata
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple, TypeAlias, TypeVar
+from typing import Annotated, Any, ClassVar, NamedTuple, TypeAlias, TypeVar
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, Tag, ValidationError
 from pydantic_core import PydanticCustomError, to_jsonable_python
 
+from p2pcodistill.core.config.windows_paths import ADVICE, windows_paths
 from p2pcodistill.core.files.encoding import decode
 from p2pcodistill.core.identity import check_site_name, is_site_name
 from p2pcodistill.errors import ConfigError, UserError
@@ -33,6 +34,7 @@ _LONG_KEY = re.compile(
 )
 _MAX_SHOWN_CHARS = 80
 _POSITION = re.compile(r"\(at line (\d+), column (\d+)\)")
+_QUOTED_BACKSLASH = re.compile(r"""(?:[^"'#]|'[^']*'|"[^"\\]*")*+"[^"\\]*\\""")
 _ODD_QUOTES = frozenset("“”„‟‘’‚‛«»‹›″′´")
 
 
@@ -45,6 +47,8 @@ class StrictModel(BaseModel):
         strict=True,
         ser_json_inf_nan="constants",  # not null, which tasks would read as None
     )
+    is_typed: ClassVar[bool] = True
+    """Whether people write it. A run's own records may name paths of another machine."""
 
 
 Model = TypeVar("Model", bound=StrictModel)
@@ -115,12 +119,16 @@ def load_toml(path: Path) -> dict[str, Any]:
 
 
 def _odd_character(text: str, error: str, path: Path) -> str | None:
-    """What to say about a character that word processors put in place of a plain one, if the parser stumbled over it."""
-    found = _POSITION.search(error)
-    if found is None:
-        return None
-    number, column = int(found[1]), int(found[2])
-    line = text.split("\n")[number - 1]
+    """What to say if the parser stumbled over a backslash, or over a character that word processors put in place of a
+    plain one."""
+    lines, found = text.split("\n"), _POSITION.search(error)
+    number, column = (int(found[1]), int(found[2])) if found else (len(lines), 1)
+    line = lines[number - 1]
+    if _QUOTED_BACKSLASH.match(line) and re.search("Unescaped|hex|Unicode|Illegal|Unterminated", error):
+        return (
+            f"{path}, line {number} has a backslash in double quotes, where TOML takes it for an escape: {ADVICE}; put "
+            "other text into single quotes"
+        )
     # An opening quote that is plain, and a closing one that is not, are only an error at the end of the line.
     suspects = line[column - 1 : column] + "".join(
         character for character in line if character in _ODD_QUOTES
@@ -199,7 +207,7 @@ def parse_or_list(
         raise _excessive(source, error) from None
     try:
         # Through JSON, so that strict mode accepts arrays for tuples and strings for paths, but converts nothing else.
-        return model.model_validate_json(document)
+        parsed = model.model_validate_json(document)
     except ValidationError as error:
         # A misspelt key often causes an error about a missing one, too: report the misspelling first.
         found = sorted(error.errors(include_url=False), key=lambda e: e["type"] != "extra_forbidden")
@@ -212,6 +220,14 @@ def parse_or_list(
         ]
     except UserError as error:
         raise ConfigError(f"{source}: {error}") from None
+    return [
+        Mistake(
+            keys,
+            f'{".".join(keys)}: the path "{_shorten(typed)}" has a backslash, as in Windows: {ADVICE}',
+            _flag_of(keys, "", flags or {}) or source,
+        )
+        for keys, typed in (windows_paths(parsed, Path(source).parent) if model.is_typed else ())
+    ] or parsed
 
 
 def _join_alternatives(model: type[BaseModel], errors: Sequence[Any], table: Mapping[str, Any]) -> list[Any]:

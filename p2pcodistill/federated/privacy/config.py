@@ -80,6 +80,8 @@ class PrivacyPlan(StrictModel):
 class PrivacySpec(StrictModel):
     """What a node tells its rank about privacy."""
 
+    is_typed = False
+
     plan: PrivacyPlan
     ledger: Path
     max_rows_at_once: PositiveInt
