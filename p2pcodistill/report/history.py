@@ -112,7 +112,7 @@ class SiteHistory:
     num_steps: int = 0
     """Completed updates of the present model."""
     first_distilled_step: int | None = None
-    """The first measured step with a distillation loss: burn-in ended at or shortly before it."""
+    """The updates before the first that had a distillation loss, as far as the log tells."""
     num_parameters: int | None = None
     num_trained: int | None = None
     """Those parameters that have a gradient, which all-reduce would send."""
@@ -300,10 +300,15 @@ class SiteHistory:
         self.num_steps = step
 
     def _measure(self, event: StepMeasured, *, num_new_steps: int) -> None:
+        if event.distillation_loss is not None and self.first_distilled_step is None:
+            learning = self.state.learning
+            since = [
+                each.teaching_since for each in learning.teachers.values() if each.teaching_since is not None
+            ]
+            bounds = event.step - num_new_steps, learning.burn_in_steps, min(since, default=0)
+            self.first_distilled_step = min(event.step, max(bounds))
         _put(self.losses, event.step, _number(event.loss))
         self._reach(event.step)
-        if event.distillation_loss is not None and self.first_distilled_step is None:
-            self.first_distilled_step = event.step
         self.num_measured_steps += max(0, num_new_steps)
         self.exchange_s += event.exchange_s
         self.duration_s += event.duration_s

@@ -72,7 +72,7 @@ def test_curves_and_totals_of_an_uneventful_life(make_events, make_records):
     )
     assert [step for step, _ in history.evaluations] == list(range(50, 501, 50))
     assert [step for step, _ in history.losses] == list(range(10, 501, 10))
-    assert history.first_distilled_step == 210
+    assert history.first_distilled_step == 200
     assert (history.num_steps, history.finished) == (500, True)
     assert (history.num_parameters, history.device, history.precision) == (940_000, "cpu", "float32")
     assert history.state.num_published == 10

@@ -85,6 +85,10 @@ class Advice:
         difference = self.compared.differences.get(f"{model}-{other}")
         return difference_in_words(difference) if difference else ""
 
+    def has_intervals(self, other: str) -> bool:
+        """Whether one of the differences `against` this model comes with an interval."""
+        return any(len(self.compared.differences.get(f"{model}-{other}") or ()) > 1 for model in self.models)
+
     @property
     def rows(self) -> str:
         """What the figures are measured on."""

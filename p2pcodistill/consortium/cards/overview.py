@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Any
@@ -151,6 +152,11 @@ class Member:
         return f"{metric_in_words(scores.metric)} {estimate_in_words(scores.metric, scores.value, scores.num_rows)}"
 
     @property
+    def has_score_interval(self) -> bool:
+        """Whether its `score` ends with a confidence interval."""
+        return re.search(r"\(\S+ to \S+", self.score) is not None
+
+    @property
     def own_score(self) -> str:
         """The same metric of its own model; empty if it is not told."""
         scores = self.scores
@@ -273,7 +279,7 @@ class Overview:
             if not self.lacks_baseline:
                 return ""
             return (
-                "No site has told how the model compares with training alone. With `trains_baseline = true`, a site "
+                "No site has told how the model compares with training alone. A node that is started with `--baseline` "
                 "measures that after the run."
             )
         by_verdict: dict[str, list[str]] = {}

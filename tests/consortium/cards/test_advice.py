@@ -131,3 +131,10 @@ def test_the_advice_names_the_model_whose_lower_loss_it_passes_over() -> None:
     assert told(lone=0.21) != Naming("lower loss", "lone model", "within chance")
     assert told(lone=0.18) == Naming("lower loss", "global model", "lone model", "within chance")
     assert "within chance" not in told(own=0.15, lone=0.21)
+
+
+def test_the_page_only_explains_brackets_that_it_shows() -> None:
+    for difference in ([-0.09], [-0.09, -0.12, -0.05]):
+        compared = replace(COMPARED, differences={"own-lone": difference})
+        page = render_page(overview_of([*ENDED, compared]))
+        assert ("confidence intervals of the" in page) == (len(difference) > 1)
