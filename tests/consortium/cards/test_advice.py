@@ -81,7 +81,7 @@ def test_a_baseline_is_only_advised_when_the_run_is_over_without_one() -> None:
     ):
         assert "trains_baseline" not in overview_of(events).gains
     assert "still training alone: oslo" in overview_of(events).gains
-    assert "trains_baseline" in overview_of(ENDED).gains
+    assert "--baseline" in overview_of(ENDED).gains
 
 
 def test_a_site_that_was_stopped_in_its_baseline_is_told_to_go_on() -> None:
