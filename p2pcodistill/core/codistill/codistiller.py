@@ -51,6 +51,7 @@ from p2pcodistill.core.losses.criterion import Criterion
 from p2pcodistill.core.losses.head_logits import HeadLogits, gather_logits
 from p2pcodistill.core.losses.outputs import OutputKind, Outputs
 from p2pcodistill.core.models.changed_tensors import TENSOR_ERRORS, TensorWatch
+from p2pcodistill.core.models.device_memory import note_update
 from p2pcodistill.core.models.forward import Forward, forward_stateless
 from p2pcodistill.core.models.part import ModelPart, Published
 from p2pcodistill.core.models.sharding import has_shards
@@ -531,6 +532,7 @@ class CoreCodistiller:
             ConfigError: The model has been wrapped with Opacus, or the run has a budget of tokens that cannot be counted.
         """
         self._check_call("step")
+        note_update(self.context.teachers.device, self._num_steps + 1)
         self._stopwatch.switch("training")
         self._begin_log()
         self._num_steps += 1
