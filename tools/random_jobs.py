@@ -28,12 +28,13 @@ _HEADING = [
 
 
 def table(runs: Sequence[Run], family: str) -> list[list[str]]:
-    """The heading, and a row for each arm of the jobs of this family."""
+    """The heading, and a row for each arm that the jobs of this family have."""
     lines = by_case_and_seed(runs, "random_jobs")
     of_arm = {arm: [line for (case, _), line in lines.items() if case == f"{family}-{arm}"] for arm in _ARMS}
-    jobs = of_arm["averaged"]
+    jobs = of_arm["codistilled"]
     counted = f"{len(jobs)} {family} jobs, {sum(len(line['rise']) for line in jobs)} sites"
-    return [[counted, *_HEADING], *([words, *_figures(of_arm[arm])] for arm, words in _ARMS.items())]
+    rows = ([words, *_figures(of_arm[arm])] for arm, words in _ARMS.items() if of_arm[arm])
+    return [[counted, *_HEADING], *rows]
 
 
 def _figures(lines: Sequence[Mapping[str, Any]]) -> list[str]:

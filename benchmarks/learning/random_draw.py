@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import math
 import random
 import re
 import zlib
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from statistics import fmean
 from typing import Any, NamedTuple
@@ -20,7 +21,13 @@ from benchmarks.learning import natural_jobs
 from benchmarks.learning.photos import read_photos, resized
 from examples.speakers import Rows, Source
 
-FAMILIES = ("short", "long", "photos")
+FAMILIES = ("short", "long", "photos", "habits")
+LOSS_HABITS = ("mean", "own accumulated", "both accumulated", "summed", "scaled down")
+"""Of classifiers. A regression has `absolute error`: it predicts a digit's value, in a unit that spreads it widely."""
+LOGIT_HABITS = (
+    *("plain", "scaled", "learnt scale", "rising temperature", "margin", "soft cap"),
+    *("masked at the site", "masked by row", "padded"),
+)
 ARCHITECTURES = ("cnn", "mlp", "gru", "transformer")
 SCHEDULES: dict[str, Callable[[float], float]] = {
     "constant": lambda _: 1.0,
@@ -73,6 +80,13 @@ class Job:
     has_equal_steps: bool = False
     has_own_seeds: bool = False
     has_own_scales: bool = False
+    loss_habit: str = "mean"
+    logit_habit: str = "plain"
+
+    @property
+    def loss_factor(self) -> float:
+        """On the script's own mean loss."""
+        return {"summed": self.batch_size, "scaled down": 0.1}.get(self.loss_habit, 1.0)
 
     def num_batches(self, index: int) -> int:
         """The steps of an epoch at the site with this index."""
@@ -88,7 +102,9 @@ class Job:
 
 def draw(family: str, seed: int) -> Job:
     """The `long` job of a seed is its `short` one, with five times the steps. `photos` has four equal sites, whose labels
-    are skewed if the seed is odd."""
+    are skewed if the seed is odd. `habits` are long jobs on digits and photos, with the loops of `random_habits.py`."""
+    if family == "habits":
+        return _with_habits(seed)
     if family == "photos":
         return Job("photos", (1000,) * 4, 480, optimizer="sgd", rate=0.05, alpha=0.5 if seed % 2 else 1000.0)
     rng = random.Random(f"job {seed}")
@@ -117,6 +133,26 @@ def draw(family: str, seed: int) -> Job:
         has_equal_steps=rng.random() < 1 / 3,
         has_own_seeds=rng.random() < 1 / 4,
         has_own_scales=rng.random() < 1 / 2,
+    )
+
+
+def _with_habits(seed: int) -> Job:
+    """Ten seeds in a row have each habit with the logits and one regression. The habits with the loss are drawn.
+
+    All sites make all steps and keep their last weights, so that teachers begin, and no earlier epoch hides their harm."""
+    rng, turn = random.Random(f"habits {seed}"), seed % (len(LOGIT_HABITS) + 1)
+    is_regression = turn == len(LOGIT_HABITS)
+    logit_habit = "plain" if is_regression else LOGIT_HABITS[turn]
+    jobs = (draw("long", rng.randrange(1 << 30)) for _ in itertools.count())
+    job = next(job for job in jobs if job.data == "digits" or (job.data == "photos" and not is_regression))
+    loss_habit = "absolute error" if is_regression else rng.choice(LOSS_HABITS)
+    job = replace(job, loss_habit=loss_habit, logit_habit=logit_habit, keeps="last", has_equal_steps=True)
+    # The script's author would have suited the rate of SGD to the loss, and the norm to small or padded batches.
+    spoils_statistics = "accumulated" in loss_habit or logit_habit == "padded"
+    return replace(
+        job,
+        rate=job.rate / job.loss_factor if job.optimizer == "sgd" else job.rate,
+        norm="layer" if job.norm == "batch" and spoils_statistics else job.norm,
     )
 
 

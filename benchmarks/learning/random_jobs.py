@@ -8,7 +8,8 @@ FOLDER holds the data of the benchmarks `natural_sites` and `photos`, under name
 Each arm is compared with the same lone run. `reseeded` trains alone once more, which shows what chance does. `tuned` is
 the best simple server of `natural_sites`, which trains five epochs more, and `equal` the same within the script's epochs.
 `codistilled` is the default way, `averaged` has `--average`, and `global` has `--outer-optimizer orthogonal`.
-The sites of a server or a global model all begin with the same weights.
+The sites of a server or a global model all begin with the same weights. `habits` only needs `cifar`, and only
+has the arms `reseeded` and `codistilled`.
 The same command with the same code resumes.
 """
 
@@ -32,6 +33,7 @@ from benchmarks.learning.late_links import TABLES, train_together
 from benchmarks.learning.natural_arms import SHARE_WITH_ROUNDS, TUNING_FACTORS, average
 from benchmarks.learning.natural_jobs import travelling
 from benchmarks.learning.random_draw import FAMILIES, SCHEDULES, Hand, Job, deal, draw, locate
+from benchmarks.learning.random_habits import SiteWithHabits
 from benchmarks.learning.random_site import Site, train_alone
 
 _OTHER_SEED = 1_000_000
@@ -74,12 +76,17 @@ def _results(sites: Sequence[Site]) -> dict[str, Any]:
     }
 
 
-def baselines(job: Job, hands: Sequence[Hand], seed: int) -> dict[str, Any]:
-    """Each site's passes, errors and validation loss, in the arms without the library."""
+def lone(job: Job, hands: Sequence[Hand], seed: int, script: type[Site] = Site) -> dict[str, Any]:
+    """Each site's passes, errors and validation loss, in the arms in which it trains alone."""
     return {
-        arm: _results([train_alone(Site(job, hand, own_seed, index)) for index, hand in enumerate(hands)])
+        arm: _results([train_alone(script(job, hand, own_seed, index)) for index, hand in enumerate(hands)])
         for arm, own_seed in (("alone", seed), ("reseeded", seed + _OTHER_SEED))
-    } | {
+    }
+
+
+def baselines(job: Job, hands: Sequence[Hand], seed: int) -> dict[str, Any]:
+    """The same in all arms without the library."""
+    return lone(job, hands, seed) | {
         arm: _results(_tuned(job, hands, seed, has_equal_epochs=arm == "equal")) for arm in ("tuned", "equal")
     }
 
@@ -103,6 +110,16 @@ def together(job: Job, hands: Sequence[Hand], seed: int) -> dict[str, Any]:
     }
 
 
+def with_habits(job: Job, hands: Sequence[Hand], seed: int) -> dict[str, Any]:
+    """The same in all arms of the family `habits`."""
+
+    def make(index: int, join: Any) -> Site:
+        return SiteWithHabits(job, hands[index], seed, index, join)
+
+    taught, _ = train_together(make, len(hands), TABLES["codistilled"], seed, job.topology)
+    return lone(job, hands, seed, SiteWithHabits) | {"codistilled": _results(taught)}
+
+
 def against(found: Mapping[str, Any], alone: Mapping[str, Any]) -> dict[str, Any]:
     """For each site: the rise of its test error, the standard error of that, its work against training alone, and whether
     the lone model validates better."""
@@ -112,7 +129,7 @@ def against(found: Mapping[str, Any], alone: Mapping[str, Any]) -> dict[str, Any
         "standard_error": [round(each.std(ddof=1) / len(each) ** 0.5, 4) for each in rises],
         "work": np.divide(found["passes"], alone["passes"]).round(3).tolist(),
         "prefers_alone": [
-            not loss <= lone for loss, lone in zip(found["losses"], alone["losses"], strict=True)
+            not loss <= own for loss, own in zip(found["losses"], alone["losses"], strict=True)
         ],
     }
 
@@ -140,14 +157,16 @@ def main(arguments: list[str]) -> None:
 
     for seed, job in jobs.items():
         name = f"{options.family} seed {seed}"
-        found = kept.result(name, run, baselines, seed)
-        found |= kept.result(f"{name} together", run, together, seed)
+        described: dict[str, Any] = {"num_rows": job.num_rows}
+        if options.family == "habits":
+            found = kept.result(name, run, with_habits, seed)
+            described["habits"] = [job.loss_habit, job.logit_habit, job.optimizer]
+        else:
+            found = kept.result(name, run, baselines, seed)
+            found |= kept.result(f"{name} together", run, together, seed)
         alone = found.pop("alone")
         for arm, result in found.items():
-            case, each = (
-                f"{options.family}-{arm} seed {seed}",
-                against(result, alone) | {"num_rows": job.num_rows},
-            )
+            case, each = f"{options.family}-{arm} seed {seed}", against(result, alone) | described
             mean = round(float(np.mean(each["rise"])), 4)
             print_figure("random_jobs", mean, "rise of the test error", on=job.data, case=case, **each)
 

@@ -72,6 +72,7 @@ class Site:
         self.job, self.hand, self.index, self.work = job, hand, index, Work()
         self._classifies = not hand.train.targets.is_floating_point()
         self._criterion: Any = functional.cross_entropy if self._classifies else functional.mse_loss
+        self._clips = not self._classifies
         torch.manual_seed(100 * seed + index * job.has_own_seeds)
         self.model = self._build(hand.train.inputs.shape[1:])
         self._optimizer = (
@@ -116,7 +117,7 @@ class Site:
         for batch in itertools.islice(self._batches, self.job.num_batches(self.index)):
             self._optimizer.zero_grad()
             self._loss(*self.hand.train.take(batch)).backward()
-            if not self._classifies:
+            if self._clips:
                 nn.utils.clip_grad_norm_(self.model.parameters(), 1.0, foreach=True)
             self._optimizer.step()
             if self._codistiller:

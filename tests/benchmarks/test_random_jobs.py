@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 import runpy
 from dataclasses import replace
@@ -13,8 +14,9 @@ import pytest
 import torch
 
 from benchmarks.learning import architectures, random_jobs
-from benchmarks.learning.random_draw import Job, deal, draw
-from benchmarks.learning.random_site import Site
+from benchmarks.learning.random_draw import LOGIT_HABITS, LOSS_HABITS, Job, deal, draw
+from benchmarks.learning.random_habits import SiteWithHabits
+from benchmarks.learning.random_site import Site, train_alone
 from benchmarks.origin import ROOT
 from benchmarks.summary import Run
 from tools import random_jobs as page
@@ -47,6 +49,19 @@ def test_each_arm_learns() -> None:
     assert found["averaged"]["passes"][0] > lone[0]
 
 
+def test_each_habit_is_drawn_and_lets_a_lone_site_learn() -> None:
+    jobs = [draw("habits", seed) for seed in range(3000, 3030)]
+    assert {job.logit_habit for job in jobs[:10]} == {*LOGIT_HABITS}
+    assert {job.loss_habit for job in jobs} == {*LOSS_HABITS, "absolute error"}
+    hand, losses = deal(TINY, Path(), 0)[0], set()
+    for loss_habit, logit_habit in zip(itertools.cycle(LOSS_HABITS), LOGIT_HABITS):
+        job = replace(TINY, num_steps=30, loss_habit=loss_habit, logit_habit=logit_habit)
+        site = train_alone(SiteWithHabits(job, hand, 0, 0))
+        assert fmean(site.errors()) < 0.6, job
+        losses.add(site.held_out_loss())
+    assert len(losses) == len(LOGIT_HABITS)
+
+
 def test_only_the_server_with_equal_epochs_stops_early_like_the_script() -> None:
     job = replace(TINY, num_steps=120, rate=0.1, keeps="stops")
     found = random_jobs.baselines(job, deal(job, Path(), 0), 0)
@@ -76,6 +91,8 @@ def test_the_table_counts_clear_changes() -> None:
     rows = page.table([Run("", "", "", figures | {"random_jobs long-averaged seed 1": line})], "short")
     assert rows[0][0] == "1 short jobs, 4 sites"
     assert rows[-2] == ["`--average --wait`", "25%", "50%", "25%", "+8.0", "+2.0", "+30.0", "1.50"]
+    only = {f"random_jobs habits-{arm} seed 0": line for arm in ("reseeded", "codistilled")}
+    assert len(page.table([Run("", "", "", only)], "habits")) == 3
 
 
 def test_a_small_site_gains_by_training_all_architectures() -> None:
