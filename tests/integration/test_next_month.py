@@ -41,7 +41,7 @@ def losses_in(folder):
     return [*map(float, (folder / "losses.txt").read_text().split())]
 
 
-async def test_sites_that_load_their_own_results_average_and_have_one_consensus(sites, monkeypatch):
+async def test_sites_that_load_their_own_results_try_means_and_have_one_consensus(sites, monkeypatch):
     monkeypatch.chdir(sites.folder)
     Path("train.py").write_text(TRAIN)
     (lines,) = re.findall(r"## Going on from a result.*?```python\n(.*?)```", MANUAL.read_text(), re.DOTALL)
@@ -60,9 +60,8 @@ async def test_sites_that_load_their_own_results_average_and_have_one_consensus(
         await site.start("--cross-site", *["--baseline"] * (site is berlin))
     assert [await site.wait() for site in made] == [0, 0], berlin.log()
     for site in made:
-        assert site.all("weights-averaged", chosen_by="rule") and "other weights" not in site.log(), (
-            site.log()
-        )
+        refused = site.all("weights-kept", why="their mean did not lower the validation loss")
+        assert (refused or site.all("weights-averaged")) and "other weights" not in site.log(), site.log()
         assert not [each for each in site.all("weights-adopted") if each["step"] < 20]
         assert losses_in(site.run_folder)[0] == pytest.approx(losses_in(Path(f"runs/january-{site.name}"))[1])
     assert len({(site.run_folder / "consensus.safetensors").read_bytes() for site in made}) == 1

@@ -44,6 +44,8 @@ class Start:
         """Knows the parameters in the order in which their start is told, which the model may lose later."""
         self._adopted: Tensor | None = None
         self._joined: Tensor | None = None
+        self.has_moved = False
+        """Whether the script has loaded weights after `join`, of which the start that the site tells may say nothing."""
 
     def take_over(self, repeat: Callable[[Tensor], None]) -> None:
         """Take over the start of rank 0, whose numbers `repeat` puts in the place of a rank's own: only that model's weights
@@ -58,13 +60,13 @@ class Start:
         """The model now has the weights of a site that tells this of its start. Changes count from `state`, if given."""
         self._adopted = told
         if state is not None:
-            self._samples, self._joined = _sample(state), None
+            self._samples, self._joined, self.has_moved = _sample(state), None, False
 
     def move_to(self, state: Snapshot) -> None:
         """A script has loaded these weights after `join`. They may be its own training checkpoint, so the site still tells
         the start that it has joined with, until `reconsider` finds no use for that."""
         self._adopted = self._joined = self.describe()
-        self._samples = _sample(state)
+        self._samples, self.has_moved = _sample(state), True
 
     def reconsider(self, told: Tensor | None) -> None:
         """A teacher has `told` its start. After `move_to`, keep the earlier one for good if any teacher shares it, and
@@ -154,7 +156,8 @@ class Start:
 
     def state_dict(self) -> dict[str, Any]:
         """Plain tensors, for a training checkpoint."""
-        return {"samples": dict(self._samples), "adopted": self._adopted, "joined": self._joined}
+        told = {"adopted": self._adopted, "joined": self._joined}
+        return {"samples": dict(self._samples), "has_moved": self.has_moved} | told
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         """Take over the start of the run that is resumed."""
@@ -162,6 +165,7 @@ class Start:
             self._samples = {name: saved["samples"][name].cpu() for name in self._samples}
             self._adopted = saved.get("adopted")
             self._joined = saved.get("joined")
+            self.has_moved = saved.get("has_moved", False)
 
 
 def is_same_start(own: Tensor, told: Tensor) -> bool:

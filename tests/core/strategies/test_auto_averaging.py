@@ -501,22 +501,27 @@ def test_results_of_an_earlier_run_are_averaged_at_once_unless_the_neighbour_is_
     is_older: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They are much further from each other than this run has moved them, which is no sign of divergence."""
+
+    def distance(model: Any, other: Any) -> Tensor:
+        return (model[0].weight - other[0].weight).norm()
+
     board = MemoryBoard()
     earlier = [Site(board, name, other, length=19) for name, other in ("ab", "ba")]
     train(19, *earlier)
     board, models = MemoryBoard(), [network(), network()]
     for model, site in zip(models, earlier, strict=True):
         model.load_state_dict(site.model.state_dict())
-    site, other = Site(board, "a", "b", model=models[0]), Site(board, "b", "", model=models[1])
+    site = Site(board, "a", "b", model=models[0], validate=lambda each: distance(each, models[1]))
+    other = Site(board, "b", "", model=models[1])
     if is_older:
         start = other.codistiller.context.link.start
         monkeypatch.setattr(start, "tell", lambda carrier: start.describe())
     site.optimizer.param_groups[0]["lr"] = other.optimizer.param_groups[0]["lr"] = 0.001
-    train(15, site, other)
+    train(15 if is_older else 45, site, other)
     if is_older:
         assert not site.told(WeightsAveraged)
     else:
-        assert [each.chosen_by for each in site.told(WeightsAveraged)] == ["rule"]
+        assert [each.chosen_by for each in site.told(WeightsAveraged)] == ["validation"] * 3 + ["rule"]
         assert not site.told(WeightsAdopted) and not site.told(WeightsKept)
 
 

@@ -5,6 +5,11 @@
 
 Validation is short-sighted: a mean first raises the loss, and most of all with the neighbour who has most to teach. So it
 is only asked once too little of the run is left to recover. The rest of the run fits the model to the site's own data.
+
+A start that is only near the site's may be the untrained base of its model, to which full means would pull it back. So such
+a neighbour is on *probation*, for its first checkpoints and until one mean with it has been accepted. These first means have
+to lower the loss, so a newcomer takes them and a trained site does not. But sites with unlike data would often refuse each
+other for good. So the test gets milder once a newcomer has had the time to catch up.
 """
 
 from __future__ import annotations
@@ -15,13 +20,17 @@ FULL_MEANS_UNTIL = 0.7
 """A fraction of the run."""
 YOUNG_UNTIL = 0.2
 """Up to this fraction of its run, a site gives up what it has learnt for a common start."""
+MIN_PROBATION = 3
+"""Checkpoints. If only one of two sites took its means by rule at once, that one would lose all that it came with."""
 
 
 class Action(Enum):
-    """To adopt is to take the neighbour's weights in place of one's own."""
+    """To adopt is to take the neighbour's weights in place of one's own. To probe is to ask the validation about a short
+    step towards them, or else to leave the mean to the gate's margin."""
 
     AVERAGE = auto()
     AVERAGE_IF_BETTER = auto()
+    PROBE = auto()
     ADOPT = auto()
     ADOPT_IF_BETTER = auto()
     KEEP = auto()
@@ -35,15 +44,28 @@ def decide(
     is_far_behind: bool,
     is_far_ahead: bool,
     may_have_diverged: bool,
+    probation: int | None = None,
+    has_passed: bool = False,
 ) -> Action:
-    """What a site with this `progress` does. All other arguments describe the neighbour.
+    """What a site with this `progress` does. All other arguments describe the neighbour. If that is on `probation`, so
+    many of its checkpoints have come before, and it `has_passed` if a mean with one of them was accepted.
 
     A mean of networks with different initial weights is no model. So the start that comes first in a fixed order spreads
     through the graph, and a latecomer takes the start of those that are ahead.
     """
     if has_same_start:
-        is_trusted = progress < FULL_MEANS_UNTIL and not (is_far_behind or may_have_diverged)
-        return Action.AVERAGE if is_trusted else Action.AVERAGE_IF_BETTER
+        if progress >= FULL_MEANS_UNTIL or is_far_behind or may_have_diverged:
+            return Action.AVERAGE_IF_BETTER
+        if probation is None:
+            return Action.AVERAGE
+        if probation == 0 or has_passed:
+            return Action.AVERAGE_IF_BETTER
+        return Action.PROBE if probation + 1 >= MIN_PROBATION else Action.KEEP
     if is_far_ahead or (has_first_start and not is_far_behind):
         return Action.ADOPT if progress <= YOUNG_UNTIL else Action.ADOPT_IF_BETTER
     return Action.KEEP
+
+
+def probe_share(probation: int) -> float:
+    """The part of the usual share that the validation is asked about, after so many checkpoints on probation."""
+    return 0.5 ** min(probation, 4)

@@ -28,7 +28,14 @@ from p2pcodistill.core.strategies.averaging.moves import (
 )
 from p2pcodistill.core.strategies.averaging.origins import Origins
 from p2pcodistill.core.strategies.averaging.owners import Owners
-from p2pcodistill.core.strategies.averaging.rule import YOUNG_UNTIL, Action, decide
+from p2pcodistill.core.strategies.averaging.probation import Probation
+from p2pcodistill.core.strategies.averaging.rule import (
+    MIN_PROBATION,
+    YOUNG_UNTIL,
+    Action,
+    decide,
+    probe_share,
+)
 from p2pcodistill.core.strategies.averaging.trained import TrainedTensors
 from p2pcodistill.core.strategies.averaging.validation import MoveValidation
 from p2pcodistill.core.strategies.base import Context
@@ -68,7 +75,7 @@ class RecentMean(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Proposal:
-    """`action` is None with a fixed share, for which the gate's margin alone decides."""
+    """`action` is None with a fixed share, for which the gate's margin alone decides. See the `rule` for `probation`."""
 
     teacher: str
     version: Version
@@ -76,6 +83,7 @@ class _Proposal:
     action: Action | None
     move: Move
     step: int
+    probation: int | None
 
 
 class MeanTrials:
@@ -103,6 +111,7 @@ class MeanTrials:
         self._exchanges: dict[str, float | None] = {}  # that of each teacher's last checkpoint
         self._tried_steps = dict.fromkeys(self._bank.teachers, -1)
         self._judged_steps: dict[str, int] = {}  # of those whose means have needed the validation
+        self._probation = Probation(self._link.start)
         self._unlike: dict[str, int] = {}  # since which step each has had another start
         self._told: set[str] = set()  # of whom it has been said that they only teach
         self.refused: set[str] = set()
@@ -271,8 +280,9 @@ class MeanTrials:
         self._bank.gather(name, but=self.owners.rank_of)
         with self._bank.opened(name) as state:
             theirs = {each: state[each] for each in names}
-            action, is_suspect = None, not self.is_auto
+            action, is_suspect, probation = None, not self.is_auto, None
             if self.is_auto:
+                probation = self._probation.count(name, version, told) if is_like else None
                 is_suspect = is_like and self._may_have_diverged(theirs, told, version, step)
                 action = decide(
                     clock.progress(step),
@@ -282,13 +292,15 @@ class MeanTrials:
                     is_far_behind=is_far and lead > 0,
                     is_far_ahead=is_far and lead < 0,
                     may_have_diverged=is_suspect,
+                    probation=probation,
+                    has_passed=self._probation.has_passed(name),
                 )
             (self.suspected.add if is_suspect else self.suspected.discard)(name)
             if action is not Action.KEEP:
                 move = Move(
                     theirs, origin, self._shares[name] if is_like else 1.0, self._buffers, self.owners
                 )
-                self._propose(_Proposal(name, version, told, action, move, step))
+                self._propose(_Proposal(name, version, told, action, move, step, probation))
         if not (is_like or self.is_like(name)):
             is_over = tells_last(told) and self._trial is None
             if step - self._unlike.setdefault(name, step) >= self._patience_steps(name, step) or is_over:
@@ -337,7 +349,9 @@ class MeanTrials:
             self._take(proposal, step)
             return
         # Once the sites have failed to agree on a start, further attempts count as late means.
-        purpose: Purpose | None = None if proposal.action in _ADOPTIONS and name not in self._told else "mean"
+        is_free = proposal.action in _ADOPTIONS and name not in self._told
+        is_free |= proposal.probation is not None and proposal.probation < MIN_PROBATION
+        purpose: Purpose | None = None if is_free else "mean"
         if self.is_auto and purpose and self._judge.is_available:
             # It leaves time for the teachers whose means have waited for longer.
             num_before = sum(at < self._judged_steps.get(name, -1) for at in self._judged_steps.values())
@@ -347,9 +361,12 @@ class MeanTrials:
             self._judged_steps[name] = step
         if self.is_auto and self.validation.is_available:
             self.recent = None
-            if (losses := self.validation.losses(proposal.move, purpose)) is not None:
+            move = proposal.move
+            if proposal.action is Action.PROBE:
+                move = replace(move, share=probe_share(proposal.probation or 0) * move.share)
+            if (losses := self.validation.losses(move, purpose)) is not None:
                 if self._is_good(proposal.action, *losses):
-                    self._take(proposal, step, *losses, chosen_by="validation")
+                    self._take(replace(proposal, move=move), step, *losses, chosen_by="validation")
                 else:
                     self._refuse(proposal, step, "their mean did not lower the validation loss")
                 return
@@ -389,7 +406,7 @@ class MeanTrials:
         if verdict is not None and not why and trial.action is not None:
             if verdict.loss is None or verdict.student_loss is None:
                 why = UNMEASURED
-            elif trial.action is not Action.ADOPT and not verdict.loss < verdict.student_loss:
+            elif trial.action not in (Action.ADOPT, Action.PROBE) and not verdict.loss < verdict.student_loss:
                 why = "their mean did not lower the loss on local batches"
         if trial.teacher in self._limits.expired:
             why = "it is too old by now, or not trusted any more"
@@ -437,6 +454,7 @@ class MeanTrials:
             self._report(WeightsAdopted(step, name, *version, loss, own_loss))
         else:
             self.origins.note_move(name)
+            self._probation.note_mean(name, version)
             chosen_by = chosen_by if self.is_auto else ""
             self._report(
                 WeightsAveraged(step, name, *version, loss, own_loss, share=move.share, chosen_by=chosen_by)
@@ -448,6 +466,7 @@ class MeanTrials:
         self._link.start.adopt(adoption.start, self._student.read())
         self._first_loss, self._clock.owes_exchange = loss, True
         self._unlike.clear()
+        self._probation.forget()
         for name in self._bank.versions:
             self.is_like(name)
         self._warn_of_other_constants(adoption)
@@ -466,12 +485,13 @@ class MeanTrials:
 
     def state_dict(self) -> dict[str, Any]:
         """Plain data."""
-        return self.origins.state_dict() | self.trained.state_dict()
+        return self.origins.state_dict() | self.trained.state_dict() | self._probation.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from `state`."""
         self.origins.load_state_dict(state)
         self.trained.load_state_dict(state)
+        self._probation.load_state_dict(state)
 
 
 def shares_of(schedule: Sequence[Mapping[str, float]], share: float | str) -> dict[str, float]:

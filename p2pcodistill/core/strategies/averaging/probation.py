@@ -1,0 +1,52 @@
+"""Which neighbours have yet to show that their means do no harm, because their start is not known to equal the site's."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.strategies.averaging.rule import MIN_PROBATION
+
+
+class Probation:
+    """Of the teachers of a site with this `start`; see the `rule`. All ranks have to make the same calls."""
+
+    def __init__(self, start: Start) -> None:
+        self._start = start
+        self._counts: dict[str, int] = {}
+        self._passed: dict[str, Version] = {}  # the last version with which the site has taken a mean
+
+    def count(self, name: str, version: Version, told: Tensor) -> int | None:
+        """Call this for each `version` of a teacher that has `told` a start like the site's. Returns how many have come
+        before it on probation; None if the teacher is not on probation."""
+        passed = self._passed.get(name)
+        if passed is not None and passed.incarnation != version.incarnation and version.step <= passed.step:
+            del self._passed[name], self._counts[name]  # it has begun anew, perhaps from other weights
+        count = self._counts[name] = self._counts.get(name, -1) + 1
+        is_equal = self._start.is_same(told) and not self._start.has_moved
+        return None if is_equal or (count >= MIN_PROBATION and name in self._passed) else count
+
+    def has_passed(self, name: str) -> bool:
+        """Whether the site has taken a mean with this teacher."""
+        return name in self._passed
+
+    def note_mean(self, name: str, version: Version) -> None:
+        """The site has taken a mean with this `version` of a teacher."""
+        self._passed[name] = version
+
+    def forget(self) -> None:
+        """The site has other weights now."""
+        self._counts, self._passed = {}, {}
+
+    def state_dict(self) -> dict[str, Any]:
+        """Plain data. After a resume, a teacher that has not passed begins its probation anew."""
+        return {"passed": {name: list(version) for name, version in self._passed.items()}}
+
+    def load_state_dict(self, saved: Mapping[str, Any]) -> None:
+        """Continue from `saved`."""
+        self._passed = {name: Version(*version) for name, version in saved.get("passed", {}).items()}
+        self._counts = dict.fromkeys(self._passed, MIN_PROBATION)
