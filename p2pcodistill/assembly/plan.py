@@ -29,6 +29,7 @@ from p2pcodistill.assembly.model_digest import digest_model
 from p2pcodistill.assembly.script import ignored_in_words
 from p2pcodistill.core.config.roster import Status
 from p2pcodistill.core.config.strict import StrictModel, defaults_of, parse_model
+from p2pcodistill.core.files.private import FOLDER_MODE
 from p2pcodistill.core.gossip.handshake import MismatchAdvice
 from p2pcodistill.core.group.program import digest_script
 from p2pcodistill.core.node.plan import CorePlan, WorkersDescription
@@ -225,7 +226,7 @@ class SitePlan(CorePlan[NodeConfig]):
         folder = super().open_run_folder()
         if self._config.global_model is not None:
             with contextlib.suppress(OSError):  # the ranks say what follows
-                folder.checkpoints.mkdir(exist_ok=True)
+                folder.checkpoints.mkdir(FOLDER_MODE, exist_ok=True)
         return folder
 
     def _require_start(self, table: GlobalModelConfig) -> None:

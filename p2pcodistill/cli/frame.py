@@ -32,6 +32,7 @@ from p2pcodistill.core.checkpoint.manifest import Manifest, Part, Version, diges
 from p2pcodistill.core.checkpoint.position import POSITION_BYTES
 from p2pcodistill.core.checkpoint.snapshot import METADATA, dtype_name
 from p2pcodistill.core.checkpoint.store.frame_files import read_manifest
+from p2pcodistill.core.files.private import make_private
 from p2pcodistill.core.series.teachers import SeriesReader
 from p2pcodistill.core.words import aligned_lines
 from p2pcodistill.errors import RefusedError, UserError
@@ -225,6 +226,7 @@ def _save(tensors: dict[str, Tensor], metadata: dict[str, str], out: Path) -> No
     staged = out.with_name(out.name + ".part")
     try:
         save_file(tensors, staged, metadata=metadata)
+        make_private(staged)
         staged.replace(out)
     except KeyError as error:
         raise UserError(f"cannot write {out}: a safetensors file has no dtype for {error}") from None

@@ -48,7 +48,7 @@ class Revocations(StrictModel):
         """Add these to those beside `copy`. Raises ConfigError or OSError."""
         kept = self.read(copy, PublicIdentity.parse(self.first_key))
         if (merged := kept.with_those_of(self)) != kept:
-            write_durably(_beside(copy), merged.model_dump_json(indent=2).encode() + b"\n")
+            write_durably(_beside(copy), merged.model_dump_json(indent=2).encode() + b"\n", mode=0o666)
 
     def with_those_of(self, other: MemberList | Revocations) -> Revocations:
         """These and the revocations of `other`. A contribution that was taken out is not brought back."""

@@ -124,4 +124,4 @@ class RunFile:
         for key, tables in entries.items():
             for table in tables:
                 text += f"\n[[{_TABLE}.{key}]]\n" + tomli_w.dumps(table)
-        write_durably(path, text.encode())
+        write_durably(path, text.encode(), mode=0o666)

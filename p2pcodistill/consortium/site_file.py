@@ -57,6 +57,7 @@ def write_site_file(path: Path, table: Mapping[str, Any], *, run: str, follows: 
         (
             _HEAD.format(name=table["name"], run=run, flag="--follow" * follows) + tomli_w.dumps(filled)
         ).encode(),
+        mode=0o666,
     )
 
 

@@ -16,6 +16,7 @@ import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+from p2pcodistill.core.files.private import private
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import WarningWithdrawn, WorkerWarned
@@ -98,7 +99,7 @@ warn = Warner()
 def append_to(path: Path, event: Event) -> None:
     """The `report` of a rank that its node has launched. Unlike the link, this file is there for all ranks, and until they
     exit. If the disk is full, the script's output has the warning."""
-    with contextlib.suppress(OSError), path.open("ab", buffering=0) as file:
+    with contextlib.suppress(OSError), open(path, "ab", buffering=0, opener=private) as file:
         file.write(json.dumps(to_record(event)).encode() + b"\n")
 
 

@@ -33,6 +33,7 @@ import errno
 import fcntl
 import json
 import os
+import re
 import shutil
 import sys
 import tempfile
@@ -43,6 +44,8 @@ from pathlib import Path
 from typing import IO, Any
 
 from p2pcodistill.core.files.atomic import sync, write_durably
+from p2pcodistill.core.files.foreign import require_room
+from p2pcodistill.core.files.private import FOLDER_MODE, make_folder, private
 from p2pcodistill.core.run_state import is_new
 from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.errors import DataError, DeviceError, FolderInUseError, MachineError, RunFolderError
@@ -69,6 +72,17 @@ _SAVED_MODELS = ("model", "model.safetensors", KEPT_MODEL_FILE, GLOBAL_MODEL_FIL
 _OF_A_BEGUN_RUN = (*_SAVED_MODELS, "training/step-*[1-9]*", "training/added-*", "checkpoints/*")
 _OF_A_START = ("training/*", "vocabulary.json", "token-ids", "classes-from-label2id")
 """What the workers may derive from their settings before the first step."""
+_WRITTEN = (
+    *_SAVED_MODELS,
+    *(_TRAINING, BASELINE_FOLDER, "store", "outbox", "checkpoints/*.part", "cross-site", "token-ids", "link"),
+    *(EVENTS_FILE, "group.json", "group*.log", "group-*", "model*.part", "earlier-model.safetensors"),
+    *(START_FILE, CONSENSUS_FILE, RECOMMENDATION_FILE, PREDICTIONS_FILE, f"own-{PREDICTIONS_FILE}"),
+    *("vocabulary.json", "evaluation.json", "site-intercepts.json", "table1.csv", "table1.html"),
+)
+"""What a run replaces, moves or deletes in its folder."""
+_WRITTEN_FIRST = {"start-files": "paths.json", "data-frames": "lock"}
+"""The same, but these folders are made before the node starts. Each is known by a file in it."""
+_FIRST_EVENT = re.compile(rb'{"event":"[\w-]+","time_unix_s":')
 _OF_A_LONGER_RUN = ("members", "stage", "task.data", "task.held_out", "training.num_steps")
 _FORMER_DEFAULTS = {"task.max_tokens": 256}
 """Of keys that are now left open by default. A run that has begun with such a value keeps it without the key."""
@@ -88,7 +102,7 @@ def lock_folder(path: Path, user: str) -> IO[bytes]:
     `user` says in messages who uses it. Raises FolderInUseError if the folder is locked already, RunFolderError if its
     file system has no locks, OSError if it cannot be written to.
     """
-    lock = (path / "lock").open("ab")
+    lock = open(path / "lock", "ab", opener=private)  # noqa: SIM115
     try:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -108,6 +122,17 @@ def lock_folder(path: Path, user: str) -> IO[bytes]:
             f"another {user} is running in {path}: stop it first, or choose another run folder"
         ) from None
     return lock
+
+
+def require_own(path: Path, written: Collection[str] = _WRITTEN) -> None:
+    """Raise RunFolderError if no run has used the folder `path` yet, and it has files with names that will be `written`.
+    Whether a description in it is a run's shows in `require_same_run`."""
+    with contextlib.suppress(OSError), (path / EVENTS_FILE).open("rb") as log:
+        if _FIRST_EVENT.match(log.readline(100)):
+            return
+    if not ((path / CONFIG_FILE).exists() or ((path / "lock").is_file() and (path / _TRAINING).is_dir())):
+        unknown = [name for name, mark in _WRITTEN_FIRST.items() if not (path / name / mark).exists()]
+        require_room(path, [*written, *unknown])
 
 
 def is_locked(path: Path) -> bool:
@@ -171,7 +196,7 @@ class RunPaths:
 
     def new_aside_folder(self) -> Path:
         """An empty folder in `aside`. Raises OSError."""
-        self.aside.mkdir(parents=True, exist_ok=True)
+        make_folder(self.aside)
         return Path(tempfile.mkdtemp(prefix=time.strftime("%Y%m%d-%H%M%S-"), dir=self.aside))
 
     def set_aside(self, *also: Path) -> Path | None:
@@ -184,7 +209,7 @@ class RunPaths:
         if not (found := [path for path in (*linked, *moved) if path.exists()]):
             return None
         folder = self.new_aside_folder()
-        (folder / _TRAINING).mkdir()
+        (folder / _TRAINING).mkdir(FOLDER_MODE)
         for path in found:
             target = folder / path.relative_to(self.path)
             if path in moved:
@@ -223,12 +248,14 @@ class RunFolder(RunPaths):
         that an older release did not write are taken to have had their value in `defaults`. If the run `may_be_corrected`
         and is still new, all else may change, too, and what the earlier start has left is set aside.
 
-        Raises RunFolderError if another node uses the folder, if this user cannot change it, or if it belongs to another
-        configuration (naming the first key that differs), and MachineError if its disk is missing.
+        Raises RunFolderError if another node uses the folder, if this user cannot change it, if it has the user's files
+        under the run's names, or if it belongs to another configuration (naming the first key that differs), and
+        MachineError if its disk is missing.
         """
         super().__init__(path)
         try:
             path.mkdir(parents=True, exist_ok=True, mode=0o700)  # it holds the weights of all peers
+            require_own(path)
             self._lock = lock_folder(path, "node")
             try:
                 require_access(path)
@@ -243,7 +270,7 @@ class RunFolder(RunPaths):
                 if is_news:
                     write_durably(path / CONFIG_FILE, (json.dumps(description, indent=2) + "\n").encode())
                 for folder in (self.outbox, self.training):
-                    folder.mkdir(exist_ok=True)
+                    folder.mkdir(FOLDER_MODE, exist_ok=True)
             except BaseException:
                 self._lock.close()
                 raise
@@ -314,6 +341,8 @@ def require_same_run(
         raise RunFolderError(
             f"{file} is damaged ({error}), and this run folder is left as it is: correct the file, or choose another folder"
         ) from None
+    if not {"run", "name"} & theirs.keys() and {"run", "name"} <= ours.keys():
+        require_room(path, [CONFIG_FILE])
     before = theirs | {key: value for key, value in flatten(defaults).items() if key not in theirs}
     before |= {
         key: None

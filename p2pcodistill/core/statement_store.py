@@ -9,6 +9,7 @@ import contextlib
 from pathlib import Path
 
 from p2pcodistill.core.files.atomic import write_durably
+from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.gossip.codec import MAX_HEADER_BYTES, decode_message, encode_message
 from p2pcodistill.core.gossip.messages import MAX_STATEMENT_BYTES, Statement
 from p2pcodistill.errors import RefusedError
@@ -32,7 +33,7 @@ class StatementStore:
     def keep(self, statement: Statement) -> None:
         """Replace the signer's statement on this topic durably. Its signer has to be a valid name. Raises OSError."""
         folder = self._folder / statement.topic
-        folder.mkdir(parents=True, exist_ok=True)
+        make_folder(folder)
         write_statement(folder / f"{statement.signer}{_SUFFIX}", statement)
 
 

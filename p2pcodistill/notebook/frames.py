@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.config.tasks import entry_in
+from p2pcodistill.core.files.private import private
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.columns import ColumnNames
 from p2pcodistill.training.data.formats.data_frames import (
@@ -50,7 +51,7 @@ class Data:
     def write_into(self, folder: Path) -> None:
         """Write a data frame into `folder`, which is private and will be removed. Raises OSError."""
         if self.is_frame:
-            with self._file_in(folder).open("wb") as file:
+            with open(self._file_in(folder), "wb", opener=private) as file:
                 write_columns(self._columns, self._categories, file)
 
     @contextlib.contextmanager

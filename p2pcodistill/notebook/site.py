@@ -18,6 +18,7 @@ from p2pcodistill.core.runfolder import (
     RunPaths,
     is_locked,
     lock_folder,
+    require_own,
 )
 from p2pcodistill.core.telemetry.state.ending import tell_endings
 from p2pcodistill.errors import ConfigError, FolderInUseError, RunFolderError
@@ -233,6 +234,7 @@ def _written(frames: Mapping[str, Data], run_folder: Path) -> Iterator[list[Path
         raise FolderInUseError(
             f"another node is running in {run_folder}: stop it first, or choose another run folder"
         )
+    require_own(run_folder)
     with contextlib.ExitStack() as stack:
         try:
             run_folder.mkdir(parents=True, exist_ok=True, mode=0o700)

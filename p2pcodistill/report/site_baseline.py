@@ -11,6 +11,7 @@ from typing import Any
 
 from p2pcodistill.assembly.script_events import ScriptCompared
 from p2pcodistill.assembly.state import read_state
+from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE, RunPaths
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.federated.cross_site.events import LONE, ModelTested
@@ -26,7 +27,7 @@ _UNCHECKED = (
 
 def mark_done(run_folder: Path, history: SiteHistory) -> None:
     """The baseline for the run with this `history` has been trained. It no longer counts once the run is longer."""
-    (run_folder / BASELINE_FOLDER / _DONE_FILE).write_text(f"{history.num_steps}\n", encoding="ascii")
+    write_whole(run_folder / BASELINE_FOLDER / _DONE_FILE, f"{history.num_steps}\n".encode())
 
 
 def set_outdated_aside(run_folder: Path) -> None:

@@ -10,6 +10,7 @@ from typing import Any, TextIO
 from p2pcodistill.assembly.plan import RunDescription
 from p2pcodistill.assembly.script import unread_by_scripts
 from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.runfolder import CONFIG_FILE, EVENTS_FILE, PREDICTIONS_FILE
 from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.report.arms import ArmResult
@@ -133,7 +134,7 @@ def _as_a_script_reads(described: dict[str, Any], digest: str | None) -> dict[st
 def report_outgoing(outgoing: Outgoing, out: Path, stream: TextIO) -> None:
     """Write the record of what has left a site into `out`, and print its summary."""
     if outgoing.items:
-        out.mkdir(parents=True, exist_ok=True)
+        make_folder(out)
         outgoing.write(out / OUTGOING_FILE)
         print(*outgoing.lines(out / OUTGOING_FILE), sep="\n", end="\n\n", file=stream)
 

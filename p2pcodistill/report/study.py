@@ -15,6 +15,7 @@ from rich.console import Console
 
 from p2pcodistill.consortium.study.decisions import pause_in_words
 from p2pcodistill.consortium.study.runs import StudyRun
+from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.core.words import counted
 from p2pcodistill.errors import escaped
@@ -65,7 +66,7 @@ def report_study(results: StudyResults, out: Path, stream: TextIO) -> None:
     """Write the page, the summary and the tables as CSV into `out`, and print what the study has found."""
     from p2pcodistill.report.html.study_page import write_page
 
-    out.mkdir(parents=True, exist_ok=True)
+    make_folder(out)
     models = {_group_in_words(group): table for group in results.groups if (table := group.model_table)}
     comparisons = Comparison.all_of(results)[:MAX_PICTURES]
     pictures = write_page(

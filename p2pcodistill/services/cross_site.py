@@ -14,6 +14,7 @@ from pathlib import Path
 from p2pcodistill.assembly.config import NodeConfig, run_folder_of
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip import withholding
 from p2pcodistill.core.gossip.messages import ServiceMessage, ServicePiece
@@ -91,7 +92,7 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
         self._transfers = FileTransfers[KeptDownload](
             site, MARK, lambda digest: [self._path_of(*each) for each in self._owners(digest).items()]
         )
-        self._folder.members.mkdir(parents=True, exist_ok=True)
+        make_folder(self._folder.members)
         self._folder.arrivals.unlink(missing_ok=True)
         self._standings = Standings(site.world.clock())
         self._read_statements()

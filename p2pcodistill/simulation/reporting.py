@@ -8,11 +8,12 @@ from pathlib import Path
 from typing import TextIO
 
 from p2pcodistill.consortium.study.runs import is_study, read_study
+from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.runfolder import EVENTS_FILE
 from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.report.outgoing import Outgoing
 from p2pcodistill.report.recorded import RecordedRun
-from p2pcodistill.report.results import tell
+from p2pcodistill.report.results import require_room_for_report, tell
 from p2pcodistill.report.site_run import (
     NoResultError,
     is_site_run,
@@ -55,6 +56,8 @@ def report_runs(
         raise RunFolderError(
             f"--out {out} is a run folder, whose own report would be overwritten: choose another"
         )
+    if out is not None and not _is_run(out):
+        require_room_for_report(out)
     if len(given) == 1:
         _report_one(*given[0], baseline, out, stream)
         return 0
@@ -64,7 +67,7 @@ def report_runs(
     if out is None:
         out = create_run_folder(given[0][1].resolve().parent, COMPARISON_NAME, datetime.now())
     else:
-        out.mkdir(parents=True, exist_ok=True)
+        make_folder(out)
     _write(comparison, out, stream)
     return 0
 
@@ -111,12 +114,13 @@ def _report_one(
             raise ConfigError(
                 f"{folder} is the run of a single site, which has no baseline: leave out --baseline"
             )
+        require_room_for_report(out)  # a script may save its own figures in the run folder
         try:
             run = read_site_run(folder, name or folder.resolve().name)
         except NoResultError:  # what has left the site is on record all the same
             report_outgoing(Outgoing.read(folder / EVENTS_FILE), out, stream)
             raise
-        out.mkdir(parents=True, exist_ok=True)
+        make_folder(out)
         report_site(run, out, stream)
         return
     scenario = load_recorded_scenario(folder)
@@ -127,7 +131,7 @@ def _report_one(
                 f"--baseline {baseline} does not name this run: with a single run, give one of its arms"
             )
         baseline = arm
-    out.mkdir(parents=True, exist_ok=True)
+    make_folder(out)
     report(scenario, folder, stream, out=out, baseline=baseline, is_partial=True)
 
 

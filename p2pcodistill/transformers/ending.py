@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.this_site import read_simulation
+from p2pcodistill.core.files.foreign import move_aside
 from p2pcodistill.core.runfolder import RECOMMENDATION_FILE
 from p2pcodistill.core.strategies.divergence import may_checkpoint
 from p2pcodistill.federated.codistiller import Codistiller
@@ -32,6 +33,7 @@ from p2pcodistill.transformers.logits import fit_to_copy
 from p2pcodistill.transformers.trials import on_trial
 
 OWN_MODEL_FOLDER, GLOBAL_MODEL_FOLDER, FINAL_MODEL_FOLDER = "own-model", "global-model", "final-model"
+_OWN_MARK = ".p2pcodistill"
 
 
 def end_training(trainer: Any) -> None:
@@ -92,7 +94,14 @@ def _save_final_weights(trainer: Any) -> None:
             if is_replaceable(last, last.parent, trainer.codistillation_site):
                 trainer.save_codistiller(last)  # a restart from there takes no second mean
     else:
-        _save_as(trainer, folder := last.with_name(f"{'_' if args.push_to_hub else ''}{FINAL_MODEL_FOLDER}"))
+        folder = last.with_name(f"{'_' if args.push_to_hub else ''}{FINAL_MODEL_FOLDER}")
+        if args.should_save and folder.exists() and not (folder / _OWN_MARK).exists():
+            context.warn(
+                f"{folder} is not from a run, so it is now {move_aside(folder)}", topic="foreign folder"
+            )
+        _save_as(trainer, folder)
+        if args.should_save:
+            (folder / _OWN_MARK).touch()
         context.warn(f"no checkpoint has the final weights: load {folder}", topic="checkpoint")
     context.ranks.barrier()  # the script may load it on any rank
 

@@ -18,6 +18,7 @@ from p2pcodistill.assembly.mirror.earlier_runs import earlier_runs, leads_to_run
 from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.files import MAX_COPIED_BYTES
 from p2pcodistill.assembly.mirror.originals import MAX_COPIED_FILE_BYTES, entries, mirrored
 from p2pcodistill.assembly.mirror.start_files import StartFiles, Way
+from p2pcodistill.core.files.private import make_folder
 
 _WORK_FOLDER = "work"
 _MAX_MIRRORED_FILES = 2000
@@ -41,7 +42,7 @@ def own_folder(
     `shared` folders are links, and so are the `earlier_runs`, which are the only runs that are seen in `run_root`."""
     mirror = _Mirror(site_folder)
     own = mirrored(site_folder, started_in)
-    own.mkdir(parents=True, exist_ok=True)
+    make_folder(own)
     with suppress(FileExistsError):
         (site_folder / _WORK_FOLDER).symlink_to(own.parent.relative_to(site_folder))
     try:

@@ -18,6 +18,7 @@ from typing import Literal, TypeAlias
 from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.files import MAX_COPIED_BYTES, birth_s, has_changed
 from p2pcodistill.assembly.mirror.originals import MAX_COPIED_FILE_BYTES, mirrored
 from p2pcodistill.core.files.atomic import write_durably
+from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.core.telemetry.node_events import GroupExited, GroupJoined, GroupStarted, NodeStarted
@@ -53,7 +54,7 @@ class StartFiles:
             if num_bytes > min(MAX_COPIED_FILE_BYTES, room_bytes):
                 break
             room_bytes -= num_bytes
-            mirrored(self._folder, path).parent.mkdir(parents=True, exist_ok=True)
+            make_folder(mirrored(self._folder, path).parent)
             with suppress(PermissionError, FileNotFoundError):
                 shutil.copy2(path, mirrored(self._folder, path))
         write_durably(self._folder / _LIST_FILE, json.dumps(sorted(map(str, self._listed))).encode())

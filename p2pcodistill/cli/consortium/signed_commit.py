@@ -72,6 +72,6 @@ def sign_new_commit(lead: Signing) -> bool:
     try:
         lead.sign(settings={**settings, "task": settings["task"] | {"revision": commit}})
     except UserError:
-        write_durably(lead.run_path, before)
+        write_durably(lead.run_path, before, mode=0o666)
         raise
     return True

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.cli.models.model_and_data import data_of, tell_of_local_base
 from p2pcodistill.cli.parsing import Commands, add_set
+from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.errors import ConfigError, escaped
 
 if TYPE_CHECKING:
@@ -74,7 +75,7 @@ def add_own_model(commands: Commands) -> None:
 
 
 def _own_model(options: argparse.Namespace) -> int:
-    from p2pcodistill.core.runfolder import lock_folder
+    from p2pcodistill.core.runfolder import BASELINE_FOLDER, RECOMMENDATION_FILE, lock_folder, require_own
     from p2pcodistill.training.tasks.model_folder import find_model
 
     if options.steps is not None and options.steps < 1:
@@ -97,7 +98,16 @@ def _own_model(options: argparse.Namespace) -> int:
             f"{options.model} names a custom task, and this command only runs built-in tasks: if it is this site's run, "
             "run its node again with global_model.own_model_share above 0"
         )
-    spec.training_folder.mkdir(parents=True, exist_ok=True)
+    if options.out is not None:
+        written = (
+            "own-model*",
+            "own-predictions.*",
+            RECOMMENDATION_FILE,
+            BASELINE_FOLDER,
+            spec.training_folder.name,
+        )
+        require_own(options.out, written)
+    make_folder(spec.training_folder)
     with lock_folder(spec.model_path.parent, "node or command"):
         report = partial(_show, spec, is_run=options.out is None)
         if not is_exact:

@@ -17,6 +17,7 @@ from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.meeting import awaiting_rank_zero
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.whole import Whole, gathered, require_room
+from p2pcodistill.core.files.private import private
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import RefusedError
 
@@ -69,7 +70,7 @@ class KeptStart:
         staged = self._path.with_suffix(".new")
         staged.unlink(missing_ok=True)  # a mapped file must not change
         require_room(staged.parent, _SPARE_MODELS * sum(each.nbytes for each in tensors.values()))
-        with staged.open("wb") as file:
+        with open(staged, "wb", opener=private) as file:
             write_start(tensors.items(), file)
         return _open(staged)
 

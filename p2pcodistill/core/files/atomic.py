@@ -1,4 +1,5 @@
-"""Replacing files so that a crash leaves either the old or the new one: write next to it, sync, rename."""
+"""Replacing files so that a crash leaves either the old or the new one: write next to it, sync, rename. Unless a `mode` says
+otherwise, only the owner can read the new one."""
 
 from __future__ import annotations
 
@@ -8,6 +9,7 @@ import shutil
 from pathlib import Path
 
 from p2pcodistill.core.files.limits import open_patiently
+from p2pcodistill.core.files.private import FILE_MODE
 
 
 def sync(path: Path) -> None:
@@ -25,9 +27,9 @@ def write_whole(path: Path, data: bytes) -> None:
     _replace(path, data, is_durable=False)
 
 
-def write_durably(path: Path, data: bytes) -> None:
+def write_durably(path: Path, data: bytes, *, mode: int = FILE_MODE) -> None:
     """Replace `path` with `data`, all or nothing, even if the machine crashes."""
-    _replace(path, data, is_durable=True)
+    _replace(path, data, is_durable=True, mode=mode)
     sync(path.parent)
 
 
@@ -38,15 +40,16 @@ def move(source: Path, target: Path) -> None:
     except OSError as error:
         if error.errno != errno.EXDEV:
             raise
+        target.touch(FILE_MODE)
         shutil.copyfile(source, target)
         source.unlink()
 
 
-def _replace(path: Path, data: bytes, *, is_durable: bool) -> None:
+def _replace(path: Path, data: bytes, *, is_durable: bool, mode: int = FILE_MODE) -> None:
     """Each writer stages a file of its own, so of several at once, the last one wins."""
     staged = path.with_name(f"{path.name}.{os.urandom(4).hex()}.tmp")
     try:
-        with os.fdopen(open_patiently(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL), "wb") as file:
+        with os.fdopen(open_patiently(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
             file.write(data)
             if is_durable:
                 file.flush()

@@ -9,6 +9,8 @@ import resource
 import sys
 import time
 
+from p2pcodistill.core.files.private import FILE_MODE
+
 MAX_WAIT_S = 600.0
 """Strangers may use up files for a while, and training continues meanwhile. After this long, it is more likely that this
 process leaks files itself."""
@@ -33,7 +35,7 @@ def are_used_up(error_number: int | None) -> bool:
     return error_number in (errno.EMFILE, errno.ENFILE)
 
 
-def open_patiently(path: str | os.PathLike[str], flags: int, mode: int = 0o666) -> int:
+def open_patiently(path: str | os.PathLike[str], flags: int, mode: int = FILE_MODE) -> int:
     """Like `os.open`, but blocks while open files are used up, for at most MAX_WAIT_S. Raises OSError."""
     until_s = time.monotonic() + MAX_WAIT_S
     while True:

@@ -38,6 +38,7 @@ from p2pcodistill.core.config.site import CoreSpec, LaunchSpec
 from p2pcodistill.core.diagnostics import append_to, warn
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.distributed.shards import Cut
+from p2pcodistill.core.files.private import FILE_MODE
 from p2pcodistill.core.group.job.attach import Attachment
 from p2pcodistill.core.group.job.broadcast import FrameBroadcast
 from p2pcodistill.core.group.job.link import JobLink
@@ -497,7 +498,7 @@ class GroupExchange(RankExchange):
             self._stop_requested = True
             if self._terminated_path is not None and sys.exception() is None:
                 with contextlib.suppress(OSError):
-                    self._terminated_path.touch()
+                    self._terminated_path.touch(FILE_MODE)
         self._close(
             _failure(sys.exception()) or ("has stopped, as it was asked to" if self._stop_requested else "")
         )

@@ -29,6 +29,8 @@ from p2pcodistill.core.diagnostics import note, warn
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.distributed.meeting import awaiting_rank_zero
 from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
+from p2pcodistill.core.files.atomic import write_whole
+from p2pcodistill.core.files.private import FILE_MODE
 from p2pcodistill.core.group.arguments import common_count, common_function, require_same
 from p2pcodistill.core.group.capacity import Capacity
 from p2pcodistill.core.group.exchange import CONNECT_TIMEOUT_S, GroupExchange
@@ -203,7 +205,7 @@ def _tell_state(launch: LaunchSpec | None, exchange: GroupExchange, ranks: Ranks
     elif launch is not None and ranks.rank == 0:
         with contextlib.suppress(OSError):  # a full disk must not end the training
             if state is RunState.BEGUN:
-                launch.unfinished_path.touch()
+                launch.unfinished_path.touch(FILE_MODE)
             else:
                 launch.unfinished_path.unlink(missing_ok=True)
 
@@ -314,11 +316,11 @@ def tell_node(spec: LaunchSpec, error: BaseException) -> None:
     Exit statuses cannot tell it this, because torchrun does not pass them on.
     """
     if isinstance(error, BeginAgainError):
-        spec.begin_again_path.write_text(f"{error}\n", encoding="utf-8")
+        write_whole(spec.begin_again_path, f"{error}\n".encode())
     elif isinstance(error, OSError | UserError) and may_pass(error):
-        spec.machine_error_path.write_text(f"{error}\n", encoding="utf-8")
+        write_whole(spec.machine_error_path, f"{error}\n".encode())
     elif isinstance(error, UserError):
-        spec.error_path.write_text(f"{error}\n", encoding="utf-8")
+        write_whole(spec.error_path, f"{error}\n".encode())
 
 
 def _tell_node_why(

@@ -14,6 +14,7 @@ from typing import BinaryIO, Protocol, TypeVar, cast
 
 from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.distributed.devices import thread_initializer
+from p2pcodistill.core.files.private import private
 from p2pcodistill.core.files.writeback import EarlyWriteback
 
 T = TypeVar("T")
@@ -87,7 +88,7 @@ class _DaemonThread:
 def _create(path: Path) -> Iterator[BinaryIO]:
     partial = path.with_name(path.name + ".part")
     try:
-        with partial.open("wb") as file:
+        with open(partial, "wb", opener=private) as file:
             yield cast(BinaryIO, EarlyWriteback(file))  # the node flushes it before it announces it
         partial.replace(path)
     except BaseException:

@@ -29,6 +29,7 @@ from p2pcodistill.core.runfolder import (
     RunPaths,
     fixed_weight_of,
     is_locked,
+    require_own,
     require_same_run,
     takes_correction,
 )
@@ -231,6 +232,7 @@ class CorePlan(Generic[ConfigT]):
         """Raise what `open_run_folder` would raise about the configuration. Changes nothing."""
         self._require_ready()
         folder, described = self.run_folder, self._describe().model_dump(mode="json")
+        require_own(folder)
         if is_locked(folder) or not (self.may_be_corrected and takes_correction(folder, described)):
             require_same_run(folder, described, **self._tolerance())
 

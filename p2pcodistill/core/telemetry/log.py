@@ -24,6 +24,7 @@ from typing import IO, TextIO
 
 from pydantic_core import from_json
 
+from p2pcodistill.core.files.private import FILE_MODE, private
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.records import Record, to_record
 
@@ -44,7 +45,7 @@ class EventLog:
         self, path: Path, *subscribers: Callable[[Record], object], recap: Callable[[], Event] | None = None
     ) -> None:
         self._path, self._recap = path, recap
-        self._file: TextIO = path.open("a+", encoding="utf-8")
+        self._file: TextIO = _open(path)
         self._subscribers = list(subscribers)
         self.on_error: Callable[[OSError], None] = _reraise
         """Gets the errors of the disk. If it returns, the subscribers still get the event."""
@@ -97,7 +98,7 @@ class EventLog:
         earlier = _earlier_files(self._path)
         self._path.rename(_earlier_file(self._path, max(earlier, default=0) + 1))
         with self._file:
-            self._file, self._num_bytes = self._path.open("a+", encoding="utf-8"), 0
+            self._file, self._num_bytes = _open(self._path), 0
         self._packing = threading.Thread(target=_pack_all, args=(self._path,), name="pack-events")
         self._packing.start()
 
@@ -116,6 +117,10 @@ def _reraise(error: OSError) -> None:
 def _ends_within_a_line(path: Path) -> bool:
     with path.open("rb") as file:
         return file.seek(0, os.SEEK_END) > 0 and file.seek(-1, os.SEEK_END) >= 0 and file.read(1) != b"\n"
+
+
+def _open(path: Path) -> TextIO:
+    return open(path, "a+", encoding="utf-8", opener=private)
 
 
 def _earlier_file(path: Path, number: int) -> Path:
@@ -138,6 +143,7 @@ def _pack_all(path: Path) -> None:
         if file.suffix != ".gz":
             packed, staged = file.with_name(f"{file.name}.gz"), file.with_name(f"{file.name}.new")
             try:
+                staged.touch(FILE_MODE)
                 with file.open("rb") as source, gzip.open(staged, "wb", compresslevel=6) as target:
                     shutil.copyfileobj(source, target, _BLOCK_BYTES)
                 staged.rename(packed)

@@ -27,6 +27,7 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.manifest import DIGEST_BYTES, digest_chunks
 from p2pcodistill.core.checkpoint.start_frame import StartFrame, write_start
 from p2pcodistill.core.distributed.whole import Whole
+from p2pcodistill.core.files.private import private
 from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES
 from p2pcodistill.errors import MalformedError, RefusedError
 from p2pcodistill.federated.results import weights
@@ -68,7 +69,7 @@ def save_with_change(
         }
         for name, data in said.items():
             parts[name] = Whole.of(torch.frombuffer(bytearray(data), dtype=torch.uint8))
-        with change_path.open("wb") as file:
+        with open(change_path, "wb", opener=private) as file:
             write_start(parts.items(), file)
         if change_path.stat().st_size <= max_bytes:
             return True

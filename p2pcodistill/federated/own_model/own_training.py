@@ -16,6 +16,7 @@ import torch
 
 from p2pcodistill.core.diagnostics import Warner, note
 from p2pcodistill.core.files.atomic import sync
+from p2pcodistill.core.files.private import FILE_MODE, make_folder
 from p2pcodistill.core.models.copying import copy_into, on_host
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.divergence import has_diverged
@@ -222,7 +223,8 @@ class _Progress:
     def save(self, step: int, *, is_last: bool = False) -> None:
         start_s, partial = time.monotonic(), self._path.with_suffix(".part")
         state = None if is_last else self._loop.state_dict()
-        partial.parent.mkdir(parents=True, exist_ok=True)
+        make_folder(partial.parent)
+        partial.touch(FILE_MODE)
         torch.save(
             {"key": self._key, "step": step, "weights": on_host(self._part.state()), "loop": state}, partial
         )

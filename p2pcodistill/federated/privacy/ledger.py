@@ -18,6 +18,7 @@ from pydantic import ValidationError
 
 from p2pcodistill.core.config.strict import PositiveFloat, StrictModel
 from p2pcodistill.core.files.atomic import sync, write_durably
+from p2pcodistill.core.files.private import FOLDER_MODE
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.privacy.config import PrivacyPlan, PrivacySpec
 from p2pcodistill.federated.privacy.events import PrivacySpent
@@ -100,7 +101,7 @@ def charged_before(path: Path, run_folder: Path) -> int:
     with contextlib.suppress(FileNotFoundError, ValueError):
         return int(note.read_bytes())
     num_charged = read_current(path, run_folder.parent).num_charged
-    run_folder.mkdir(exist_ok=True)
+    run_folder.mkdir(FOLDER_MODE, exist_ok=True)
     write_durably(note, str(num_charged).encode())
     return num_charged
 

@@ -26,6 +26,7 @@ from p2pcodistill.core.config.strict import StrictModel
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.whole import Whole, bytes_of, spread, stored
 from p2pcodistill.core.files.atomic import sync
+from p2pcodistill.core.files.private import FOLDER_MODE
 from p2pcodistill.core.models.copying import in_training_mode
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import MalformedError
@@ -155,7 +156,7 @@ def save(
     staged = path.with_name(f".{path.stem}.part") / "unfinished"
     shutil.rmtree(staged.parent, ignore_errors=True)  # whatever a kill has left
     try:
-        staged.parent.mkdir()
+        staged.parent.mkdir(FOLDER_MODE)
         staged.touch(0o600)
         with staged.open("r+b") as file:
             hashed = blake3()

@@ -19,6 +19,7 @@ import msgpack
 from blake3 import blake3
 
 from p2pcodistill.core.files.atomic import write_durably
+from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.federated.sums.records import Entry, MaskKey, Proposal, Record, SumId, Total, read_record
 
 _VERSION = 1
@@ -132,7 +133,7 @@ class FolderSumStore:
         else:
             fields = "total", value.total.header, value.total.signature, value.numbers, value.own_digest
         content = msgpack.packb((_VERSION, *fields))
-        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        make_folder(self._folder)
         write_durably(self._path(sum_id), blake3(content).digest() + content)
 
     def _path(self, sum_id: SumId) -> Path:

@@ -16,6 +16,7 @@ from matplotlib.figure import Figure
 from p2pcodistill.consortium.cards.model_table import ModelTable
 from p2pcodistill.consortium.cards.overview import Overview, metric_in_words
 from p2pcodistill.consortium.cards.page import render_sections
+from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.core.telemetry.state.scores import LOSS, MAIN_METRICS
 from p2pcodistill.core.telemetry.state.times import ACTIVITIES
 from p2pcodistill.core.topology.graph import Topology
@@ -126,7 +127,7 @@ def write_report(
         configurations={configuration_name: configuration_text},
         versions=dict(versions),
     )
-    path.write_text(page, encoding="utf-8")
+    write_whole(path, page.encode())
 
 
 def _headline(summary: Summary, overview: Overview | None, regression: RegressionResults | None) -> str:

@@ -19,6 +19,7 @@ from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
 
+from p2pcodistill.core.files.private import private
 from p2pcodistill.report.arms import POOLED_SITE, ArmResult
 
 SITE_COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#882255", "#999933")
@@ -76,8 +77,8 @@ def to_svg(figure: Figure, name: str) -> str:
 
 def save_png(figure: Figure, path: Path) -> None:
     """Write `figure` to `path` as a PNG with two pixels a point."""
-    with matplotlib.rc_context(_STYLE):
-        figure.savefig(path, format="png", dpi=200)
+    with matplotlib.rc_context(_STYLE), open(path, "wb", opener=private) as file:
+        figure.savefig(file, format="png", dpi=200)
 
 
 def new_figure(

@@ -15,6 +15,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from p2pcodistill.consortium.cards.model_table import ModelTable
+from p2pcodistill.core.files.atomic import write_whole
+from p2pcodistill.core.files.private import FOLDER_MODE
 from p2pcodistill.report.html.figures import FAINT_INK, SITE_COLOURS, new_figure, style, to_svg
 from p2pcodistill.report.html.page import render
 from p2pcodistill.report.results import REPORT_FILE
@@ -38,7 +40,7 @@ def write_page(
     page = render(
         _HERE / "study.html", drawn=drawn, models=models, tiles=[], configurations={}, versions={}, **texts
     )
-    (out / REPORT_FILE).write_text(page, encoding="utf-8")
+    write_whole(out / REPORT_FILE, page.encode())
     pictures = [(of.name, svg) for of, svg in drawn] + [
         (
             f"cross-site {number} {metric}",
@@ -49,9 +51,9 @@ def write_page(
     ]
     folder, taken = out / PICTURES_FOLDER, Counter[str]()
     for name, svg in pictures:
-        folder.mkdir(exist_ok=True)
+        folder.mkdir(FOLDER_MODE, exist_ok=True)
         stem = "-".join(re.findall("[a-z0-9]+", name.lower()))[:100]
-        (folder / f"{stem}{'_' * taken[stem]}.svg").write_text(svg, encoding="utf-8")
+        write_whole(folder / f"{stem}{'_' * taken[stem]}.svg", svg.encode())
         taken[stem] += 1
     return [f"The pictures are in {folder}"] if pictures else []
 

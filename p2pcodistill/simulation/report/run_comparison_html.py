@@ -7,6 +7,7 @@ from typing import Any
 
 from matplotlib.figure import Figure
 
+from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.report.html.page import render
 from p2pcodistill.report.results import REPORT_FILE, RESULT_FILE, write_summary
 from p2pcodistill.simulation.report.comparison_figures import CURVE_AXES, looks_of_runs, tell_lines
@@ -27,7 +28,7 @@ def write_run_comparison(comparison: RunComparison, folder: Path, *, title: str)
     for of_group in pictures:
         save_pictures(of_group, folder)
     write_summary(comparison.to_record(), folder)
-    (folder / RESULT_FILE).write_text(runs_markdown(comparison, heading=title), encoding="utf-8")
+    write_whole(folder / RESULT_FILE, runs_markdown(comparison, heading=title).encode())
     page = render(
         Path(__file__).with_name("runs.html"),
         title=title,
@@ -51,7 +52,7 @@ def write_run_comparison(comparison: RunComparison, folder: Path, *, title: str)
         configurations={run.name: run.configuration_text for run in comparison.runs},
         versions={},
     )
-    (folder / REPORT_FILE).write_text(page, encoding="utf-8")
+    write_whole(folder / REPORT_FILE, page.encode())
 
 
 def _draw(group: RunGroup, index: int) -> dict[str, Figure]:

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from p2pcodistill.assembly.config.tasks.table_format import simplified
+from p2pcodistill.core.files.private import FILE_MODE
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.training.data.columns import listed
 from p2pcodistill.training.data.formats.base import needs_library
@@ -45,12 +46,14 @@ def require_writable_table(path: Path) -> None:
 
 
 def write_table(path: Path, parts: Iterable[Part]) -> None:
-    """Replace `path` with the rows of `parts`, all or nothing. Later parts may lack columns of the first.
+    """Replace `path` with the rows of `parts`, all or nothing. Later parts may lack columns of the first. Only the owner can
+    read the file.
 
     Raises DataError if the format cannot hold them.
     """
     partial = path.with_name(f".{path.name}.{os.getpid()}.part")
     try:
+        partial.touch(FILE_MODE)
         _WRITERS[path.suffix.lower()](partial, iter(parts), path)
         partial.replace(path)
     finally:

@@ -9,6 +9,7 @@ from html import escape
 from itertools import groupby
 from pathlib import Path
 
+from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.core.words import aligned_lines
 from p2pcodistill.errors import escaped
 
@@ -99,12 +100,11 @@ def table_one_html(rows: Rows, *, compares_site: bool = False) -> str:
 
 def write_table_one_page(rows: Rows, path: Path) -> None:
     """Write the table of the pooled cohort as a page of its own. Raises OSError."""
-    path.write_text(
+    page = (
         '<!DOCTYPE html>\n<html lang="en">\n<meta charset="utf-8">\n<title>Table 1</title>\n'
-        f'<body style="font:10pt Arial, Helvetica, sans-serif">\n{table_one_html(rows)}\n</body>\n</html>\n',
-        encoding="utf-8",
-        errors="replace",
+        f'<body style="font:10pt Arial, Helvetica, sans-serif">\n{table_one_html(rows)}\n</body>\n</html>\n'
     )
+    write_whole(path, page.encode(errors="replace"))
 
 
 def _laid_out(body: Rows) -> Iterator[tuple[str, bool, Sequence[str]]]:

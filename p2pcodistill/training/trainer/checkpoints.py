@@ -32,6 +32,7 @@ import torch.distributed as dist
 from p2pcodistill.core.diagnostics import note, warn
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.files.atomic import sync
+from p2pcodistill.core.files.private import FOLDER_MODE, make_folder, private
 from p2pcodistill.core.runfolder import ASIDE_FOLDER, is_full_disk
 from p2pcodistill.errors import ChecksumError, GroupError, MachineError
 
@@ -122,7 +123,7 @@ class TrainingCheckpoints:
             if later:
                 self._move_aside(later, "unreadable")
             shutil.rmtree(partial, ignore_errors=True)
-            partial.mkdir(parents=True)
+            make_folder(partial)
         self._ranks.barrier()
         moments = shared.get("optimizer", {}).get("state") if self._ranks.world_size > 1 else None
         if self._ranks.rank == 0:
@@ -198,7 +199,7 @@ class TrainingCheckpoints:
         return self._folder / ASIDE_FOLDER
 
     def _move_aside(self, steps: Sequence[int], name: str) -> None:
-        (self._folder / ASIDE_FOLDER).mkdir(exist_ok=True)
+        (self._folder / ASIDE_FOLDER).mkdir(FOLDER_MODE, exist_ok=True)
         aside = Path(tempfile.mkdtemp(prefix=f"{name}-", dir=self._folder / ASIDE_FOLDER))
         for step in steps:
             (self._folder / _folder_name(step)).rename(aside / _folder_name(step))
@@ -267,13 +268,13 @@ def _split(moments: SavedState, num_parts: int) -> list[SavedState]:
 
 
 def _write(path: Path, state: SavedState) -> None:
-    with path.open("w+b") as file:
+    with open(path, "w+b", opener=private) as file:
         torch.save(state, file)
         file.seek(0)
         digest = hashlib.file_digest(file, "sha256").hexdigest()
         os.fsync(file.fileno())
     _check_readable(path, state)
-    with path.with_suffix(".sha256").open("w", encoding="ascii") as file:
+    with open(path.with_suffix(".sha256"), "w", encoding="ascii", opener=private) as file:
         file.write(digest)
         file.flush()
         os.fsync(file.fileno())

@@ -10,6 +10,7 @@ from safetensors.torch import save_file
 
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.files.private import FOLDER_MODE
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths
 from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStore
@@ -35,7 +36,7 @@ def export_checkpoint(run: RunPaths, digest: str, folder: Path) -> Path:
         or spec.codistillation.local
         or not spec.task.is_built_in
     ):
-        folder.mkdir(parents=True)
+        folder.mkdir(FOLDER_MODE, parents=True)
         save_file(
             {name: each for name, each in tensors.items() if not name.startswith("p2pcodistill.")}, path
         )
@@ -46,7 +47,7 @@ def export_checkpoint(run: RunPaths, digest: str, folder: Path) -> Path:
     require_fit(tensors, part.read(), digest)
     for name, own in part.state().items():
         own.copy_(tensors.get(name, own))  # a tied weight is saved once
-    folder.mkdir(parents=True)
+    folder.mkdir(FOLDER_MODE, parents=True)
     save_model(learner.model, path, learner.offers.save_folder)
     for source in map(run.path.joinpath, (CONFIG_FILE, "vocabulary.json")):
         if source.is_file() and path.is_file():  # unlike a folder, a file does not say what it is

@@ -9,8 +9,9 @@ from pathlib import Path
 from p2pcodistill.assembly.config import JOB_KEY_VARIABLE, NODE_VARIABLE, GroupSpec, NodeConfig, Place
 from p2pcodistill.core.config.strict import defaults_of
 from p2pcodistill.core.files.atomic import write_durably
+from p2pcodistill.core.files.private import FOLDER_MODE
 from p2pcodistill.core.group.job.key import is_in_job
-from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths, require_same_run
+from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths, require_own, require_same_run
 from p2pcodistill.errors import ConfigError
 
 
@@ -57,6 +58,7 @@ def prepare_job(config: NodeConfig, base_folder: Path, folder: Path) -> GroupSpe
 def _claim_folder(config: NodeConfig, paths: RunPaths) -> None:
     """Describe the training in its folder, so that no other resumes from its checkpoints."""
     description = config.model_dump(mode="json", include={"run", "name", "task", "training"})
+    require_own(paths.path)
     is_news = require_same_run(
         paths.path,
         description,
@@ -64,6 +66,6 @@ def _claim_folder(config: NodeConfig, paths: RunPaths) -> None:
         may_change=[f"training.{key}" for key in description["training"] if key.endswith("_interval_steps")],
     )
     paths.path.mkdir(parents=True, exist_ok=True, mode=0o700)
-    paths.training.mkdir(exist_ok=True)
+    paths.training.mkdir(FOLDER_MODE, exist_ok=True)
     if is_news and os.environ.get("RANK", "0") == "0":
         write_durably(paths.path / CONFIG_FILE, (json.dumps(description, indent=2) + "\n").encode())

@@ -10,9 +10,13 @@ from safetensors.torch import save, save_file
 from torch import nn
 
 from p2pcodistill.core.checkpoint.snapshot import Schema, take_snapshot
+from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.files.atomic import sync
+from p2pcodistill.core.files.private import FOLDER_MODE, make_private
+from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE, RunPaths
 from p2pcodistill.errors import GroupError
 from p2pcodistill.training.tasks.base import SaveFolder
+from p2pcodistill.training.tasks.model_folder import TASK_FILE
 
 
 def require_writable(schema: Schema) -> None:
@@ -30,7 +34,7 @@ def require_writable(schema: Schema) -> None:
 
 def save_model(model: nn.Module, path: Path, save_folder: SaveFolder | None) -> None:
     """Write `model` to `path`, a safetensors file. With `save_folder`, it becomes a folder of the same name, without the
-    suffix; a model that `keeps_weights_file` becomes both."""
+    suffix; a model that `keeps_weights_file` becomes both. An earlier folder with files of the user's is set aside."""
     if save_folder is None or getattr(model, "keeps_weights_file", False):
         save_model_file(model, path)
     if save_folder is None:
@@ -38,13 +42,22 @@ def save_model(model: nn.Module, path: Path, save_folder: SaveFolder | None) -> 
     folder = path.with_suffix("")
     partial = folder.with_name(f"{folder.name}.part")
     shutil.rmtree(partial, ignore_errors=True)
-    partial.mkdir()
+    partial.mkdir(FOLDER_MODE)
     save_folder(model, partial)
+    make_private(partial)
     for written in partial.rglob("*"):
         if written.is_file():
             sync(written)
+    old, new = _names_in(folder), _names_in(partial)
+    if folder.is_symlink() or old - {GLOBAL_MODEL_FILE} - new or (old and TASK_FILE in new - old):
+        aside = folder.rename(RunPaths(folder.parent).new_aside_folder() / folder.name)
+        warn(f"{folder} had files that are no part of the new model, so it is now {aside}")
     shutil.rmtree(folder, ignore_errors=True)
     partial.replace(folder)
+
+
+def _names_in(folder: Path) -> set[str]:
+    return {str(path.relative_to(folder)) for path in folder.rglob("*")}
 
 
 def saved_as(path: Path) -> Path:
@@ -65,5 +78,6 @@ def save_model_file(model: nn.Module, path: Path) -> None:
     partial = path.with_name(f"{path.name}.part")
     snapshot = take_snapshot(model, 0)
     save_file(snapshot.tensors, partial, metadata=snapshot.aliases)
+    make_private(partial)
     sync(partial)
     partial.replace(path)

@@ -241,10 +241,13 @@ def test_a_full_disk_skips_the_snapshot_and_begins_a_new_chain(
 ) -> None:
     first, second, third = snapshots(1, 2, 3)
     outgoing.publish(first)
-    open_file = Path.open
     TornFile.num_faults = 0
+
+    def open_torn(*given, **options):
+        return TornFile(open(*given, **options), 20)
+
     with monkeypatch.context() as patch:
-        patch.setattr(Path, "open", lambda self, mode: TornFile(open_file(self, mode), 20))
+        patch.setattr("p2pcodistill.core.group.machine.open", open_torn, raising=False)
         outgoing.publish(second)
     [event] = outgoing.skipped
     assert (event.step, event.why) == (2, FULL_DISK)

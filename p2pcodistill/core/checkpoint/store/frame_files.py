@@ -33,6 +33,7 @@ from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.store.backend import Frame
 from p2pcodistill.core.checkpoint.store.partial import PartialFrame
 from p2pcodistill.core.files.atomic import move, sync, write_whole
+from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.identity import SIGNATURE_BYTES, PublicIdentity
 from p2pcodistill.errors import (
     MalformedError,
@@ -63,7 +64,7 @@ class FrameFiles:
         self._frames_folder = folder / "frames"
         self._manifests_folder = folder / "manifests"
         for needed in (folder, self._frames_folder, self._manifests_folder):
-            needed.mkdir(parents=True, exist_ok=True)
+            make_folder(needed)
         self._stamps_ns: dict[str, int] = {}  # of frames hashed by this process
 
     # --- frames that the ranks hand over -----------------------------------------------------------------------------
@@ -87,7 +88,7 @@ class FrameFiles:
         try:
             os.link(stored.path, copy)
         except OSError:  # a file system without hard links
-            shutil.copyfile(stored.path, copy)
+            shutil.copy(stored.path, copy)
         return copy
 
     # --- writing -----------------------------------------------------------------------------------------------------

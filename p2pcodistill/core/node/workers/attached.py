@@ -24,6 +24,7 @@ from zmq.utils import z85
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.config.site import CoreConfig
 from p2pcodistill.core.files.atomic import write_durably
+from p2pcodistill.core.files.private import private
 from p2pcodistill.core.group.job import messages as job_messages
 from p2pcodistill.core.group.job.key import JobKey, node_secret
 from p2pcodistill.core.group.job.messages import (
@@ -369,7 +370,10 @@ def _quoted(text: str) -> str:
 
 def _append(path: Path, part: OutboxPart, max_outbox_bytes: int) -> None:
     """Does nothing if the file has been dropped since its first part. Raises OversizedError if the outbox is full."""
-    with contextlib.suppress(FileNotFoundError), path.open("r+b" if part.offset_bytes else "wb") as file:
+    with (
+        contextlib.suppress(FileNotFoundError),
+        open(path, "r+b" if part.offset_bytes else "wb", opener=private) as file,
+    ):
         if file.seek(0, os.SEEK_END) != part.offset_bytes:
             raise MalformedError(f"a part of {path.name} does not follow the one before")
         _require_room(path.parent, len(part.data), max_outbox_bytes)

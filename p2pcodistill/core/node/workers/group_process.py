@@ -23,6 +23,8 @@ from datetime import datetime
 from pathlib import Path
 
 from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, RUN_FOLDER_VARIABLE, LaunchSpec
+from p2pcodistill.core.files.atomic import write_whole
+from p2pcodistill.core.files.private import FILE_MODE, private
 from p2pcodistill.core.node.workers.program import require_program
 from p2pcodistill.core.node.workers.traceback_type import exception_in, library_error_in
 from p2pcodistill.errors import GroupError, MachineError
@@ -80,7 +82,7 @@ class Group:
         require_program(spec.group, spec_path)
         exported = spec.group.exported_threads()
         spec = spec.model_copy(update={"group": spec.group.with_exported_threads()})
-        spec_path.write_text(spec.model_dump_json(indent=2), encoding="utf-8")
+        write_whole(spec_path, spec.model_dump_json(indent=2).encode())
         for path in (
             spec.error_path,
             spec.machine_error_path,
@@ -112,7 +114,7 @@ class Group:
         # Keep the ranks' sockets off the network, as they share a machine.
         loopback = "lo" if sys.platform == "linux" else "lo0"
         environment |= {"GLOO_SOCKET_IFNAME": loopback, "NCCL_SOCKET_IFNAME": loopback}
-        with log_path.open("ab") as log:
+        with open(log_path, "ab", opener=private) as log:  # noqa: ASYNC230
             log.write(f"--- {datetime.now().astimezone():%Y-%m-%d %H:%M:%S%z}: the workers start\n".encode())
             log.flush()
             log_offset_bytes = log.tell()
@@ -216,7 +218,8 @@ def shorten_log(path: Path) -> None:
     """
     with contextlib.suppress(OSError):  # a full disk, or a log that somebody has removed
         if path.stat().st_size >= MAX_LOG_BYTES:
-            shutil.copyfile(path, path.with_suffix(f".earlier{path.suffix}"))
+            (earlier := path.with_suffix(f".earlier{path.suffix}")).touch(FILE_MODE)
+            shutil.copyfile(path, earlier)
             os.truncate(path, 0)
 
 

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from p2pcodistill.core.files.atomic import sync
+from p2pcodistill.core.files.private import private
 from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES, piece_bytes
 from p2pcodistill.errors import ChecksumError, MalformedError, NoRoomError, OversizedError
 from p2pcodistill.federated.global_model.checkpoints.store import (
@@ -99,7 +100,7 @@ class FileDownload:
         if len(data) != piece_bytes(self.file.num_bytes, index):
             raise ChecksumError(f"its copy of {self._name} is gone, or has another size")
         self._early[index] = data
-        with self._partial.open("ab") as partial:
+        with open(self._partial, "ab", opener=private) as partial:
             partial.truncate(self._num_written * PIECE_BYTES)
             while self._num_written < self._num_pieces and (piece := self._next_piece()) is not None:
                 partial.write(piece)

@@ -16,6 +16,7 @@ from concurrent.futures import Future, ThreadPoolExecutor, wait
 from torch import Tensor
 
 from p2pcodistill.core.distributed.devices import thread_initializer
+from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.errors import MachineError
 from p2pcodistill.federated.global_model.checkpoints.retention import setback, surplus
 from p2pcodistill.federated.global_model.checkpoints.store import (
@@ -205,7 +206,7 @@ class Keeper:
     def _write(self, manifest: Manifest, model: Sum, buffers: Mapping[str, Tensor]) -> str:
         member = self._member
         begun_s = member.clock()
-        self._store.folder.mkdir(parents=True, exist_ok=True)
+        make_folder(self._store.folder)
         if shutil.disk_usage(self._store.folder).free < _SPARE_SIZES * self._num_bytes:
             self._review()  # the default cap has shrunk with the free space
         if shutil.disk_usage(self._store.folder).free < _SPARE_SIZES * self._num_bytes:

@@ -29,6 +29,7 @@ from pydantic import Field, ValidationError
 
 from p2pcodistill.core.config.strict import StrictModel
 from p2pcodistill.core.files.atomic import sync, write_durably, write_whole
+from p2pcodistill.core.files.private import FILE_MODE, FOLDER_MODE, make_folder
 from p2pcodistill.errors import ConfigError, MalformedError
 from p2pcodistill.federated.global_model.config import DIGEST_PATTERN, CheckpointDigest, GlobalModelConfig
 
@@ -224,12 +225,12 @@ class CheckpointStore:
 
     def set_initial(self, digest: str) -> None:
         """See `initial`."""
-        self.folder.mkdir(parents=True, exist_ok=True)
+        make_folder(self.folder)
         write_durably(self.folder / "initial", digest.encode() + b"\n")
 
     def choose(self, digest: str) -> None:
         """See `chosen`. If the checkpoint is here, running workers no longer thin it out."""
-        self.folder.mkdir(exist_ok=True)
+        self.folder.mkdir(FOLDER_MODE, exist_ok=True)
         write_durably(self.folder / "chosen", digest.encode() + b"\n")
         if self.has(digest):
             self.pin(digest)
@@ -244,7 +245,7 @@ class CheckpointStore:
     def incoming(self, digest: str) -> Path:
         """The folder into which a checkpoint is fetched. It outlasts a restart."""
         folder = self.folder / f"{digest}.part"
-        folder.mkdir(parents=True, exist_ok=True)
+        make_folder(folder)
         return folder
 
     def add(self, manifest: Manifest, write: Callable[[Path], dict[str, File]]) -> str:
@@ -274,7 +275,7 @@ class CheckpointStore:
 
     def pin(self, digest: str) -> None:
         """Keep a checkpoint from being thinned out."""
-        (self.path(digest) / _PINNED_FILE).touch()
+        (self.path(digest) / _PINNED_FILE).touch(FILE_MODE)
 
     def remove(self, digest: str) -> None:
         """Delete a checkpoint if it is here, and what a crash has left of others that were being deleted."""
@@ -285,7 +286,7 @@ class CheckpointStore:
 
 
 def _make_empty(folder: Path) -> None:
-    folder.mkdir(parents=True, exist_ok=True)
+    make_folder(folder)
     for path in folder.iterdir():
         path.unlink()
 

@@ -12,7 +12,8 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.distributed.calls import remote
-from p2pcodistill.core.files.atomic import sync
+from p2pcodistill.core.files.atomic import sync, write_whole
+from p2pcodistill.core.files.private import private
 from p2pcodistill.core.group.host_memory import spare_bytes
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model import vectors
@@ -50,7 +51,7 @@ def write_tensors(
 ) -> dict[str, File]:
     """On rank 0: have each rank write the fragments of `model` that it owns into `folder`. Raises OSError."""
     try:
-        (folder / BUFFERS_FILE).write_bytes(save({name: each.clone() for name, each in buffers.items()}))
+        write_whole(folder / BUFFERS_FILE, save({name: each.clone() for name, each in buffers.items()}))
     except KeyError as error:
         raise OSError(f"safetensors does not write buffers of {error}") from None
     files = {BUFFERS_FILE: _flushed(folder / BUFFERS_FILE)}
@@ -71,7 +72,7 @@ def _write_fragments(owners: Owners, held: Layout, model: Sum, folder: str) -> d
         header = json.dumps(entries).encode()
         header += b" " * (-len(header) % 8)
         path = Path(folder, f"weights-{index:04}.safetensors")
-        with path.open("wb") as file:
+        with open(path, "wb", opener=private) as file:
             file.write(len(header).to_bytes(8, "little") + header)
             for piece in vectors.pieces(place):
                 file.write(model.of(piece).numpy().data)

@@ -26,6 +26,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from p2pcodistill.core.files.encoding import packed_as
+from p2pcodistill.core.files.private import FOLDER_MODE, private
 from p2pcodistill.errors import DataError, MachineError
 from p2pcodistill.training.data.columns import shorten
 from p2pcodistill.training.data.folders import unreadable
@@ -327,8 +328,8 @@ class ColumnShard:
         source = ascii([str(self.path.resolve()), stat.st_size, stat.st_mtime_ns, self._column, dtype.name])
         copy = folder / f"{hashlib.sha256(source.encode()).hexdigest()[:32]}.bin"
         try:
-            folder.mkdir(exist_ok=True)
-            with (folder / "lock").open("w") as lock:
+            folder.mkdir(FOLDER_MODE, exist_ok=True)
+            with open(folder / "lock", "w", opener=private) as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX)
                 if not copy.exists():
                     self._write(copy, dtype)
@@ -347,7 +348,7 @@ class ColumnShard:
                 "run_folder"
             )
         partial = copy.with_name("unpacking.part")
-        with partial.open("wb") as file:
+        with open(partial, "wb", opener=private) as file:
             for ids_N in self._pieces():
                 file.write(ids_N.astype(dtype).tobytes())
             file.flush()

@@ -6,6 +6,7 @@ import shutil
 from pathlib import Path
 
 from p2pcodistill.assembly.config import GroupSpec
+from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, GLOBAL_MODEL_FILE, RECOMMENDATION_FILE, RunPaths
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.training.tasks.model_folder import read_json
@@ -49,7 +50,7 @@ def keep_earlier_fit(spec: GroupSpec) -> Path | None:
     if not kept.exists():
         partial = kept.with_name(f"{kept.name}.part")
         shutil.rmtree(partial, ignore_errors=True)
-        partial.mkdir(parents=True)
+        make_folder(partial)
         for pattern in _RESULTS:
             for path in model.parent.glob(pattern):
                 if path.is_dir():

@@ -15,6 +15,7 @@ from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save
 
 from p2pcodistill.core.files.atomic import write_durably
+from p2pcodistill.core.files.private import FOLDER_MODE
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, OWN_MODEL_FILE, PREDICTIONS_FILE, RunPaths
 from p2pcodistill.federated.global_model.events import ModelsCompared
 from p2pcodistill.federated.own_model.choice import GLOBAL, LONE, OWN, compare_models
@@ -48,7 +49,7 @@ _SUMMARIES = {
 
 def keep_other_sites(training_folder: Path, others: OtherSites, digest: str, rows: ExactRows) -> None:
     """Note `others` for the global model with this `digest`, and for these `rows`. Raises OSError."""
-    training_folder.mkdir(exist_ok=True)
+    training_folder.mkdir(FOLDER_MODE, exist_ok=True)
     metadata = {"global_model": digest, "rows": rows.digest}
     write_durably(training_folder / OTHER_SITES_FILE, save(others.to_arrays(), metadata))
 
@@ -74,7 +75,7 @@ def save_folder(path: Path, rows: ExactRows, summary: str, write: Callable[[Path
         describe_table_model(rows.features, rows.config, folder, more)
         describe_model(folder, rows.config)
 
-    path.parent.mkdir(exist_ok=True)
+    path.parent.mkdir(FOLDER_MODE, exist_ok=True)
     save_model(torch.nn.Module(), path, write_all)
 
 

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.core.files.atomic import write_durably
+from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.sums.head import Head, Rows, fit_head
@@ -65,7 +66,7 @@ class HeadStart:
                 raise ConfigError(why)
             codistiller.context.warn(f"adds nothing to the head, since {why}")
         head = yield from self.fit(codistiller.sums, may_add=not why, before_adding=rows.note)
-        path.parent.mkdir(parents=True, exist_ok=True)
+        make_folder(path.parent)
         write_durably(path, scope)
         return head
 
@@ -95,7 +96,7 @@ def _has_other_data(spec: GroupSpec) -> bool:
         noted_scope, _, noted = path.read_text(encoding="ascii", errors="replace").partition(" ")
         if noted_scope == scope:
             return noted != digest
-    path.parent.mkdir(parents=True, exist_ok=True)
+    make_folder(path.parent)
     write_durably(path, f"{scope} {digest}".encode())
     return False
 

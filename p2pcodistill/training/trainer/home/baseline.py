@@ -17,6 +17,7 @@ from torch import nn
 from p2pcodistill.assembly.config import CodistillationConfig, GroupSpec
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.files.atomic import write_durably
+from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, CONFIG_FILE
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.own_model.events import BaselineAdvanced
@@ -121,7 +122,7 @@ def _lone_spec(spec: GroupSpec, folder: Path, *, is_rank_zero: bool) -> GroupSpe
         with contextlib.suppress(OSError):
             (folder / "training").rename(training_folder)
     for path in (folder, training_folder):
-        path.mkdir(parents=True, exist_ok=True)
+        make_folder(path)
     if is_rank_zero and (described := spec.model_path.with_name(CONFIG_FILE)).exists():
         write_durably(folder / CONFIG_FILE, described.read_bytes())  # so that `evaluate` takes the folder
     rarely = {"evaluation_interval_steps": max(1, spec.training.num_steps)}

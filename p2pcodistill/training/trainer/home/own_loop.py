@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.sums import takes_head
 from p2pcodistill.core.files.atomic import write_durably
+from p2pcodistill.core.files.private import FOLDER_MODE
 from p2pcodistill.core.models.forward import State, map_tensors
 from p2pcodistill.core.runfolder import OWN_MODEL_FILE
 from p2pcodistill.federated.codistiller import Codistiller
@@ -35,7 +36,7 @@ _SHIFT_FILE = "logit-shift.json"
 def keep_logit_shift(spec: GroupSpec, digest: str, shift_K: Tensor | None) -> None:
     """Note how the site's class frequencies differ from those of the global model with this `digest`."""
     if shift_K is not None:
-        spec.training_folder.mkdir(exist_ok=True)
+        spec.training_folder.mkdir(FOLDER_MODE, exist_ok=True)
         write_durably(spec.training_folder / _SHIFT_FILE, json.dumps({digest: shift_K.tolist()}).encode())
 
 
@@ -141,7 +142,7 @@ class OwnLoop:
         spec, save_folder = self._learner.spec, self._learner.offers.save_folder
         path = spec.model_path.with_name(OWN_MODEL_FILE)
         if spec.privacy is not None and save_folder is None:
-            path.with_suffix(f".{PRIVATE_NOTICE_FILE}").write_text(PRIVATE_NOTICE, encoding="utf-8")
+            write_durably(path.with_suffix(f".{PRIVATE_NOTICE_FILE}"), PRIVATE_NOTICE.encode())
         elif spec.privacy is not None and save_folder is not None:
             save_plain = save_folder
 

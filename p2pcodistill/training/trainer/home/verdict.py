@@ -115,4 +115,4 @@ def forget_own_model(run_folder: Path, *, unless_for: str | None = None) -> None
     if unless_for is None:
         forget(file, *paths)
     else:
-        forget_unless_for(unless_for, file, *paths)
+        forget_unless_for(unless_for, file, *paths, is_run_folder=True)

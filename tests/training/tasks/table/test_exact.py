@@ -358,7 +358,7 @@ def faults_at_the_end(sites: Sites) -> dict[str, str]:
 def test_of_groups_that_fit_apart_only_a_majority_ends_well(names: str, faulty: str, tmp_path: Path) -> None:
     cut = {"kind": "partition", "sites": ["a", "b"], "from_sites": [*names[2:]], "at_s": 0.0}
     sizes = dict.fromkeys(names, 50) | ({"e": 9} if "e" in names else {})  # which adds nothing, but is there
-    sites = Sites(tmp_path, patients(sizes), LOGISTIC, [cut], min_rows=10)
+    sites = Sites(tmp_path, patients(sizes), LOGISTIC, [cut], min_rows=10, min_members=2)
     sites.copies.run()
     assert len({end.digest for _, end in sites.events["global-model-finished"]}) == 2
     faults = faults_at_the_end(sites)

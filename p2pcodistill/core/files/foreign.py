@@ -1,0 +1,24 @@
+"""What somebody else has put where this project is about to write."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterable
+from pathlib import Path
+
+from p2pcodistill.errors import RunFolderError
+
+
+def require_room(folder: Path, patterns: Iterable[str]) -> None:
+    """Raise RunFolderError if `folder` has anything but empty folders under these names, all of which would be replaced."""
+    for path in sorted(path for pattern in patterns for path in folder.glob(pattern)):
+        if not path.is_dir() or any(path.iterdir()):
+            raise RunFolderError(
+                f"{path} would be replaced, and is not from p2pcodistill: move it away, or choose another folder"
+            )
+
+
+def move_aside(path: Path) -> Path:
+    """Give `path` a free name beside it, and return that. Raises OSError."""
+    names = (path.with_stem(f"{path.stem}-earlier-{number}") for number in itertools.count(1))
+    return path.rename(next(name for name in names if not name.exists()))

@@ -1,0 +1,102 @@
+"""Nothing of the user's is replaced, and what a run creates is private."""
+
+import json
+import os
+import stat
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from torch import nn
+
+from p2pcodistill.core.files.private import make_folder
+from p2pcodistill.core.runfolder import RunFolder
+from p2pcodistill.core.telemetry.log import EventLog
+from p2pcodistill.errors import RunFolderError
+from p2pcodistill.federated.own_model.recommendation import forget_unless_for
+from p2pcodistill.report.results import require_room_for_report
+from p2pcodistill.training.data.writing import write_table
+from p2pcodistill.training.trainer.model_file import save_model
+
+RUN = {"run": "trial", "name": "berlin"}
+
+
+@pytest.fixture(autouse=True)
+def usual_umask() -> Iterator[None]:
+    before = os.umask(0o022)
+    yield
+    os.umask(before)
+
+
+def put(path: Path, text: str = "{}") -> Path:
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text(text)
+    return path
+
+
+def public(folder: Path) -> list[Path]:
+    return [path for path in folder.rglob("*") if path.stat().st_mode & 0o077]
+
+
+def save_weights(_model: nn.Module, folder: Path) -> None:
+    put(folder / "inner/weights.bin")
+    put(folder / "p2pcodistill.json")
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["model/net.py", "training/loop.py", "model.safetensors", "table1.csv", "config.json", "start-files/a"],
+)
+def test_a_folder_with_the_users_files_under_a_runs_names_is_refused(tmp_path: Path, name: str) -> None:
+    own = put(tmp_path / name)
+    for _ in range(2):
+        with pytest.raises(RunFolderError, match=f"{Path(name).parts[0]} would be replaced.*move it away"):
+            RunFolder(tmp_path, RUN, may_be_corrected=True)
+    assert own.read_text() == "{}"
+
+
+def test_in_a_folder_that_existed_all_that_is_new_is_private_and_the_rest_stays(tmp_path: Path) -> None:
+    log = put(tmp_path / "run/slurm-7.out")
+    (log.parent / "model").mkdir()
+    folder = RunFolder(log.parent, RUN)
+    EventLog(folder.events).close()
+    make_folder(folder.store / "a/b")
+    save_model(nn.Linear(1, 1), folder.model, None)
+    save_model(nn.Linear(1, 1), folder.model, save_weights)
+    folder.close()
+    RunFolder(log.parent, RUN).close()
+    assert public(log.parent) == [log] and stat.S_IMODE(log.parent.stat().st_mode) == 0o755
+
+
+@pytest.mark.parametrize("names", [("notes.txt", "p2pcodistill.json"), ("inner/weights.bin",)])
+def test_a_models_folder_is_only_deleted_if_it_is_an_earlier_save(
+    tmp_path: Path, names: tuple[str, ...]
+) -> None:
+    for name in names:
+        put(tmp_path / "model" / name, "mine")
+    for _ in range(2):
+        save_model(nn.Linear(1, 1), tmp_path / "model.safetensors", save_weights)
+    (aside,) = tmp_path.glob("training/set-aside/*/model")
+    assert (aside / names[0]).read_text() == "mine"
+
+
+def test_a_trainers_folder_keeps_the_users_own_model(tmp_path: Path) -> None:
+    places = tmp_path / "recommendation.json", tmp_path / "own-model", tmp_path / "global-model"
+    put(tmp_path / "own-model/weights.pt")
+    forget_unless_for("new", *places)
+    put(tmp_path / "own-model/weights.pt")
+    put(tmp_path / "global-model/global-model.json", json.dumps({"digest": "old"}))
+    forget_unless_for("new", *places)
+    assert [path.name for path in tmp_path.iterdir()] == ["own-model-earlier-1"]
+
+
+def test_a_report_replaces_no_summary_of_the_users(tmp_path: Path) -> None:
+    put(tmp_path / "summary.json")
+    with pytest.raises(RunFolderError, match=r"summary\.json would be replaced"):
+        require_room_for_report(tmp_path)
+
+
+@pytest.mark.parametrize("suffix", [".csv", ".jsonl", ".parquet", ".xlsx"])
+def test_written_rows_are_private(tmp_path: Path, suffix: str) -> None:
+    write_table(put(tmp_path / f"rows{suffix}"), [{"name": ["Ada"]}])
+    assert not public(tmp_path)
