@@ -52,6 +52,8 @@ _DIGESTS = {
 }
 """What sites must have in common if a tensor is missing whose name holds a digest of it. If several are, the first is the
 cause: a model for other classes also has other frozen weights, and another model often another tokenizer."""
+_KEYWORDS = {"classes_": "classes", "feature_names_": "features", "tokenizer_": "vocabulary"}
+"""Those of `join` that add such a tensor."""
 _COLUMN_MARK = re.compile(r"column:(numbers|categories):(.*)", re.DOTALL)
 _MAX_SHOWN_CHARS = 60
 _MAX_PROPOSED = 4
@@ -138,6 +140,13 @@ class Schema:
                 continue
             if (rank := _rank_of(name)) < len(_DIGESTS):
                 kind, needed = [*_DIGESTS.items()][rank]
+                is_here, is_there = (rank in map(_rank_of, each.tensors) for each in (self, theirs))
+                if kind in _KEYWORDS and is_here != is_there:
+                    told, untold = ("here", "there") if is_here else ("there", "here")
+                    raise SchemaMismatchError(
+                        f"{_KEYWORDS[kind]}= is declared {told}, but not {untold}: all sites must pass join the same, and "
+                        "keep the same tensors local. A Trainer or a built-in task may declare it by itself"
+                    )
                 if kind == "classes_":
                     needed += self._propose_local(theirs) or ", or keep their heads at home with local="
                 raise SchemaMismatchError(f"all sites must {needed}")

@@ -59,6 +59,18 @@ def test_sites_with_other_frozen_weights_are_refused_and_told_why() -> None:
 
 
 @pytest.mark.parametrize(
+    ("keyword", "value"), [("classes", ["no", "yes"]), ("features", ["age"]), ("vocabulary", {"a": 0})]
+)
+def test_a_declaration_that_one_site_lacks_is_named(keyword: str, value: object) -> None:
+    part = ModelPart.of(Adapted(base()), "trained")
+    declared = part.meaning(**{"classes": None, "vocabulary": None, keyword: value}).schema()
+    with pytest.raises(SchemaMismatchError, match=f"^{keyword}= is declared here, but not there"):
+        declared.check(part.schema())
+    with pytest.raises(SchemaMismatchError, match=f"^{keyword}= is declared there, but not here"):
+        part.schema().check(declared)
+
+
+@pytest.mark.parametrize(
     ("other", "why"),
     [
         ({"classes": ["yes", "no"]}, "use the same classes"),

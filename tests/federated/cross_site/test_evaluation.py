@@ -218,7 +218,7 @@ def test_another_architecture_needs_an_instance_and_other_classes_are_refused(tm
     end(a, b, Member(tmp_path, "c", classes=["yes", "no"]).train())
     assert a.cells["b"] == b.cells["b"] and not a.folder.consensus.exists()
     assert (
-        "same classes" in a.said(ModelNotTested)[0].reason
+        "classes= is declared there" in a.said(ModelNotTested)[0].reason
         and "architecture" in b.said(ModelNotTested)[0].reason
     )
 
