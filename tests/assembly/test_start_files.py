@@ -122,6 +122,17 @@ def test_reading_what_cannot_be_brought_back_spoils_the_comparison(tmp_path, nam
     assert Path(name).read_text() == "of the first run"
 
 
+@pytest.mark.parametrize("place", ["../bytecode", "bytecode"])
+def test_bytecode_in_a_folder_of_its_own_spoils_nothing(place, monkeypatch):
+    write({"helper.py": "RATE = 1"})
+    monkeypatch.setenv("PYTHONPYCACHEPREFIX", str(Path(place).resolve()))
+    monkeypatch.delenv("PYTHONDONTWRITEBYTECODE", raising=False)
+    importing = f"import sys; sys.path[0] = {str(Path.cwd())!r}; import helper"
+    with launch():
+        subprocess.run([sys.executable, "-c", importing], check=True)
+    assert [*Path(place).rglob("helper.*.pyc")] and not spoilers_of(importing)
+
+
 def test_a_run_that_kept_no_files_does_not_pass_on_its_trials():
     write({"trials": "1"})
     with launch(keeps=False):

@@ -17,6 +17,8 @@ _WEIGHTS = re.compile(rb'PK\x03\x04.*/data\.pkl|\x80\x02\x8a\x0a|.{4}\0{4}\{"|\x
 """The two formats of `torch.save`, safetensors, HDF5 and GGUF."""
 _OBJECTS = re.compile(rb"\x80[\x02-\x05]|PK\x03\x04|\x93NUMPY")
 _LOG_NAME = re.compile(r"(?<![a-z])logs?([^a-z]|rank)*(\.[a-z]+)?$|\.(out|err)$", re.IGNORECASE)
+_BYTECODE = re.compile(r".+\.\w+-\d+.*\.pyc(\.\d+)?")
+"""Such as `train.cpython-311.pyc`, also with the ending that it has while Python writes it."""
 _CACHE_VARIABLE = re.compile(r"\w+_(CACHE(_DIR|_HOME)?|CONFIG_(DIR|HOME))|(HF|TORCH)_HOME|MPLCONFIGDIR")
 _AT_FDCWD, _STATX_BTIME = -100, 0x800
 _STATX = struct.Struct("=I76xqI164x")
@@ -39,6 +41,11 @@ def is_log(path: Path) -> bool:
     return bool(_LOG_NAME.search(path.name)) and content_of(path) == "text"
 
 
+def is_bytecode(path: Path) -> bool:
+    """Whether Python has compiled this from a source. With PYTHONPYCACHEPREFIX, it may lie anywhere."""
+    return "__pycache__" in path.parts or bool(_BYTECODE.fullmatch(path.name))
+
+
 def is_in_cache(path: Path, project: Path) -> bool:
     """Whether libraries keep their caches and settings there. No folder that holds the `project` counts."""
     named = {os.path.realpath(os.environ[name]) for name in os.environ if _CACHE_VARIABLE.fullmatch(name)}
@@ -56,7 +63,7 @@ def is_in_cache(path: Path, project: Path) -> bool:
 def has_changed(path: Path, launches: Sequence[Sequence[float]]) -> bool:
     """Whether `path` has changed during these `launches` of a script, or after the last. What changes between two
     launches is the user's correction, and so is code that changes afterwards. Caches never count."""
-    if not launches or CACHES.intersection(path.parts):
+    if not launches or CACHES.intersection(path.parts) or is_bytecode(path):
         return False
     try:
         status = path.stat()

@@ -14,6 +14,7 @@ from types import ModuleType
 from typing import Any
 
 from . import reads, writes
+from .files import is_bytecode
 from .folds import Fold
 from .run import Run
 
@@ -66,7 +67,7 @@ class Guard:
             return
         self._thread.is_busy = True  # the guard opens files, too
         try:
-            if (path := _path_of(arguments[0])) and "__pycache__" not in path.parts:
+            if (path := _path_of(arguments[0])) and not is_bytecode(path):
                 self._before(event, path, arguments)
         except writes.GuardPermissionError as error:
             raise error.with_traceback(None) from None  # the last lines should show the script
