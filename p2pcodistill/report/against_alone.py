@@ -111,16 +111,16 @@ def _compare(site: str, pairs: _Pairs) -> dict[str, Any]:
         "why": why,
         "num_seeds": len(runs),
         "sample": sample,
-        "time_ratio": _time_ratio(runs),
+        "time_ratio": _ratio([[run.state.times.busy_s for run in both] for both in runs]),
+        "whole_time_ratio": _ratio([[run.state.times.total_s for run in both] for both in runs]),
         "together": _means([ours for ours, _ in runs], [ours for ours, _ in losses]),
         "alone": _means([alone for _, alone in runs], [alone for _, alone in losses]),
         **_tests(runs),
     }
 
 
-def _time_ratio(runs: Sequence[tuple[SiteHistory, SiteHistory]]) -> float | None:
-    """The time together against that alone, both without waiting; None unless all `runs` have measured it."""
-    times_s = [[run.state.times.busy_s for run in both] for both in runs]
+def _ratio(times_s: Sequence[Sequence[float]]) -> float | None:
+    """The time together against that alone, given both for each seed; None unless all runs have measured it."""
     if not (times_s and all(map(all, times_s))):
         return None
     return sum(ours for ours, _ in times_s) / sum(alone for _, alone in times_s)
@@ -147,7 +147,7 @@ def verdict(losses: Sequence[tuple[float, float]], count: int | None = None) -> 
 
     It is a tie if the mean difference is tiny, or if a paired, one-sided t-test cannot tell it from the spread of the seeds.
     With few seeds, that test also misses large differences. These are probable if no seed speaks against them.
-    Harm is also only probable if the losses rest on a `count` of rows or tokens that leaves it to chance.
+    Any gap is a tie if the losses rest on a `count` of rows or tokens that leaves it to chance.
     """
     from scipy.special import stdtrit  # late: most reports do without
 
@@ -155,6 +155,10 @@ def verdict(losses: Sequence[tuple[float, float]], count: int | None = None) -> 
         return "diverged"
     if not losses or not all(math.isfinite(alone) for _, alone in losses):
         return "unknown"
+    if count and _is_left_to_chance(
+        fmean(each for each, _ in losses), fmean(each for _, each in losses), count
+    ):
+        return "tie"
     differences = [together - alone for together, alone in losses]
     mean = fmean(differences)
     scale = fmean(abs(alone) for _, alone in losses)
@@ -166,12 +170,16 @@ def verdict(losses: Sequence[tuple[float, float]], count: int | None = None) -> 
     if len(losses) == 1 and tiny < abs(mean) < _LARGE_CHANGE_RATIO * scale:
         return f"probably {direction}"
     if abs(mean) > max(tiny, margin):
-        is_unsure = mean > 0 and count and count < rows_needed(*map(fmean, zip(*losses, strict=True)))
-        return f"probably {direction}" if is_unsure else direction
+        return direction
     is_contradicted = any(difference * mean < 0 and abs(difference) > tiny for difference in differences)
     if abs(mean) > _LARGE_CHANGE_RATIO * scale and not is_contradicted:
         return f"probably {direction}"
     return "tie"
+
+
+def _is_left_to_chance(together: float, alone: float, count: int) -> bool:
+    """Whether these losses differ, but on too few rows or tokens to tell them apart."""
+    return abs(together - alone) > _MIN_CHANGE_RATIO * abs(alone) and count < rows_needed(together, alone)
 
 
 def _means(histories: Sequence[SiteHistory], losses: Sequence[float]) -> dict[str, float]:
@@ -202,15 +210,15 @@ def verdict_lines(entries: Sequence[Mapping[str, Any]], judge: str = "simulation
         lines.append(" ".join(sentences))
     if judge == "node":  # a simulation has a table for the rest
         lines += filter(None, map(_basis, entries))
-        ratios = filter(None, (entry.get("time_ratio") for entry in entries))
         lines += [
-            f"Without its waiting, the run took {ratio:.2f} times as long as alone." for ratio in ratios
+            f"The run took {of['whole_time_ratio']:.2f} times as long as alone, "
+            f"and {of['time_ratio']:.2f} without its waiting."
+            for of in entries
+            if of.get("whole_time_ratio") and of["time_ratio"]
         ]
-    elif sites := [
-        *dict.fromkeys(of["site"] for of in entries if "worse" in of["verdict"] and _has_too_few(of))
-    ]:
+    elif sites := [*dict.fromkeys(of["site"] for of in entries if _has_too_few(of))]:
         lines.append(
-            f"At {sites_in_words(sites)}, the validation is so small that chance may explain the harm."
+            f"At {sites_in_words(sites)}, the validation is so small that chance may explain the gap."
         )
     return lines
 
@@ -231,11 +239,12 @@ def _basis(entry: Mapping[str, Any]) -> str:
 
 
 def _has_too_few(entry: Mapping[str, Any]) -> bool:
-    """Whether the sample is known to be too small for the gap. Summaries of earlier releases have none."""
-    if not (entry.get("sample") and entry["verdict"].endswith(("better", "worse"))):
+    """Whether the sample is known to be too small for the gap. Summaries of earlier releases may have none, or call that
+    gap better or worse."""
+    if not entry.get("sample") or entry["verdict"] in ("unknown", "diverged"):
         return False
-    return bool(
-        entry["sample"]["count"] < rows_needed(entry["together"]["val_loss"], entry["alone"]["val_loss"])
+    return _is_left_to_chance(
+        entry["together"]["val_loss"], entry["alone"]["val_loss"], entry["sample"]["count"]
     )
 
 

@@ -23,7 +23,7 @@ seen.write_text(f"{site.number} of {site.num_sites}, {site.seed}, {Path(sys.argv
 model = torch.nn.Linear(2, 2, bias=False)
 torch.nn.init.zeros_(model.weight)
 optimizer = torch.optim.SGD(model.parameters(), lr=0.3)
-validate = lambda model: torch.nn.functional.cross_entropy(model(inputs), labels)
+validate = lambda model: torch.nn.functional.cross_entropy(model(inputs.repeat(500, 1)), labels.repeat(500))
 codistiller = p2pcodistill.join(model, optimizer, validate=validate, outputs="classes")
 inputs, labels = torch.eye(2), torch.arange(2)
 own = [site.number]

@@ -58,7 +58,7 @@ def screen_of(folder: str, table: dict[str, object]) -> str:
     return "\n".join(terminal.lines)
 
 
-def test_a_site_that_has_lost_is_told_so_and_how_to_load_the_lone_model() -> None:
+def test_a_site_that_has_tied_is_told_why_and_how_to_load_the_lone_model() -> None:
     for folder in ("averaged", "averaged/baseline"):
         log(folder, ModelSaved(60, str(Path(folder, "kept-model.safetensors").absolute())))
     log("averaged", WorkerWarned("the labels differ"))
@@ -68,7 +68,7 @@ def test_a_site_that_has_lost_is_told_so_and_how_to_load_the_lone_model() -> Non
         "",
         "berlin: finished, step 60/60, held-out 0.398, sent 36.0 kB, received 34.5 kB",
         "At the end: val_loss 0.3983 (alone 0.3660).",
-        "By the validation loss, site berlin probably ended worse than alone.",
+        "By the validation loss, site berlin tied with training alone.",
         "That rests on 200 rows, so few that chance may explain the gap.",
         "The run's model is in averaged/kept-model.safetensors",
         "  p2pcodistill.load_weights(model, 'averaged')",

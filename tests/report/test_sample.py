@@ -42,10 +42,13 @@ def entry_of(count: int | None, loss: float, seeds: int = 1) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("count", "loss", "verdict", "told", "advice"),
     [
-        (15, 1.3, "probably worse", "15 rows, so few that chance", None),
+        (15, 1.3, "tie", "15 rows, so few that chance", None),
         (15, 9.0, "worse", "15 rows.", "the lone model"),
         (500, 1.3, "worse", "500 rows.", "the lone model"),
-        (15, 0.8, "better", "15 rows, so few that chance", None),
+        (15, 0.8, "tie", "15 rows, so few that chance", None),
+        (500, 0.97, "tie", "500 rows, so few that chance", None),
+        (500, 0.8, "better", "500 rows.", None),
+        (10**6, 0.97, "probably better", "With one seed", None),
         (15, 1.0, "tie", "15 rows.", None),
         (None, 2.0, "worse", "num_rows=", "the lone model if the loss rests on 27 rows or tokens, or more"),
     ],
@@ -58,7 +61,7 @@ def test_the_verdict_and_the_advice_depend_on_the_sample(count, loss, verdict, t
 
 def test_seeds_that_agree_do_not_make_up_for_few_rows() -> None:
     few, many = entry_of(15, 1.3, seeds=3), entry_of(500, 1.3, seeds=3)
-    assert (few["verdict"], is_harmed(few), is_harmed(many)) == ("probably worse", False, True)
+    assert (few["verdict"], is_harmed(few), is_harmed(many)) == ("tie", False, True)
     assert "chance" in verdict_lines([few])[-1] and "chance" not in verdict_lines([many])[-1]
     assert ["15 rows", "500 rows"] in [[*column.cells] for column in verdict_table([few, many]).columns]
 

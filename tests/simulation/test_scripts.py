@@ -459,13 +459,15 @@ def test_of_ways_that_are_too_close_the_cheaper_is_the_best(
 
 
 @pytest.mark.parametrize(("time", "expected"), [(spent(13, waiting_s=50), 1.3), (None, None)])
-def test_a_nodes_verdict_gives_the_time_without_waiting(
+def test_a_nodes_verdict_gives_the_time_with_and_without_waiting(
     time: TimeSpent | None, expected: float | None
 ) -> None:
     (entry,), _ = compared(together=((0.5,), time))
     assert entry["time_ratio"] == expected
     told = [line for line in verdict_lines([entry], "node") if "times as long" in line]
-    assert ["1.30 times" in line for line in told] == [True] * bool(expected)
+    assert ["6.30 times as long as alone, and 1.30 without" in line for line in told] == [True] * bool(
+        expected
+    )
 
 
 def reported(
