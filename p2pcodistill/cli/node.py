@@ -203,6 +203,7 @@ def _node(options: argparse.Namespace) -> int:
         from p2pcodistill.core.node.workers.program import require_program
         from p2pcodistill.core.runfolder import RunPaths
         from p2pcodistill.report.terminal.progress import gain_in_words
+        from p2pcodistill.report.terminal.tee import echoing
         from p2pcodistill.report.terminal.view import make_view
         from p2pcodistill.services.features import FEATURES
         from p2pcodistill.training.tasks.data_summary import overview_of
@@ -217,7 +218,8 @@ def _node(options: argparse.Namespace) -> int:
     if options.follow or config.study is not None:
         from p2pcodistill.cli.consortium.follow import Following
 
-        return asyncio.run(Following(lambda: _study_config(options), options.file or Path()).run())
+        following = Following(lambda: _study_config(options), options.file or Path(), tees=options.tee)
+        return asyncio.run(following.run())
     if options.describe:
         require_describable(config)
     if options.evaluate:
@@ -258,7 +260,11 @@ def _node(options: argparse.Namespace) -> int:
 
     async def run() -> int:
         with contextlib.ExitStack() as screen:
-            view = screen.enter_context(make_view(title, sys.stdout))
+            view = screen.enter_context(make_view(title, sys.stdout, is_shared=options.tee))
+            if options.tee:
+                screen.enter_context(
+                    echoing(RunPaths(run_folder_of(config, base_folder)).group_log, sys.stdout)
+                )
 
             async def train_baseline(report: Callable[[Event], None], stop: StopSwitch) -> None:
                 if baseline is not None and not baseline.was_tried:

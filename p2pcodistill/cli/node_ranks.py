@@ -72,6 +72,11 @@ def add_ranks(group: argparse._ArgumentGroup) -> None:
         help="cpu hides the GPUs from the ranks, and cuda insists on one for each (default: auto, which takes GPUs if "
         "there are any)",
     )
+    group.add_argument(
+        "--tee",
+        action="store_true",
+        help="also show what the ranks print, which otherwise only goes to group.log in the run folder",
+    )
 
 
 def _ranks(text: str) -> int | str:

@@ -52,6 +52,7 @@ from p2pcodistill.errors import (
     may_pass,
 )
 from p2pcodistill.report.terminal.plain import time_stamp
+from p2pcodistill.report.terminal.tee import echoing
 from p2pcodistill.report.terminal.view import make_view
 from p2pcodistill.services.features import FEATURES
 from p2pcodistill.services.last_day import LastDayService
@@ -65,7 +66,8 @@ _PATIENCE_S = 10.0
 class Following:
     """A site that follows its study. `load` reads its `file`, before each run. Raises UserError."""
 
-    def __init__(self, load: Callable[[], NodeConfig], file: Path) -> None:
+    def __init__(self, load: Callable[[], NodeConfig], file: Path, *, tees: bool = False) -> None:
+        self._tees = tees
         self._load, self._file, self._started_in = load, file.absolute(), Path.cwd()
         self._base_folder = base_folder = self._file.parent
         self._config = config = load()
@@ -177,12 +179,14 @@ class Following:
             (lambda *_: RunListService(membership, service)) if make == MemberListService.of else make
             for make in FEATURES.services
         )
+        log = RunPaths(self._folder.run_folder(number)).group_log.absolute()
         with (
             ScriptBaseline(config, self._base_folder).comparing()
             if config.trains_baseline
             else contextlib.nullcontext(),
             in_mirror(config, self._base_folder) as originals,
-            make_view(f"{config.run}: {config.name}", sys.stdout) as view,
+            make_view(f"{config.run}: {config.name}", sys.stdout, is_shared=self._tees) as view,
+            echoing(log, sys.stdout) if self._tees else contextlib.nullcontext(),
         ):
             node = Node(
                 mirrored_config(config, self._base_folder),
