@@ -131,3 +131,9 @@ def warns_of_nothing(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
     ours = (each for each in caplog.get_records("call") if each.name.startswith("p2pcodistill"))
     told = [each.getMessage() for each in ours if each.levelno >= logging.WARNING]
     assert [why for why in told if "it trains alone" not in why] == []
+
+
+@pytest.fixture
+def any_confidence(monkeypatch: pytest.MonkeyPatch) -> None:
+    """For tests of the fit whose weak student is just the truth with smaller logits, and would hardly be taught."""
+    monkeypatch.setattr("p2pcodistill.core.validation.fit.MAX_UNDERCONFIDENT_WEIGHT", 2.0)

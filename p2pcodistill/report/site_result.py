@@ -15,6 +15,7 @@ from p2pcodistill.report.terminal import troubles
 from p2pcodistill.report.terminal.progress import advice_in_words, describe, gain_in_words
 
 _MAX_FIGURE_CHARACTERS = 80
+_OTHER_WAYS = "with one architecture at all sites, --average or --global-model would more likely gain"
 
 
 def figure_lines(state: SiteState, file: str) -> Iterator[str]:
@@ -29,8 +30,10 @@ def figure_lines(state: SiteState, file: str) -> Iterator[str]:
         teachers, why = state.learning.teachers.values(), "no teacher has helped on its data"
         if any(teacher.idle for teacher in teachers):
             why = "it has taken no mean with a neighbour"
+        elif any(teacher.is_needless for teacher in teachers):
+            why = f"it did not overfit and no teacher was clearly better, so none had to teach; {_OTHER_WAYS}"
         elif any(teacher.is_waiting for teacher in teachers):
-            why = "teachers wait until its validation loss rises"
+            why = f"teachers wait until step 200, or until its validation loss rises; {_OTHER_WAYS}"
         yield f"{site} has trained as if alone: {why}."
     if (kept := state.kept_neighbour) is not None:
         why = ""

@@ -153,8 +153,8 @@ class CodistillationConfig(StrictModel):
 
     @property
     def teachers_wait_steps(self) -> int:
-        """Up to this step, teachers with fitted weights are only used once the student's validation loss has risen: they
-        hold back a student that has not learnt its own rows yet."""
+        """Unless this is 0, teachers with fitted weights wait until they can pay. A student that cannot tell whether it
+        overfits takes them from this step on, or once its validation loss has risen."""
         return self.burn_in_steps if self._has_usual_burn_in and not self.averaging_share else 0
 
     @property

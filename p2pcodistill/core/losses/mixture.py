@@ -18,7 +18,11 @@ from p2pcodistill.core.models.subclasses import plain, with_metadata_of
 
 MixtureLoss: TypeAlias = Callable[[Mapping[str, float]], float]
 """The loss of the mixture in which these teachers have these odds against the student; the same on every rank."""
+Change: TypeAlias = Callable[[Outputs, Tensor], Tensor]
+"""Of logits with the classes on the last axis."""
 
+SHARPNESS = 1.25
+"""The factor on logits that shows whether a student is underconfident."""
 MAX_KEPT_BYTES = 256 << 20
 """Of the predictions or batches that a fit keeps."""
 _MAX_OPPOSITE_LOGIT = 50.0
@@ -26,23 +30,21 @@ _MAX_OPPOSITE_LOGIT = 50.0
 
 
 def mix(
-    outputs: Outputs, own: Tensor, theirs: Sequence[tuple[Tensor, float]], *, is_opposite: bool = False
+    outputs: Outputs, own: Tensor, theirs: Sequence[tuple[Tensor, float]], *, change: Change | None = None
 ) -> tuple[Tensor, Tensor | bool]:
     """The student's outputs mixed with `theirs`, each at its odds, and whether any of these were not finite.
 
     Probabilities and numbers are averaged. Where that fails, the student's outputs stand, since a metric may raise on NaN.
-    With `is_opposite`, the likeliest answer becomes the least likely.
+    A `change` of the student's own outputs takes the place of the mixture.
     """
-    if not (theirs or is_opposite):
+    if not (theirs or change):
         return with_metadata_of(own, plain(own).clone()), False
     whole = [outputs.classes_last(full_tensor(plain(each))) for each in (own, *(each for each, _ in theirs))]
     mixed = whole[0].new_empty(whole[0].shape)
     is_broken: Tensor | bool = False
     for into, own_part, *parts in in_parts(*(each[None].flatten(0, -2) for each in (mixed, *whole))):
         pairs = [(part, odds) for part, (_, odds) in zip(parts, theirs, strict=True)]
-        part = (_opposite(outputs, own_part) if is_opposite else _mean(outputs, own_part, pairs)).to(
-            own.dtype
-        )
+        part = (change(outputs, own_part) if change else _mean(outputs, own_part, pairs)).to(own.dtype)
         if (
             part.is_cpu and part.sum().isfinite()
         ):  # the quick way, for which a GPU would have to be waited for
@@ -70,8 +72,16 @@ def _mean(outputs: Outputs, own: Tensor, theirs: Sequence[tuple[Tensor, float]])
     return functools.reduce(torch.add, (share * each.float() for each, share in parts))
 
 
-def _opposite(outputs: Outputs, logits: Tensor) -> Tensor:
-    """Log-probabilities stay such."""
+def sharper(outputs: Outputs, logits: Tensor) -> Tensor:
+    """A `Change` to a lower temperature. Log-probabilities stay such."""
+    logits = logits.float()
+    if not outputs.are_classes:
+        return SHARPNESS * logits
+    return (SHARPNESS * logits).log_softmax(-1) + logits.logsumexp(-1, keepdim=True)
+
+
+def opposite(outputs: Outputs, logits: Tensor) -> Tensor:
+    """A `Change` that makes the likeliest answer the least likely. Log-probabilities stay such."""
     logits = -logits.clamp(-_MAX_OPPOSITE_LOGIT, _MAX_OPPOSITE_LOGIT)
     return logits.log_softmax(-1) if outputs.are_classes else logits
 

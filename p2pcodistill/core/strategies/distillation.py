@@ -5,7 +5,8 @@
 The teachers in an update are those whose turn it is in the schedule, provided that their checkpoints have arrived, are
 within the limits on staleness and age (`teachers.staleness`), and are not gated (`teachers.gate`). Unless the site's
 file fixes the weight, each of them has a weight of its own (`validation.fit`), and `weight` is their sum. They then
-take turns, one in each update, if that leaves the expected gradient as it is.
+take turns, one in each update, if that leaves the expected gradient as it is. Their gradient is held against the
+script's own (`losses.balance`).
 """
 
 from __future__ import annotations
@@ -16,9 +17,11 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from p2pcodistill.core.losses.balance import Balance, Meeting
 from p2pcodistill.core.losses.batch_checks import keep_sound
 from p2pcodistill.core.losses.head_logits import computed, gather_like
 from p2pcodistill.core.models.forward import State, map_tensors
+from p2pcodistill.core.models.subclasses import plain
 from p2pcodistill.core.strategies.base import Batch, Context, TeacherLoss, Teaching
 from p2pcodistill.core.strategies.offers import TakesShare
 from p2pcodistill.core.teachers.schedule import distillation_weight, in_turn, teachers_due
@@ -119,7 +122,19 @@ class Distillation(Teaching):
                 context.judge, context.config, context.schedule, context.limits, context.link.run_clock
             )
         self._unmeasured: list[str] = []
-        self._burn_in_steps, self._told_burn_in = context.burn_in_steps, context.config.burn_in_steps
+        self._planned_burn_in, self._told_burn_in = context.burn_in_steps, context.config.burn_in_steps
+        self._balance = Balance()
+
+    def _burn_in_steps(self, step: int) -> int:
+        """A teacher that leads may begin before the site itself publishes."""
+        if self.fit is None or self.fit.first_step is None:
+            return self._planned_burn_in(step)
+        return min(self.fit.first_step, self._planned_burn_in(step))
+
+    def wants_batch(self, step: int) -> bool:
+        """While teachers wait, for the student's training loss."""
+        is_compared = self._gate.outputs.kind != "none" and bool(self._bank.teachers)
+        return is_compared and self.fit is not None and self.fit.need.wants_batch(step)
 
     def teacher_weights(self, step: int) -> dict[str, float]:
         """Who teaches in the next update, and with which weights, which add up to 1; the same on every rank.
@@ -198,16 +213,43 @@ class Distillation(Teaching):
         self.last_loss = None
         if self.fit is not None:
             self.fit.note_batch(batch)
+            self._note_training_loss(self.fit, batch, step)
         if not (self._bank.teachers and (weight > 0 or self._gate.on_trial)):
             return None
         shares, factor = self._weigh(self._eligible(step)) if weight > 0 and running else ({}, 1.0)
         shares = in_turn(shares, step) if self._takes_turns else shares
-        # If nothing is compared, nothing is gathered.
+        meeting = None
+        if running:  # if nothing is compared, nothing is gathered
+            batch = batch._replace(logits=self._gate.comparable(batch.logits))
+            meeting = self._meeting(batch) if shares else None
+        if meeting is not None:
+            batch = batch._replace(logits=meeting.apart(batch.logits))
         rows = self._rows(batch) if running else Rows(*batch[:3], None, None)
         if (psi := self._distil(rows, running, shares, step)) is None:
             return None
         self.last_loss = psi.detach()
-        return weight * factor * psi
+        return weight * factor * psi if meeting is None else meeting.watch(weight * factor * psi)
+
+    def _meeting(self, batch: Batch) -> Meeting | None:
+        """None for a term that keeps its formula."""
+        if self.fit is None or self.own_loss is not None:
+            return None
+        return self._balance.meeting(self._gate.outputs, batch.logits, self._labels(batch))
+
+    def _note_training_loss(self, fit: TeacherFit, batch: Batch, step: int) -> None:
+        if self.wants_batch(step) and batch.targets is not None:
+            with torch.no_grad():
+                batch = batch._replace(logits=self._gate.comparable(batch.logits))
+            if (labels := self._labels(batch)) is not None:
+                fit.need.note_batch(self._gate.outputs, batch.logits, labels, step)
+
+    def _labels(self, batch: Batch) -> Tensor | None:
+        """Those of the default loss; None if the targets are of another kind."""
+        try:
+            labels = self._gate.outputs.labels(plain(batch.targets), batch.logits, batch.mask)
+        except ValueError:
+            return None
+        return labels.to(batch.logits.device, non_blocking=labels.is_cpu)
 
     def trial_rows(self, batch: Batch) -> Rows:
         """Those on which teachers would run if `loss` were called with this `batch` next."""

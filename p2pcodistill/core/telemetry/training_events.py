@@ -224,7 +224,9 @@ class TeachersWeighed(Event):
     is_first_pass: bool = False
     """Only the ranks of earlier releases set this, and nothing reads it."""
     is_waiting: bool = False
-    """Whether the weights are only 0 because the student's validation loss has not risen yet."""
+    """Whether the weights are only 0 because all teachers wait."""
+    is_needless: bool = False
+    """Whether they wait because the student does not overfit, and none leads. Otherwise, it is for step 200."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -14,24 +14,19 @@ from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
-from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree as pytree
 
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.losses.mixture import MAX_KEPT_BYTES, mix
+from p2pcodistill.core.losses.mixture import MAX_KEPT_BYTES, Change, mix, opposite
 from p2pcodistill.core.losses.outputs import Outputs
 from p2pcodistill.core.models.compilation import compiler_stance
 from p2pcodistill.core.models.forward import own_containers
 from p2pcodistill.core.models.subclasses import plain, with_metadata_of
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.generation import CACHE_KEYS
+from p2pcodistill.core.validation.label_watch import LOSS_FUNCTIONS, LabelWatch
 
-_LOSS_FUNCTIONS: dict[str, tuple[Callable[..., Tensor], ...]] = {
-    "classes": (functional.cross_entropy, functional.nll_loss),
-    "multi-label": (functional.binary_cross_entropy_with_logits,),
-    "numbers": (functional.mse_loss, functional.l1_loss, functional.smooth_l1_loss, functional.huber_loss),
-}
 _NUM_COMPARED = 64
 _SAME_DATA = 0.02
 """Two passes over the same rows may differ by this share of the loss, if the rows come in other batches."""
@@ -83,9 +78,12 @@ class Ensemble:
         self._bank = bank
         self._outputs = outputs
         self._num_classes = num_classes
-        self._functions = _LOSS_FUNCTIONS[outputs.kind or "classes"]
+        self._functions = LOSS_FUNCTIONS[outputs.kind or "classes"]
+        self._watch: LabelWatch | None = None
+        self.label_loss = math.nan
+        """The student's default loss, if `student_loss` was to find it and could."""
         self._odds: Mapping[str, float] = {}
-        self._is_opposite = False
+        self._change: Change | None = None
         self._kept: dict[Hashable, Any] = {}
         self._num_kept_bytes = 0
         self._num_calls = 0
@@ -94,11 +92,17 @@ class Ensemble:
         self._has_predictions = self._has_other_outputs = self._has_mismatch = False
         self._is_broken: Tensor | bool = False
 
-    def student_loss(self, expected: float | None) -> float:
+    def student_loss(self, expected: float | None, *, finds_label_loss: bool = False) -> float:
         """That of the student alone. Raises UnusableError, also if it is not as `expected`."""
         if self._bank.carries_state:
             raise UnusableError("the model carries a state from batch to batch")
-        loss = self.loss({})
+        watch = self._watch = LabelWatch(self._outputs, self._num_classes) if finds_label_loss else None
+        try:
+            loss = self.loss({})
+        finally:
+            self._watch = None
+        if watch is not None:
+            self.label_loss = watch.loss(self._ranks, loss)
         if not self._on_any_rank(self._has_predictions):
             raise UnusableError("it gets no logits from a call of the model that it is given")
         if not math.isfinite(loss):
@@ -111,17 +115,17 @@ class Ensemble:
 
     def require_dependence(self, student_loss: float) -> None:
         """Raise UnusableError if the validation reads outputs that are not mixed: opposite logits change nothing."""
-        if self._on_any_rank(self._has_other_outputs) and self.loss({}, is_opposite=True) == student_loss:
+        if self._on_any_rank(self._has_other_outputs) and self.loss({}, change=opposite) == student_loss:
             raise UnusableError("it does not depend on the logits that the model returns")
 
-    def loss(self, odds: Mapping[str, float], *, is_opposite: bool = False) -> float:
+    def loss(self, odds: Mapping[str, float], *, change: Change | None = None) -> float:
         """A `MixtureLoss`. Raises UnusableError."""
-        self._is_opposite = is_opposite
+        self._change = change
         self._odds = odds
         self._num_calls = 0
         self._is_broken = False
         # Compiled code around the student would not notice a mixture, or would keep it.
-        with compiler_stance("force_eager"), self._patches:
+        with compiler_stance("force_eager"), self._patches, self._watch or contextlib.nullcontext():
             self._patch()
             loss = self._validate()
         if self._on_any_rank(self._has_mismatch):
@@ -165,6 +169,8 @@ class Ensemble:
         logits = self._logits_in(output)
         if logits is None:
             return output
+        if self._watch is not None:
+            self._watch.note_returned(logits)
         mixed = self._mix(self._outputs, logits, [(each.logits, odds) for each, odds in theirs])
         return pytree.tree_map(lambda leaf: mixed if leaf is logits else leaf, output)
 
@@ -218,14 +224,14 @@ class Ensemble:
     def _before_loss(self, change: Callable[[Tensor], Tensor]) -> contextlib.AbstractContextManager[Any]:
         if self._is_watching:
             return _BeforeLoss(self._functions, change)
-        return contextlib.nullcontext()
+        return contextlib.nullcontext() if self._watch is None else self._watch.paused()
 
     def _mix(self, outputs: Outputs, own: Tensor, theirs: list[tuple[Any, float]]) -> Tensor:
         if any(logits is None or logits.shape != own.shape for logits, _ in theirs):
             self._has_mismatch = True  # to raise here would leave sharded ranks in the middle of a pass
             return own
         with self._mixing():
-            mixed, is_broken = mix(outputs, own, theirs, is_opposite=self._is_opposite)
+            mixed, is_broken = mix(outputs, own, theirs, change=self._change)
         self._has_predictions = True
         self._is_broken = is_broken | self._is_broken
         return mixed

@@ -3,7 +3,7 @@
 A teacher that is as good as the student gets the paper's weight of 1, a better one more, and one that adds nothing 0. Such
 a teacher *rests*: it only runs when the weights are fitted again. `fit_schedule` says when that is, the `judge` gives the
 loss of a mixture, and `weighing` searches. A site without a validation measures (*probes*) some training batches instead.
-Early in a run, all teachers *wait*, whatever their weights, until the student's own validation loss has risen.
+Only teachers for which there is a `need` are fitted. While all others *wait*, mostly the student alone is measured.
 """
 
 from __future__ import annotations
@@ -26,11 +26,13 @@ from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.teachers.staleness import Limits
 from p2pcodistill.core.telemetry.training_events import TeachersWeighed
 from p2pcodistill.core.validation.fit_schedule import GROWTH, INTERVAL_STEPS, MAX_REST_STEPS, FitSchedule
-from p2pcodistill.core.validation.judge import Judge, UnusableError
+from p2pcodistill.core.validation.judge import Judge, Mixtures, UnusableError
+from p2pcodistill.core.validation.need import Need
 from p2pcodistill.core.validation.predictions import Predictions, mean_of_ranks
 from p2pcodistill.core.validation.repeats import Repeats
 from p2pcodistill.core.validation.weighing import (
     MAX_AVERAGING_WEIGHT,
+    MAX_UNDERCONFIDENT_WEIGHT,
     MAX_WEIGHT,
     capped,
     weigh,
@@ -41,6 +43,8 @@ MIN_LABELS = 256
 """A fit on a sample should have so many."""
 _NEWCOMER_SHARE = 1 / 3
 """Of the extra passes, what a teacher that has never been measured gets before its time."""
+_WAITING_GROWTH = 2.0
+"""A teacher that waits is measured again once it has made so many times the steps."""
 
 
 class TeacherFit:
@@ -59,8 +63,11 @@ class TeacherFit:
         self._clock = clock
         self.weights: dict[str, float] = {}
         """Of the teachers that have been measured; the same on every rank."""
-        self.is_waiting = clock.teachers_wait(0)
-        """Whether the `weights` are not used yet; the same on every rank."""
+        self.need = Need(clock, self._ranks, applies=config.teachers_wait_steps > 0)
+        self.is_waiting = not self.need.admits_all(0)
+        """Whether all teachers wait, so that the `weights` are not used; the same on every rank."""
+        self.first_step: int | None = None
+        """The step from which a teacher has taught before the end of burn-in; the same on every rank."""
         self.repeats = Repeats(self._ranks)
         self._num_classes: int | None = None
         self._logged_loss: float | None = None
@@ -71,7 +78,8 @@ class TeacherFit:
             "",
             math.inf,
         )  # the source of the last fit, and the student's loss in it
-        self._told_waiting: set[str] = set()
+        self._told_waiting: tuple[set[str], bool] = set(), False
+        self._passed_over: set[str] = set()  # whose weight is only 0 because they had to wait
         self._probe: tuple[int, dict[str, int], Predictions] | None = None  # since when, and of whom
         self._broken: set[str] = set()  # not finite, which the gate has to see and report
         self._has_repeated = self._is_from_validation = self._is_from_function = self._has_tried = False
@@ -106,14 +114,20 @@ class TeacherFit:
     def after_step(self, step: int) -> None:
         """On every rank, once teachers have been swapped: fit the weights, or begin to probe, if that is due."""
         self._fit_if_due(step)
-        self.is_waiting = self._clock.teachers_wait(step)
+        self._note_waiting(step)
         if self._waiting() != self._told_waiting:
             self._tell(step)
+
+    def _note_waiting(self, step: int) -> None:
+        self.is_waiting = not (self.need.admits_all(step) or self.need.admitted(self._bank.teaching, step))
+        if self.need.leaders and self.first_step is None and step < self._clock.burn_in_steps(step):
+            self.first_step = step
 
     def _fit_if_due(self, step: int) -> None:
         if self._is_from_function and self._judge.has_score:
             self.weights, self._schedule, self._gate.accepted_losses = {}, FitSchedule(), {}
             self._is_from_validation = self._is_from_function = False
+            self.need.forget()
         judge, schedule, outputs = self._judge, self._schedule, self._gate.outputs
         may_teach = [name for name, teacher in self._bank.teachers.items() if teacher.teaches]
         if outputs.kind == "none" or not may_teach:
@@ -128,18 +142,24 @@ class TeacherFit:
         is_first, self._has_tried = not self._has_tried, True
         if is_first and judge.has_function:
             self._try_mixing(may_teach)
-        if not teachers or step < self._clock.burn_in_steps(step):
+        is_early = step < self._clock.burn_in_steps(step)
+        # A neighbour that has begun earlier may lead. Any other has published nothing yet.
+        if not teachers or (is_early and (self.need.is_for_all or step < INTERVAL_STEPS)):
             return
-        if self.is_waiting and judge.has_function:
-            self._look_for_stall(step)
-            if self._clock.teachers_wait(step) and judge.has_function:
+        self._note_waiting(step)
+        only_looks = self.is_waiting and judge.can_ask_student
+        if only_looks and not self._are_waiting_due(step, teachers):
+            self._look(step)
+            if not self.need.admits_all(step) and judge.can_ask_student:
                 return
-        is_outdated = schedule.is_outdated(step, teachers) or (judge.can_mix and not self._is_from_validation)
-        is_due = is_outdated or step >= schedule.due_step
-        share = self._extra_share(step, is_outdated=is_outdated) + _NEWCOMER_SHARE * schedule.lacks_any(
-            teachers
+        is_needed = bool(self.need.admitted(self._passed_over & teachers.keys(), step))
+        is_outdated = (
+            is_needed
+            or schedule.is_outdated(step, teachers)
+            or (judge.can_mix and not self._is_from_validation)
         )
-        has_time = is_due and judge.time.allows("fit", extra_share=min(1.0, share))
+        is_due = is_outdated or step >= schedule.due_step
+        has_time = is_needed or (is_due and self._has_time(step, teachers, is_outdated=is_outdated))
         judge.expect(teachers if has_time or not self._is_from_validation else ())
         if not is_due:
             return
@@ -148,6 +168,8 @@ class TeacherFit:
         )
         if judge.can_mix and has_time and (judge.has_function or has_news):
             self._fit_by_judge(step, teachers)
+        if is_early or (self.is_waiting and judge.has_function):
+            return
         if not judge.can_mix and self._probe is None:
             # Even after a restart, the next validation is better than batches that the student may know by heart.
             is_better = judge.awaits_batches or (self._has_repeated and step < 2 * schedule.fit_step)
@@ -160,7 +182,7 @@ class TeacherFit:
         """Whatever the teachers' weights are: what fails, or needs too much memory, should not do so after burn-in.
         And what only takes time once, such as an import or the tuning of kernels, should not count as the cost of a fit."""
         with self._judge.asking(None), contextlib.suppress(UnusableError):
-            loss_of, _ = self._judge.mixtures(teachers, self._num_classes, is_trial=True)
+            loss_of = self._mixtures(teachers, is_trial=True).loss_of
             most = max(([name for name in table if name in teachers] for table in self._tables), key=len)
             loss_of(dict.fromkeys(most, 1.0))
 
@@ -171,14 +193,37 @@ class TeacherFit:
             return 0.0
         return min(1.0, math.sqrt(self._clock.progress(step))) if self._clock.knows_length(step) else 1.0
 
-    def _look_for_stall(self, step: int) -> None:
-        """While teachers wait, their weights are of no use, so only the student's own loss is measured."""
-        judge, share = self._judge, self._extra_share(step, is_outdated=False)
-        is_due = self._clock.teachers_wait(step) and step >= self._schedule.due_step
-        if is_due and judge.time.allows("stall", extra_share=share / 2):
-            with judge.asking("stall"):
+    def _has_time(self, step: int, teachers: Mapping[str, int], *, is_outdated: bool) -> bool:
+        share = self._extra_share(step, is_outdated=is_outdated)
+        share += _NEWCOMER_SHARE * self._schedule.lacks_any(teachers)
+        return self._judge.time.allows("fit", extra_share=min(1.0, share))
+
+    def _are_waiting_due(self, step: int, teachers: Mapping[str, int]) -> bool:
+        """Whether to see if one of the `teachers` leads by now."""
+        return (
+            self._judge.can_mix
+            and self._schedule.is_outdated(step, teachers, _WAITING_GROWTH)
+            and self._has_time(step, teachers, is_outdated=True)
+        )
+
+    def _mixtures(self, teachers: Collection[str], *, is_trial: bool = False) -> Mixtures:
+        return self._judge.mixtures(
+            teachers, self._num_classes, is_trial=is_trial, finds_label_loss=not self.need.is_for_all
+        )
+
+    def _look(self, step: int) -> None:
+        """While all teachers wait, it is the student's own loss that has to be fresh."""
+        judge, share = self._judge, self._extra_share(step, is_outdated=True)
+        if step < self._schedule.due_step or not judge.time.allows("stall", extra_share=share):
+            return
+        with judge.asking("stall"), contextlib.suppress(UnusableError):  # which the judge has told
+            if judge.can_mix:
+                loss_of, source, label_loss, _ = self._mixtures(())
+                self.need.note_validation(label_loss, step)
+                self._note_own_loss(loss_of({}), step, source)
+            else:
                 self._note_own_loss(judge.loss(), step, "own validation")
-            self._schedule.note_fit(step, {}, rest_steps=step // 4)
+        self._schedule.note_look(step, rest_steps=self.need.rest_steps(step))
 
     def _note_own_loss(self, loss: float, step: int, source: str) -> None:
         if source == "own validation" and self._judge.gives_figure:
@@ -189,12 +234,22 @@ class TeacherFit:
 
     def _fit_by_judge(self, step: int, teachers: dict[str, int]) -> None:
         with self._judge.asking("fit"), contextlib.suppress(UnusableError):  # which the judge has told
-            loss_of, source = self._judge.mixtures(teachers, self._num_classes)
-            self._fit(loss_of, step, teachers, source)
+            loss_of, source, label_loss, sharper_loss = self._mixtures(teachers)
+            self.need.note_validation(label_loss, step)
+            self.need.note_teachers(loss_of, teachers, step)
+            is_underconfident = (
+                self._gate.outputs.kind != "numbers"
+                and bool(self.need.admitted(teachers, step))
+                and sharper_loss() < loss_of({})
+            )
+            most = MAX_UNDERCONFIDENT_WEIGHT if is_underconfident else MAX_WEIGHT
+            self._fit(loss_of, step, teachers, source, most)
             rest_steps = INTERVAL_STEPS + self._ranks.min_max(len(self._judge.shown.kept))[1]
             if not any(self.weights.values()):
                 rest_steps = max(rest_steps, step // 4)
             self._schedule.note_fit(step, teachers, rest_steps=rest_steps)
+            if self.is_waiting:
+                self._schedule.note_look(step, rest_steps=self.need.rest_steps(step))
             self._probe = None
 
     # --- on training batches ---------------------------------------------------------------------------------------------
@@ -256,7 +311,7 @@ class TeacherFit:
                 self._warn_unfitted(f"a training batch ({self._probe_failure})")
             return
         if self._are_fresh():
-            self._fit(predictions.loss, step, teachers, "training")
+            self._fit(predictions.loss, step, teachers, "training", MAX_WEIGHT)
         else:
             held_out_loss = self._gate.held_out_loss
             if held_out_loss is None:
@@ -266,7 +321,7 @@ class TeacherFit:
             )
             guessing = self._guessing(predictions, teachers)
             self.weights |= dict.fromkeys(guessing, 0.0)
-            self._fit(loss_of, step, {*teachers} - guessing, "repeated training")
+            self._fit(loss_of, step, {*teachers} - guessing, "repeated training", 1.0)
         if not self._judge.has_been_served:
             self._judge.warn(
                 f"no validation batch had come by step {step}, so the distillation weights were fitted on training "
@@ -293,22 +348,24 @@ class TeacherFit:
         self._has_repeated = self._has_repeated or not self.repeats.are_fresh()
         return not self._has_repeated
 
-    def _fit(self, loss_of: MixtureLoss, step: int, teachers: Collection[str], source: str) -> None:
+    def _fit(
+        self, loss_of: MixtureLoss, step: int, teachers: Collection[str], source: str, max_weight: float
+    ) -> None:
         """`source` is what `TeachersWeighed` tells."""
         is_memorised = source == "repeated training"
-        max_weight = 1.0 if is_memorised else MAX_WEIGHT
         if self._config.averaging_share not in (0, "auto"):
-            max_weight = MAX_AVERAGING_WEIGHT
-        groups = [[name for name in table if name in teachers] for table in self._tables]
-        turn = step // self._config.exchange_interval_steps % len(groups)
+            max_weight = min(max_weight, MAX_AVERAGING_WEIGHT)
         own_loss = loss_of({}) if self.is_waiting or source == "own validation" else math.inf
-        weights = weigh(
+        self._note_own_loss(own_loss, step, source)
+        needed = self.need.admitted(teachers, step) if source.endswith("validation") else {*teachers}
+        self._passed_over = {*teachers} - needed
+        groups = [[name for name in table if name in needed] for table in self._tables]
+        turn = step // self._config.exchange_interval_steps % len(groups)
+        weights = dict.fromkeys(sorted(self._passed_over), 0.0) | weigh(
             loss_of,
             groups[turn:] + groups[:turn],
             max_weight=max_weight,
             is_data_fresh=self._are_fresh(),
-            may_be_linear=source == "own validation"
-            or (self._gate.criterion is not None and not is_memorised),
         )
         weights |= capped(
             {
@@ -325,17 +382,21 @@ class TeacherFit:
         self._is_from_function = source == "own validation"
         if self.is_reliable:
             self._gate.outdated = frozenset()
-        self._note_own_loss(own_loss, step, source)
-        self.is_waiting = self._clock.teachers_wait(step)
+        self._note_waiting(step)
         self._tell(step)
 
-    def _waiting(self) -> set[str]:
-        return {*self._bank.teaching} if self.is_waiting else set()
+    def _waiting(self) -> tuple[set[str], bool]:
+        """Who waits with all others, and whether that is because the student is known not to overfit."""
+        if not (self.is_waiting and self._bank.teaching):
+            return set(), False
+        return {*self._bank.teaching}, not math.isnan(self.need.gap)
 
     def _tell(self, step: int) -> None:
-        self._told_waiting = self._waiting()
-        weights = self.weights | dict.fromkeys(sorted(self._told_waiting), 0.0)
-        self._judge.report(TeachersWeighed(step, weights, self._last[0], is_waiting=self.is_waiting))
+        waiting, is_needless = self._told_waiting = self._waiting()
+        weights = self.weights | dict.fromkeys(sorted(waiting), 0.0)
+        self._judge.report(
+            TeachersWeighed(step, weights, self._last[0], is_waiting=self.is_waiting, is_needless=is_needless)
+        )
 
     def state_dict(self) -> dict[str, Any]:
         """Plain data. Measurements that are under way are left out."""
@@ -345,6 +406,9 @@ class TeacherFit:
             "class_counts": self._judge.classes.counts_C.tolist(),
             "is_from_validation": self._is_from_validation,
             "is_waiting": self.is_waiting,
+            "need": self.need.state_dict(),
+            "first_step": self.first_step,
+            "passed_over": sorted(self._passed_over),
             "last_fit": self._last,
             "has_repeated": self._has_repeated,
             "budget": self._judge.time.state_dict(),
@@ -360,6 +424,9 @@ class TeacherFit:
         self._judge.classes.counts_C = torch.tensor(state["class_counts"], dtype=torch.int64, device="cpu")
         self._judge.has_been_served |= self._is_from_validation
         self.is_waiting = state.get("is_waiting", False)
+        if "need" in state:
+            self.need.load_state_dict(state["need"])
+            self.first_step, self._passed_over = state["first_step"], {*state["passed_over"]}
         self._last = state.get("last_fit", self._last)
         if "budget" in state:
             self._judge.time.load_state_dict(state["budget"])

@@ -24,11 +24,11 @@ class FitSchedule:
         """Whether one of these teachers has never been measured."""
         return bool(teachers.keys() - self._measured.keys())
 
-    def is_outdated(self, step: int, teachers: Mapping[str, int]) -> bool:
+    def is_outdated(self, step: int, teachers: Mapping[str, int], growth: float = GROWTH) -> bool:
         """Whether the last fit says little of one of these teachers, or nothing."""
         if self.lacks_any(teachers):
             return True
-        has_grown = any(made > GROWTH * self._measured[name] for name, made in teachers.items())
+        has_grown = any(made > growth * self._measured[name] for name, made in teachers.items())
         return has_grown and step >= self.fit_step + INTERVAL_STEPS
 
     def note_fit(self, step: int, teachers: Mapping[str, int], *, rest_steps: int) -> None:
@@ -36,6 +36,10 @@ class FitSchedule:
         self.fit_step = step
         self.due_step = step + min(max(INTERVAL_STEPS, rest_steps), MAX_REST_STEPS)
         self._measured |= teachers
+
+    def note_look(self, step: int, *, rest_steps: int) -> None:
+        """Only the student has been measured, and is again after `rest_steps`."""
+        self.fit_step, self.due_step = step, step + max(INTERVAL_STEPS, rest_steps)
 
     def state_dict(self) -> dict[str, Any]:
         """Plain data."""

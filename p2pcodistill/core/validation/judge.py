@@ -18,7 +18,7 @@ import inspect
 import math
 import statistics
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor, nn
@@ -26,7 +26,7 @@ from torch import Tensor, nn
 from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.distributed.meeting import has_any_failed
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.losses.mixture import MixtureLoss
+from p2pcodistill.core.losses.mixture import MixtureLoss, sharper
 from p2pcodistill.core.models.batch import Batch, KeptBatch
 from p2pcodistill.core.models.copying import in_eval_mode, same_random_numbers
 from p2pcodistill.core.models.forward import Forward, forward_stateless
@@ -55,6 +55,18 @@ _RETRY_STEPS = 100
 _OTHER_LOSS = 0.1
 """A logged validation loss that differs from the default loss by this share is another kind of loss."""
 _ADVICE = "pass join validate=, a function from a model to your validation loss"
+
+
+class Mixtures(NamedTuple):
+    """What a validation says of the student and some teachers."""
+
+    loss_of: MixtureLoss
+    source: str
+    """What `TeachersWeighed` calls it."""
+    label_loss: float
+    """The student's default loss; NaN if that is not known."""
+    sharper_loss: Callable[[], float]
+    """`loss_of` the student at a lower temperature."""
 
 
 def check_validate(validate: Validate | None) -> None:
@@ -318,25 +330,38 @@ class Judge:
         return self._has_batches and (self._replay == Replay.SAME or self._have_due_run)
 
     @property
+    def can_ask_student(self) -> bool:
+        """Whether `mixtures` without teachers can be had at any step."""
+        return self.has_function or (self.draw is not None and self._has_batches)
+
+    @property
     def awaits_batches(self) -> bool:
         """Whether the loop still seems to validate."""
         return self._has_batches and self._step < 2 * self.shown_step + _RETRY_STEPS
 
     def mixtures(
-        self, teachers: Collection[str], num_classes: int | None, *, is_trial: bool = False
-    ) -> tuple[MixtureLoss, str]:
-        """Within `asking`: the loss of the student's mixtures with these teachers, and what `TeachersWeighed` calls its
-        source. This and the result raise UnusableError, of which the node has then been warned."""
+        self,
+        teachers: Collection[str],
+        num_classes: int | None,
+        *,
+        is_trial: bool = False,
+        finds_label_loss: bool = False,
+    ) -> Mixtures:
+        """Within `asking`: the student's mixtures with these teachers. This and their `loss_of` raise UnusableError, of
+        which the node has then been warned."""
+        by_function = functools.partial(
+            self._mixtures_by_function, num_classes, is_trial=is_trial, finds_label_loss=finds_label_loss
+        )
         if not is_trial:
             self.directions.mixed_step = self._step
         if self._has_mixed:
-            return self._mixtures_by_function(num_classes, None, is_trial=False), "own validation"
+            return by_function(None)
         loss = self.call_plainly() if self.has_function else None
         if is_trial and loss is not None and not math.isfinite(loss):
             raise UnusableError("a score may be undefined for an untrained model")
         if loss is not None and self._works("mixing") and not self._do_batches_explain(loss):
             with contextlib.suppress(UnusableError):
-                return self._mixtures_by_function(num_classes, loss, is_trial=is_trial), "own validation"
+                return by_function(loss)
         predictions = self._predict(teachers)
         if predictions is None:
             raise UnusableError("there are no batches")
@@ -344,7 +369,7 @@ class Judge:
             error = UnusableError("it gives no finite loss")
             self._give_up("batches", "a validation batch", error, self.advice)
             raise error
-        return predictions.loss, "validation"
+        return Mixtures(predictions.loss, "validation", predictions.label_loss(), predictions.sharper_loss)
 
     # --- a function ------------------------------------------------------------------------------------------------------
 
@@ -416,14 +441,14 @@ class Judge:
         return math.isnan(loss - of_batches) or math.isclose(loss, of_batches, rel_tol=ROUNDING)
 
     def _mixtures_by_function(
-        self, num_classes: int | None, expected: float | None, *, is_trial: bool
-    ) -> MixtureLoss:
+        self, num_classes: int | None, expected: float | None, *, is_trial: bool, finds_label_loss: bool
+    ) -> Mixtures:
         """If the student's loss is `expected`, because it has just been measured, the function is checked."""
         call = functools.partial(self._call, may_fail=True)  # it has worked without a mixture
         ensemble = Ensemble(self.bank, self.gate.outputs, num_classes, call, self.ranks, self.time.mixing)
         with self._falling_back():
             with self.time.one_pass():
-                own = ensemble.student_loss(expected)
+                own = ensemble.student_loss(expected, finds_label_loss=finds_label_loss)
             if self._changes_outputs:
                 self.warn(
                     "forward= changes the teachers' outputs, but validate= weighs them by what their models return: move "
@@ -432,7 +457,9 @@ class Judge:
             if not (self._has_mixed or is_trial):  # an untrained student is no better than its opposite
                 ensemble.require_dependence(own)
                 self._has_mixed = True
-        return self._falling_back()(lambda odds: ensemble.loss(odds) if odds else own)
+        loss_of = self._falling_back()(lambda odds: ensemble.loss(odds) if odds else own)
+        sharper_loss = self._falling_back()(lambda: ensemble.loss({}, change=sharper))
+        return Mixtures(loss_of, "own validation", ensemble.label_loss, sharper_loss)
 
     @contextlib.contextmanager
     def _falling_back(self) -> Iterator[None]:

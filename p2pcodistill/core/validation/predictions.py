@@ -7,16 +7,17 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Mapping
-from typing import Any, NamedTuple
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import replace
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor
 
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.losses.criterion import Criterion, have_labels, label_losses
-from p2pcodistill.core.losses.head_logits import computed, gather_like
-from p2pcodistill.core.losses.mixture import MAX_KEPT_BYTES, mix
+from p2pcodistill.core.losses.head_logits import as_head_logits, computed, gather_like
+from p2pcodistill.core.losses.mixture import MAX_KEPT_BYTES, SHARPNESS, mix, sharper
 from p2pcodistill.core.losses.outputs import Outputs
 from p2pcodistill.core.models.batch import Batch
 from p2pcodistill.core.models.forward import map_tensors
@@ -32,6 +33,29 @@ def mean_of_ranks(ranks: Ranks, total: float, count: float = 1) -> float:
     return float(sums[0] / sums[1])
 
 
+class LabelLoss:
+    """The default loss of some batches, each of which is given by its `sums`."""
+
+    def __init__(self, batches: Iterable[Tensor] = ()) -> None:
+        self._batches = [*batches]
+
+    @staticmethod
+    @torch.no_grad()
+    def sums(outputs: Outputs, logits: Tensor, labels: Tensor) -> Tensor:
+        """The sum of a batch's losses and their number, without waiting for the device."""
+        count = outputs.count(logits, labels) if outputs.are_classes else (~labels.isnan()).sum().float()
+        return torch.stack([outputs.label_loss(logits, labels) * count, count])
+
+    def add(self, outputs: Outputs, logits: Tensor, labels: Tensor) -> None:
+        """Count a batch."""
+        self._batches.append(self.sums(outputs, logits, labels))
+
+    def mean(self, ranks: Ranks) -> float:
+        """On every rank: that of all batches with a finite loss; NaN without any."""
+        finite = [each for each in map(Tensor.tolist, self._batches) if math.isfinite(each[0])]
+        return mean_of_ranks(ranks, sum(total for total, _ in finite), sum(count for _, count in finite))
+
+
 class _Predicted(NamedTuple):
     """One batch. `loss_of` takes the student's tensor, and those of some teachers with their odds."""
 
@@ -40,6 +64,7 @@ class _Predicted(NamedTuple):
     loss_of: Callable[[Tensor, list[tuple[Tensor, float]]], Tensor]
     student_loss: Tensor
     num_labels: Tensor | int
+    sharper_loss: Tensor | float
 
 
 class Predictions:
@@ -52,6 +77,7 @@ class Predictions:
         self._batches: list[_Predicted] = []
         self._entropies: list[Tensor] = []
         self._uses_criterion = False
+        self._label_loss = LabelLoss()
         self.num_positions = 0
         self.shift_C = shift_C
         """What the log loss adds to the logits: see `label_shift`."""
@@ -68,7 +94,10 @@ class Predictions:
         num_positions = max(len(own), outputs.positions(own).numel())
         if sum(each.own.nbytes * (1 + len(each.theirs)) for each in self._batches) > MAX_KEPT_BYTES:
             return
-        labels = self._default_labels(batch)
+        labels = self._labels(batch)
+        if labels is not None:
+            self._label_loss.add(outputs, own, labels)
+        labels = labels if self._goes_by_default(batch, labels) else None
         is_log_loss = labels is not None and outputs.are_classes
 
         def keep(logits: Tensor) -> Tensor:
@@ -96,28 +125,32 @@ class Predictions:
             )
             self._entropies.append(outputs.label_loss(best, labels).nan_to_num())
         count = outputs.count(own, labels) if self._criterion is None else num_positions
+        can_sharpen = bool(theirs) and outputs.kind != "numbers"
+        sharper_loss = loss_of(keep(_sharpened(outputs, own)), []) if can_sharpen else math.nan
         kept, theirs = keep(own), {name: keep(each) for name, each in theirs.items()}
-        self._batches.append(_Predicted(kept, theirs, loss_of, loss_of(kept, []), count))
+        self._batches.append(_Predicted(kept, theirs, loss_of, loss_of(kept, []), count, sharper_loss))
         self.num_positions += num_positions
 
     def thin_out(self) -> None:
         """Forget every other batch."""
         del self._batches[1::2]
 
-    def _default_labels(self, batch: Batch) -> Any:
-        """The labels for the default loss; None if the criterion is another one."""
+    def _labels(self, batch: Batch) -> Any:
+        """Those for the default loss; None if only the criterion can take the targets."""
         try:
-            labels = self._outputs.labels(batch.targets, batch.logits, batch.mask).to(batch.logits.device)
+            return self._outputs.labels(batch.targets, batch.logits, batch.mask).to(batch.logits.device)
         except ValueError:
             if self._criterion is None:
                 raise
             return None
-        if self._criterion is None:
-            return labels
+
+    def _goes_by_default(self, batch: Batch, labels: Tensor | None) -> bool:
+        """Whether the criterion, if any, is the default loss."""
+        if self._criterion is None or labels is None:
+            return labels is not None
         own = float(self._criterion(batch.logits, batch.targets))
         default = float(self._outputs.label_loss(batch.logits, labels))
-        tolerance = max(ROUNDING, 2 * torch.finfo(batch.logits.dtype).eps)
-        return labels if math.isclose(own, default, rel_tol=tolerance) else None
+        return math.isclose(own, default, rel_tol=max(ROUNDING, 2 * torch.finfo(batch.logits.dtype).eps))
 
     # --- on all ranks together; these wait for the device ----------------------------------------------------------------
 
@@ -136,6 +169,10 @@ class Predictions:
             is_same = False
         return mean_of_ranks(self._ranks, is_same) == 1
 
+    def label_loss(self) -> float:
+        """The student's default loss, whatever the criterion and the `shift_C`; NaN if the targets do not allow it."""
+        return self._label_loss.mean(self._ranks)
+
     def has_default_loss(self) -> bool:
         """Whether the criterion, if any, has given the same values."""
         return mean_of_ranks(self._ranks, self._uses_criterion) == 0
@@ -146,12 +183,28 @@ class Predictions:
 
     def loss(self, odds: Mapping[str, float]) -> float:
         """A `MixtureLoss`. It is NaN without any labels."""
+        return self._mean(
+            lambda batch: batch.loss_of(
+                batch.own, [(batch.theirs[name], each) for name, each in odds.items()]
+            )
+        )
+
+    def sharper_loss(self) -> float:
+        """That of the student at a lower temperature."""
+        return self._mean(lambda batch: batch.sharper_loss)
+
+    def _mean(self, loss_of: Callable[[_Predicted], Tensor | float]) -> float:
         total = count = 0.0
         for batch in self._labelled:
-            theirs = [(batch.theirs[name], each) for name, each in odds.items()]
-            total += float(batch.loss_of(batch.own, theirs)) * float(batch.num_labels)
+            total += float(loss_of(batch)) * float(batch.num_labels)
             count += float(batch.num_labels)
         return mean_of_ranks(self._ranks, total, count)
+
+
+def _sharpened(outputs: Outputs, logits: Tensor) -> Tensor:
+    if (head := as_head_logits(logits)) is None:
+        return mix(outputs, logits, [], change=sharper)[0]
+    return cast("Tensor", replace(head, transform=lambda projected: SHARPNESS * head.transformed(projected)))
 
 
 def _log_loss(is_given_P: Tensor, own_P: Tensor, theirs: list[tuple[Tensor, float]]) -> Tensor:

@@ -25,7 +25,7 @@ TIME_SHARE = 0.03
 EXTRA_PASSES = 15
 """Over the validation, in a whole run, or else the first fit would decide a short one."""
 _OF_FITS: tuple[Purpose, ...] = ("fit", "stall")
-"""The second looks whether the student's loss has risen, for which its teachers wait."""
+"""The second looks whether the student overfits, for which its teachers wait."""
 _MINOR: tuple[Purpose, ...] = ("curve", "score")
 _MINOR_SHARE = 1 / 3
 """Of the budget, at a site that `is_learning`. These purposes are cheap, so they would otherwise leave nothing."""

@@ -12,12 +12,14 @@ MAX_WEIGHT = 2.0
 """Of all teachers together. With SGD, the distillation loss acts like a higher learning rate."""
 MAX_AVERAGING_WEIGHT = 0.3
 """Of teachers whose weights are averaged in, too. They resemble the student, so that the labels hardly tell them apart."""
+MAX_UNDERCONFIDENT_WEIGHT = 0.25
+"""For a student whose logits validate better if they are sharper. It still needs its steps for the labels, and soft targets
+slow it down, even those of a far better teacher. Losses that always reward sharper logits, such as a soft Dice loss, would
+also give the slightest lead the highest weight."""
 ODDS = (0.25, 1.0, 2.0)
 """What is tried for each teacher, besides 0."""
 _TIE = 1e-5
 """Losses that only differ by rounding go to the lower weight."""
-_CLEAR_GAIN = 0.05
-"""A share of the student's loss."""
 _UNKNOWN_GAP = 1e3
 
 
@@ -27,7 +29,6 @@ def weigh(
     *,
     max_weight: float,
     is_data_fresh: bool,
-    may_be_linear: bool = False,
 ) -> dict[str, float]:
     """Forward selection: teachers join the mixture from the best to the worst, each with the best of the `ODDS`.
 
@@ -47,23 +48,11 @@ def weigh(
         odds: dict[str, float] = {}
         for name in sorted(sound, key=lambda name: score({name: 1.0})):
             odds = min(odds, *(capped(odds | {name: each}, MAX_WEIGHT) for each in ODDS), key=score)
-        most = max_weight
-        if may_be_linear and odds:
-            best = next(iter(odds))
-            if _wins_narrowly(score({}), score({best: 1.0}), score({best: 2.0})):
-                most = min(most, MAX_AVERAGING_WEIGHT)
-        odds = capped(discount_weaker(odds) if is_data_fresh else odds, most)
+        odds = capped(discount_weaker(odds) if is_data_fresh else odds, max_weight)
         weights = {
             name: round(odds.get(name, 0.0), 3) if name in sound else math.nan for name in names
         } | weights
     return weights
-
-
-def _wins_narrowly(own: float, at_half: float, at_two_thirds: float) -> bool:
-    """Whether the loss falls in a straight line with a teacher's share, as a soft Dice loss does, and only a little.
-
-    The slightest lead then earns the highest weight, which ties the student to a teacher that it would soon have passed."""
-    return 1.3 * (own - at_half) < own - at_two_thirds < _CLEAR_GAIN * abs(own)
 
 
 def discount_weaker(odds: Mapping[str, float]) -> dict[str, float]:

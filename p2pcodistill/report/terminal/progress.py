@@ -115,7 +115,7 @@ def _role(teacher: TeacherState) -> str:
     if teacher.has_written and not teacher.is_ruined:
         return "only writes text"
     if teacher.is_waiting and not teacher.is_ruined:
-        return "waits (burn-in)"
+        return "is not needed so far" if teacher.is_needless else "waits (burn-in)"
     return "has yet to be measured" if teacher.is_unmeasured else "is of no help for now"
 
 

@@ -40,12 +40,16 @@ def test_the_ranks_read_what_the_file_meant(table: dict[str, Any], length: int |
 
 
 @pytest.mark.parametrize(
-    ("num_steps", "table", "expected"), [(40, {}, 4), (900, {}, 50), (40, {"burn_in_steps": 50}, 50)]
+    ("num_steps", "table", "expected"),
+    [(40, {"weight": 1}, 4), (900, {"weight": 1}, 50), (900, {}, 90), (40, {"burn_in_steps": 50}, 50)],
 )
 def test_the_default_of_a_task_is_cut_too(num_steps: int, table: dict[str, int], expected: int) -> None:
     task = {"name": "table", "data": ["rows.csv"], "label_column": "y", "features": ["x"]}
     site = {"name": "a", "task": task, "training": {"num_steps": num_steps}, "codistillation": table}
-    assert parse_model(NodeConfig, site, source="").codistillation.burn_in_of(num_steps) == expected
+    config = parse_model(NodeConfig, site, source="").codistillation
+    of_ranks = CodistillationConfig.model_validate_json(config.model_dump_json())
+    assert config.burn_in_of(num_steps) == of_ranks.burn_in_of(num_steps) == expected
+    assert bool(of_ranks.teachers_wait_steps) == (not table), "by default, its teachers wait like a script's"
 
 
 @pytest.mark.parametrize("length", [{"num_steps": 60}, {"num_tokens": 60 * 8}])

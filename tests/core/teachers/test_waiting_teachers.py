@@ -1,92 +1,180 @@
-"""Before step 200, a site that only codistils uses its teachers once its own validation loss has risen."""
+"""Teachers wait until the student overfits, or until they are clearly better than it."""
 
+from collections.abc import Callable
 from typing import Any
 
 import pytest
 import torch
-from torch import nn
+from torch import Tensor, nn
+from torch.nn import functional as F
 
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.state.ending import _unlearnt, has_declined_all
-from p2pcodistill.core.telemetry.training_events import TrainingEnded
+from p2pcodistill.core.telemetry.training_events import TrainingEnded, WorkerWarned
+from p2pcodistill.report.site_result import figure_lines
 from p2pcodistill.simulation.board import MemoryBoard
 
-ROWS, LABELS = torch.eye(2).repeat(64, 1), torch.arange(128) % 2
+ROWS = torch.eye(2).repeat(50, 1)
+CLEAN = torch.arange(100) % 2
+NOISY = torch.cat([1 - CLEAN[:20], CLEAN[20:]])
+"""A fifth of these is wrong, so the best skill is log 4."""
+EQUAL, BETTER = 1.9, 1.4
+"""The skills of teachers for a student with 2, whose validation loss they lower by 1.5 and by 5.03 %."""
+NEVER = 10_000
+
+VALIDATIONS: dict[str, Callable[[Tensor], Tensor]] = {
+    "function": lambda logits: F.cross_entropy(logits, NOISY),
+    "sum": lambda logits: F.cross_entropy(logits, NOISY, reduction="sum"),
+    "hundredth": lambda logits: F.nll_loss(logits.log_softmax(1), NOISY) / 100,
+    "padded": lambda logits: nn.CrossEntropyLoss(ignore_index=1)(logits, NOISY),
+    "unreduced": lambda logits: F.cross_entropy(logits, NOISY, reduction="none").mean(),
+    "masked by hand": lambda logits: F.cross_entropy(logits, NOISY, reduction="none")[5:].mean(),
+    "by hand": lambda logits: -logits.log_softmax(1).gather(1, NOISY[:, None]).mean(),
+}
+IN_ONE_UNIT = ["function", "sum", "hundredth", "padded", "unreduced", "batches"]
+
+
+def skilled(skill: float) -> nn.Module:
+    model = nn.Linear(2, 2, bias=False)
+    model.weight.data = skill * torch.eye(2)
+    return model
 
 
 class Student:
-    """Its teacher is always better. It gets better itself up to the step `turn`, and then worse."""
+    """It never changes. Up to the step `overfits`, its training labels are as noisy as those of its validation."""
 
-    def __init__(self, validation: str, turn: int, **table: Any) -> None:
+    def __init__(
+        self, validation: str, overfits: int = NEVER, skill: float = EQUAL, length: int = 400, **table: Any
+    ) -> None:
         self.board, self.events, self.taught = MemoryBoard(), list[Event](), list[int]()
-        self.validation, self.turn, self.model = validation, turn, nn.Linear(2, 2, bias=False)
-        self.model.weight.data = 5 * torch.eye(2)
-        config = CodistillationConfig(**table)
-        teacher = Codistiller(self.model, config, exchange=self.board.exchange("b", ""), teachers=[])
-        for _ in range(300):
-            teacher.step()
+        self.validation, self.overfits, self.model = validation, overfits, skilled(2)
+        self.publish(skill, 300)
+        self.num_calls = 0
         self.site = Codistiller(
             self.model,
-            config,
+            CodistillationConfig(**table),
             exchange=self.board.exchange("a", "b", on_event=self.events.append),
             teachers=[{"b": 1.0}],
-            validate=self.loss if validation == "function" else None,
+            validate=self.validate if validation in VALIDATIONS else None,
             outputs="classes",
-            progress=Progress(210),
+            progress=Progress(length),
             clock=lambda: 0.0,
         )
 
-    def loss(self, model: nn.Module) -> torch.Tensor:
-        return nn.functional.cross_entropy(model(ROWS), LABELS)
+    def publish(self, skill: float, step: int) -> None:
+        self.board.exchange("b", "").publish(ModelPart.of(skilled(skill)).take_snapshot(step))
+
+    def validate(self, model: nn.Module) -> Tensor:
+        self.num_calls += 1
+        return VALIDATIONS[self.validation](model(ROWS))
 
     def train(self, end: int) -> "Student":
         for step in range(self.site.num_steps, end):
-            self.model.weight.data = (1 - abs(step - self.turn) / 400) * torch.eye(2)
-            if (term := self.site.loss(self.model(ROWS), ROWS, LABELS)) > 0:
+            if (term := self.site.loss(self.model(ROWS), ROWS, NOISY if step < self.overfits else CLEAN)) > 0:
                 term.backward()
                 self.taught.append(step)
             self.site.step()
-            if self.validation == "logged" and step % 10 == 0:
-                self.site.log(val_loss=self.loss(self.model))
+            if step % 10 == 0 and self.validation == "logged":
+                self.site.log(val_loss=abs(step - self.overfits) + 1.0)
+            if step % 10 == 0 and self.validation == "batches":
+                with torch.no_grad():
+                    self.site.loss(self.model(ROWS), ROWS, NOISY)
         return self
+
+    def state(self) -> SiteState:
+        state = SiteState(site="a", teachers=("b",))
+        for event in (*self.events, TrainingEnded(self.site.num_steps, True, 0.0, 0.0)):
+            state.learning.update(event)
+        return state
+
+
+@pytest.mark.parametrize("validation", IN_ONE_UNIT)
+def test_a_teacher_waits_until_the_student_overfits_whatever_the_validations_unit(validation: str) -> None:
+    student = Student(validation, overfits=220).train(400)
+    assert 220 < student.taught[0] < 350 and student.taught[-1] == 399
+    assert not [event for event in student.events if isinstance(event, WorkerWarned)]
 
 
 @pytest.mark.parametrize(
-    ("validation", "turn", "table", "first"),
+    ("validation", "options", "first"),
     [
-        ("function", 300, {}, range(200, 201)),
-        ("function", 60, {}, range(61, 101)),
-        ("logged", 60, {}, range(71, 75)),
-        ("none", 60, {}, range(200, 201)),
-        ("function", 300, {"burn_in_steps": 30}, range(30, 31)),
-        ("function", 300, {"weight": 1.0}, range(21, 22)),
+        ("function", {"overfits": 50}, range(51, 100)),
+        ("function", {"skill": BETTER}, range(20, 21)),
+        ("function", {"skill": BETTER, "length": 5000}, range(20, 21)),
+        ("batches", {"skill": BETTER, "length": 0}, range(20, 35)),
+        ("by hand", {"skill": BETTER}, range(20, 21)),
+        ("by hand", {"overfits": 50}, range(200, 201)),
+        ("masked by hand", {"overfits": 50}, range(200, 201)),
+        ("logged", {"overfits": 60}, range(71, 75)),
+        ("none", {"overfits": 50}, range(200, 201)),
+        ("function", {"burn_in_steps": 30}, range(30, 31)),
+        ("function", {"burn_in_steps": 30, "skill": BETTER}, range(30, 31)),
+        ("function", {"weight": 1.0}, range(40, 41)),
     ],
 )
-def test_when_teaching_begins(validation: str, turn: int, table: dict[str, Any], first: range) -> None:
-    student = Student(validation, turn, **table).train(31)
-    assert "a" in student.board.newest, "checkpoints travel meanwhile"
-    assert student.train(first.stop).taught[0] in first
+def test_when_teaching_begins(validation: str, options: dict[str, Any], first: range) -> None:
+    assert Student(validation, **options).train(first.stop).taught[0] in first
 
 
-@pytest.mark.parametrize("step", [70, 110])
+def test_checkpoints_travel_from_the_end_of_burn_in_whoever_teaches() -> None:
+    waiting, taught = Student("function").train(41), Student("function", skill=BETTER, length=5000).train(199)
+    assert "a" in waiting.board.newest and not waiting.taught
+    assert "a" not in taught.board.newest and taught.taught
+
+
+def test_a_teacher_only_teaches_while_it_leads() -> None:
+    student = Student("function").train(50)
+    student.publish(BETTER, 700)
+    assert 50 < student.train(100).taught[0] < 80
+    student.publish(EQUAL, 1500)
+    assert student.train(300).taught[-1] < 140
+    state = student.state()
+    assert state.learning.num_taught_steps(state.learning.of("b")) == len(student.taught)
+    assert not has_declined_all(state)
+
+
+def test_a_long_wait_takes_few_validations() -> None:
+    student = Student("function", length=2000).train(2000)
+    assert not student.taught and student.num_calls < 22
+
+
+@pytest.mark.parametrize("step", [55, 110])
 def test_a_restart_changes_nothing(step: int) -> None:
-    first, again = Student("function", 60).train(step), Student("function", 60)
+    first, again = Student("function", 50).train(step), Student("function", 50)
     again.site.load_state_dict(first.site.state_dict())
     assert again.train(120).taught == [each for each in first.train(120).taught if each >= step] != []
 
 
-@pytest.mark.parametrize(("num_steps", "num_taught"), [(60, 0), (200, 0), (300, 100)])
-def test_the_node_says_that_teachers_have_waited_and_calls_it_no_fault(
-    num_steps: int, num_taught: int
+@pytest.mark.parametrize(("scale", "is_known"), [(1, True), (50, False)])
+def test_numbers_are_only_compared_in_the_unit_that_the_model_returns(scale: float, is_known: bool) -> None:
+    board, model, targets = MemoryBoard(), skilled(2), F.one_hot(NOISY).float()
+    board.exchange("b", "").publish(ModelPart.of(skilled(1.98)).take_snapshot(300))
+    site = Codistiller(
+        model,
+        CodistillationConfig(),
+        exchange=board.exchange("a", "b"),
+        teachers=[{"b": 1.0}],
+        validate=lambda model: F.l1_loss(scale * model(ROWS), scale * targets),
+        outputs="numbers",
+    )
+    taught = []
+    for step in range(210):
+        taught += [step] * bool(site.loss(model(ROWS), ROWS, targets) > 0)
+        site.step()
+    assert taught == ([] if is_known else [*range(200, 210)])
+
+
+@pytest.mark.parametrize(
+    ("validation", "num_steps", "why"), [("function", 300, "did not overfit"), ("by hand", 150, "step 200")]
+)
+def test_the_node_says_why_nobody_had_to_teach_and_calls_it_no_fault(
+    validation: str, num_steps: int, why: str
 ) -> None:
-    state = SiteState(teachers=("b",))
-    for event in (
-        *Student("function", 300).train(num_steps).events,
-        TrainingEnded(num_steps, True, 0.0, 0.0),
-    ):
-        state.learning.update(event)
-    assert state.learning.num_taught_steps(state.learning.of("b")) == num_taught
-    assert has_declined_all(state) == (not num_taught) and _unlearnt(state, "b") is None
+    state = Student(validation).train(num_steps).state()
+    assert not state.learning.num_taught_steps(state.learning.of("b")) and _unlearnt(state, "b") is None
+    (line,) = (line for line in figure_lines(state, "FILE") if "as if alone" in line)
+    assert why in line and "--average" in line and "--global-model" in line

@@ -30,6 +30,8 @@ from p2pcodistill.core.validation.weighing import MAX_WEIGHT
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 
+pytestmark = pytest.mark.usefixtures("any_confidence")
+
 
 def model(skill: float, bias: float = 0.0) -> nn.Module:
     """Its outputs are its inputs times `skill`, of which 3 is right. The `bias` is for the first output."""
@@ -192,11 +194,6 @@ def test_a_weaker_teacher_counts_less_while_the_data_are_new() -> None:
         site.codistiller.context.fit.repeats.told_passes = passes
         weights.append(site.train().weights["a"])
     assert 0.2 < weights[1] < 0.8 and weights[0] == pytest.approx(weights[1] ** 2, abs=0.01)
-
-
-def test_a_teacher_that_is_far_ahead_teaches_although_both_are_underconfident() -> None:
-    """As with label smoothing."""
-    assert Site(model(0.3), {"a": model(1.5)}).train().weights["a"] > 1
 
 
 def test_a_teacher_that_knows_all_there_is_to_know_of_a_hard_task_teaches() -> None:

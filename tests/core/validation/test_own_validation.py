@@ -17,6 +17,8 @@ from p2pcodistill.core.telemetry.training_events import Evaluated, TeacherGated,
 from p2pcodistill.core.validation.weighing import weigh
 from p2pcodistill.errors import ConfigError
 
+pytestmark = pytest.mark.usefixtures("any_confidence")
+
 HELD = torch.randn(256, 4, generator=torch.Generator().manual_seed(1))
 LABELS = (3 * HELD).softmax(1)
 LOSSES = {
@@ -331,15 +333,6 @@ def test_what_a_model_compiles_stays_compiled_and_what_it_replicates_is_its_own(
 
     assert taught(LOSSES["classes"], Wrapper(model(1)), {"a": Wrapper(model(3))}).weights == {"a": 2.0}
     assert seen == {(True, True)}
-
-
-@pytest.mark.parametrize(("skill", "weight"), [(0.97, 0.0), (1.03, 0.3), (3, 2.0)])
-def test_under_a_dice_loss_only_a_clear_lead_earns_a_high_weight(skill: float, weight: float) -> None:
-    def dice_loss(net: nn.Module) -> Tensor:
-        found, right = net(HELD).sigmoid(), HELD > 0
-        return 1 - 2 * (found * right).sum() / (found + right).sum()
-
-    assert taught(dice_loss, model(1), {"a": model(skill)}, kind="multi-label").weights == {"a": weight}
 
 
 @pytest.mark.parametrize(

@@ -8,6 +8,8 @@ from core.validation.test_fit import Site, model
 
 from p2pcodistill.core.telemetry.training_events import TeachersWeighed, WorkerWarned
 
+pytestmark = pytest.mark.usefixtures("any_confidence")
+
 
 class Loop(Site):
     """A batch only makes sense with its `signs`, which `loss` does not get. Those of training are all 1."""

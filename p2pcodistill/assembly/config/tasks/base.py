@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self
 from pydantic import model_validator
 
 from p2pcodistill.assembly.config.tasks.table_format import simplified
-from p2pcodistill.core.config.codistillation import burn_in_within
+from p2pcodistill.core.config.codistillation import USUAL_BURN_IN_STEPS, burn_in_within
 from p2pcodistill.core.config.strict import (
     Model,
     NonNegativeInt,
@@ -236,10 +236,14 @@ def take_suggestions(tables: Model) -> Model:
         # A default does not switch the global model on.
         if (table := getattr(tables, name, None)) is not None:
             tables.__dict__[name] = with_defaults(table, defaults)
-    if usual := task.suggested().get("codistillation", {}).get("burn_in_steps"):
+    if (usual := task.suggested().get("codistillation", {}).get("burn_in_steps")) is not None:
         found = tables.__dict__
-        fitting = {"burn_in_steps": burn_in_within(usual, found["training"].num_steps)}
-        found["codistillation"] = with_defaults(found["codistillation"], fitting)
+        table = found["codistillation"]
+        others = table.averaging_share, found.get("global_model"), found["task"].exchanges_predictions
+        # Teachers with fitted weights wait until they can pay, as those of a script do.
+        waits = table.fits_weights and not any(others)
+        num_steps = USUAL_BURN_IN_STEPS if waits else burn_in_within(usual, found["training"].num_steps)
+        found["codistillation"] = with_defaults(table, {"burn_in_steps": num_steps})
     task.require_fitting(tables)
     if tables.task.exchanges_predictions:  # type: ignore[attr-defined]
         tables.codistillation.require_no_weights()  # type: ignore[attr-defined]

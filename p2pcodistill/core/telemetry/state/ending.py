@@ -107,7 +107,6 @@ def _has_rested(state: CoreState, name: str) -> bool:
         and not teacher.is_ruined
         and (
             teacher.mean_weight(state.learning.step) < _MIN_MEAN_WEIGHT / max(1, len(state.teachers))
-            or teacher.is_waiting
             or teacher.wait_end >= state.learning.step
         )
     )

@@ -75,9 +75,11 @@ class TeacherState:
     is_unmeasured: bool = False
     """Whether it is kept out until its first weight has been fitted."""
     is_waiting: bool = False
-    """Whether it is kept out until the student's validation loss has risen."""
+    """Whether it is kept out with all others, until they can pay."""
+    is_needless: bool = False
+    """Whether that is because the student does not overfit, and no teacher is clearly better."""
     wait_end: int = -1
-    """The step at which that has ended."""
+    """The step at which its first wait has ended."""
     is_unused: bool = False
     """Whether the script trains without the distillation loss."""
     idle: str | None = None
@@ -146,7 +148,12 @@ class TeacherState:
         if why := self.gated or self.expired:
             return why
         if self.is_waiting:
-            return "it waits until the validation loss rises"
+            until = (
+                "the student overfits, or is clearly worse"
+                if self.is_needless
+                else "the validation loss rises"
+            )
+            return f"it waits until {until}"
         if self.is_unused:
             return "the training loss has no term from codistiller.loss"
         if self.is_unmeasured:
@@ -282,8 +289,11 @@ class TeacherTracker:
                 for name, teacher in self.teachers.items():
                     if not event.weights:
                         teacher.weights.clear()
+                    teacher.is_needless = event.is_needless
                     if teacher.is_waiting != (event.is_waiting and name in event.weights):
-                        teacher.is_waiting, teacher.wait_end = not teacher.is_waiting, event.step
+                        teacher.is_waiting = not teacher.is_waiting
+                        if not any(weight for step, weight in teacher.weights if step < event.step):
+                            teacher.wait_end = event.step
                         self._note(teacher, event.step)
             case TeachersUnmeasured():
                 for name, teacher in self.teachers.items():

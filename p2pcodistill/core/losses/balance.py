@@ -1,0 +1,191 @@
+"""Holds the teachers' gradient against the one that the script's own loss sends to the same outputs.
+
+A fitted weight counts against a plain mean loss on the labels. A script may divide its loss, or have another kind. So in
+the backward pass, where the two gradients meet, the teachers' is multiplied by
+
+    min(1,  |own| / (|plain| × the script's factor on the term),  MAX_RATIO × |own| / |teachers'|)
+
+The second bound keeps a sudden teacher from being a shock to a student that knows its rows, and whose optimizer is used to
+tiny gradients. A gradient that never meets the script's passes as it is. Nothing here waits for the device.
+"""
+
+from __future__ import annotations
+
+import functools
+import re
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any, TypeAlias, cast
+
+import torch
+from torch import Tensor
+from torch.autograd.graph import Node, get_gradient_edge
+
+from p2pcodistill.core.losses.criterion import have_labels
+from p2pcodistill.core.losses.distillation import in_parts
+from p2pcodistill.core.losses.head_logits import HeadLogits, as_head_logits, chunks_of, computed
+from p2pcodistill.core.losses.outputs import Outputs
+
+MAX_RATIO = 1.5
+"""Of the norm of the teachers' gradient to that of the script's."""
+_HEAD_INTERVAL_BATCHES = 7
+"""The plain gradient of `HeadLogits` takes two more passes through the head, so it only comes in one of so many batches."""
+_REARRANGES = re.compile(
+    r"(Alias|(Unsafe)?View|Reshape(Alias)?|(Uns|S)queeze|Select|Slice|Index(Select)?|Permute|Transpose|T|Clone|ToCopy)Backward"
+)
+
+_Gradients: TypeAlias = tuple[Tensor | None, ...]
+
+
+class Balance:
+    """One rank's. Each batch has a `Meeting`."""
+
+    def __init__(self) -> None:
+        self.lowering: Tensor | None = None
+        """The first two bounds, as last measured."""
+        self.scale: Tensor | None = None
+        """All three in the last backward pass; None if that has not shown the script's gradient."""
+        self._num_heads = 0
+
+    def meeting(self, outputs: Outputs, logits: Tensor, labels: Tensor | None) -> Meeting | None:
+        """For these `comparable` logits and what `Outputs.labels` makes of the targets. None if they need no gradient."""
+        head = as_head_logits(logits)
+        if not logits.requires_grad:
+            return None
+        is_due = head is None or self._num_heads % _HEAD_INTERVAL_BATCHES == 0
+        self._num_heads += head is not None
+        if labels is None:
+            self.lowering = None
+        return Meeting(self, plain_norm(outputs, logits, labels) if labels is not None and is_due else None)
+
+
+class Meeting:
+    """Follows the teachers' gradient of one batch back through slices, copies and casts, until the script's joins it.
+
+    Autograd adds the two up by itself. The script's is their difference, so neither has to be held back."""
+
+    def __init__(self, balance: Balance, plain: Tensor | None) -> None:
+        self._balance, self._plain = balance, plain
+        self._factor: Tensor | None = None
+        self._ours: Tensor | None = None
+
+    def apart(self, logits: Tensor) -> Tensor:
+        """The `logits` from which to compute the term, and nothing else."""
+        if (head := as_head_logits(logits)) is not None:
+            bias = None if head.bias is None else self._lagging(head.bias)
+            apart = replace(
+                head, hidden=self.apart(head.hidden), weight=self._lagging(head.weight), bias=bias
+            )
+            return cast("Tensor", apart)
+        view = logits.view_as(logits)
+        way = [*_way_back(view)]
+        for position, (node, index) in enumerate(way):
+            if position:
+                node.register_prehook(functools.partial(self._meet, index, position == len(way) - 1))
+            if position < len(way) - 1:
+                node.register_hook(functools.partial(self._follow, not position))
+        return view
+
+    def watch(self, term: Tensor) -> Tensor:
+        """The `term` for the script, which may multiply it."""
+        if term.requires_grad:
+            term.register_hook(self._note_factor)  # type: ignore[no-untyped-call]
+        return term
+
+    def _lagging(self, parameter: Tensor) -> Tensor:
+        """A head gets its gradient before the script's has reached the hidden states, so the last batch's scale counts."""
+        view, scale = parameter.view_as(parameter), self._balance.scale
+        if view.requires_grad and scale is not None:
+            view.register_hook(lambda gradient: gradient.mul_(scale.to(gradient.device)))  # type: ignore[no-untyped-call]
+        return view
+
+    def _note_factor(self, gradient: Tensor | None) -> None:
+        self._factor = gradient
+
+    def _follow(self, is_first: bool, passed_on: _Gradients, _: _Gradients) -> None:
+        if is_first or self._ours is not None:
+            self._ours = passed_on[0]
+
+    def _meet(self, index: int, is_last: bool, gradients: _Gradients) -> _Gradients | None:
+        ours, whole = self._ours, gradients[index]
+        if ours is None or whole is None:
+            return None
+        if whole is ours:
+            if is_last:
+                self._ours = self._balance.scale = self._balance.lowering = None
+            return None
+        self._ours = None
+        own = whole - ours
+        return (*gradients[:index], own.addcmul_(ours, self._scale(own, ours)), *gradients[index + 1 :])
+
+    @torch.no_grad()
+    def _scale(self, own: Tensor, ours: Tensor) -> Tensor:
+        """`fmin` passes over NaN, which stands for what is not known."""
+        balance, own_norm = self._balance, _norm(own)
+        is_seen, one = own_norm > 0, torch.ones_like(own_norm)
+        if self._plain is not None and self._factor is not None:
+            plain, factor = self._plain.to(own.device), self._factor.to(own.device)
+            balance.lowering = one.fmin(own_norm / (plain * factor.abs())).where(plain.isfinite(), one)
+            is_seen |= plain.isfinite()  # a student may know its labels so well
+        lowering = one if balance.lowering is None else balance.lowering
+        scale = lowering.fmin(MAX_RATIO * own_norm / _norm(ours)).where(is_seen, one)
+        balance.scale = scale.nan_to_num(1.0)
+        return scale
+
+
+def _way_back(tensor: Tensor) -> Iterator[tuple[Node, int]]:
+    """The functions that only rearrange what `tensor` was made of, and the one that has made that, with its output."""
+    node: Any
+    node, index, *_ = get_gradient_edge(tensor)
+    while True:
+        yield node, index
+        if not _REARRANGES.match(node.name()) or node.next_functions[0][0] is None:
+            return
+        node, index = node.next_functions[0]
+
+
+def _norm(gradient: Tensor) -> Tensor:
+    """In float32, of which a CPU would make a whole copy."""
+    if gradient.is_cpu and gradient.itemsize < 4 and gradient.ndim > 1 and gradient.is_contiguous():
+        return _norm(torch.stack([_norm(part.float()) for (part,) in in_parts(gradient.flatten(0, -2))]))
+    wide = torch.promote_types(gradient.dtype, torch.float32)
+    norm: Tensor = torch.linalg.vector_norm(gradient, dtype=wide)
+    return norm.float()
+
+
+@torch.no_grad()
+def plain_norm(outputs: Outputs, logits: Tensor, labels: Tensor) -> Tensor:
+    """The norm of the gradient of `Outputs.label_loss` at the logits, or at the hidden states of `HeadLogits`. It is NaN
+    without any labels."""
+    if not outputs.are_classes:
+        errors = 2 * (logits - labels) if outputs.kind == "numbers" else logits.float().sigmoid() - labels
+        is_given = ~labels.isnan()
+        return _norm(errors.where(is_given, 0.0)) / is_given.sum()
+    logits_C = outputs.classes_last(logits)
+    is_given_P = have_labels(labels, logits_C).flatten()
+    logits_PC = logits_C.flatten(0, -2)
+    labels_P = labels.flatten(0, -2) if labels.is_floating_point() else labels.flatten().long() * is_given_P
+    if (head := as_head_logits(logits_PC)) is not None:
+        norms = [_at_hidden(head[chunk], labels_P[chunk]) for chunk in chunks_of(head)]
+    else:
+        norms = [torch.linalg.vector_norm(_errors(*part), dim=-1) for part in in_parts(logits_PC, labels_P)]
+    return _norm(torch.cat(norms).where(is_given_P, 0.0)) / is_given_P.sum()
+
+
+def _errors(logits_PC: Tensor, labels_P: Tensor) -> Tensor:
+    """The gradient of each position's cross-entropy."""
+    errors_PC = logits_PC.softmax(-1, dtype=torch.float32)
+    if labels_P.is_floating_point():
+        return errors_PC.sub_(labels_P)
+    return errors_PC.scatter_add_(1, labels_P[:, None], errors_PC.new_full((len(labels_P), 1), -1.0))
+
+
+def _at_hidden(head_PC: HeadLogits, labels_P: Tensor) -> Tensor:
+    """The norm of that gradient at each position's hidden state."""
+    head_PC = head_PC.detach().requires_grad_()
+    with torch.enable_grad():
+        logits_PC = computed(head_PC)
+    errors_PC = _errors(logits_PC, labels_P).to(logits_PC.dtype)
+    (gradient_PH,) = torch.autograd.grad(logits_PC, head_PC.hidden, errors_PC)
+    norms_P: Tensor = torch.linalg.vector_norm(gradient_PH.float(), dim=-1)
+    return norms_P
