@@ -1,12 +1,12 @@
 """`price`: what each way costs a site in work and time, and the loss of the model that it saves, at real nodes.
 
-    python -m benchmarks price DATA JOB ... [SEED ...] [search]
+    python -m benchmarks price DATA JOB ... [WAY ...] [SEED ...] [search]
 
 The jobs `text`, `scarce`, `long` and `three` train the transformer of `versus_torchft`, and their DATA is a folder of
 .txt or .txt.xz files. `photos` trains the network of examples/cifar10.py on photos of 16 pixels, and its DATA is as for
 the benchmark `photos`. The seed is 0 by default. A way takes about a minute of one core for 1000 steps.
 
-The sites train in each of the job's `WAYS`, with an upload of 10 Mbit/s. Each also trains `alone`, from the same start
+The sites train in each of the job's `WAYS`, or in those that are named, with an upload of 10 Mbit/s. Each also trains `alone`, from the same start
 and on the same batches, and alone for `longer`: for as many steps as give it the work of the dearest way.
 All take the learning rate that suits a lone site. With the word `search`, a lone site only tries that rate, half of it
 and twice it, and gives its validation loss as the figure `price_tried`.
@@ -174,8 +174,8 @@ def main(arguments: list[str]) -> None:
         )
         return
     source, *words = arguments
-    if unknown := [word for word in words if word not in (*JOBS, "search") and not word.isdecimal()]:
-        raise UserError(f"{unknown[0]!r} is no seed, and none of {', '.join(JOBS)} and search")
+    if unknown := [word for word in words if word not in (*JOBS, *WAYS, "search") and not word.isdecimal()]:
+        raise UserError(f"{unknown[0]!r} is no seed, and none of {', '.join((*JOBS, *WAYS))} and search")
     names, seeds = [word for word in words if word in JOBS], [int(word) for word in words if word.isdecimal()]
     if len(kinds := {JOBS[name].is_text for name in names}) != 1:
         raise UserError(f"after the data, name jobs that are all on text or all on photos: {', '.join(JOBS)}")
@@ -184,7 +184,7 @@ def main(arguments: list[str]) -> None:
         if "search" in words:
             _search(rows, name, seed)
             continue
-        job = JOBS[name]
+        job = replace(JOBS[name], ways=tuple(word for word in words if word in WAYS) or JOBS[name].ways)
         on = f"{job.num_sites} sites, {job.num_steps} steps at a rate of {job.rate:g}, {job.num_rows} rows a site"
         for arm, each in measure(rows, job, seed):
             work, case = round(fmean(each["work"]), 4), f"{name}-{arm} seed {seed}"
