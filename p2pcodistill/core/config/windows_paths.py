@@ -10,7 +10,7 @@ from pathlib import Path
 from pydantic import BaseModel
 
 ADVICE = r"write paths with forward slashes, and C:\ as /mnt/c/"
-_ESCAPES = {"\b": r"\b", "\t": r"\t", "\n": r"\n", "\f": r"\f", "\r": r"\r"}
+_ESCAPES = str.maketrans({"\b": r"\b", "\t": r"\t", "\n": r"\n", "\f": r"\f", "\r": r"\r"})
 _UP_TO_ODD_NAME = re.compile(r".*[\\\b\t\n\f\r][^/]*", re.DOTALL)
 _FILE_NAME = re.compile(r"(?:--?[\w-]+=)?(?:[A-Za-z]:)?[\w./\b\t\n\f\r-]+\.[a-z]\w+")
 """Any text, such as an argument of a script, is taken for a path if it has this form."""
@@ -32,4 +32,4 @@ def windows_paths(
     ):
         odd = _UP_TO_ODD_NAME.match(str(value))
         if odd and not os.path.lexists(folder / odd[0]):
-            yield keys, str(value).translate(str.maketrans(_ESCAPES))
+            yield keys, str(value).translate(_ESCAPES)

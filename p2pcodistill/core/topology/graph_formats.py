@@ -60,9 +60,15 @@ def parse_node_link(text: str) -> Graph:
 
 def _by_id(links: list[dict[str, Any]], ids: list[Any], *, may_be_positions: bool) -> list[dict[str, Any]]:
     """`links` with ids at their ends, where networkx 1 and d3 have the positions of the nodes."""
+    known = set(map(repr, ids))  # networkx also writes lists
+
+    def plain(end: Any) -> Any:
+        """0 for 0.0 and "0", unless a node is called so."""
+        return int(float(end)) if repr(end) not in known and re.fullmatch(r"\d{1,9}(\.0)?", str(end)) else end
+
+    links = [link | {end: plain(link[end]) for end in ("source", "target")} for link in links]
     ends = [link[end] for link in links for end in ("source", "target")]
     are_positions = all(isinstance(end, int) and 0 <= end < len(ids) for end in ends)
-    known = set(map(repr, ids))  # networkx also writes lists
     are_ids = all(repr(end) in known for end in ends)
     if not are_positions or (are_ids and not may_be_positions):
         return links

@@ -268,3 +268,10 @@ def test_node_link_json_loads_whatever_it_says_of_the_graph_itself(tmp_path, att
     table = {"directed": True, "graph": attributes, "nodes": [{"id": "a"}, {"id": "b"}]}
     (file := tmp_path / "g.json").write_text(json.dumps(table | {"links": [{"source": 0, "target": 1}]}))
     assert read_graph_file(file).edges == (("a", "b", 1.0),)
+
+
+@pytest.mark.parametrize("kind", [float, str])
+def test_positions_of_nodes_may_have_a_point_or_quotes(tmp_path, kind):
+    table = {"directed": True, "nodes": ["a", "b"], "links": [{"source": kind(0), "target": kind(1)}]}
+    (file := tmp_path / "g.json").write_text(json.dumps(table))
+    assert read_graph_file(file).edges == (("a", "b", 1.0),)
