@@ -153,8 +153,7 @@ def _run_teacher(
     if foreign & own:
         raise ConfigError(
             "a copy of the model computes with the weights of the original, and so would its teachers: do not store "
-            "functions in the model that refer to its modules, such as a lambda or a compiled model.forward; methods and "
-            "torch.compile(model) are fine"
+            "functions in the model that refer to its modules, such as a lambda; methods are fine, also compiled ones"
         )
     if foreign:
         raise ConfigError(

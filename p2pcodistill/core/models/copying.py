@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import inspect
 import random
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from types import MappingProxyType
+from types import MappingProxyType, MethodType
 from typing import Any
 
 import numpy as np
@@ -52,8 +53,11 @@ def copy_frozen(
         common |= _packed_state(model, common)
         for parameter in merged_by_eval(model):
             common.pop(id(parameter), None)
+    # Lightning's note of how it has compiled a module.
+    memo |= {id(note): None for part in model.modules() if (note := vars(part).get("_compiler_ctx"))}
+    memo |= common | foreign | dict(replaced)
     try:
-        copied = copy.deepcopy(model, memo=memo | common | foreign | dict(replaced)).requires_grad_(False)
+        copied = copy.deepcopy(model, memo=memo).requires_grad_(False)
     except TypeError as error:  # "cannot pickle '_io.TextIOWrapper' object"
         raise ConfigError(
             f"the model cannot be copied for its teachers ({error}): keep files, loggers and locks out of it"
@@ -62,12 +66,25 @@ def copy_frozen(
         if id(hook) in foreign:
             del table[key]
     for part in copied.modules():
+        # Functions are not copied, so a compiled method would go on running the original.
+        for name, value in [*vars(part).items()]:
+            if (method := _compiled_method(value)) is not None and id(method.__self__) in memo:
+                vars(part)[name] = MethodType(method.__func__, memo[id(method.__self__)])
         # `transformers` adds hooks with the first pass, to return hidden states or router logits: let it do so again.
         vars(part).pop("_output_capturing_hooks_installed", None)
         # After copying, the weights are no longer in the single chunk that cuDNN asks for.
         if isinstance(part, nn.RNNBase) and not replaced:
             part.flatten_parameters()
     return copied
+
+
+def _compiled_method(value: object) -> MethodType | None:
+    """The method of which `value` is the compiled form, as after `model.forward = torch.compile(model.forward)`."""
+    if not inspect.isfunction(value) or not hasattr(value, "_torchdynamo_orig_callable"):
+        return None
+    from torch._dynamo.eval_frame import innermost_fn
+
+    return method if isinstance(method := innermost_fn(value), MethodType) else None
 
 
 def _packed_state(model: nn.Module, shared: Mapping[int, Any]) -> dict[int, Tensor]:

@@ -65,7 +65,7 @@ class Classifier(nn.Module):
 
 
 def replaced_forward() -> nn.Module:
-    """A model after `model.forward = torch.compile(model.forward)`."""
+    """A model whose `forward` is a function that refers to it."""
     model = nn.Linear(3, 4)
     original = model.forward
     model.forward = lambda inputs: original(inputs)  # type: ignore[method-assign, assignment]
