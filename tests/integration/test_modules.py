@@ -45,7 +45,10 @@ def test_a_module_beside_a_script_or_a_missing_one_is_refused():
 
 async def test_a_script_that_fails_on_rank_is_told_of_the_plain_launch(sites, monkeypatch):
     monkeypatch.setenv("WORLD_SIZE", "4")  # as a batch system may tell the node
-    (sites.folder / "train.py").write_text("import os\nassert not {'RANK', 'WORLD_SIZE'} & {*os.environ}")
+    monkeypatch.setenv("SLURM_NTASKS", "1")
+    (sites.folder / "train.py").write_text(
+        "import os\nassert not {'RANK', 'WORLD_SIZE', 'SLURM_NTASKS'} & {*os.environ}"
+    )
     (site,) = sites.make("berlin", peers=[], group={"script": "train.py", "max_restarts": 0})
     await site.start()
     assert await site.wait() != 0 and "group.launch=plain" in site.log()

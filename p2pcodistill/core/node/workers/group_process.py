@@ -54,6 +54,8 @@ _ALONE = {
 }
 """What torchrun would tell a single rank, without its port, and without its run's id: libraries that find one do not let a
 script start ranks of its own. This overrides whatever the node itself was told, for example by Slurm."""
+_OF_A_SLURM_TASK = ("SLURM_NTASKS", "SLURM_NPROCS", "SLURM_PROCID", "SLURM_LOCALID")
+"""These describe the node. A script that finds them takes itself for the only rank, and starts no others."""
 _GROUP_PORTS = range(24_000, 32_768)
 """Below those that the kernel picks from: it might give one of these to another connection while a script still imports."""
 MAX_LOG_BYTES = 32 << 20
@@ -107,7 +109,7 @@ class Group:
         ):  # which scripts with accelerate, or the trainer of transformers, do not find out
             environment.setdefault("ACCELERATE_USE_CPU", "true")
         if spec.group.launch == "plain":
-            for name in (*_ALONE, "MASTER_PORT", "TORCHELASTIC_RUN_ID"):
+            for name in (*_ALONE, *_OF_A_SLURM_TASK, "MASTER_PORT", "TORCHELASTIC_RUN_ID"):
                 environment.pop(name, None)
         elif spec.group.num_ranks == 1:
             environment |= _ALONE | {"MASTER_PORT": str(_free_port())}
