@@ -61,6 +61,9 @@ from p2pcodistill.federated.sums.summing import SumSetup, counted_rows
 MAX_OWN_MODEL_WEIGHTS = 500_000_000
 """With more trained weights, a site only makes an own model if its file asks for one: that adds hours on GPUs."""
 
+WEIGHT_FOLLOWS = float(1)
+"""This very object is the `weight` of a library's trainer that only sees its data later. It is no count of rows."""
+
 _UNWEIGHED = (
     "this site has the weight 1 in the global model, which is only right if all sites do and are of one size: pass join "
     "weight=, the number of training examples"
@@ -208,9 +211,15 @@ def join(
             num_tokens=num_tokens,
         )
     codistiller = cast("Codistiller", joined)  # `_Features.make` has made it
-    if codistiller.is_connected and (num_rows := counted_rows(weight)) is not None:
-        codistiller.report(RowsCounted(num_rows))
+    if weight is not WEIGHT_FOLLOWS:
+        record_rows(codistiller, weight)
     return codistiller if private is None else private.begin(codistiller)
+
+
+def record_rows(codistiller: Codistiller, num_rows: float | None) -> None:
+    """Put the number of training rows, if it is known, into the site's record of what has left. No peer is told."""
+    if codistiller.is_connected and (counted := counted_rows(num_rows)) is not None:
+        codistiller.report(RowsCounted(counted))
 
 
 def capacity_of(state: Snapshot, spec: CoreSpec) -> Capacity:

@@ -16,6 +16,7 @@
   training/          training checkpoints, from which restarted workers resume
     set-aside/       what training had left whenever it began again; only the user deletes this
   kept-model.safetensors  the result, for `p2pcodistill.load_weights`
+  exports.json       where a library's trainer has saved the result in its own format
   model.safetensors  the final model of a built-in task
   model/             the final model instead, if a pretrained one was fine-tuned: a folder for `from_pretrained`
   global-model.json  which contributions went into a global model; inside of model/ if there is that folder

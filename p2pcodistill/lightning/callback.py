@@ -7,13 +7,16 @@ import os
 from collections.abc import Mapping, Sized
 from typing import Any
 
+import torch
 from lightning.pytorch import Callback, LightningModule, Trainer
+from lightning.pytorch.plugins.environments import SLURMEnvironment
 from lightning.pytorch.utilities import CombinedLoader
 from torch import Tensor
 from torch.utils.data import SubsetRandomSampler
 
 from p2pcodistill.assembly.config import GROUP_SPEC_VARIABLE
-from p2pcodistill.assembly.joining import check_options, join
+from p2pcodistill.assembly.exports import forget_exports
+from p2pcodistill.assembly.joining import WEIGHT_FOLLOWS, check_options, join, record_rows
 from p2pcodistill.assembly.simulated import check_trial, held_out_of
 from p2pcodistill.assembly.this_site import read_simulation
 from p2pcodistill.assembly.updates import Updates, describe_site
@@ -27,7 +30,13 @@ from p2pcodistill.federated.codistiller import Codistiller, idle_codistiller
 from p2pcodistill.federated.own_model.events import OTHER_MODEL_TESTED
 from p2pcodistill.lightning.budget import Budget
 from p2pcodistill.lightning.checkpoints import Checkpoints
-from p2pcodistill.lightning.ending import end_training, on_trial, save_last, save_results, validate
+from p2pcodistill.lightning.ending import (
+    end_training,
+    on_trial,
+    save_at_stop,
+    save_results,
+    validate,
+)
 from p2pcodistill.lightning.length import updates_left
 from p2pcodistill.lightning.other_callbacks import Bracket
 from p2pcodistill.lightning.validation import ValidationLoss, logged_figures
@@ -82,8 +91,12 @@ class Codistillation(Callback):  # type: ignore[misc]
         self._can_validate = self._has_new_weights = False
         self._global_samples: dict[str, Tensor] = {}
         self._hidden = _hide_single_rank()
+        if GROUP_SPEC_VARIABLE in os.environ:
+            # The node has launched this script. Lightning would take the tasks of the node's job for the ranks.
+            SLURMEnvironment.detect = staticmethod(lambda: False)
 
     def setup(self, trainer: Trainer, pl_module: LightningModule, stage: str) -> None:
+        _require_all_devices(trainer)
         if trainer.world_size == 1:
             os.environ.update(self._hidden)
         # The tuner trains before `on_fit_start`, without any callbacks, and `validation_step` may call `loss`.
@@ -105,15 +118,16 @@ class Codistillation(Callback):  # type: ignore[misc]
 
     def on_fit_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         del pl_module.codistiller  # teachers are copies of the module
-        options: dict[str, Any] = {
-            "weight": 1.0,
-            **self._options,
-        }  # the real one follows when training begins
+        options: dict[str, Any] = {"weight": WEIGHT_FOLLOWS, **self._options}
+        if trainer.is_global_zero:
+            forget_exports()
         try:
             pl_module.codistiller = self._codistiller = join(pl_module, **options)
         except GroupError:
             _require_all_ranks(trainer)
             raise
+        if pl_module._compiler_ctx is not None:  # Dynamo would compile the bookkeeping anew for each step
+            vars(self._codistiller)["loss"] = torch.compiler.disable(self._codistiller.loss)  # type: ignore[no-untyped-call]
         self._codistiller.sums.num_rows = self._options.get("weight")
         if self._codistiller.has_budget:
             self._budget = Budget(trainer, self._codistiller)
@@ -137,8 +151,10 @@ class Codistillation(Callback):  # type: ignore[misc]
     def _begin(self, trainer: Trainer, codistiller: Codistiller) -> None:
         self._step = trainer.global_step
         self._checkpoints = Checkpoints(trainer, codistiller, self)
+        site = _site_of(trainer)
+        record_rows(codistiller, site["weight"])
         if codistiller.has_global_model:
-            describe_site(codistiller, _site_of(trainer), self._options)
+            describe_site(codistiller, site, self._options)
             module = trainer.lightning_module
             self._bracket = Bracket(
                 trainer,
@@ -170,7 +186,7 @@ class Codistillation(Callback):  # type: ignore[misc]
         if codistiller.stop_requested:
             end_training(trainer)
             if may_checkpoint(codistiller.context):
-                save_last(trainer)
+                save_at_stop(trainer, is_within_epoch=not (trainer.is_last_batch or _is_last_step(trainer)))
 
     def _log(self, trainer: Trainer, pl_module: LightningModule) -> None:
         codistiller = pl_module.codistiller
@@ -332,6 +348,16 @@ def _hide_single_rank() -> dict[str, str]:
     if GROUP_SPEC_VARIABLE not in os.environ or os.environ.get("WORLD_SIZE") != "1":
         return {}
     return {name: os.environ.pop(name) for name in ("LOCAL_RANK", "RANK") if name in os.environ}
+
+
+def _require_all_devices(trainer: Trainer) -> None:
+    """Raise ConfigError if, under a node, the trainer still expects Slurm to have launched a rank for each device."""
+    is_of_slurm = isinstance(getattr(trainer.strategy, "cluster_environment", None), SLURMEnvironment)
+    if is_of_slurm and GROUP_SPEC_VARIABLE in os.environ and trainer.num_devices > 1:
+        raise ConfigError(
+            f"Lightning expects Slurm to launch its {trainer.num_devices} ranks, but the node has launched the script: "
+            "create Codistillation before the Trainer, and pass that no SLURMEnvironment"
+        )
 
 
 def _require_all_ranks(trainer: Trainer) -> None:

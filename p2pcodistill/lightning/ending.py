@@ -17,6 +17,7 @@ from lightning.pytorch.loggers.logger import DummyLogger, Logger
 from lightning.pytorch.utilities import CombinedLoader
 from torch import Tensor
 
+from p2pcodistill.assembly.exports import note_export
 from p2pcodistill.core.runfolder import RECOMMENDATION_FILE
 from p2pcodistill.federated.codistiller import Codistiller, idle_codistiller
 from p2pcodistill.federated.global_model.description import describe_global_model
@@ -54,6 +55,8 @@ def save_results(trainer: Trainer, pl_module: LightningModule) -> None:
     save_last(trainer)
     if finished is not None:
         describe_global_model(path.parent, finished)
+    if trainer.is_global_zero:
+        note_export("kept", path, codistiller.num_steps)
     if not codistiller.own_model_share:
         return
     loop = _OwnLoop(trainer, pl_module, own_path)
@@ -66,6 +69,8 @@ def save_results(trainer: Trainer, pl_module: LightningModule) -> None:
     )
     if not codistiller.votes_to_stop():
         recommend_one(codistiller, own, loop.measure().loss, file, {OWN: own_path, GLOBAL: path})
+        if own is not None and trainer.is_global_zero:
+            note_export("own", own_path, codistiller.num_steps)
 
 
 class _OwnLoop:
@@ -211,6 +216,21 @@ def save_last(trainer: Trainer) -> None:
     if trainer.is_global_zero and path.is_symlink():
         path.unlink()
     trainer.save_checkpoint(path)
+
+
+def save_at_stop(trainer: Trainer, *, is_within_epoch: bool) -> None:
+    """On every rank: write the last checkpoint. Lightning takes a stop for the end of the epoch, so if it `is_within_epoch`,
+    no other may follow: training would resume from that without the rest of the epoch."""
+    path = str(last_checkpoint(trainer))
+    for saver in trainer.checkpoint_callbacks:
+        if not isinstance(saver, ModelCheckpoint):
+            continue
+        if saver is trainer.checkpoint_callback and saver.save_last:  # or it would go on with last-v1.ckpt
+            saver.last_model_path = saver.last_model_path or path
+        if is_within_epoch:
+            saver._last_global_step_saved = trainer.global_step
+            saver._last_checkpoint_saved = saver._last_checkpoint_saved or path
+    save_last(trainer)
 
 
 def last_checkpoint(trainer: Trainer) -> Path:

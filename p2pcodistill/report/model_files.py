@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from p2pcodistill.assembly.exports import read_exports
 from p2pcodistill.assembly.state import SiteState, read_state
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE, RunPaths
 from p2pcodistill.core.telemetry.state.site import whole
@@ -32,10 +33,22 @@ def model_lines(folder: Path, state: SiteState, entry: Mapping[str, Any] | None)
             yield "finish() changed the weights, so any file that the script saved before differs."
     elif has_gained and state.unsaved_model is None:
         yield "Use the run's model."
+    yield from _export_lines(read_exports(folder, kept.step if kept else state.step))
     if lone is not None and not (advice or has_gained):
         yield from file_lines("The lone model is in", Path(lone.path), folder, "alone")
     if state.consensus is not None:
         yield from file_lines("The consensus model is in", Path(state.consensus.path), folder, "consensus")
+
+
+def _export_lines(places: Mapping[str, Path]) -> Iterator[str]:
+    """The models in the formats of transformers or Lightning, which a colleague can load without p2pcodistill."""
+    names = {"kept": "The trainer has saved the run's model in", "own": "This site's own model is in"}
+    if "script" in places:  # unlike a checkpoint, it has nothing but the model
+        names = {"script": "The script has saved its model in", "own": names["own"]}
+    for which, words in names.items():
+        if (place := places.get(which)) is not None:
+            is_pretrained = any((place / name).is_file() for name in ("config.json", "adapter_config.json"))
+            yield f"{words} {_short(place)}{' (for from_pretrained)' if is_pretrained else ''}"
 
 
 def unsaved_lines(folder: Path, state: SiteState, run: str | None) -> Iterator[str]:

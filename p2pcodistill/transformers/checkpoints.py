@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import json
 import os
 import zipfile
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -51,11 +53,25 @@ def is_replaceable(checkpoint: Path, folder: Path, site: str | None) -> bool:
     """Whether `site` has written `checkpoint` into `folder` in this run, with the weights in one file. A trainer that has
     resumed may still name that of another training as its best, and a kill could leave a mix of old and new shards."""
     return (
-        (checkpoint / STATE_FILE).exists()
+        is_of_site(checkpoint, site)
         and checkpoint.parent.samefile(folder)
-        and load_state(checkpoint)["site"] == site
         and not any(checkpoint.glob("*.index.json"))
     )
+
+
+def is_of_site(checkpoint: Path, site: str | None) -> bool:
+    """Whether `site` has written `checkpoint` in this run."""
+    return (checkpoint / STATE_FILE).exists() and load_state(checkpoint)["site"] == site
+
+
+@contextlib.contextmanager
+def keeping_dtypes(model: torch.nn.Module) -> Iterator[None]:
+    """PEFT casts the adapters that it loads to float32, whatever the script has chosen, and the site has joined with."""
+    dtypes = {name: weight.dtype for name, weight in model.named_parameters()}
+    yield
+    for name, weight in model.named_parameters():
+        if weight.dtype != dtypes.get(name, weight.dtype):
+            weight.data = weight.data.to(dtypes[name])
 
 
 def load_codistiller(checkpoint: Path) -> dict[str, Any]:

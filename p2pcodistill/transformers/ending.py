@@ -6,10 +6,14 @@ import contextlib
 import itertools
 import math
 import os
+import shutil
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from transformers.trainer_utils import sort_checkpoints
+
+from p2pcodistill.assembly.exports import Export, note_export
 from p2pcodistill.assembly.this_site import read_simulation
 from p2pcodistill.core.files.foreign import move_aside
 from p2pcodistill.core.runfolder import RECOMMENDATION_FILE
@@ -28,7 +32,7 @@ from p2pcodistill.federated.own_model.own_training import (
     student_of,
 )
 from p2pcodistill.federated.own_model.recommendation import forget, forget_unless_for
-from p2pcodistill.transformers.checkpoints import is_replaceable
+from p2pcodistill.transformers.checkpoints import is_of_site, is_replaceable
 from p2pcodistill.transformers.logits import fit_to_copy
 from p2pcodistill.transformers.trials import on_trial
 
@@ -45,7 +49,7 @@ def end_training(trainer: Any) -> None:
     def evaluate() -> float:
         return float(trainer.evaluate().get(f"{trainer.evaluation_prefix}loss", math.inf))
 
-    if trainer.args.load_best_model_at_end and not codistiller.has_global_model:
+    if trainer.args.load_best_model_at_end and not (codistiller.has_global_model or trainer.is_cut_short):
         codistiller.publish(has_changed=True)
     # Outside of training, some evaluations leave the model in half precision.
     trainer.is_in_train = True
@@ -61,6 +65,10 @@ def end_training(trainer: Any) -> None:
             has_evaluated = codistiller.ending.has_changed or trainer.args.eval_strategy != "no"
             if codistiller.ending.has_changed:
                 _save_final_weights(trainer)
+            elif trainer.args.should_save and is_of_site(
+                kept := _kept_checkpoint(trainer), trainer.codistillation_site
+            ):
+                export(trainer, "kept", kept)
             # A simulation compares the final models.
             if can_evaluate and (
                 read_simulation() is not None or (has_evaluated and updates.lacks_final_loss())
@@ -68,8 +76,32 @@ def end_training(trainer: Any) -> None:
                 evaluate()
         with on_trial(trainer):
             updates.conclude()
+        if not codistiller.stop_requested:
+            _keep_only_the_best(trainer)
     finally:
         trainer.is_in_train = False
+
+
+def export(trainer: Any, which: Export, folder: Path) -> None:
+    """Have the node's last screen name this `folder`, unless it only has the shards of FSDP2."""
+    if trainer.codistillation_site and trainer.is_world_process_zero() and any(folder.rglob("*.safetensors")):
+        note_export(which, folder, trainer.codistiller.num_steps)
+
+
+def _kept_checkpoint(trainer: Any) -> Path:
+    """The one that has, or would have, the weights with which the trainer's own loop has ended."""
+    if trainer.args.load_best_model_at_end and (best := trainer.state.best_model_checkpoint):
+        return Path(best)
+    return Path(trainer.args.output_dir, f"checkpoint-{trainer.state.global_step}")
+
+
+def _keep_only_the_best(trainer: Any) -> None:
+    """What `save_total_limit=1` means at the end of training."""
+    args, best = trainer.args, trainer.state.best_model_checkpoint
+    if args.should_save and best and args.save_total_limit == 1:
+        for checkpoint in sort_checkpoints(args.output_dir):
+            if not Path(checkpoint).samefile(best):
+                shutil.rmtree(checkpoint, ignore_errors=True)
 
 
 def _save_final_weights(trainer: Any) -> None:
@@ -79,13 +111,16 @@ def _save_final_weights(trainer: Any) -> None:
     if args.save_strategy == "no" or not may_checkpoint(context):
         return
     last = Path(args.output_dir, f"checkpoint-{trainer.state.global_step}")
-    checkpoint = Path(best) if args.load_best_model_at_end and best else last
+    checkpoint = _kept_checkpoint(trainer)
     # The mean was chosen by the loss, and may be worse by another metric.
     is_by_loss = (
         f"eval_{str(args.metric_for_best_model).removeprefix('eval_')}" == f"{trainer.evaluation_prefix}loss"
     )
     may_replace = (is_by_loss or not best or Path(best) != checkpoint) and not trainer.is_fsdp_enabled
-    may_replace = may_replace and is_replaceable(checkpoint, last.parent, trainer.codistillation_site)
+    is_doomed = best and args.save_total_limit == 1 and Path(best) != checkpoint  # see `_keep_only_the_best`
+    may_replace = (
+        may_replace and not is_doomed and is_replaceable(checkpoint, last.parent, trainer.codistillation_site)
+    )
     if context.ranks.broadcast_object(may_replace):
         _save_as(trainer, staged := last.with_name("_final-weights"))
         if args.should_save:
@@ -93,6 +128,7 @@ def _save_final_weights(trainer: Any) -> None:
                 os.renames(file, checkpoint / file.relative_to(staged))  # the folder goes with its last file
             if is_replaceable(last, last.parent, trainer.codistillation_site):
                 trainer.save_codistiller(last)  # a restart from there takes no second mean
+        export(trainer, "kept", checkpoint)
     else:
         folder = last.with_name(f"{'_' if args.push_to_hub else ''}{FINAL_MODEL_FOLDER}")
         if args.should_save and folder.exists() and not (folder / _OWN_MARK).exists():
@@ -103,6 +139,7 @@ def _save_final_weights(trainer: Any) -> None:
         if args.should_save:
             (folder / _OWN_MARK).touch()
         context.warn(f"no checkpoint has the final weights: load {folder}", topic="checkpoint")
+        export(trainer, "kept", folder)
     context.ranks.barrier()  # the script may load it on any rank
 
 
@@ -121,6 +158,7 @@ def _end_at_home(trainer: Any, global_loss: float) -> None:
         return
     # The script only saves the global model when `train` returns, which an error or the end of the job may prevent.
     _save_as(trainer, global_folder, codistiller.global_model)
+    export(trainer, "kept", global_folder)
     own = make_own_model(
         codistiller,
         _OwnLoop(trainer, folder),
@@ -130,6 +168,8 @@ def _end_at_home(trainer: Any, global_loss: float) -> None:
     )
     if not codistiller.votes_to_stop():
         recommend_one(codistiller, own, global_loss, file, {OWN: folder})
+        if own is not None:
+            export(trainer, "own", folder)
 
 
 def _save_as(trainer: Any, folder: Path, finished: GlobalModelFinished | None = None) -> None:

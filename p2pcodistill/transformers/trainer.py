@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import copy
+import functools
 import os
 import weakref
 from collections.abc import Mapping, Sized
@@ -20,8 +21,10 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState
+from transformers.trainer_utils import has_length
 
-from p2pcodistill.assembly.joining import check_options, find_site, join
+from p2pcodistill.assembly.exports import forget_exports
+from p2pcodistill.assembly.joining import WEIGHT_FOLLOWS, check_options, find_site, join, record_rows
 from p2pcodistill.assembly.simulated import check_trial, held_out_of
 from p2pcodistill.assembly.updates import Updates, describe_site
 from p2pcodistill.assembly.validation_sample import ValidationSample, mean_loss
@@ -39,18 +42,21 @@ from p2pcodistill.transformers.budget import ENDLESS, Budget, TokenCount
 from p2pcodistill.transformers.checkpoints import (
     STATE_FILE,
     choose_checkpoint,
+    keeping_dtypes,
     load_codistiller,
+    load_state,
     lock,
     save_state,
 )
 from p2pcodistill.transformers.classes import classes_of
 from p2pcodistill.transformers.comparison import Comparison, Step, answer
-from p2pcodistill.transformers.ending import end_training
+from p2pcodistill.transformers.ending import end_training, export
 from p2pcodistill.transformers.head import TrainerHead
 from p2pcodistill.transformers.label_shift import correction, count_classes, has_plain_loss, is_classifier
 from p2pcodistill.transformers.logits import depends_on, fit_to_copy, inner_model, observed
+from p2pcodistill.transformers.rates import Rates
 from p2pcodistill.transformers.sigterm import protect_workers, replace_jit_checkpoint
-from p2pcodistill.transformers.trials import copied, past_wrappers
+from p2pcodistill.transformers.trials import copied, past_wrappers, replaced
 
 
 def codistil(
@@ -127,14 +133,27 @@ def _join(trainer: Trainer, options: Mapping[str, Any]) -> Codistiller:
     model, tokenizer = trainer.model, getattr(trainer.processing_class, "tokenizer", trainer.processing_class)
     vocabulary = tokenizer.get_vocab() if hasattr(tokenizer, "get_vocab") else None
     classes = classes_of(getattr(inner_model(model), "config", None))
-    # The real weight follows when training begins.
-
-    known: dict[str, Any] = {"forward": answer, "classes": classes, "vocabulary": vocabulary, "weight": 1.0}
+    known: dict[str, Any] = {
+        "forward": answer,
+        "classes": classes,
+        "vocabulary": vocabulary,
+        "weight": WEIGHT_FOLLOWS,
+    }
     with fit_to_copy(model):
         joined = join(model, **known | {name: value for name, value in options.items() if value is not None})
     rows = trainer.train_dataset
     joined.sums.num_rows = options.get("weight") or (len(rows) if isinstance(rows, Sized) else None)
     return joined
+
+
+def _num_rows(data: Any) -> int | None:
+    """None for data without a length. sentence-transformers also takes a dict of several sets."""
+    parts = [*data.values()] if isinstance(data, dict) and all(map(_is_data_set, data.values())) else [data]
+    return sum(map(len, parts)) if all(map(has_length, parts)) else None
+
+
+def _is_data_set(value: object) -> bool:
+    return hasattr(value, "column_names")
 
 
 class _CodistillingTrainer(Trainer):  # type: ignore[misc]
@@ -155,13 +174,14 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         self.codistillation_site, self._head = site, head
         self._comparison, self._has_plain_loss = comparison, has_plain_loss
         self._checkpoint: Path | None = None
-        self._has_trained = self.is_trying_weights = self._resumes_unasked = False
+        self._has_trained = self._has_ended = self.is_trying_weights = self._resumes_unasked = False
         self.own_model: OwnModel | None = None
         """While the site's own model is made, after the global one."""
         self._divides: bool | None = None  # the label loss by the number of labels in the update
         self._distillation_losses: list[Tensor] = []
         self._tokens = TokenCount()
         self._budget: Budget | None = None
+        self._rates: Rates | None = None
         self._num_planned_epochs = 0
         self._sample = ValidationSample(self._first_eval_loader)
         self.add_callback(_Steps(self))
@@ -195,6 +215,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
                 self._head.fit(self.codistiller)
             output = super().train(checkpoint, *args, **kwargs)
             end_training(self)
+            self._has_ended = not self.is_cut_short
         finally:
             if self._budget is not None:
                 self._budget.release()
@@ -202,16 +223,44 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
                 self._codistiller.close()
         return output
 
+    def create_scheduler(self, *args: Any, **kwargs: Any) -> Any:
+        """Remember the script's learning rates, before a checkpoint overwrites them."""
+        scheduler = super().create_scheduler(*args, **kwargs)
+        if self._rates is None and self.codistillation_site:
+            self._rates = Rates(self)
+        return scheduler
+
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
-        """A checkpoint that the script has not asked for must not override a corrected learning rate."""
-        scheduler: Any = getattr(self.lr_scheduler, "scheduler", self.lr_scheduler)
-        peaks = [*getattr(scheduler, "base_lrs", ())] if self._resumes_unasked else []
-        super()._load_optimizer_and_scheduler(checkpoint)
-        for index, peak in enumerate(peaks):
-            if (loaded := scheduler.base_lrs[index]) != peak:
-                group = scheduler.optimizer.param_groups[index]
-                group["lr"] = group["lr"] * peak / loaded if loaded else peak
-                group["initial_lr"] = scheduler.base_lrs[index] = peak
+        load = functools.partial(super()._load_optimizer_and_scheduler, checkpoint)
+        if self._rates is None or checkpoint is None:
+            load()
+            return
+        saved = load_state(Path(checkpoint)).get("rates", {}) if Path(checkpoint, STATE_FILE).exists() else {}
+        if not self._rates.resume(load, saved, is_asked=not self._resumes_unasked):
+            warn(
+                f"{checkpoint} has no optimizer, as with save_only_model, so its moments begin anew; the schedule goes on "
+                f"at step {self.state.global_step}"
+            )
+
+    def _load_from_checkpoint(self, *args: Any, **kwargs: Any) -> None:
+        with keeping_dtypes(self.model):
+            super()._load_from_checkpoint(*args, **kwargs)
+
+    def _save_checkpoint(self, *args: Any, **kwargs: Any) -> None:
+        """The checkpoint of a stop is there to resume from, so it has the optimizer, unless the trainer cannot save that."""
+        is_whole = self.is_cut_short and not getattr(self, "is_distributed_loading_by_transformers", False)
+        with replaced(self.args, save_only_model=self.args.save_only_model and not is_whole):
+            super()._save_checkpoint(*args, **kwargs)
+
+    def _finalize_training(self, *args: Any, **kwargs: Any) -> Any:
+        """The trainer would delete its last checkpoint in favour of the best, although a stop or the ending may need it."""
+        with replaced(self.args, save_total_limit=None):
+            return super()._finalize_training(*args, **kwargs)
+
+    @property
+    def is_cut_short(self) -> bool:
+        """Whether a stop ends the training before its last step, which the trainer itself takes for the end."""
+        return self.codistiller.stop_requested and self.state.global_step < self.state.max_steps
 
     def set_initial_training_values(self, *args: Any, **kwargs: Any) -> Any:
         """Only a budget ends the epochs of a run that has one. With FSDP2, it is not yet known whether it has."""
@@ -254,8 +303,9 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
     def _load_best_model(self) -> None:
         if self.codistiller.has_global_model:
             warn("load_best_model_at_end is disregarded: all sites end with the global model")
-        else:
-            super()._load_best_model()
+        elif not self.is_cut_short:
+            with keeping_dtypes(self.model):
+                super()._load_best_model()
 
     @property
     def evaluation_prefix(self) -> str:
@@ -342,6 +392,8 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         finished = None if self._codistiller is None else self._codistiller.global_model
         if finished is not None and not _internal_call and self.args.should_save:
             describe_global_model(Path(output_dir or self.args.output_dir), finished)
+        if not _internal_call and self._has_ended:
+            export(self, "script", Path(output_dir or self.args.output_dir))
         if _internal_call and output_dir is not None:
             self.save_codistiller(Path(output_dir))
 
@@ -355,6 +407,8 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
                 "site": self.codistillation_site,
                 "codistiller": self.codistiller.state_dict(sharded=is_split),
             }
+            if self._rates is not None:
+                state["rates"] = self._rates.state_dict()
             if is_split:
                 state["num_ranks"] = self.args.world_size
             save_state(checkpoint, state, self.args.process_index if is_split else 0)
@@ -397,6 +451,9 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         if self.codistiller.has_global_model and not hasattr(self, "codistilled_updates"):
             self._describe_site()
         if self.codistiller.is_connected:
+            record_rows(self.codistiller, _num_rows(self.train_dataset))
+            if self.is_world_process_zero():
+                forget_exports()
             replace_jit_checkpoint(self)
             preemption.listen()
         self._restore_codistiller()
@@ -452,7 +509,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         """Tell the global model what the trainer only knows by now, unless the script has said it."""
         given, exchanging = self._join_options, self.codistiller.exchanging
         known = {"optimizer": _LiveOptimizer(self), "num_steps": self.state.max_steps}
-        known["weight"] = len(self.train_dataset) if isinstance(self.train_dataset, Sized) else None
+        known["weight"] = _num_rows(self.train_dataset)
         has_classes = given.get("outputs") in (None, "classes") and "class_counts" not in given
         if has_classes and exchanging is not None and exchanging.wants_class_counts:
             known["class_counts"] = count_classes(self, is_plain=self._has_plain_loss)

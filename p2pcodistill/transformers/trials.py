@@ -17,14 +17,14 @@ def on_trial(trainer: Any) -> Iterator[None]:
     """Within this context, the trainer evaluates without its callbacks, which log or even save the model that they see,
     and with a history that is then dropped."""
     with contextlib.ExitStack() as stack:
-        stack.enter_context(_replaced(trainer, is_trying_weights=True))
-        stack.enter_context(_replaced(trainer.callback_handler, callbacks=[]))
-        stack.enter_context(_replaced(trainer.state, log_history=[*trainer.state.log_history]))
+        stack.enter_context(replaced(trainer, is_trying_weights=True))
+        stack.enter_context(replaced(trainer.callback_handler, callbacks=[]))
+        stack.enter_context(replaced(trainer.state, log_history=[*trainer.state.log_history]))
         # The evaluators of sentence-transformers write into the model's card and into files by themselves.
         if hasattr(card := getattr(trainer.model, "model_card_data", None), "training_logs"):
-            stack.enter_context(_replaced(card, eval_results_dict={}, training_logs=[]))
+            stack.enter_context(replaced(card, eval_results_dict={}, training_logs=[]))
             for evaluator in _with_parts(getattr(trainer, "evaluator", None)):
-                stack.enter_context(_replaced(evaluator, write_csv=False, write_predictions=False))
+                stack.enter_context(replaced(evaluator, write_csv=False, write_predictions=False))
         yield
 
 
@@ -40,12 +40,13 @@ def past_wrappers(wrapped: nn.Module) -> Iterator[None]:
     """Within this context, a call of `wrapped` goes straight to the model. A loss may hold the wrapper of DDP, which would
     take a further call for a part of the update, and wait for the other ranks."""
     model = unwrap(wrapped)
-    with contextlib.nullcontext() if model is wrapped else _replaced(wrapped, forward=model.__call__):
+    with contextlib.nullcontext() if model is wrapped else replaced(wrapped, forward=model.__call__):
         yield
 
 
 @contextlib.contextmanager
-def _replaced(holder: object, **attributes: Any) -> Iterator[None]:
+def replaced(holder: object, **attributes: Any) -> Iterator[None]:
+    """Within this context, `holder` has these attributes."""
     before = {name: vars(holder)[name] for name in attributes.keys() & vars(holder).keys()}
     vars(holder).update(attributes)
     try:

@@ -11,6 +11,7 @@ import pytest
 import torch
 from core.codistill.scripted import EACH_STEP, ScriptedExchange, reference_of
 from lightning.pytorch.callbacks import GradientAccumulationScheduler, LambdaCallback
+from lightning.pytorch.plugins.environments import SLURMEnvironment
 from lightning.pytorch.tuner import Tuner
 from torch import Tensor, nn
 from torch.nn import functional
@@ -230,12 +231,22 @@ def test_lightning_starts_its_own_ranks_unless_the_node_has(
     world_size: str, starts_ranks: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told = {GROUP_SPEC_VARIABLE: "group.json", "LOCAL_RANK": "0", "RANK": "0", "WORLD_SIZE": world_size}
+    told |= {"SLURM_NTASKS": "1", "SLURM_JOB_NAME": "p2pcodistill"}
+    told |= dict.fromkeys(("SLURM_PROCID", "SLURM_LOCALID", "SLURM_NODEID"), "0")
+    monkeypatch.setattr(
+        SLURMEnvironment, "detect", vars(SLURMEnvironment)["detect"]
+    )  # so that it is put back
     monkeypatch.setattr(os, "environ", os.environ | told)
     callback = integration.Codistillation()
     trainer = make_trainer(ScriptedExchange(), tmp_path, monkeypatch, callback, devices=2, strategy="ddp")
     assert trainer.strategy.cluster_environment.creates_processes_externally != starts_ranks
     fit(ScriptedExchange(), tmp_path, monkeypatch, callback, max_steps=1)
     assert os.environ["LOCAL_RANK"] == "0", "a script with one rank finds it again"
+    told = {"devices": 2, "strategy": "ddp", "plugins": SLURMEnvironment()}
+    with pytest.raises(ConfigError, match="no SLURMEnvironment"):
+        callback.setup(
+            make_trainer(ScriptedExchange(), tmp_path, monkeypatch, callback, **told), Classifier(), "fit"
+        )
 
 
 @pytest.mark.parametrize(("num_ranks", "advice"), [("2", "devices=2 "), ("4", "devices=2, num_nodes=2 ")])

@@ -7,7 +7,9 @@ from pathlib import Path
 
 import pytest
 
+from p2pcodistill.assembly.exports import EXPORTS_FILE, note_export
 from p2pcodistill.assembly.state import SiteState, read_state
+from p2pcodistill.core.config.site import RUN_FOLDER_VARIABLE
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.federated.cross_site.events import ConsensusSaved
@@ -61,3 +63,24 @@ def test_no_line_is_offered_that_cannot_load_the_model(tmp_path, task):
     RunPaths(tmp_path).model.touch()
     told = " ".join(task_model_lines(tmp_path, SiteState(), task))
     assert RunPaths(tmp_path).model.name in told and ("load_model" in told) == (task != "custom")
+
+
+def test_the_folders_of_a_trainer_are_named_while_they_are_those_of_the_run(tmp_path, monkeypatch):
+    def named(step: int = 5) -> list[str]:
+        state = SiteState(kept_model=ModelSaved(step, str(tmp_path / "run/kept")))
+        return [line.partition(" in ")[2] for line in model_lines(tmp_path / "run", state, None)][2:]
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv(RUN_FOLDER_VARIABLE, "run")
+    for name in ("run/out/checkpoint-5", "run/out/own-model", "shared"):
+        Path(name).mkdir(parents=True)
+    Path("shared/config.json").touch()
+    stored = '{"version": 1, "step": 5, "paths": {"kept": "out/checkpoint-5", "own": "out/own-model"}}'
+    Path("run", EXPORTS_FILE).write_text(stored)
+    assert named() == ["run/out/checkpoint-5", "run/out/own-model"] and not named(step=9)
+    note_export("script", Path("shared"), 5)
+    assert named() == ["shared (for from_pretrained)", "run/out/own-model"]
+    shutil.rmtree("shared")
+    assert named()[0] == "run/out/checkpoint-5"
+    Path("run", EXPORTS_FILE).write_text(stored[:30])
+    assert not named()

@@ -34,7 +34,7 @@ class TaskDescribed(Event):
 
 @dataclass(frozen=True, slots=True)
 class RowsCounted(Event):
-    """The site's frames come from `num_rows` training rows, which is the `weight` given to `join`."""
+    """The site's frames come from `num_rows` training rows, by a trainer's data or the `weight` given to `join`."""
 
     name: ClassVar[str] = "rows-counted"
     num_rows: int
