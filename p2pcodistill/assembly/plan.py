@@ -33,7 +33,7 @@ from p2pcodistill.core.files.private import FOLDER_MODE
 from p2pcodistill.core.gossip.handshake import MismatchAdvice
 from p2pcodistill.core.group.program import digest_script
 from p2pcodistill.core.node.plan import CorePlan, WorkersDescription
-from p2pcodistill.core.runfolder import CONFIG_FILE, RunFolder, RunPaths, stage_of
+from p2pcodistill.core.runfolder import CONFIG_FILE, RunFolder, RunPaths, has_learnt, stage_of
 from p2pcodistill.core.topology.flooded import FloodedTopology
 from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.errors import ConfigError, RunFolderError
@@ -276,7 +276,11 @@ class SitePlan(CorePlan[NodeConfig]):
             "head_from_sums": False,
         }
         tolerance["may_change"] += [f"training.{key}" for key in _INTERVALS]
-        tolerance["may_change"] += ["rollback", "checkpoint", "withdrawals"]
+        tolerance["may_change"] += ["rollback", "checkpoint", "withdrawals", "task.may_differ"]
+        if config.task.name == "table" and not has_learnt(
+            self.run_folder
+        ):  # it may have stopped at unlike codes
+            tolerance["may_change"].append("task.format")
         if config.global_model is not None or not config.has_own_training:
             # The reference loop deals its data anew, and the state of a global model fits any number.
             tolerance["may_change"].append("group.num_ranks")

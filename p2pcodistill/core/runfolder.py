@@ -73,16 +73,21 @@ _SAVED_MODELS = ("model", "model.safetensors", KEPT_MODEL_FILE, GLOBAL_MODEL_FIL
 _OF_A_BEGUN_RUN = (*_SAVED_MODELS, "training/step-*[1-9]*", "training/added-*", "checkpoints/*")
 _OF_A_START = ("training/*", "vocabulary.json", "token-ids", "classes-from-label2id")
 """What the workers may derive from their settings before the first step."""
+_KNOWN_BY = {
+    "start-files": ("paths.json",),
+    "data-frames": ("lock",),
+    _TRAINING: (f"step-{'[0-9]' * 8}", "added-*", "attempts.json"),
+    "store": ("manifests",),
+}
+"""Folders that are made before the node starts, or come from a backup, and what shows that they are a run's."""
 _WRITTEN = (
     *_SAVED_MODELS,
-    *(_TRAINING, BASELINE_FOLDER, "store", "outbox", "checkpoints/*.part", "cross-site", "token-ids", "link"),
+    *(*_KNOWN_BY, BASELINE_FOLDER, "outbox", "checkpoints/*.part", "cross-site", "token-ids", "link"),
     *(EVENTS_FILE, "group.json", "group*.log", "group-*", "model*.part", "earlier-model.safetensors"),
     *(START_FILE, CONSENSUS_FILE, RECOMMENDATION_FILE, PREDICTIONS_FILE, f"own-{PREDICTIONS_FILE}"),
     *("vocabulary.json", "evaluation.json", "site-intercepts.json", "table1.csv", "table1.html"),
 )
 """What a run replaces, moves or deletes in its folder."""
-_WRITTEN_FIRST = {"start-files": "paths.json", "data-frames": "lock"}
-"""The same, but these folders are made before the node starts. Each is known by a file in it."""
 _FIRST_EVENT = re.compile(rb'{"event":"[\w-]+","time_unix_s":')
 _OF_A_LONGER_RUN = ("members", "stage", "task.data", "task.held_out", "training.num_steps")
 _FORMER_DEFAULTS = {"task.max_tokens": 256}
@@ -132,8 +137,10 @@ def require_own(path: Path, written: Collection[str] = _WRITTEN) -> None:
         if _FIRST_EVENT.match(log.readline(100)):
             return
     if not ((path / CONFIG_FILE).exists() or ((path / "lock").is_file() and (path / _TRAINING).is_dir())):
-        unknown = [name for name, mark in _WRITTEN_FIRST.items() if not (path / name / mark).exists()]
-        require_room(path, [*written, *unknown])
+        known = {
+            name for name, marks in _KNOWN_BY.items() for mark in marks if any(path.glob(f"{name}/{mark}"))
+        }
+        require_room(path, {*written} - known)
 
 
 def is_locked(path: Path) -> bool:
@@ -146,6 +153,11 @@ def is_locked(path: Path) -> bool:
     except OSError:  # there is none, or its file system has no locks, which the start will say
         return False
     return False
+
+
+def has_learnt(path: Path) -> bool:
+    """Whether the run folder `path` has a model, or a checkpoint of one."""
+    return any(any(path.glob(pattern)) for pattern in (*_SAVED_MODELS, "training/step-*", "checkpoints/*"))
 
 
 def is_bound(path: Path) -> bool:

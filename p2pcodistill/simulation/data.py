@@ -173,6 +173,7 @@ def split_scenario_text(scenario: ScenarioConfig, task: LanguageModelConfig) -> 
             num_shards=1,
             max_shard_bytes=data.max_held_out_bytes,
             max_held_out_bytes=0,
+            is_trained=False,
         )
         held_out = given.shard_documents[0]
     shards = tuple(_well_formed(shard, has_pieces) for shard in shards)

@@ -60,7 +60,7 @@ def apply_threshold(options: argparse.Namespace, model: SavedModel) -> tuple[flo
                 raise DataError(f"no such file or folder: {path}")
         if options.validation:
             with noted_warnings() as warnings:
-                probabilities_NK, labels_N, _ = model.labelled_outputs(
+                probabilities_NK, labels_N, *_ = model.labelled_outputs(
                     options.validation, lambda _num_rows: None
                 )
         else:

@@ -105,6 +105,8 @@ def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
     keys["format"] = table_format.model_dump(mode="json", exclude_unset=True, include=_OF_VALUES)
     if "pictures_folder" in type(task).model_fields:  # paths of pictures start from the table's folder
         keys.setdefault("pictures_folder", str(Path(data[0]).absolute().parent))
+    if task.name == "table":  # all rows come from one table, and only predictions count
+        keys.setdefault("may_differ", ["*"])
     scenario = _scenario(sites, folder, tables | {"task": keys}, config, seeds=comparison.seeds)
     scenario |= {key: file[key] for key in OF_A_SCENARIO if file.get(key)}
     path = folder / "scenario.toml"

@@ -9,13 +9,17 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+import numpy as np
+from numpy.typing import NDArray
+
 from p2pcodistill.assembly.config.tasks import TextClassificationConfig
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.docstrings import read_docstrings
 from p2pcodistill.training.data.labels import ClassFinder
 from p2pcodistill.training.data.left_out import LeftOutRows
+from p2pcodistill.training.data.overlap import copied_texts, rows_without, shared
 from p2pcodistill.training.data.tables import open_table, table_files
-from p2pcodistill.training.data.validation import group_key, key_of, warn_of_overlap
+from p2pcodistill.training.data.validation import group_key, key_of
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,11 +51,12 @@ class RowKeys:
     texts: array[int] = field(default_factory=lambda: array("Q"))
     groups: array[int] = field(default_factory=lambda: array("Q"))
 
-    def warn_of_overlap(self, held_out: RowKeys, config: TextClassificationConfig) -> None:
-        """Log a warning if texts or groups that are `held_out` are also among these."""
-        source = ", ".join(map(str, config.held_out))
-        warn_of_overlap(self.texts, held_out.texts, source)
-        warn_of_overlap(self.groups, held_out.groups, source, by=config.group_column)
+    def rows_without(self, held_out: RowKeys, config: TextClassificationConfig) -> NDArray[np.int64]:
+        """The indices of these rows, without those whose text or group is `held_out`. Raises DataError if none is left."""
+        rows = np.arange(len(self.texts))
+        if self.groups:
+            rows = rows_without(shared(self.groups, held_out.groups), config.held_out, by=config.group_column)
+        return rows[rows_without(copied_texts(np.asarray(self.texts)[rows], held_out.texts), config.held_out)]
 
 
 def read_labelled_texts(

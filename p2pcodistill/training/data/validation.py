@@ -5,12 +5,11 @@ from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Collection, Hashable, Iterable, Sequence
+from collections.abc import Hashable, Sequence
 from typing import TYPE_CHECKING
 
 from p2pcodistill.assembly.config.tasks.table_format import category_of
-from p2pcodistill.core.diagnostics import warn
-from p2pcodistill.errors import DataError, escaped
+from p2pcodistill.errors import DataError
 
 if TYPE_CHECKING:
     import numpy as np
@@ -98,21 +97,3 @@ def sample_of_classes(labels: Sequence[Hashable], max_rows: int | None) -> list[
         chosen += (rows[index * len(rows) // count] for index in range(count))
         num_left -= len(rows)
     return sorted(chosen)
-
-
-def warn_of_overlap(
-    train_keys: Iterable[int], held_out_keys: Collection[int], source: object, *, by: str | None = None
-) -> int:
-    """Log a warning if held-out rows of `source` are also trained on, and return how many are.
-
-    The keys are those of the rows' contents, or of their groups in the column `by`.
-    """
-    common = set(held_out_keys).intersection(train_keys) if held_out_keys else set()
-    num_common = sum(key in common for key in held_out_keys) if common else 0
-    if num_common:
-        warn(
-            f"{escaped(str(source))}: {num_common} of {len(held_out_keys)} held-out rows "
-            f"{'are also trained on' if by is None else f'have a {by!r} that is also trained on'}, so the held-out "
-            "figure will be too good: remove them from one side"
-        )
-    return num_common

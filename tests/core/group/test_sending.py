@@ -244,7 +244,7 @@ def test_a_full_disk_skips_the_snapshot_and_begins_a_new_chain(
     TornFile.num_faults = 0
 
     def open_torn(*given, **options):
-        return TornFile(open(*given, **options), 20)
+        return TornFile(open(*given, **options), 20)  # noqa: PTH123
 
     with monkeypatch.context() as patch:
         patch.setattr("p2pcodistill.core.group.machine.open", open_torn, raising=False)

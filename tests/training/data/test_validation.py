@@ -13,6 +13,8 @@ from helpers.wording import Naming
 
 from p2pcodistill.assembly.config.tasks import LanguageModelConfig, TextClassificationConfig
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.data.kept_split import SPLIT_FILE, KeptSplit
+from p2pcodistill.training.data.overlap import copies_beyond_chance
 from p2pcodistill.training.data.validation import group_key, key_of, sample_of_classes, split_validation
 from p2pcodistill.training.tasks.language_model.site_text import load_site_text
 from p2pcodistill.training.tasks.text_classification.check import check_data
@@ -94,13 +96,48 @@ def test_only_a_sorted_file_is_not_taken_from_its_start(tmp_path: Path) -> None:
     assert split_texts(config)[1].texts == [*"01234567"]
 
 
-def test_held_out_rows_that_are_trained_on_are_warned_of(
+def test_held_out_texts_and_their_patients_are_not_trained_on(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     data, test = notes(tmp_path / "a.csv", range(8)), notes(tmp_path / "b.csv", range(7, 10))
     check_data(configure(data, held_out=(test,), group_column="patient"), batch_size=1, num_ranks=1)
-    assert "4 of 12 held-out rows are also trained on" in caplog.text
-    assert caplog.text == Naming("4 of 12", "'patient'", "trained on")
-    caplog.clear()
-    load_site_text(LanguageModelConfig(data=(data,), held_out=(test,)))
-    assert "4 of 12 held-out rows are also trained on" in caplog.text
+    assert caplog.text == Naming("4 of the 32", "'patient'", "not trained on")
+    for group in ("patient", None):
+        train, held_out, _ = split_texts(configure(data, held_out=(test,), group_column=group))
+        assert len(train.texts) == 28 and {*train.texts}.isdisjoint(held_out.texts)
+    text = load_site_text(LanguageModelConfig(data=(data,), held_out=(test,)))
+    assert len(text.train_documents) == 28 and {*text.train_documents}.isdisjoint(text.held_out_documents)
+    with pytest.raises(DataError, match=r"all rows of task\.data are held out"):
+        split_texts(configure(data, held_out=(notes(tmp_path / "c.csv", range(8)),)))
+
+
+@pytest.mark.parametrize("num_values", [100, 1000, 10_000])
+def test_only_more_equal_rows_than_chance_gives_are_copies(num_values: int) -> None:
+    for seed in range(50):
+        train, fresh = np.split(np.random.default_rng(seed).integers(num_values, size=450), [300])
+        assert not copies_beyond_chance(train, fresh).any()
+        if num_values > 100:
+            assert sorted(train[copies_beyond_chance(train, train[:150])]) == sorted(train[:150])
+
+
+@pytest.mark.parametrize("group", ["patient", None])
+def test_rows_stay_on_their_side_while_a_file_grows(tmp_path: Path, group: str | None) -> None:
+    kept, trained, held = KeptSplit(tmp_path), set(), set()
+    for size in (16, 16, 23, 40, 90):
+        config = configure(notes(tmp_path / "a.csv", range(size)), group_column=group)
+        train, held_out, _ = split_texts(config, kept)
+        assert held <= {*held_out.texts} and split_texts(config, kept)[1] == held_out
+        trained, held = trained | {*train.texts}, {*held_out.texts}
+        assert trained.isdisjoint(held) and len(trained | held) == 4 * size
+        (tmp_path / "step-00000001").mkdir(exist_ok=True)
+    assert len(held) > 20 and held != {*split_texts(config)[1].texts}
+
+
+def test_a_stored_split_is_read_and_a_damaged_one_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "step-00000001").mkdir()
+    stored = Path(__file__).with_name("stored-split.safetensors").read_bytes()
+    (tmp_path / SPLIT_FILE).write_bytes(stored)
+    assert KeptSplit(tmp_path).held_out(range(10), np.array([0, 9])).tolist() == [3, 9]
+    (tmp_path / SPLIT_FILE).write_bytes(stored[:-3])
+    with pytest.raises(DataError, match="damaged"):
+        KeptSplit(tmp_path).held_out(range(10), np.array([0]))

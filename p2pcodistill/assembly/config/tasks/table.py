@@ -32,7 +32,7 @@ class TableConfig(DataSource):
     local_keys = frozenset(
         {
             *("label_column", "time_column", "exposure_column", "features", "ignored_columns"),
-            *("group_column", "format", "shard_by", "max_examples", "max_held_out_examples"),
+            *("group_column", "format", "shard_by", "max_examples", "max_held_out_examples", "may_differ"),
         }
     )
 
@@ -53,6 +53,9 @@ class TableConfig(DataSource):
     scales: dict[str, tuple[FiniteFloat, PositiveFloat]] = Field(default_factory=dict)
     """Columns of numbers, each with a rough mean and standard deviation: `{ age = [55, 10] }`. For the others, these are
     measured, and the other sites see them. The label may be listed, too."""
+    may_differ: tuple[str, ...] = ()
+    """Columns whose codes, units and categories are right, however unlike they are at the sites or in new data; `["*"]`:
+    all. For an exact fit, all sites list the same."""
     hidden_sizes: tuple[PositiveInt, ...] = ()
     """Widths of the hidden layers, such as `[64, 64]` for many thousand rows; empty: logistic or linear regression."""
     family: Literal["gaussian", "binomial", "multinomial", "poisson", "cox"] | None = None
@@ -116,6 +119,10 @@ class TableConfig(DataSource):
             "complete_cases": self.complete_cases,
         }
         return [f"task.{key}" for key in is_used if is_used[key]]
+
+    def lets_differ(self, column: str) -> bool:
+        """Whether `may_differ` lists this column."""
+        return "*" in self.may_differ or simplified(column) in map(simplified, self.may_differ)
 
     def refuse_exact_keys(self, why: str) -> None:
         """Raise ConfigError if any is in use, although there is no exact fit for this reason."""

@@ -11,7 +11,8 @@ import torch
 
 from p2pcodistill.assembly.config.tasks.chat import ChatConfig
 from p2pcodistill.core.diagnostics import warn
-from p2pcodistill.metrics.intervals import bootstrap
+from p2pcodistill.metrics.clusters import score_groups
+from p2pcodistill.metrics.intervals import Array, bootstrap
 from p2pcodistill.metrics.scores import Scores
 from p2pcodistill.training.data.batches import row_batches
 from p2pcodistill.training.data.tables import table_files
@@ -50,18 +51,21 @@ class SavedChatModel:
             totals.append(judge(Answerer(self._network), tokenized.encode(batch), self._device).totals_N3)
             advance(len(batch))
         tokenized.finish(self._config.format.max_missing_share)
-        totals_N3 = np.concatenate(totals)
-        metrics = {
-            "loss": bootstrap(totals_N3, lambda sums: sums[0] / sums[2]),
-            "perplexity": bootstrap(totals_N3, lambda sums: perplexity(sums[0] / sums[2])),
-            "token_accuracy": bootstrap(totals_N3, lambda sums: sums[1] / sums[2]),
-        }
         notes = ["These say how well the model predicts the given answers, not whether its own are true."]
         if tokenized.num_cut:
             notes.append(
                 f"{tokenized.num_cut} chats are cut after {self._template.max_tokens} tokens (task.max_tokens)."
             )
-        return Scores(len(totals_N3), metrics, notes=tuple(notes))
+
+        def score(totals_N3: Array) -> Scores:
+            metrics = {
+                "loss": bootstrap(totals_N3, lambda sums: sums[0] / sums[2]),
+                "perplexity": bootstrap(totals_N3, lambda sums: perplexity(sums[0] / sums[2])),
+                "token_accuracy": bootstrap(totals_N3, lambda sums: sums[1] / sums[2]),
+            }
+            return Scores(len(totals_N3), metrics, notes=tuple(notes))
+
+        return score_groups(score, [np.concatenate(totals)], tokenized.keys, self._config.group_column)
 
     def predict(self, data: Sequence[Path]) -> Iterator[Predicted]:
         """See `SavedModel`. `prediction` is the answer to a row's last question, by greedy decoding."""

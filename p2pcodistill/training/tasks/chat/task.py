@@ -12,6 +12,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.tasks.chat import ChatConfig
+from p2pcodistill.training.data.kept_split import KeptSplit
 from p2pcodistill.training.tasks.base import Evaluation
 from p2pcodistill.training.tasks.chat.chats import read_chats
 from p2pcodistill.training.tasks.chat.template import ChatTemplate, TokenizedChats
@@ -54,7 +55,7 @@ class ChatTask(SequenceTask):
         """Read the site's chats and the model's tokenizer. Raises DataError and ConfigError, which say what to change."""
         assert isinstance(spec.task, ChatConfig)
         self._config = config = spec.task
-        parts = split_site(config, lambda paths: read_chats(paths, config))
+        parts = split_site(config, lambda paths: read_chats(paths, config), KeptSplit(spec.training_folder))
         self._template = template = ChatTemplate(config.pretrained, config, config.chat_template)
         sequences, keys, num_cut = [], [], 0
         for part in parts:

@@ -11,7 +11,13 @@ import numpy as np
 from p2pcodistill.assembly.config.tasks.fine_tuning import SequenceTaskConfig
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.examples import half_of, split_examples, spread_evenly
-from p2pcodistill.training.data.validation import split_validation, warn_of_overlap
+from p2pcodistill.training.data.kept_split import NEW_SPLIT, KeptSplit
+from p2pcodistill.training.data.overlap import (
+    copied_texts,
+    rows_without,
+    shared,
+)
+from p2pcodistill.training.data.validation import split_validation
 
 
 class Keyed(Protocol):
@@ -26,14 +32,21 @@ _Example = TypeVar("_Example", bound=Keyed)
 
 
 def split_site(
-    config: SequenceTaskConfig, read: Callable[[Sequence[Path]], Iterable[_Example]]
+    config: SequenceTaskConfig,
+    read: Callable[[Sequence[Path]], Iterable[_Example]],
+    split: KeptSplit = NEW_SPLIT,
 ) -> tuple[list[_Example], list[_Example]]:
     """The examples to train on, and those to evaluate on: those of `held_out`, or else one in eight. Raises DataError."""
     train = list(read(config.data))
     held_out = list(read(config.held_out)) if config.held_out else []
+    keys = np.array([each.key for each in train], np.uint64)
+    if held_out:
+        is_copy_N = (shared if config.group_column else copied_texts)(keys, [each.key for each in held_out])
+        train = [train[index] for index in rows_without(is_copy_N, config.held_out, by=config.group_column)]
     try:
         if not held_out:
-            parts = split_validation([each.key for each in train], max_rows=config.max_held_out_examples)
+            apart = split.held_out(keys, split_validation(keys, max_rows=config.max_held_out_examples)[1])
+            parts = np.delete(np.arange(len(train)), apart), apart
             train, held_out = ([train[index] for index in part] for part in parts)
         own = split_examples(
             len(train),
@@ -49,6 +62,5 @@ def split_site(
     train = [train[index] for index in own.train]
     chosen = spread_evenly(config.max_held_out_examples or len(held_out), len(held_out))
     held_out = [held_out[index] for index in chosen.tolist()]
-    trained, held = ([each.key for each in part] for part in (train, held_out))
-    warn_of_overlap(trained, held, ", ".join(map(str, config.held_out)), by=config.group_column)
+    held = [each.key for each in held_out]
     return train, [held_out[index] for index in half_of(len(held_out), config.held_out_half, held)]

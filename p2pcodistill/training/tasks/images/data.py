@@ -8,12 +8,13 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol, TypeAlias
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from PIL import Image
 from torch import Tensor
 
@@ -29,8 +30,11 @@ from p2pcodistill.training.data.examples import (
 )
 from p2pcodistill.training.data.folders import portable_name
 from p2pcodistill.training.data.hub import HubSource, load_hub_dataset
+from p2pcodistill.training.data.kept_split import NEW_SPLIT, KeptSplit
+from p2pcodistill.training.data.overlap import rows_without
+from p2pcodistill.training.data.overlap import shared as shared_keys
 from p2pcodistill.training.data.tables import is_table
-from p2pcodistill.training.data.validation import split_validation, warn_of_overlap
+from p2pcodistill.training.data.validation import key_of, split_validation
 from p2pcodistill.training.tasks.images.pictures import (
     MAX_EDGE_PIXELS,
     MAX_PICTURE_FILE_BYTES,
@@ -128,7 +132,11 @@ class ImagesInPlace:
 
 
 def load_site_images(
-    task: ImagesConfig, format: PictureFormat | None = None, *, may_hold: bool = True
+    task: ImagesConfig,
+    format: PictureFormat | None = None,
+    *,
+    may_hold: bool = True,
+    split: KeptSplit = NEW_SPLIT,
 ) -> SiteImages:
     """Load the images of one site as `task` describes, or in the `format` of a pretrained model.
 
@@ -144,7 +152,7 @@ def load_site_images(
     sources = [open_source(entry, task) for entry in distinct_entries(task.data)] or [digits()]
     held_out_sources = [open_source(entry, task) for entry in distinct_entries(task.held_out)]
     class_names = _class_names(task, [*sources, *held_out_sources])
-    train, held_out, shared = _choose_images(task, sources, held_out_sources, class_names)
+    train, held_out, shared = _choose_images(task, sources, held_out_sources, class_names, split)
     wanted = format or _common_format(task, [*sources, *held_out_sources])
     num_classes = len(class_names) if task.multi_label else None
     may_hold = may_hold and format is None
@@ -186,6 +194,7 @@ def _choose_images(
     sources: Sequence[PictureSource],
     held_out_sources: Sequence[PictureSource],
     class_names: Sequence[str],
+    kept: KeptSplit,
 ) -> tuple[list[_Example], list[_Example], list[_Example]]:
     """What a site trains on, what it is evaluated on, and what all sites know."""
     examples = _examples(sources, class_names)
@@ -194,7 +203,11 @@ def _choose_images(
         raise DataError(
             f"{where}: all images belong to one class: add others, or list the classes of all sites in task.classes"
         )
-    split = _split(task, examples, keeps_held_out=not held_out_sources)
+    given = _examples(held_out_sources, class_names) if held_out_sources else []
+    if held_keys := _identities(given):
+        is_copy_N = shared_keys(_keys_of(examples), held_keys)
+        examples = [examples[index] for index in rows_without(is_copy_N, task.held_out, by=task.group_column)]
+    split = _split(task, examples, None if held_out_sources else kept)
     train, held_out, shared = (
         [examples[index] for index in part] for part in (split.train, split.held_out, split.shared)
     )
@@ -203,48 +216,64 @@ def _choose_images(
         pictures = [(source, index, 0) for source in known for index in range(len(source.labels))]
         shared = pictures[: task.shared.max_examples]
     if held_out_sources:
-        examples = _examples(held_out_sources, class_names)
         chosen = split_examples(
-            len(examples),
+            len(given),
             shards=(),
             num_shards=1,
             max_shard_examples=task.max_held_out_examples,
             max_held_out_examples=None,
             keeps_held_out=False,
         )
-        held_out = [examples[index] for index in chosen.train]
-    place = ", ".join(source.place for source in held_out_sources or sources)
-    warn_of_overlap(_identities(train), _identities(held_out), place, by=task.group_column)
+        held_out = [given[index] for index in chosen.train]
     groups = _identities(held_out) if task.group_column else []
     half = half_of(len(held_out), task.held_out_half, groups if len(groups) == len(held_out) else None)
     return train, [held_out[index] for index in half], shared
 
 
-def _split(task: ImagesConfig, examples: Sequence[_Example], *, keeps_held_out: bool) -> ExampleSplit:
-    labels_N = np.array([label for _, _, label in examples])
-    rest, by_group = np.arange(len(examples)), None
-    if task.group_column and keeps_held_out:
+def _split(task: ImagesConfig, examples: Sequence[_Example], kept: KeptSplit | None) -> ExampleSplit:
+    """Without `kept`, nothing is held out."""
+    labels_N, rest = np.array([label for _, _, label in examples]), np.arange(len(examples))
+
+    def split_of(rows: NDArray[np.int64], *, keeps_held_out: bool) -> ExampleSplit:
+        split = split_examples(
+            len(rows),
+            shards=task.shards,
+            num_shards=task.num_shards,
+            max_shard_examples=task.max_examples,
+            max_held_out_examples=task.max_held_out_examples,
+            keeps_held_out=keeps_held_out,
+            held_out_share=_HELD_OUT_SHARE,
+            labels=labels_N[rows] if task.shard_by == "label" else None,
+            max_shared_examples=task.max_set_aside,
+        )
+        return ExampleSplit(rows[split.train], rows[split.held_out], rows[split.shared])
+
+    if kept is None:
+        return split_of(rest, keeps_held_out=False)
+    if task.group_column:
         if len(identities := _identities(examples)) < len(examples):
             raise DataError(
                 "task.group_column is for tables of pictures: list only tables in task.data, or remove it"
             )
-        rest, by_group = split_validation(
-            identities, labels_N, share=1 / _HELD_OUT_SHARE, max_rows=task.max_held_out_examples
+        share, max_rows = 1 / _HELD_OUT_SHARE, task.max_held_out_examples
+        held_out = kept.held_out(
+            identities, split_validation(identities, labels_N, share=share, max_rows=max_rows)[1]
         )
-    split = split_examples(
-        len(rest),
-        shards=task.shards,
-        num_shards=task.num_shards,
-        max_shard_examples=task.max_examples,
-        max_held_out_examples=task.max_held_out_examples,
-        keeps_held_out=keeps_held_out and by_group is None,
-        held_out_share=_HELD_OUT_SHARE,
-        labels=labels_N[rest] if task.shard_by == "label" else None,
-        max_shared_examples=task.max_set_aside,
-    )
-    return ExampleSplit(
-        rest[split.train], split.held_out if by_group is None else by_group, rest[split.shared]
-    )
+    else:
+        split = split_of(rest, keeps_held_out=True)
+        if np.array_equal(held_out := kept.held_out(_keys_of(examples), split.held_out), split.held_out):
+            return split
+    return replace(split_of(np.delete(rest, held_out), keeps_held_out=False), held_out=held_out)
+
+
+def _keys_of(examples: Sequence[_Example]) -> list[int]:
+    """A source is known by its last name, so that it may be moved."""
+    return [
+        key_of(f"{source.place.rpartition('/')[2]} {source.keys[index]}")
+        if source.identities is None
+        else source.identities[index]
+        for source, index, _ in examples
+    ]
 
 
 def _identities(examples: Sequence[_Example]) -> list[int]:

@@ -6,6 +6,7 @@ Axes of arrays: N images, B of a batch, K classes.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from torch import Tensor, nn
 from p2pcodistill.assembly.config.tasks import ImagesConfig
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.metrics.classification import score_classes, score_labels
+from p2pcodistill.metrics.clusters import score_groups
 from p2pcodistill.metrics.scores import Scores
 from p2pcodistill.training.data.batches import row_batches
 from p2pcodistill.training.data.folders import portable_name
@@ -58,7 +60,10 @@ class SavedImageClassifier:
             probabilities.append(self._probabilities(labelled.images.read(indices_B)))
             advance(len(indices_B))
         score = score_labels if self._config.multi_label else score_classes
-        return score(np.concatenate(probabilities), labelled.labels_N.numpy(), self.classes)
+        columns = np.concatenate(probabilities), labelled.labels_N.numpy()
+        return score_groups(
+            partial(score, classes=self.classes), columns, labelled.groups, self._config.group_column
+        )
 
     def predict(self, data: Sequence[Path]) -> Iterator[Predicted]:
         """See `SavedModel`. An entry is a picture, a folder with pictures at any depth, or what the task trains on."""

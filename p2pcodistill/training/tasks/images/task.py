@@ -20,6 +20,7 @@ from p2pcodistill.assembly.config.tasks import ImagesConfig
 from p2pcodistill.core.strategies.shared_examples import Shared
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.training.data.examples import spread_evenly
+from p2pcodistill.training.data.kept_split import KeptSplit
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.training.tasks.device import to_device
 from p2pcodistill.training.tasks.images.batches import BatchesAhead, ImageBatches
@@ -68,13 +69,13 @@ class ImagesTask:
         """Read the site's images. Raises DataError if something is wrong with them, ConfigError for batches of one image."""
         assert isinstance(spec.task, ImagesConfig)
         self._config, self._device = spec.task, device
-        self._normalised = Normaliser(spec.task, device)
+        self._normalised, self._split = Normaliser(spec.task, device), KeptSplit(spec.training_folder)
         if spec.task.pretrained is not None:
             self._images = self._prepare_fine_tuning(spec.task.pretrained, spec.training, num_ranks)
         elif spec.training.batch_size < 2:
             raise ConfigError("training.batch_size is 1, but batch norm needs at least 2 images: raise it")
         else:
-            self._images = load_site_images(spec.task)
+            self._images = load_site_images(spec.task, split=self._split)
         self.labels_N, self.held_out_labels_N = self._images.train.labels_N, self._images.held_out.labels_N
         self.num_examples = len(self.labels_N)
         self.num_held_out, self.groups = len(self._images.held_out.labels_N), self._images.train.groups
@@ -109,7 +110,7 @@ class ImagesTask:
 
     def _prepare_fine_tuning(self, name: str, training: TrainingConfig, num_ranks: int) -> SiteImages:
         preprocessing = Preprocessing(name, self._config)
-        images = load_site_images(self._config, preprocessing.format)
+        images = load_site_images(self._config, preprocessing.format, split=self._split)
         num_passes = training.num_steps * training.step_batch_size * num_ranks / len(images.train.labels_N)
         size = f"the model sees {images.format.width} x {images.format.height} pixels"
         passes = f"{steps_in_words(training)} read each image {num_passes:.1f} times"

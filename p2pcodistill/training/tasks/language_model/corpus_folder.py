@@ -49,8 +49,10 @@ _MAX_POINTER_BYTES = 1024
 _MAX_STATE_BYTES = 1 << 24
 VALIDATION_WORDS = frozenset({"val", "valid", "validation"})
 HELD_OUT_WORDS = VALIDATION_WORDS | {"test"}
-_DOUBTFUL_WORDS = frozenset({"eval", "dev", "heldout", "holdout", "removed", "excluded", "unshuffled"})
+_OTHER_SPLIT_WORDS = frozenset({"eval", "dev", "heldout", "holdout"})
+_DOUBTFUL_WORDS = _OTHER_SPLIT_WORDS | {"removed", "excluded", "unshuffled"}
 """Other names of validation data, and datatrove's for what its filters reject, and for shards before they are merged."""
+FOR_TESTS = "for validation or tests; name it to train on it"
 
 
 def list_corpus(path: Path, *, without: Collection[str] = ()) -> tuple[list[Path], dict[Path, str]]:
@@ -105,6 +107,13 @@ def _converted_beside_text(files: Sequence[Path], *, has_metadata: bool) -> dict
 def words_in(file: Path, root: Path) -> frozenset[str]:
     """The words in the path of `file` below `root`, which may name its split."""
     return frozenset(re.findall("[a-z]+", str(file.relative_to(root)).lower()))
+
+
+def beside_training(words: Mapping[Path, frozenset[str]]) -> set[Path]:
+    """The files that are named for validation or tests, by the `words` in their names, if all others are for training."""
+    apart = {file for file in words if words[file] & (HELD_OUT_WORDS | _OTHER_SPLIT_WORDS)}
+    rest = words.keys() - apart
+    return apart if rest and all(words[file] & {"train", "training"} for file in rest) else set()
 
 
 def warn_of_doubtful(words: Mapping[Path, frozenset[str]]) -> None:

@@ -3,21 +3,23 @@ Hugging Face data sets."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
+from types import MappingProxyType
 
 from p2pcodistill.assembly.config.tasks import LanguageModelConfig, is_hub_source
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat
-from p2pcodistill.core.diagnostics import warn
-from p2pcodistill.errors import ConfigError, DataError, escaped
-from p2pcodistill.training.data.left_out import LeftOutRows, describe_left_out, warn_of_left_out
+from p2pcodistill.errors import ConfigError, DataError
+from p2pcodistill.training.data.left_out import LeftOutRows, warn_of_left_out
+from p2pcodistill.training.data.overlap import copied_texts, rows_without
 from p2pcodistill.training.data.plain_text import holds_rows, is_documentation, text_size, why_not_text
 from p2pcodistill.training.data.tables import Table, open_table, table_files, tables_among
-from p2pcodistill.training.data.validation import key_of, warn_of_overlap
+from p2pcodistill.training.data.validation import key_of
 from p2pcodistill.training.tasks.language_model.corpus_folder import (
-    HELD_OUT_WORDS,
+    FOR_TESTS,
+    beside_training,
     is_named_as_shard,
     list_corpus,
     warn_of_doubtful,
@@ -70,21 +72,23 @@ def split_corpus(
     shard_by: ShardBy = "hash",
     format: TableFormat | None = None,
     group_column: str | None = None,
+    is_trained: bool = True,
 ) -> TextSplit:
     """Split text into held-out text and shards. `paths` are files or `hf:` data sets; empty: the standard library.
 
-    The text of tables is that in `text_column`, and rows with one value in `group_column` stay together. Raises DataError
-    for text that is missing or too short, for a mixture of files and data sets, and for data sets and tables that are to be
-    split by path.
+    The text of tables is that in `text_column`, and rows with one value in `group_column` stay together. Of text that
+    `is_trained` on, a folder's splits for validation and tests are left out. Raises DataError for text that is missing or
+    too short, for a mixture of files and data sets, and for data sets and tables that are to be split by path.
     """
     is_hub = comes_from_hub(paths)
+    apart = _other_splits(paths) if is_trained else {}
     if is_hub or are_tables(paths, format):
         if shard_by == "path":
             raise DataError(f"{paths[0]}: data sets have no paths to split by: remove data.shard_by")
         return split_stream(
             hub_documents(paths, text_column)
             if is_hub
-            else table_documents(paths, text_column, format, group_column),
+            else table_documents(paths, text_column, format, group_column, apart),
             ", ".join(map(str, paths)),
             num_shards=num_shards,
             max_shard_bytes=max_shard_bytes,
@@ -92,9 +96,9 @@ def split_corpus(
             held_out_share=None if is_hub else _HELD_OUT_SHARE_OF_TABLES,
         )
     files, left_out = find_text(paths) if paths else (standard_library_files(), {})
-    warn_of_left_out(", ".join(map(str, paths)), left_out)
+    warn_of_left_out(", ".join(map(str, paths)), left_out | apart)
     return split_text(
-        files,
+        [file for file in files if file not in apart],
         num_shards=num_shards,
         max_shard_bytes=max_shard_bytes,
         max_held_out_bytes=max_held_out_bytes,
@@ -149,6 +153,7 @@ def _load_whole(paths: Sequence[Path], task: LanguageModelConfig, *, max_bytes: 
         max_shard_bytes=max_bytes,
         max_held_out_bytes=0,
         format=task.format,
+        is_trained=paths != task.held_out,
     )
     return _separated(split.shard_documents[0], task)
 
@@ -175,12 +180,12 @@ def load_site_text(task: LanguageModelConfig) -> SiteText:
         format=task.format,
         group_column=task.group_column,
     )
-    _warn_of_splits(task.data)
     train = tuple(document for shard in shards for document in split.shard_documents[shard])
     held_out = load_held_out(task) if task.held_out else _separated(split.held_out_documents, task)
     train = _separated(train, task)
     if task.held_out:
-        warn_of_overlap(map(key_of, train), [*map(key_of, held_out)], ", ".join(map(str, task.held_out)))
+        is_copy_N = copied_texts([*map(key_of, train)], [*map(key_of, held_out)])
+        train = tuple(train[index] for index in rows_without(is_copy_N, task.held_out))
     return SiteText(train, held_out)
 
 
@@ -273,18 +278,16 @@ def text_tables(paths: Sequence[Path]) -> tuple[list[Path], dict[Path, str]]:
     return table_files(tables), {file: why for file, why in left_out.items() if file not in named}
 
 
-def _warn_of_splits(paths: Sequence[Path]) -> None:
-    """Say so if a folder has a split for validation or tests beside one for training, as C4 has."""
+def _other_splits(paths: Sequence[Path]) -> dict[Path, str]:
+    """The files of folders that have splits for validation or tests beside one for training, as C4 has, each with why it is
+    left out. Elsewhere, such words may mean anything, as in a folder of source code."""
+    found: dict[Path, str] = {}
     for path in filter(Path.is_dir, paths):
-        words = {file: words_in(file, path) for file in list_corpus(path)[0]}
-        apart = {file: "named for validation or tests" for file in words if words[file] & HELD_OUT_WORDS}
-        rest = words.keys() - apart
-        warn_of_doubtful({file: words[file] for file in rest if is_named_as_shard(file)})
-        if apart and rest and all("train" in words[file] or is_documentation(file) for file in rest):
-            warn(
-                f"all splits in {escaped(str(path))} are trained on, also {escaped(describe_left_out(apart))}: to keep "
-                "them apart, list only the training files in task.data"
-            )
+        words = {file: words_in(file, path) for file in list_corpus(path)[0] if not is_documentation(file)}
+        apart = beside_training(words)
+        warn_of_doubtful({file: words[file] for file in words.keys() - apart if is_named_as_shard(file)})
+        found |= dict.fromkeys(sorted(apart - {*paths}), FOR_TESTS)
+    return found
 
 
 def open_texts(path: Path, text_column: str, format: TableFormat | None, group_column: str | None) -> Table:
@@ -312,17 +315,21 @@ def _holds_chats(path: Path, format: TableFormat | None) -> bool:
 
 
 def table_documents(
-    paths: Sequence[Path], text_column: str, format: TableFormat | None, group_column: str | None
+    paths: Sequence[Path],
+    text_column: str,
+    format: TableFormat | None,
+    group_column: str | None,
+    apart: Mapping[Path, str] = MappingProxyType({}),
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield each row's document after what decides its part: its group, or else its text as the file has it.
 
-    Rows that lack a value are left out and counted. Raises DataError.
+    Rows that lack a value are left out and counted, and so are the files `apart`. Raises DataError.
     """
     left_out, num_kept = LeftOutRows(format or TableFormat()), 0
     columns = [text_column] if group_column is None else [text_column, group_column]
     tables, other_files = text_tables(paths)
-    warn_of_left_out(", ".join(map(str, paths)), other_files)
-    for path in tables:
+    warn_of_left_out(", ".join(map(str, paths)), {**other_files, **apart})
+    for path in (table for table in tables if table not in apart):
         table = open_texts(path, text_column, format, group_column)
         for row, values in table.rows(columns):
             text = table.as_written(values[0], row, text_column)

@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.core.diagnostics import warn
-from p2pcodistill.errors import escaped
+from p2pcodistill.errors import DataError, escaped
 from p2pcodistill.training.tasks.table.categories import trained_answer, trained_code
 from p2pcodistill.training.tasks.table.drift import Drift
 from p2pcodistill.training.tasks.table.features import Features
@@ -35,10 +35,11 @@ class Trained:
 
 
 class Comparison:
-    """Collects warnings while an `Encoder` reads."""
+    """Collects warnings while an `Encoder` reads. Raises DataError for a file whose codes are not those of training."""
 
     def __init__(self, features: Features, config: TableConfig, trained: Trained) -> None:
         self._trained, self._names = trained, list(features.numbers)
+        self._lets_differ = config.lets_differ
         has_label = not config.classes and trained.moments_3M.shape[1] > len(self._names)
         self._label = simplified(config.label_column) if has_label else None
         self._drift: Drift | None = None
@@ -103,8 +104,13 @@ class Comparison:
         self._num_unknown.clear()
 
     def _end_sources(self) -> None:
-        if self._drift is not None:
-            first, *more = self._sources
-            source = escaped(f"{first} and {len(more)} more" if more else str(first))
-            self._warnings |= dict.fromkeys(f"{source}: {warning}" for warning in self._drift.warnings())
-        self._drift, self._sources = None, []
+        drift, sources, self._drift, self._sources = self._drift, self._sources, None, []
+        if drift is not None:
+            source = f"{sources[0]} and {len(sources) - 1} more" if sources[1:] else str(sources[0])
+            for name, (found, trained) in drift.other_codes():
+                if not self._lets_differ(name):
+                    raise DataError(
+                        f"{source}: {name!r} has the codes {found}, but had {trained} in training: recode it, map them in "
+                        "task.format.values, or if they are right, list the column in task.may_differ"
+                    )
+            self._warnings |= dict.fromkeys(f"{escaped(source)}: {warning}" for warning in drift.warnings())

@@ -16,7 +16,14 @@ from numpy.typing import NDArray
 from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.examples import half_of, split_examples, spread_evenly
-from p2pcodistill.training.data.validation import VALIDATION_SHARE, split_validation, warn_of_overlap
+from p2pcodistill.training.data.kept_split import NEW_SPLIT, KeptSplit
+from p2pcodistill.training.data.overlap import (
+    MIN_DISTINCT_SHARE,
+    copies_beyond_chance,
+    rows_without,
+    shared,
+)
+from p2pcodistill.training.data.validation import VALIDATION_SHARE, split_validation
 from p2pcodistill.training.tasks.table.encoding import Encoder, Floats, LabelledRows
 from p2pcodistill.training.tasks.table.features import Features
 from p2pcodistill.training.tasks.table.screening import LeftOut
@@ -24,8 +31,7 @@ from p2pcodistill.training.tasks.table.sources import labelled_tables
 
 _MIXED_SHARE = 10
 _SAMPLE_ROWS = 100_000
-_MIN_DISTINCT_SHARE = 0.25
-"""If fewer rows are distinct, the table has few and coarse columns, and equal rows are no copies of each other."""
+_COMPARED_ROWS, _MIN_UNIQUE_ROWS, _MIN_UNIQUE_COLUMNS = 10_000, 200, 4
 _MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
 
 
@@ -65,7 +71,9 @@ class SiteRows:
     """What of the site's data is not in `rows`."""
 
 
-def load_site_rows(config: TableConfig, features: Features, *, is_exact: bool = False) -> SiteRows:
+def load_site_rows(
+    config: TableConfig, features: Features, *, is_exact: bool = False, split: KeptSplit = NEW_SPLIT
+) -> SiteRows:
     """Read and split the rows. Without `held_out`, one in eight is held out, from each class, and with all its copies or the
     rest of its group. With `is_exact`, numbers are in float64. Raises DataError, which names the file and the fix."""
     encoder = Encoder(features, config, is_exact=is_exact)
@@ -77,21 +85,24 @@ def load_site_rows(config: TableConfig, features: Features, *, is_exact: bool = 
             f"{source}: {config.label_column!r} has only one or two values, so it is a class: list them in task.classes"
         )
     sample = keys_N[spread_evenly(_SAMPLE_ROWS, len(rows)).numpy()]
-    tells_apart = bool(config.group_column) or len(np.unique(sample)) >= _MIN_DISTINCT_SHARE * len(sample)
+    tells_apart = bool(config.group_column) or len(np.unique(sample)) >= MIN_DISTINCT_SHARE * len(sample)
+    plain_keys_N = keys_N if config.held_out else None
     if not tells_apart:
         keys_N = _mixed(np.add(keys_N, np.arange(len(rows), dtype=np.uint64)))
     is_trained_N = np.ones(len(rows), bool)
-    if config.held_out:
+    if plain_keys_N is not None:
         given, given_keys_N = _read(config.held_out, config, features, encoder)
         chosen = spread_evenly(config.max_held_out_examples, len(given)).numpy()
         held_out, held_out_keys_N = given.take(chosen), given_keys_N[chosen]
-        if tells_apart:
-            common = given_keys_N[np.isin(given_keys_N, keys_N, kind="sort")].tolist()
-            warn_of_overlap(
-                common, given_keys_N.tolist(), ", ".join(map(str, config.held_out)), by=config.group_column
+        is_copy_N = shared(plain_keys_N, given_keys_N)
+        if is_copy_N.any() and not (config.group_column or _are_unique(rows, plain_keys_N, tells_apart)):
+            is_copy_N = copies_beyond_chance(
+                _with_labels(plain_keys_N, rows), _with_labels(given_keys_N, given)
             )
+        is_trained_N[:] = False
+        is_trained_N[rows_without(is_copy_N, config.held_out, by=config.group_column)] = True
     else:
-        chosen = _choose_held_out(rows, keys_N, config)
+        chosen = split.held_out(keys_N, _choose_held_out(rows, keys_N, config))
         held_out, held_out_keys_N, is_trained_N[chosen] = rows.take(chosen), keys_N[chosen], False
     half = half_of(len(held_out), config.held_out_half, held_out_keys_N if config.group_column else None)
     held_out = held_out.take(half)
@@ -130,10 +141,35 @@ def _read(
 def _content_keys(part: LabelledRows) -> NDArray[np.uint64]:
     """They are of the numbers in float32, so that the same rows are held out whatever the precision."""
     numbers_BD = np.column_stack([part.numbers_BD, part.times_B]) if len(part.times_B) else part.numbers_BD
-    words_BW = np.hstack([(numbers_BD.astype(np.float32) + 0).view(np.uint32), part.codes_BC.view(np.uint32)])
-    words_BW = words_BW.astype(np.uint64)
+    return _keys_of(_words_of(numbers_BD, part.codes_BC))
+
+
+def _words_of(numbers_BD: Floats, codes_BC: NDArray[np.int32]) -> NDArray[np.uint32]:
+    return np.hstack([(numbers_BD.astype(np.float32) + 0).view(np.uint32), codes_BC.view(np.uint32)])
+
+
+def _keys_of(words_BW: NDArray[np.uint32]) -> NDArray[np.uint64]:
     places_W = np.arange(1, words_BW.shape[1] + 1, dtype=np.uint64) << np.uint64(32)
-    return _mixed(_mixed(words_BW + places_W).sum(axis=1))
+    return _mixed(_mixed(words_BW.astype(np.uint64) + places_W).sum(axis=1))
+
+
+def _with_labels(keys_N: NDArray[np.uint64], rows: Rows) -> NDArray[np.uint64]:
+    return keys_N + _mixed(rows.labels_N.astype(np.float32).view(np.uint32).astype(np.uint64))
+
+
+def _are_unique(rows: Rows, keys_N: NDArray[np.uint64], tells_apart: bool) -> bool:
+    """Whether rows never agree by chance: those that differ at all differ in each half of their columns. If no two
+    agree, one half is enough."""
+    sample = spread_evenly(_COMPARED_ROWS, len(rows)).numpy()
+    distinct = rows.take(sample[np.unique(keys_N[sample], return_index=True)[1]])
+    words_BW = _words_of(distinct.numbers_ND, distinct.codes_NC)
+    shares = [len(np.unique(_keys_of(words_BW[:, half::2]))) / len(distinct) for half in (0, 1)]
+    if len(distinct) == len(sample) and words_BW.shape[1] > 1 and max(shares) == 1:
+        return True
+    has_enough = words_BW.shape[1] >= _MIN_UNIQUE_COLUMNS and (
+        tells_apart or len(distinct) >= _MIN_UNIQUE_ROWS
+    )
+    return has_enough and min(shares) >= 0.99
 
 
 def _mixed(numbers: NDArray[np.uint64]) -> NDArray[np.uint64]:

@@ -103,6 +103,14 @@ class Drift:
         self._range_2D[0] = np.fmin(self._range_2D[0], np.fmin.reduce(others_BD, axis=0, initial=math.inf))
         self._range_2D[1] = np.fmax(self._range_2D[1], np.fmax.reduce(others_BD, axis=0, initial=-math.inf))
 
+    def other_codes(self) -> Iterator[tuple[str, tuple[str, str]]]:
+        """The columns that clearly have two other codes than in training, each with these and those."""
+        for name, trained, sums_3 in zip(self._names, self._trained, self._sums_3D.T, strict=True):
+            if sums_3[0] >= _MIN_VALUES_FOR_SPREAD:
+                found = Moments.of(*(sums_3 / self.num_rows).tolist())
+                if found.deviation and trained.deviation and (codes := other_codes(found, trained)):
+                    yield name, codes
+
     def warnings(self) -> Iterator[str]:
         """One for each column that is unlike it was in training."""
         for place, name in enumerate(self._names):

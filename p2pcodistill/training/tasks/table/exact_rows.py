@@ -105,6 +105,11 @@ class ExactRows:
             f"task.site_intercepts = {str(config.site_intercepts).lower()}",
             *(["a task.exposure_column"] if config.exposure_column else []),
             *(["task.complete_cases = true"] if config.complete_cases else []),
+            *(
+                f"the column {name!r} in task.may_differ"
+                for name in (*self.rows.numbers, *self.rows.categories)
+                if config.lets_differ(self.name_of(name))
+            ),
             *(f"the column {name!r} with numbers" for name in self.features.numbers),
             *(
                 f"the column {name!r} with categories"

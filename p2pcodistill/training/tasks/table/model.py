@@ -45,7 +45,7 @@ class TableNetwork(nn.Module):
 
     def __init__(self, features: Features, config: TableConfig, statistics: Statistics) -> None:
         super().__init__()
-        self._features, self._is_regression = features, not config.classes
+        self._features, self._config, self._is_regression = features, config, not config.classes
         self._compared: set[str] = set()
         widths = [*config.hidden_sizes, len(config.classes) or 1]
         num_numbers = len(features.numbers)
@@ -82,7 +82,8 @@ class TableNetwork(nn.Module):
     @torch.no_grad()
     def pool_buffers(self, members: Mapping[str, tuple[float, Mapping[str, Tensor]]]) -> list[str]:
         """From now on, scale as on the pooled data of all `members` of a global model, given the weight and the buffers of
-        each. Returns warnings about columns that seem to mean something else at a new member."""
+        each. Returns warnings about columns that seem to mean something else at a new member, and raises DataError for
+        other codes."""
         own = Statistics(self.own_moments.cpu(), self.own_frequent.cpu())
         told = {
             name: (weight, Statistics(buffers["own_moments"], buffers["own_frequent"]))
@@ -100,7 +101,7 @@ class TableNetwork(nn.Module):
         return [
             line
             for name in new
-            for line in islice(differences(own, told[name][1], self._features, name), _MAX_WARNINGS)
+            for line in [*differences(own, told[name][1], self._features, self._config, name)][:_MAX_WARNINGS]
         ]
 
     def changes_since(self, saved: Mapping[str, Tensor]) -> list[str]:

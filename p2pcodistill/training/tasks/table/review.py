@@ -9,11 +9,14 @@ Axes of arrays: N rows, M columns, S sets of codes, C classes, G groups (all row
 
 from __future__ import annotations
 
+import json
 from dataclasses import dataclass
+from itertools import islice
 
 import numpy as np
 
 from p2pcodistill.core.words import counted
+from p2pcodistill.errors import DataError
 from p2pcodistill.training.regression.cohort import GAP, OTHER, Cohort, Numbers, describe_site
 from p2pcodistill.training.regression.columns import Columns
 from p2pcodistill.training.regression.summing import Array, Summing, add_up
@@ -34,7 +37,7 @@ _MIN_BINARY_ROWS, _MIN_OTHER_SHARE = 30, 0.2
 _MAX_COMPARED_CATEGORIES = 12
 _MIN_LABEL_SKEW, _MIN_CLASS_ROWS = 0.2, 20
 """If that share of a site's rows would have to change class to match the rest, columns are compared within the classes."""
-_FIX = "`p2pcodistill node FILE --check` shows each site its own values"
+_MAX_NAMED = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +45,23 @@ class Review:
     """Of the pooled cohort, and the same at all sites. `gaps` is a phrase on the rows that had any."""
 
     gaps: str
-    cautions: tuple[str, ...]
+    unlike: dict[str, str]
+    """By the site's name for each column that means something else at some sites, a phrase on what it has."""
+
+    def require_alike(self) -> None:
+        """Raise DataError if there are such columns, since no figure of the pooled rows would be right."""
+        if self.unlike:
+            found = "; ".join(
+                f"the column {name!r} {what}" for name, what in islice(self.unlike.items(), _MAX_NAMED)
+            )
+            more = (
+                f"; and so do {len(self.unlike) - _MAX_NAMED} more" if len(self.unlike) > _MAX_NAMED else ""
+            )
+            raise DataError(
+                f"{found}{more}, so the rows are not pooled: see each site's values with `p2pcodistill node FILE --check`, "
+                "and correct them or map them in task.format.values. If they are right, set task.may_differ = "
+                f"{json.dumps([*self.unlike], ensure_ascii=False)} at all sites"
+            )
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,22 +103,18 @@ def review(own: Columns, rows: ExactRows, cohort: Cohort) -> Summing[Review]:
         [name in doubts for name in names],
         [_has_half_of_the_categories(here, cohort, name) for name in names],
     )
-    cautions = []
+    unlike = {}
     for name, codes_S, num_doubts, num_halves in zip(
         names, *(each.astype(int) for each in totals), strict=True
     ):
-        column = f"the column {rows.name_of(name)!r}"
+        if rows.config.lets_differ(column := rows.name_of(name)):
+            continue
         if mixed := _mixed_codes(codes_S):
-            cautions.append(
-                f"{column} has {mixed}. The result mixes them: {_FIX}, and task.format.values maps them"
-            )
+            unlike[column] = f"has {mixed}"
         elif num_doubts or num_halves == cohort.num_sites:
             what = "units or codes" if name in own.numbers else "categories or spellings"
-            cautions.append(
-                f"{column} seems to have other {what} at some sites than at the others. Unless the sites' rows really "
-                f"differ that much, the result mixes them: {_FIX}"
-            )
-    return Review(gaps.in_words(counts_2, cohort.min_rows), tuple(cautions))
+            unlike[column] = f"seems to have other {what} at some sites than at the others"
+    return Review(gaps.in_words(counts_2, cohort.min_rows), unlike)
 
 
 def gaps_of(own: Columns) -> Array:
@@ -150,7 +165,7 @@ def doubts_of(own: Cohort, rest: Cohort, rows: ExactRows) -> dict[str, str]:
                 f"the column {name!r} has other categories here than at {_REST}: check that all spell them alike, map them "
                 "in task.format.values, or leave it out with task.ignored_columns"
             )
-    return doubts
+    return {name: doubt for name, doubt in doubts.items() if not rows.config.lets_differ(rows.name_of(name))}
 
 
 def _moments_of(column: Numbers, group: int) -> Moments:

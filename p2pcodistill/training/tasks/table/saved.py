@@ -20,8 +20,9 @@ from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.diagnostics import warn
-from p2pcodistill.errors import ConfigError, DataError, escaped
+from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.metrics.classification import score_classes
+from p2pcodistill.metrics.clusters import score_groups
 from p2pcodistill.metrics.intervals import Array
 from p2pcodistill.metrics.regression import score_counts, score_numbers
 from p2pcodistill.metrics.scores import Scores
@@ -176,7 +177,10 @@ class SavedTableModel:
 
     def evaluate(self, data: Sequence[Path], advance: Callable[[int], None]) -> Scores:
         """See `SavedModel`."""
-        outputs_NK, labels_N, times_N = self.labelled_outputs(data, advance)
+        *columns, groups_N = self.labelled_outputs(data, advance)
+        return score_groups(self._score, columns, groups_N, self.config.group_column)
+
+    def _score(self, outputs_NK: Array, labels_N: Array, times_N: Array) -> Scores:
         if self.config.time_column:
             return score_survival(outputs_NK[:, 0], times_N, labels_N > 0)
         if self.classes:
@@ -187,20 +191,26 @@ class SavedTableModel:
 
     def labelled_outputs(
         self, data: Sequence[Path], advance: Callable[[int], None]
-    ) -> tuple[Array, Array, Array]:
-        """The outputs_NK for the rows of `data` that a fit would use, their labels, and any times. Raises DataError."""
+    ) -> tuple[Array, Array, Array, Array]:
+        """The outputs_NK for the rows of `data` that a fit would use, their labels, their times or 0, and the keys of their
+        groups if all tables have these. Raises UserError."""
+        self._require_intercept()
         config, encoder = self.config, self._encoder
         outputs = [np.empty((0, len(self.classes) or 1), np.float32)]
         labels: list[Array] = [np.empty(0, np.float32)]
         times: list[Array] = [np.empty(0, np.float32)]
-        for part in encoder.labelled(labelled_tables(data, config)):
+        groups, group = [np.empty(0, np.uint64)], config.group_column
+        if group and not all(table.has(group) for table in labelled_tables(data, config)):
+            group = None
+        for part in encoder.labelled(labelled_tables(data, config), group):
             outputs_BK = self.model.outputs(part.numbers_BD, part.codes_BC, encoder.categories)
             outputs.append(outputs_BK * part.times_B[:, None] if config.exposure_column else outputs_BK)
             labels.append(part.labels_B)
-            times.append(part.times_B)
+            times.append(part.times_B if config.follow_up_column else np.zeros_like(part.labels_B))
+            groups.append(part.groups_B)
             advance(len(part.labels_B))
         self._warn()
-        return np.concatenate(outputs), np.concatenate(labels), np.concatenate(times)
+        return np.concatenate(outputs), np.concatenate(labels), np.concatenate(times), np.concatenate(groups)
 
     def outputs_for(self, frame: Any) -> Array:
         """The outputs_NK for a data frame of pandas, or for a mapping from names of columns to their cells."""
@@ -230,6 +240,7 @@ class SavedTableModel:
 
     def _outputs(self, batch: RowBatch) -> tuple[Array, Array]:
         """The probabilities of the classes, or the number; and which rows have no value at all."""
+        self._require_intercept()
         encoder, config = self._encoder, self.config
         inputs = encoder.inputs(batch)
         outputs_BK, is_blank_B = self.model.outputs(*inputs, encoder.categories), encoder.is_blank(*inputs)
@@ -241,14 +252,15 @@ class SavedTableModel:
             outputs_BK = outputs_BK * exposures_B[:, None]
         return outputs_BK, is_blank_B
 
+    def _require_intercept(self) -> None:
+        if self._lacks_intercept:
+            raise ConfigError(
+                f"each site has an intercept of its own in this model, but none lies beside {self.folder}: use the run "
+                "folder of a site that has added its rows, or fit this site's intercept with `p2pcodistill own-model`"
+            )
+
     def _warn(self) -> None:
         """Log what there is to know of the outputs since the last call."""
-        if self._lacks_intercept:
-            warn(
-                f"each site has an intercept of its own in this model, but none lies beside {escaped(str(self.folder))}, "
-                "so predictions use one intercept for all sites and can be far off: use the run folder of a site that "
-                "has added its rows, or fit this site's intercept with `p2pcodistill own-model`"
-            )
         for what, count in (+self._num_rows).items():
             warn(f"{count} row(s) {what}")
         self._num_rows.clear()

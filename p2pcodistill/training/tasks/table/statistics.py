@@ -14,16 +14,18 @@ from dataclasses import dataclass
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.assembly.config.tasks.table_format import simplified
+from p2pcodistill.errors import DataError
 from p2pcodistill.training.tasks.table.data import SiteRows
 from p2pcodistill.training.tasks.table.drift import Moments, is_rescaled, other_codes
 from p2pcodistill.training.tasks.table.features import Features
 
 MIN_ROWS = 5
-"""Nothing is told of a column or a category that fewer rows have."""
+"""Nothing is told of a column or a category that fewer people have. Without a `group_column`, each row is one."""
 _NUM_FREQUENT = 8
 _BATCH_CELLS = 1 << 18
 _SAMPLE_ROWS = 100_000
@@ -69,22 +71,39 @@ def measure(site: SiteRows, features: Features, config: TableConfig, gap_codes: 
             values_MB.sum(axis=1),
             np.square(values_MB).sum(axis=1),
         ]
-    sums_3M *= (sums_3M[0] >= MIN_ROWS) / len(train)
+    sums_3M *= (_people_with_values(site, sums_3M[0]) >= MIN_ROWS) / len(train)
     scales = {simplified(name): scale for name, scale in config.scales.items()}
     for place, name in enumerate([*features.numbers, simplified(config.label_column)][: sums_3M.shape[1]]):
         if name in scales:
             mean, deviation = scales[name]
             sums_3M[:, place] = 1, mean, mean**2 + deviation**2
-    sample = train[:: 1 + len(train) // _SAMPLE_ROWS]
+    sample = slice(None, None, 1 + len(train) // _SAMPLE_ROWS)
     for place, values in enumerate(features.categories.values()):
         if not values:
-            counts = Counter(rows.codes_NC[sample, place].tolist())
+            codes = rows.codes_NC[train[sample], place].tolist()
+            if site.groups is not None:
+                codes = [
+                    code for code, _ in dict.fromkeys(zip(codes, site.groups[sample].tolist(), strict=True))
+                ]
+            counts = Counter(codes)
             del counts[gap_codes[place]]
             frequent = sorted(
                 1 + code % 32749 for code, count in counts.most_common(_NUM_FREQUENT) if count >= MIN_ROWS
             )
             statistics.frequent_CF.numpy()[place, : len(frequent)] = frequent
     return statistics
+
+
+def _people_with_values(site: SiteRows, num_rows_M: NDArray[np.float64]) -> NDArray[np.float64]:
+    """For each column with values in so many rows, whose these are. Only counts below `MIN_ROWS` have to be exact."""
+    if site.groups is None:
+        return num_rows_M
+    size_G = np.unique(site.groups, return_counts=True)[1]
+    people_M, most_rows_of_few = num_rows_M.copy(), np.sort(size_G)[1 - MIN_ROWS :].sum()
+    columns = [*site.rows.numbers_ND.T, site.rows.labels_N]
+    for place in np.flatnonzero(num_rows_M <= most_rows_of_few).tolist():
+        people_M[place] = len(np.unique(site.groups[~np.isnan(columns[place][site.train])]))
+    return people_M
 
 
 def mean_and_deviation(moments_3M: Tensor) -> tuple[Tensor, Tensor]:
@@ -94,17 +113,25 @@ def mean_and_deviation(moments_3M: Tensor) -> tuple[Tensor, Tensor]:
     return mean_M, torch.where(variance_M > 1e-13 * square_M, variance_M, 0).sqrt()
 
 
-def differences(own: Statistics, theirs: Statistics, features: Features, member: str) -> Iterator[str]:
-    """A warning for each column that seems to mean something else at the site `member`."""
+def differences(
+    own: Statistics, theirs: Statistics, features: Features, config: TableConfig, member: str
+) -> Iterator[str]:
+    """A warning for each column that seems to mean something else at the site `member`, where the rows may just be others.
+    Raises DataError for one that has other codes."""
     here, there = ([Moments.of(*column) for column in each.moments_3M.T.tolist()] for each in (own, theirs))
-    names = [*(f"the column {name!r}" for name in features.numbers), "the label"]
-    for name, one, other in zip(names, here, there, strict=False):
-        if one.share and other.share and (warning := difference_of(name, one, other, member)):
+    for name, one, other in zip([*features.numbers, config.label_column], here, there, strict=False):
+        if config.lets_differ(name) or not (one.share and other.share):
+            continue
+        if (warning := difference_of(f"the column {name!r}", one, other, member)) and other_codes(one, other):
+            raise DataError(
+                f"{warning}, and all have to begin a new run. If the codes are right, list the column in task.may_differ"
+            )
+        if warning:
             yield warning
     for name, ours, others in zip(
         features.categories, own.frequent_CF.tolist(), theirs.frequent_CF.tolist(), strict=True
     ):
-        if _seem_other_categories({*ours} - {0}, {*others} - {0}):
+        if _seem_other_categories({*ours} - {0}, {*others} - {0}) and not config.lets_differ(name):
             yield (
                 f"the column {name!r} has other categories here than at {member}: check that both sites spell them alike, "
                 "map them in task.format.values, or leave it out with task.ignored_columns"

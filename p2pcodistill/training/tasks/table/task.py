@@ -28,6 +28,7 @@ from p2pcodistill.metrics.paired import RowLosses
 from p2pcodistill.metrics.scores import few_rows_caveat
 from p2pcodistill.training.data.columns import listed
 from p2pcodistill.training.data.examples import ExampleOrder, spread_evenly
+from p2pcodistill.training.data.kept_split import KeptSplit
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.training.tasks.device import to_device
 from p2pcodistill.training.tasks.model_folder import describe_model
@@ -56,7 +57,8 @@ class TableTask:
         self._device, self._has_others = device, spec.global_model is not None
         self._features = find_features(config)
         self._is_exact = is_exact(config, spec.sums) and spec.privacy is None
-        self._site = site = load_site_rows(config, self._features, is_exact=self._is_exact)
+        self._split = KeptSplit(spec.training_folder)
+        self._site = site = load_site_rows(config, self._features, is_exact=self._is_exact, split=self._split)
         self._statistics = measure(site, self._features, config, Encoder(self._features, config).gap_codes)
         self.num_examples, self.groups = len(site.train), site.groups
         self.num_held_out = len(site.held_out)
@@ -191,7 +193,9 @@ class TableTask:
         """Read the categories as weights that were trained with this `spelling` know them."""
         if spelling != self._features.spelling:
             self._features = self._features.model_copy(update={"spelling": spelling})
-            self._site = load_site_rows(self._config, self._features, is_exact=self._is_exact)
+            self._site = load_site_rows(
+                self._config, self._features, is_exact=self._is_exact, split=self._split
+            )
             self.num_examples, self.groups = len(self._site.train), self._site.groups
             self._order = self._make_order(self.num_examples)
 

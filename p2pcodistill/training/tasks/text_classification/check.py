@@ -13,7 +13,8 @@ def check_data(config: TextClassificationConfig, *, batch_size: int, num_ranks: 
         if paths and not any(map(is_hub_source, paths)):
             for _ in labelled_rows(paths, config, own_keys):
                 pass
-    keys.warn_of_overlap(held_out_keys, config)
+    if held_out_keys.texts:
+        keys.rows_without(held_out_keys, config)
     if config.shared is not None and not any(map(is_hub_source, config.shared.data)):
         read_texts(config.shared.data, config)
         if config.shared.data and config.shared.num_labelled:

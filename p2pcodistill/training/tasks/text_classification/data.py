@@ -16,7 +16,8 @@ from numpy.typing import NDArray
 from p2pcodistill.assembly.config.tasks import TextClassificationConfig
 from p2pcodistill.core.losses.criterion import IGNORED_CLASS
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.data.examples import ExampleSplit, half_of, split_examples
+from p2pcodistill.training.data.examples import ExampleSplit, Indices, half_of, split_examples
+from p2pcodistill.training.data.kept_split import NEW_SPLIT, KeptSplit
 from p2pcodistill.training.data.labelled_texts import LabelledTexts, RowKeys, read_labelled_texts, read_texts
 from p2pcodistill.training.data.validation import sample_of_classes, split_validation
 from p2pcodistill.training.tasks.text_classification.reading import length_for
@@ -32,11 +33,17 @@ class ClassificationData:
     """
 
     def __init__(
-        self, config: TextClassificationConfig, tokenizer: Any, *, max_tokens: int | None, limit: int
+        self,
+        config: TextClassificationConfig,
+        tokenizer: Any,
+        *,
+        max_tokens: int | None,
+        limit: int,
+        split: KeptSplit = NEW_SPLIT,
     ) -> None:
         """Read and split the texts, and cut them after `max_tokens`, or as their lengths suggest, but at most after the
         model's `limit`. Raises DataError."""
-        train, held_out, self.shared = split_texts(config)
+        train, held_out, self.shared = split_texts(config, split)
         held_out = held_out.take(half_of(len(held_out.texts), config.held_out_half, held_out.groups or None))
         self.max_tokens = max_tokens = min(max_tokens or length_for(train.texts, tokenizer), limit)
         self.train_groups, self.held_out_groups = train.groups, held_out.groups
@@ -66,7 +73,9 @@ def targets_of(labels: Sequence[Any], config: TextClassificationConfig) -> torch
     return torch.from_numpy(targets_NK)
 
 
-def split_texts(config: TextClassificationConfig) -> tuple[LabelledTexts, LabelledTexts, LabelledTexts]:
+def split_texts(
+    config: TextClassificationConfig, kept: KeptSplit = NEW_SPLIT
+) -> tuple[LabelledTexts, LabelledTexts, LabelledTexts]:
     """The texts of `config` to train on, those to evaluate on (without `held_out`, one in eight), and shared ones.
 
     Texts are ordered by their hash, so copies of a text are never both trained and evaluated on, and sites that share files
@@ -75,43 +84,57 @@ def split_texts(config: TextClassificationConfig) -> tuple[LabelledTexts, Labell
     """
     keys = RowKeys()
     known = replace(read_labelled_texts(config.data, config, keys=keys), groups=keys.groups)
+    held_out_keys, rows = RowKeys(), np.arange(len(known.texts))
+    hashes = np.asarray(keys.texts) if keys.texts else _hashes_of(known.texts)
+    if config.held_out:
+        held_out = read_labelled_texts(config.held_out, config, keys=held_out_keys)
+        rows = keys.rows_without(held_out_keys, config) if keys.texts else rows
     try:
-        split = _split(known, keys, config)
+        split = _split(known, hashes, rows, config, kept)
     except DataError as error:
         raise DataError(f"{', '.join(map(str, config.data))}: {error}") from None
     shared = _shared_texts(config, known.take(split.shared))
     if not config.held_out:
         return known.take(split.train), known.take(split.held_out), shared
-    held_out_keys = RowKeys()
-    held_out = read_labelled_texts(config.held_out, config, keys=held_out_keys)
-    keys.warn_of_overlap(held_out_keys, config)
     if len(held_out_keys.groups) == len(held_out.texts):
         held_out = replace(held_out, groups=held_out_keys.groups)
     chosen = held_out.take(_held_out_rows(held_out.first_labels, config.max_held_out_examples))
     return known.take(split.train), chosen, shared
 
 
-def _split(known: LabelledTexts, keys: RowKeys, config: TextClassificationConfig) -> ExampleSplit:
-    hashes, labels = (
-        np.asarray(keys.texts) if keys.texts else _hashes_of(known.texts),
-        np.array(known.first_labels),
-    )
-    rest, held_out = np.arange(len(labels)), None
-    if keys.groups and not config.held_out:
-        rest, held_out = split_validation(keys.groups, labels, max_rows=config.max_held_out_examples)
-    split = split_examples(
-        len(rest),
-        shards=config.shards,
-        num_shards=config.num_shards,
-        max_shard_examples=config.max_examples,
-        max_held_out_examples=config.max_held_out_examples,
-        keeps_held_out=not config.held_out and held_out is None,
-        labels=None if config.shard_by == "hash" else labels[rest],
-        mixed_share=_MIXED_SHARE if config.shard_by == "mostly-label" else 0,
-        hashes=hashes[rest],
-        max_shared_examples=config.max_set_aside,
-    )
-    return split if held_out is None else ExampleSplit(rest[split.train], held_out, rest[split.shared])
+def _split(
+    known: LabelledTexts,
+    hashes: NDArray[np.uint64],
+    rows: Indices,
+    config: TextClassificationConfig,
+    kept: KeptSplit,
+) -> ExampleSplit:
+    """Of these `rows`, which are all unless `held_out` is given."""
+    labels, held_out = np.array(known.first_labels), np.empty(0, np.int64)
+
+    def split_of(rest: Indices, *, keeps_held_out: bool) -> ExampleSplit:
+        return split_examples(
+            len(rest),
+            shards=config.shards,
+            num_shards=config.num_shards,
+            max_shard_examples=config.max_examples,
+            max_held_out_examples=config.max_held_out_examples,
+            keeps_held_out=keeps_held_out,
+            labels=None if config.shard_by == "hash" else labels[rest],
+            mixed_share=_MIXED_SHARE if config.shard_by == "mostly-label" else 0,
+            hashes=hashes[rest],
+            max_shared_examples=config.max_set_aside,
+        )
+
+    if not config.held_out:
+        if known.groups:
+            held_out = split_validation(known.groups, labels, max_rows=config.max_held_out_examples)[1]
+        else:
+            held_out = split_of(rows, keeps_held_out=True).held_out
+        held_out = kept.held_out(known.groups or hashes, held_out)
+        rows = np.delete(rows, held_out)
+    split = split_of(rows, keeps_held_out=False)
+    return ExampleSplit(rows[split.train], held_out, rows[split.shared])
 
 
 def _held_out_rows(labels: Sequence[int], max_rows: int | None) -> Sequence[int]:

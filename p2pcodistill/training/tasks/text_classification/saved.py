@@ -6,6 +6,7 @@ Axes of arrays: B texts of a batch, N all of them, K classes.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -19,6 +20,7 @@ from p2pcodistill.assembly.config.tasks.text_classification import USUAL_MAX_TOK
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.metrics.classification import score_classes, score_labels
+from p2pcodistill.metrics.clusters import score_groups
 from p2pcodistill.metrics.scores import Scores
 from p2pcodistill.training.data.batches import row_batches
 from p2pcodistill.training.data.labelled_texts import RowKeys, labelled_rows
@@ -90,7 +92,7 @@ class SavedTextClassifier:
     def evaluate(self, data: Sequence[Path], advance: Callable[[int], None]) -> Scores:
         """See `SavedModel`."""
         config, probabilities, targets = self._config, [], []
-        rows = labelled_rows(data, config.model_copy(update={"group_column": None}), RowKeys())
+        rows = labelled_rows(data, config.model_copy(update={"data": ()}), keys := RowKeys())
         while batch := list(islice(rows, _BATCH_TEXTS)):
             texts, labels = zip(*batch, strict=True)
             probabilities.append(self._probabilities(texts))
@@ -98,7 +100,8 @@ class SavedTextClassifier:
             advance(len(batch))
         self._warn_of_cuts()
         score = score_labels if config.multi_label else score_classes
-        return score(np.concatenate(probabilities), np.concatenate(targets), config.classes)
+        columns = np.concatenate(probabilities), np.concatenate(targets)
+        return score_groups(partial(score, classes=config.classes), columns, keys.groups, config.group_column)
 
     def _probabilities(self, texts: Sequence[str]) -> NDArray[np.float32]:
         if not texts:

@@ -22,6 +22,7 @@ from p2pcodistill.core.strategies.shared_examples import Shared
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.metrics.calibration import calibration_error
 from p2pcodistill.training.data.examples import ExampleOrder, spread_evenly
+from p2pcodistill.training.data.kept_split import KeptSplit
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.training.tasks.device import to_device
 from p2pcodistill.training.tasks.model_card import model_card, own_loader_card, pooling_note
@@ -77,6 +78,7 @@ class TextClassificationTask:
             self._tokenizer,
             max_tokens=spec.task.max_tokens or (kept.max_tokens if kept else None),
             limit=max_tokens_of(spec.task.pretrained, spec.task.revision, self._tokenizer),
+            split=KeptSplit(spec.training_folder),
         )
         max_tokens = self._data.max_tokens
         self.pooling = kept.pooling if kept and spec.task.pooling == "auto" else pooling_of(spec.task)

@@ -18,7 +18,8 @@ from numpy.typing import NDArray
 from p2pcodistill.assembly.config.tasks.token_classification import TokenClassificationConfig
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.metrics.classification import f1_score
-from p2pcodistill.metrics.intervals import bootstrap
+from p2pcodistill.metrics.clusters import score_groups
+from p2pcodistill.metrics.intervals import Array, bootstrap
 from p2pcodistill.metrics.scores import Estimate, Scores, proportion
 from p2pcodistill.training.data.batches import row_batches
 from p2pcodistill.training.tasks.pretrained import load_saved_network
@@ -64,21 +65,24 @@ class SavedTagger:
     def evaluate(self, data: Sequence[Path], advance: Callable[[int], None]) -> Scores:
         """See `SavedModel`. An entity is right if its kind and both its ends are."""
         kinds, sentences = self._config.entities, read_sentences(data, self._config)
-        totals_E3, counts, losses = np.zeros((len(kinds), 3), np.int64), [], []
+        counts, losses, keys = [], [], list[int]()
         while batch := list(islice(sentences, _BATCH_ROWS)):
             predicted, judged = TokenizedSentences(batch, self._tokenizer, self._max_tokens).tag(
                 self._model, self._device
             )
-            counts_NE3 = count_entities(batch, predicted, len(kinds))
-            totals_E3 += counts_NE3.sum(0)
-            counts.append(counts_NE3.sum(1))
+            counts.append(count_entities(batch, predicted, len(kinds)))
+            keys += (sentence.key for sentence in batch)
             losses.append(judged.totals_N3)
             advance(len(batch))
-        counts_N3, losses_N3 = np.concatenate(counts), np.concatenate(losses)
-        if not counts_N3[:, 2].any():
+        columns = np.concatenate(counts), np.concatenate(losses)
+        if not columns[0][..., 2].any():
             raise DataError(
                 f"{', '.join(map(str, data))}: there are no entities to evaluate on: name other data"
             )
+        return score_groups(self._score, columns, np.array(keys, np.uint64), self._config.group_column)
+
+    def _score(self, counts_NE3: Array, losses_N3: Array) -> Scores:
+        kinds, totals_E3, counts_N3 = self._config.entities, counts_NE3.sum(0), counts_NE3.sum(1)
         metrics = {name: _estimate(counts_N3, name) for name in ("f1", "precision", "recall")}
         metrics["loss"] = bootstrap(losses_N3, lambda sums: sums[0] / sums[2])
         by_kind = {

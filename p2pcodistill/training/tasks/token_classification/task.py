@@ -11,6 +11,7 @@ from torch import nn
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.tasks.token_classification import TokenClassificationConfig
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.data.kept_split import KeptSplit
 from p2pcodistill.training.tasks.base import Evaluation
 from p2pcodistill.training.tasks.fine_tuning.sequence_task import SequenceTask
 from p2pcodistill.training.tasks.fine_tuning.split import split_site
@@ -42,7 +43,9 @@ class TokenClassificationTask(SequenceTask):
         """Read the site's sentences and the model's tokenizer. Raises DataError and ConfigError."""
         assert isinstance(spec.task, TokenClassificationConfig)
         self._config = config = spec.task
-        parts = split_site(config, lambda paths: read_sentences(paths, config))
+        parts = split_site(
+            config, lambda paths: read_sentences(paths, config), KeptSplit(spec.training_folder)
+        )
         tokenizer, max_tokens = load_word_tokenizer(config.pretrained, config)
         train, self._sentences = (TokenizedSentences(part, tokenizer, max_tokens) for part in parts)
         if not len(self._sentences.sequences):

@@ -11,13 +11,12 @@ import numpy as np
 
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.tasks.common_keys import HasLabels, ReadsTables
-from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.stopping import StopVote
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.group.exchange import GroupExchange
 from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE
-from p2pcodistill.errors import ConfigError
+from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.federated.sums.config import EVALUATION_FILE
 from p2pcodistill.federated.sums.events import SCORES_SUM, RowsLacking
 from p2pcodistill.federated.sums.link import connect_sums
@@ -60,8 +59,10 @@ def evaluate_together(spec: GroupSpec, model: Path, data: list[Path]) -> None:
         )
         rows = read_rows(data, layout, scores, lambda: _go_on(sums))
         if layout.group_column and rows.rows.groups_N is None:
-            why = f"the data lack {layout.group_column!r} (task.group_column), so each row counts as a person"
-            warn(why)
+            raise DataError(
+                f"the data lack {layout.group_column!r} (task.group_column), so the thresholds cannot count people: add "
+                "that column"
+            )
         summed = sums.wait(sum_with_members(sums, spec, digest, scores, rows))
         gone = (*spec.former.revoked, *spec.former.retired)
         if lacking := {name: why for name, why in summed.why_lacking.items() if why and name not in gone}:

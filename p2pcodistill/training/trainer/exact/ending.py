@@ -55,7 +55,7 @@ class ExactEnding:
         self._summed = summed
         self._cohort, review, self._study = summed.result
         self._summary = summary_of(self._study, self._cohort, rows.config, review.gaps)
-        self._cautions = [*cautions_of(self._study), *review.cautions]
+        self._cautions = [*cautions_of(self._study)]
         self._lines = printed_lines(
             coefficients_of(self._study), self._study.design.family, labels, rows.config.classes
         )

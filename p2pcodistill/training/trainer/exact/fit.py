@@ -142,8 +142,6 @@ class ExactFit:
         changes |= {name: f"is withheld, since {why}" for name, why in cohort.reasons.items()}
         for name, change in changes.items():
             self._training.warn(f"{self._rows.name_of(name)!r} {change}")
-        for caution in reviewed.cautions:
-            self._training.warn(caution)
         self._warn_of_rows(summed)
         self._has_finished = True
         return True
@@ -168,7 +166,15 @@ class ExactFit:
         cohort = yield from describe_cohort(
             own, settings, min_rows, secret, self._declared, rule, history, self._sums.tells_precision
         )
-        return cohort, (yield from review(own, self._rows, cohort))
+        reviewed = yield from review(own, self._rows, cohort)
+        if self._training.is_rank_zero:
+            here = describe_site(self._rows.rows, cohort)
+            for warning in doubts_of(
+                here, without(cohort, here) if len(own) else cohort, self._rows
+            ).values():
+                self._training.warn(warning)
+        reviewed.require_alike()
+        return cohort, reviewed
 
     def _report_start(self, what: str) -> None:
         rows = self._rows
@@ -205,8 +211,7 @@ class ExactFit:
             self._training.warn(lacking.in_words + (advice if lacking.members else ""))
 
     def _tell_of(self, cohort: Cohort, *, has_added: bool, changed: Iterable[str] = ()) -> None:
-        """Write Table 1, and warn of columns that seem to mean something else at the other sites. After the fit, only
-        write it again with marks on the columns that have `changed`."""
+        """Write Table 1. After the fit, write it again with marks on the columns that have `changed`."""
         if not self._training.is_rank_zero:
             return
         rows, config = self._rows, self._rows.config
@@ -219,8 +224,6 @@ class ExactFit:
         folder, cells = self._spec.model_path.parent, zip(*table[1:], strict=True)
         write_table(folder / TABLE_ONE_FILE, [dict(zip(table[0], cells, strict=True))])
         write_table_one_page(table, folder / TABLE_ONE_PAGE)
-        for warning in () if changed else doubts_of(own, rest, rows).values():
-            self._training.warn(warning)
 
 
 def run_exactly(training: Training, spec: GroupSpec, *, only_describes: bool) -> bool:

@@ -76,11 +76,11 @@ def test_a_shard_with_a_damaged_first_line_is_no_plain_text(tmp_path: Path) -> N
         documents_in(fill(tmp_path, {"a.json": LINES[12:]}))
 
 
-def test_a_validation_split_is_not_trained_on_in_silence(tmp_path: Path) -> None:
+def test_a_validation_split_is_not_trained_on(tmp_path: Path) -> None:
     task = LanguageModelConfig(
         data=(fill(tmp_path, {"c4-train.json.gz": LINES, "c4-validation.json.gz": LINES}),)
     )
-    assert summarise_data(task, **SIZES)[1] == Naming("c4-validation.json.gz", "task.data")
+    assert summarise_data(task, **SIZES)[1] == Naming("left out", "c4-validation.json.gz")
 
 
 @pytest.mark.parametrize(("header", "dtype"), [("ours|2", "<u2"), ("ours|4|4", "<u4"), ("ours", "<u2")])
@@ -175,4 +175,4 @@ def test_shards_with_doubtful_names_are_not_trained_on_in_silence(
     for name in ("train", "eval"):
         np.save(tmp_path / f"ids/{name}.npy", IDS)
     read(tmp_path / "ids")
-    assert Naming("eval.npy", "task.data") in caplog.messages
+    assert Naming("left out", "eval.npy") in caplog.messages

@@ -78,11 +78,13 @@ def test_a_file_may_hold_several_documents(tmp_path: Path) -> None:
     file = tmp_path / "several.txt"
     documents = (lines("first", 3), lines("second", 2))
     file.write_bytes(join_documents(documents))
+    other, others = tmp_path / "other.txt", (lines("third", 3), lines("fourth", 2))
+    other.write_bytes(join_documents(others))
     task = LanguageModelConfig(
-        data=(file,), held_out=(file,), unlabelled=(file,), vocabulary=tmp_path / "v.json"
+        data=(file,), held_out=(other,), unlabelled=(file,), vocabulary=tmp_path / "v.json"
     )
     text = load_site_text(task)
-    assert text.train_documents == text.held_out_documents == load_unlabelled(task) == documents
+    assert text.train_documents == load_unlabelled(task) == documents and text.held_out_documents == others
     of_bytes = load_site_text(task.model_copy(update={"vocabulary": None}))
     assert of_bytes.train_documents == (file.read_bytes(),), "bytes are read as they are"
 

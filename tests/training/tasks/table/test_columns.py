@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -18,7 +19,11 @@ from helpers.wording import Naming
 
 from p2pcodistill import load_table_model
 from p2pcodistill.cli import main
+from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import DataError
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.simulation.copies import Copies
+from p2pcodistill.simulation.virtual.training_job import ReferenceStudent
 from p2pcodistill.training.tasks.base import load_task
 from p2pcodistill.training.tasks.data_summary import overview_of
 from p2pcodistill.training.tasks.table.data import load_site_rows
@@ -170,7 +175,6 @@ def test_new_accept_and_check_show_the_columns(
         ("ef", lambda f: every_tenth(f["ef"], 999), "is 999 in 6 row(s)"),
         ("ef", lambda f: every_tenth(f["ef"], 0), "is 0 in 6 row(s)"),
         ("crp", lambda f: every_tenth(f["crp"], -1), "is -1 in 6 row(s)"),
-        ("angina", lambda f: f["angina"] + 1, "has the codes 1 and 2, but had 0 and 1"),
         ("crp", lambda f: None, "no value in any"),
         ("smokes", lambda f: None, "60 row(s) have a category or gap"),
         ("procedure", lambda f: f["procedure"].replace("0331", "331"), "other leading zeros"),
@@ -184,6 +188,39 @@ def test_a_file_is_held_against_training(
         assert main([*command, str(model), path]) == 0
         [said] = [line for line in "".join(capsys.readouterr()).splitlines() if f"'{column}'" in line]
         assert warning in said
+
+
+def test_a_file_with_other_codes_gets_no_figures_unless_they_are_called_right(
+    model: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    [path] = table(patients(60, seed=1).assign(angina=lambda f: f["angina"] + 1), tmp_path)["data"]
+    for command in (["evaluate"], ["predict", "--out", str(tmp_path / "out.csv")]):
+        assert main([*command, str(model), path]) == 2 and not (tmp_path / "out.csv").exists()
+        assert capsys.readouterr().err == Naming("'angina' has the codes 1 and 2", "task.may_differ")
+        assert main([*command, str(model), path, "--set", 'task.may_differ=["Angina"]']) == 0
+
+
+@pytest.mark.parametrize("may_differ", [[], ["angina"]])
+def test_sites_that_train_by_steps_stop_at_other_codes(tmp_path: Path, may_differ: list[str]) -> None:
+    specs = {}
+    for name, shift in (("a", 0), ("b", 1)):
+        (folder := tmp_path / name / "training").mkdir(parents=True)
+        task = table(
+            patients(seed=shift).assign(angina=lambda f, shift=shift: f["angina"] + shift), folder.parent
+        )
+        spec = spec_of(task | {"may_differ": may_differ}, folder.parent, num_steps=30)
+        specs[name] = spec.model_copy(
+            update={"site": name, "global_model": GlobalModelConfig(own_model_share=0)}
+        )
+    copies = Copies(
+        build_topology("full", list(specs)),
+        lambda name, join: ReferenceStudent(specs[name], join, clock=lambda: 0.0),
+        global_model=specs["a"].global_model,
+    )
+    with (
+        nullcontext() if may_differ else pytest.raises(DataError, match=r"'angina' has the codes.*may_differ")
+    ):
+        copies.run()
 
 
 def test_ordinary_files_of_any_size_get_no_warning(model: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -234,7 +271,6 @@ def test_rows_of_other_forms_get_no_prediction(
 @pytest.mark.parametrize(
     ("column", "cells", "warning"),
     [
-        ("angina", lambda f: f["angina"] + 1, "has the codes 0 and 1 here, but 1 and 2 at b"),
         ("crp", lambda f: f["crp"] * 10, "the same unit"),
         ("ef", lambda f: every_tenth(f["ef"], 999), "missing value"),
         ("procedure", lambda f: f["procedure"].str.lstrip("0"), "other categories"),

@@ -6,6 +6,7 @@ import json
 import shutil
 from collections import defaultdict
 from collections.abc import Sequence
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -294,18 +295,31 @@ def test_a_member_that_is_killed_between_two_sums_is_awaited_until_it_is_retired
     assert len(sites.events["training-started"]) == (4 if restart_s else 5)  # retiring restarts the others
 
 
-def test_sites_are_warned_of_each_others_units_and_spellings(tmp_path: Path) -> None:
-    frame = patients({"berlin": 200, "lima": 60})
+@pytest.mark.parametrize("way_on", ["correct", "allow"])
+def test_sites_stop_at_each_others_codes_units_and_spellings(tmp_path: Path, way_on: str) -> None:
+    right = patients({"berlin": 200, "lima": 60}).assign(smoker=np.arange(260) % 2)
+    frame, task, failures = right.copy(), LOGISTIC | {"features": ["age", "ward", "smoker"]}, {}
     is_lima = frame["site"] == "lima"
     frame.loc[is_lima, "age"], frame.loc[is_lima, "ward"] = 12 * frame["age"], frame["ward"].str[0]
-    warnings = [
-        event.why for site, event in fit(tmp_path, frame, LOGISTIC)["worker-warned"] if site == "lima"
-    ]
-    assert (
-        "'age' is" in warnings[0]
-        and "same unit" in warnings[0]
-        and "'ward' has other categories" in warnings[1]
+    frame["smoker"] += is_lima
+    sites = Sites(tmp_path, frame, task, (), failures.__setitem__, may_change=("*",))
+    sites.copies.run()
+    named = Naming(
+        "'age' seems", "'smoker' has the codes 0 and 1 at 1 site", "'ward' seems", "task.may_differ"
     )
+    assert {site: str(error) for site, error in failures.items()} == {"berlin": named, "lima": named}
+    assert not [*tmp_path.glob("*/model"), *tmp_path.glob("*/table1.*")]
+    warnings = [event.why for site, event in sites.events["worker-warned"] if site == "lima"]
+    assert "'age' is" in warnings[0] and "'ward' has other categories" in warnings[-1]
+
+    if way_on == "correct":
+        sites.frame = right
+    else:
+        task["may_differ"] = ["age", "ward", "smoker"]
+    failures.clear()
+    sites.copies.go_on()
+    sites.copies.run()
+    assert not failures and len([*tmp_path.glob("*/model")]) == 2
 
 
 @pytest.mark.parametrize("factor", [1, 0.1])
@@ -316,8 +330,8 @@ def test_a_column_that_only_differs_with_the_labels_is_not_taken_for_another_uni
     died = np.repeat([0, 1, 0, 1], [150, 150, 294, 6])
     frame = pd.DataFrame({"site": np.repeat(["berlin", "lima"], [300, 300]), "died": died})
     frame["crp"] = random.lognormal(2.5 * died, 0.5).round(2) * np.where(frame["site"] == "lima", factor, 1)
-    events = fit(tmp_path, frame, LOGISTIC | {"features": ["crp"], "penalty": 1})
-    assert any("'crp'" in event.why for _, event in events["worker-warned"]) == (factor != 1)
+    with nullcontext() if factor == 1 else pytest.raises(DataError, match="'crp' seems to have other units"):
+        fit(tmp_path, frame, LOGISTIC | {"features": ["crp"], "penalty": 1})
 
 
 def test_the_fit_is_made_anew_after_a_revocation_and_in_a_new_stage(tmp_path: Path) -> None:

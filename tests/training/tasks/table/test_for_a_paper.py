@@ -98,9 +98,10 @@ def test_each_site_predicts_with_its_own_intercept(tmp_path: Path, caplog: pytes
     for file in (tmp_path / "lima/model").glob("*.[jsc][sa][ofv]*"):
         assert file.read_bytes() == (tmp_path / "tokyo/model" / file.name).read_bytes()
     copy = shutil.copytree(tmp_path / "lima/model", tmp_path / "received")
-    assert load_table_model(copy).predict_proba(lima)[:, 1].mean() < lima["died"].mean() - 0.1
-    assert "intercept" in caplog.text
-    assert "intercept" in load_model(copy).evaluate(lima).scores.notes[-1]
+    for use in (load_table_model(copy).predict_proba, load_model(copy).evaluate):
+        with pytest.raises(ConfigError, match=r"intercept of its own.*own-model"):
+            use(lima)
+    assert load_table_model(copy).coef_.size
 
 
 def test_stored_site_intercepts_are_used(tmp_path: Path) -> None:
@@ -279,7 +280,7 @@ def test_the_result_says_how_many_rows_had_gaps(ages: Any, wards: Any, told: str
     assert told in described(tmp_path / "tokyo/model")["summary"]
 
 
-def test_every_member_is_told_of_columns_that_sites_code_differently(tmp_path: Path) -> None:
+def test_every_member_stops_at_columns_that_sites_code_differently(tmp_path: Path) -> None:
     """Two sites are like two others, so none stands out against the rest. Only Oslo has the weight in grams."""
     frame, random = (
         patients(dict.fromkeys(("berlin", "lima", "oslo", "tokyo"), 200)),
@@ -299,16 +300,12 @@ def test_every_member_is_told_of_columns_that_sites_code_differently(tmp_path: P
     }
     alike = {"diabetes": draw(2), "grade": 1 + draw(3), "arm": np.array(["a", "b"])[draw(2)]}
     task = {"label_column": "died", "classes": [0, 1], "features": ["age", *mixed, *alike]}
-    events = fit(tmp_path, frame.assign(**mixed, **alike), task)
+    failures: dict[str, Exception] = {}
+    fit(tmp_path, frame.assign(**mixed, **alike), task, (), failures.__setitem__)
 
-    cautions = described(tmp_path / "berlin/model")["cautions"]
-    for name in task["features"]:
-        assert any(repr(name) in caution and "mixes" in caution for caution in cautions) == (name in mixed), (
-            name
-        )
-    assert {*cautions} <= {event.why for site, event in events["worker-warned"] if site == "berlin"}
-    assert dict(events["regression-fitted"])["berlin"].cautions == cautions
-    assert not any(site in caution for caution in cautions for site in ("lima", "oslo", "tokyo"))
+    (why,) = {*map(str, failures.values())}
+    assert len(failures) == 4 and not any(site in why for site in failures)
+    assert {*json.loads(why.partition("task.may_differ = ")[2].removesuffix(" at all sites"))} == {*mixed}
 
 
 def visits_of_patients() -> pd.DataFrame:

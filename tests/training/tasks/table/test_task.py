@@ -172,11 +172,38 @@ def test_neither_copies_nor_patients_are_on_both_sides(max_held_out: int, tmp_pa
         assert len(site.train) + len(site.held_out) == 400 and len(site.held_out) <= min(64, 2 * max_held_out)
 
 
-def test_held_out_rows_that_are_trained_on_are_told(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+def test_held_out_rows_are_not_trained_on(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     frame = patients(100).dropna()
     held_out = saved(frame[-20:], tmp_path / "test.csv")["data"]
-    task_of(saved(frame[:-15], tmp_path / "a.csv") | CLASSES | {"held_out": held_out})
-    assert "5 of 20 held-out rows are also trained on" in caplog.text
+    task = task_of(saved(frame[:-15], tmp_path / "a.csv") | CLASSES | {"held_out": held_out})
+    assert task.num_examples == len(frame) - 20 and f"5 of the {len(frame) - 15} rows" in caplog.text
+
+
+@pytest.mark.parametrize(("num_columns", "num_left"), [(1, 400), (8, 100)])
+def test_repeated_rows_are_only_taken_for_copies_if_they_cannot_agree_by_chance(
+    tmp_path: Path, num_columns: int, num_left: int
+) -> None:
+    random = np.random.default_rng(0)
+    frame = (
+        pd.DataFrame(random.normal(size=(200, num_columns))).add_prefix("x").assign(label=np.arange(200) % 2)
+    )
+    held_out = saved(frame[:150], tmp_path / "test.csv")["data"]
+    data = saved(pd.concat([frame, frame]), tmp_path / "a.csv")["data"]
+    task = task_of({"name": "table", "data": data, "held_out": held_out, "classes": [0, 1]})
+    assert task.num_examples == num_left
+
+
+@pytest.mark.parametrize(("num_people", "is_told"), [(4, False), (40, True)])
+def test_the_statistics_count_people(tmp_path: Path, num_people: int, is_told: bool) -> None:
+    person = np.arange(600) // 10
+    frame = pd.DataFrame({"person": person, "age": person + 20, "label": np.arange(600) % 2})
+    frame = frame.assign(load=np.where(person < num_people, 7.5 + person, np.nan))
+    frame = frame.assign(ward=np.where(person < num_people, "isolation", ""))
+    keys = {"name": "table", "classes": [0, 1], "group_column": "person"}
+    model = task_of(keys | {"data": saved(frame, tmp_path / "a.csv")["data"]}).make_model()
+    assert (
+        model.own_moments[0].bool().tolist() == [True, is_told] and bool(model.own_frequent.any()) == is_told
+    )
 
 
 def test_a_site_with_fewer_rows_than_a_batch_and_one_class_trains(tmp_path: Path) -> None:

@@ -1,0 +1,71 @@
+"""Keeps a site's split into training and validation rows while its files grow, so that no row validates a model that was
+trained on it.
+
+The file has the `validation.key_of` the rows that have been `held` out, and of all that have been `seen`, unless these are
+very many.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+
+import numpy as np
+from numpy.typing import ArrayLike, NDArray
+from safetensors import SafetensorError
+from safetensors.numpy import load, save
+
+from p2pcodistill.core.files.atomic import write_durably
+from p2pcodistill.core.runfolder import ASIDE_FOLDER, BASELINE_FOLDER
+from p2pcodistill.errors import DataError
+
+SPLIT_FILE = "split.safetensors"
+_MAX_SEEN = 1 << 20
+"""More rows than this have enough validation rows already, so all that are added later are trained on."""
+_MIN_KEPT_SHARE = 0.25
+
+
+@dataclass(frozen=True, slots=True)
+class KeptSplit:
+    """That of the run with this `training_folder`; None: every split is new."""
+
+    training_folder: Path | None = None
+
+    def held_out(self, keys_N: ArrayLike, chosen: NDArray[np.int64]) -> NDArray[np.int64]:
+        """Ascending indices of the rows to validate on: those of earlier launches, and the new ones among those that a split
+        has `chosen` now. All ranks get the same, whichever comes first. Raises DataError."""
+        if (folder := self.training_folder) is None or not folder.is_dir():
+            return chosen
+        is_baseline = folder.name == BASELINE_FOLDER  # it has to be judged on the same rows
+        path = (folder.parent if is_baseline else folder) / SPLIT_FILE
+        keys_N, nothing = np.asarray(keys_N, np.uint64), np.empty(0, np.uint64)
+        earlier = _read(path)
+        held, seen = earlier.get("held", nothing), earlier.get("seen", nothing)
+        is_held_N = np.isin(keys_N, held, kind="sort") if len(held) else np.zeros(len(keys_N), bool)
+        if len(seen):
+            is_held_N[chosen[~np.isin(keys_N[chosen], seen, kind="sort")]] = True
+        if _MIN_KEPT_SHARE * len(chosen) <= np.count_nonzero(is_held_N) < len(keys_N):
+            chosen = np.flatnonzero(is_held_N)
+        else:  # these are other data
+            held = seen = nothing
+        has_all = len(keys_N) + len(seen) <= 2 * _MAX_SEEN and (len(seen) or not len(held))
+        kept = {
+            "held": np.union1d(held, keys_N[chosen]),
+            "seen": np.union1d(seen, keys_N) if has_all else nothing,
+        }
+        if not is_baseline and not all(np.array_equal(kept[name], earlier.get(name, ())) for name in kept):
+            write_durably(path, save(kept))
+        return chosen
+
+
+def _read(path: Path) -> dict[str, NDArray[np.uint64]]:
+    """Nothing counts before a model has been trained."""
+    if not path.exists() or not (any(path.parent.glob("step-*")) or path.with_name(ASIDE_FOLDER).exists()):
+        return {}
+    try:
+        return {name: keys.astype(np.uint64).ravel() for name, keys in load(path.read_bytes()).items()}
+    except (SafetensorError, KeyError, ValueError):
+        raise DataError(f"{path} is damaged: restore it, or delete it to split the data anew") from None
+
+
+NEW_SPLIT = KeptSplit()
