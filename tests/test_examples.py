@@ -6,6 +6,7 @@ import functools
 import os
 import re
 import runpy
+import statistics
 import subprocess
 import sys
 import textwrap
@@ -26,6 +27,7 @@ import p2pcodistill
 from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.core.losses.balance import Meeting
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import GroupExited
@@ -48,6 +50,7 @@ LOADED: dict[str, tuple[str, Callable[[str], object]]] = {
 read_docstrings = functools.cache(runpy.run_path(str(EXAMPLES / "docstrings.py"))["read"])
 WAYS: dict[str, dict[str, Any]] = {
     "codistilled": {},
+    "at once": {"codistillation": CodistillationConfig(burn_in_steps=30)},
     "averaged": {"codistillation": CodistillationConfig(averaging_share="auto", wait_s=600.0)},
     "waiting": {"codistillation": CodistillationConfig(wait_s=600.0)},
     "global": {"global_model": GlobalModelConfig()},
@@ -55,9 +58,22 @@ WAYS: dict[str, dict[str, Any]] = {
 pytestmark = pytest.mark.usefixtures("warns_of_nothing")
 
 
+@pytest.fixture
+def scales(monkeypatch: pytest.MonkeyPatch) -> list[float]:
+    """What the teachers' gradient has been multiplied by, whenever it has met the script's own."""
+    found, scale = list[float](), Meeting._scale
+
+    def noting(*arguments: Any) -> torch.Tensor:
+        found.append(float(result := scale(*arguments)))
+        return result
+
+    monkeypatch.setattr(Meeting, "_scale", noting)
+    return found
+
+
 @pytest.mark.parametrize("name", LOADED)
 def test_examples_learn_from_a_teacher_and_end_with_a_model(
-    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, scales: list[float]
 ) -> None:
     """In this process, because importing the libraries takes much longer than the few steps."""
     code = (EXAMPLES / f"{name}.py").read_text()
@@ -107,6 +123,7 @@ def test_examples_learn_from_a_teacher_and_end_with_a_model(
         folder, load = LOADED[name]
         assert load(str(tmp_path / folder)) is not None
     assert losses[0] > 1e-5  # more than rounding
+    assert scales and min(scales) > 0.9
     assert not joined[0].context.link.run_clock.is_assumed(1), "with --average or --wait, it would be warned"
     fits = [event.batches for event in events if event.name == "teachers-weighed"]
     assert fits[0].endswith("validation")
@@ -144,7 +161,9 @@ class Script:
         ("minimal", "averaged"),
         ("architectures", "averaged"),
         ("own_heads", "averaged"),
-        ("fedprox", "codistilled"),
+        ("fedprox", "at once"),  # its data never repeat, so teachers would wait
+        ("own_heads", "at once"),
+        ("segmentation", "at once"),
         ("fedprox", "averaged"),
         ("restarts", "codistilled"),
         ("restarts", "averaged"),
@@ -154,7 +173,7 @@ class Script:
         ("global_model", "global"),
     ],
 )
-def test_two_sites_end_without_a_warning(name: str, way: str, tmp_path: Path) -> None:
+def test_two_sites_end_without_a_warning(name: str, way: str, tmp_path: Path, scales: list[float]) -> None:
     states = {site: SiteState() for site in "01"}
 
     def note(_time_s: float, site: str, event: Event) -> None:
@@ -166,6 +185,8 @@ def test_two_sites_end_without_a_warning(name: str, way: str, tmp_path: Path) ->
         state.update(to_record(GroupExited(0, None)))  # virtual ranks are no processes
         assert state.has_finished and state.staleness_steps
         assert site_warnings(state) == []
+    if way in ("codistilled", "at once") and name != "shared_examples":
+        assert len(scales) >= 20 and statistics.median(scales) > 0.5, "it has been taught"
 
 
 def test_the_table_that_the_example_on_branches_shows_is_the_one_that_it_prints(

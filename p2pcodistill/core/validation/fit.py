@@ -361,12 +361,10 @@ class TeacherFit:
         self._passed_over = {*teachers} - needed
         groups = [[name for name in table if name in needed] for table in self._tables]
         turn = step // self._config.exchange_interval_steps % len(groups)
-        weights = dict.fromkeys(sorted(self._passed_over), 0.0) | weigh(
-            loss_of,
-            groups[turn:] + groups[:turn],
-            max_weight=max_weight,
-            is_data_fresh=self._are_fresh(),
-        )
+        weights = dict.fromkeys(sorted(self._passed_over), 0.0)
+        weights |= dict.fromkeys(sorted(self._passed_over & self.need.unsound), math.nan)
+        weights |= weigh(loss_of, groups[turn:] + groups[:turn], max_weight=max_weight)
+        self._are_fresh()  # once the data repeat, they need not be counted
         weights |= capped(
             {
                 name: each

@@ -47,6 +47,8 @@ class Need:
         self.is_for_all = not applies
         """Whether no teacher has to wait any more, whatever comes."""
         self.leaders: frozenset[str] = frozenset()
+        self.unsound: frozenset[str] = frozenset()
+        """Those whose predictions were not finite when it was seen who leads."""
         self.gap = math.nan
         """The share by which the validation loss last exceeded the training loss; NaN if that is not known."""
         self._recent: deque[tuple[int, Tensor]] = deque(maxlen=_MAX_BATCHES)  # steps, with sums and counts
@@ -82,10 +84,9 @@ class Need:
     def note_teachers(self, loss_of: MixtureLoss, teachers: Collection[str], step: int) -> None:
         """On every rank: see which of the `teachers` lead, if that matters."""
         if not self.admits_all(step):
-            own = loss_of({})
-            self.leaders = frozenset(
-                name for name in teachers if loss_of({name: _ALONE}) < own - LEAD * abs(own)
-            )
+            own, losses = loss_of({}), {name: loss_of({name: _ALONE}) for name in teachers}
+            self.leaders = frozenset(name for name in losses if losses[name] < own - LEAD * abs(own))
+            self.unsound = frozenset(name for name in losses if math.isnan(losses[name]))
 
     def forget(self) -> None:
         """The validation has turned out to give no loss."""

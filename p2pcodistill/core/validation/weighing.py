@@ -28,7 +28,6 @@ def weigh(
     groups: Iterable[Collection[str]],
     *,
     max_weight: float,
-    is_data_fresh: bool,
 ) -> dict[str, float]:
     """Forward selection: teachers join the mixture from the best to the worst, each with the best of the `ODDS`.
 
@@ -48,17 +47,11 @@ def weigh(
         odds: dict[str, float] = {}
         for name in sorted(sound, key=lambda name: score({name: 1.0})):
             odds = min(odds, *(capped(odds | {name: each}, MAX_WEIGHT) for each in ODDS), key=score)
-        odds = capped(discount_weaker(odds) if is_data_fresh else odds, max_weight)
+        odds = capped(odds, max_weight)
         weights = {
             name: round(odds.get(name, 0.0), 3) if name in sound else math.nan for name in names
         } | weights
     return weights
-
-
-def discount_weaker(odds: Mapping[str, float]) -> dict[str, float]:
-    """This squares the odds of a single teacher, if they are below 1. A weaker teacher helps against overfitting, but holds
-    back a student whose data are new."""
-    return {name: each**2 / max(odds.values()) * min(1, sum(odds.values())) for name, each in odds.items()}
 
 
 def with_generalisation_gap(

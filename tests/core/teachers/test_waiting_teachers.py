@@ -137,6 +137,12 @@ def test_a_teacher_only_teaches_while_it_leads() -> None:
     assert not has_declined_all(state)
 
 
+def test_a_ruined_teacher_is_reported_although_it_waits() -> None:
+    student = Student("function")
+    student.train(15).site.teacher_models["b"].weight.data.fill_(torch.nan)
+    assert student.train(60).state().learning.of("b").is_ruined and not student.taught
+
+
 def test_a_long_wait_takes_few_validations() -> None:
     student = Student("function", length=2000).train(2000)
     assert not student.taught and student.num_calls < 22
