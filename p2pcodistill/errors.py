@@ -122,6 +122,16 @@ class SecondTrainingError(GroupError):
         )
 
 
+class AbortedAttemptError(GroupError):
+    """The workers give up an attempt, as `why` says, that a global model would keep. `advice` is how to go on."""
+
+    def __init__(self, why: str, advice: str) -> None:
+        super().__init__(
+            f"{why}, but the global model would keep the aborted training. To go on from that, {advice}. To train anew, "
+            "all sites begin a run with another name, which deletes nothing"
+        )
+
+
 class CrashLoopError(GroupError):
     """The site's workers crashed more often than the node may restart them. Another start may help, as after any crash."""
 

@@ -58,13 +58,9 @@ class ScriptStatus(CoreState):
                 self._compared_before_launch = self._script_compared
             case TrainingRefused():
                 self._script_compared = self._script_compared or self._compared_before_launch
-            case _ if self.begins_attempt(event):
+            case AttemptBegun(is_resumed=False):
                 self.times.begin_attempt()
                 self._script_compared = None
-
-    def begins_attempt(self, event: Event) -> bool:
-        """Whether `event` shows that the launch has begun at step 0, so that earlier ones no longer count."""
-        return isinstance(event, AttemptBegun) and not event.is_resumed
 
     @property
     def script_compared(self) -> ScriptCompared | None:

@@ -9,10 +9,8 @@ from typing import ClassVar
 from p2pcodistill.assembly.events import EVENTS
 from p2pcodistill.assembly.script_status import ScriptStatus
 from p2pcodistill.assembly.simulation_status import SimulationStatus
-from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.records import EventTypes
 from p2pcodistill.core.telemetry.state.saving import read_state_of
-from p2pcodistill.core.telemetry.training_events import TrainingStarted
 from p2pcodistill.federated.cross_site.status import CrossSiteStatus
 from p2pcodistill.federated.global_model.status import GlobalModelStatus
 from p2pcodistill.federated.own_model.status import ComparisonStatus
@@ -33,11 +31,6 @@ class SiteState(
     """One site's state according to its records so far. Where two features override a method, the first one decides."""
 
     event_types: ClassVar[EventTypes] = EVENTS
-
-    def begins_attempt(self, event: Event) -> bool:
-        """See `ScriptStatus`. A member of a global model logs no `AttemptBegun`."""
-        is_at_0 = isinstance(event, TrainingStarted) and not event.start_step
-        return (is_at_0 and self.has_global_model) or super().begins_attempt(event)
 
     @property
     def shows_steps(self) -> bool:

@@ -27,6 +27,8 @@ class Updates:
     def __init__(self, codistiller: Codistiller, step: int, num_steps: int | None) -> None:
         self._codistiller, self._step = codistiller, step
         codistiller.plan_steps(num_steps if num_steps and num_steps > 0 else None)
+        if codistiller.exchanging is not None:
+            codistiller.exchanging.repeats_from_zero = not (step or codistiller.has_budget)
         codistiller.wait()
         published = codistiller.skip_published_steps() if codistiller.has_global_model else 0
         if codistiller.has_budget:

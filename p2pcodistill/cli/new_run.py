@@ -23,7 +23,7 @@ _REPLACED = ("--run", "--run-folder")
 def advising_new_run(
     words: Sequence[str], config: NodeConfig, base_folder: Path, is_refused: Callable[[], bool]
 ) -> Iterator[None]:
-    """If the workers refuse a second training, add what to type in place of the command with these `words`."""
+    """If the workers refuse to train in this run, add what to type in place of the command with these `words`."""
     try:
         yield
     except GroupError as error:

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from enum import Enum, auto
-from typing import Literal, TypeAlias
+from typing import Literal, NamedTuple, TypeAlias
 
 from p2pcodistill.core.telemetry.records import CORE_EVENTS, Record
 
@@ -31,6 +31,14 @@ class RunState(Enum):
     ADVANCED = auto()
     TRAINED = auto()
     FINISHED = auto()
+
+
+class LastAttempt(NamedTuple):
+    """The `number` and `program` of the last `AttemptBegun`, and whether a signal to the node has ended that launch."""
+
+    number: int
+    program: str
+    was_stopped: bool
 
 
 Exit: TypeAlias = Literal["finished", "stopped", "unfinished", "failed", "failed late", "crashed"]

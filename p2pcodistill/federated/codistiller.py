@@ -153,7 +153,12 @@ class Codistiller(CoreCodistiller):
     def _make_conclusion(self) -> Conclusion:
         testing = self._testing or Testing("", None)
         testing.check(self._ranks, self.context.warn, has_shared=not self._exchanges_weights)
-        self.kept = KeptModel(self.context, self._result_spec, has_consensus=testing.spec is not None)
+        self.kept = KeptModel(
+            self.context,
+            self._result_spec,
+            self._collaboration.attempt,
+            has_consensus=testing.spec is not None,
+        )
         averaging = next((each for each in self._strategies if isinstance(each, Averaging)), None)
         made = WriteAndTest(
             self.context,

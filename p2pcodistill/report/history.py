@@ -41,6 +41,7 @@ from p2pcodistill.core.telemetry.state.scores import ROWS_METRIC
 from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.core.telemetry.state.totals import Elapsed
 from p2pcodistill.core.telemetry.training_events import (
+    AttemptBegun,
     Evaluated,
     FinalMeanAwaited,
     StepMeasured,
@@ -195,7 +196,7 @@ class SiteHistory:
                 last_step = event.step
                 continue
             note_peers(history.peers, event, state)
-            if state.begins_attempt(event):
+            if isinstance(event, AttemptBegun) and not event.is_resumed:
                 history.start, history._counted, history.attempt_unix_s = start, {**counted}, time_s
             match event:  # the most frequent ones first
                 case VersionAnnounced() | FrameFetched() | LinkMeasured():

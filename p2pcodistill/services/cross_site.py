@@ -97,6 +97,7 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
         self._standings = Standings(site.world.clock())
         self._read_statements()
         self._own = self._standings.of.get(self._name, Standing())
+        self._earlier_offer: Offer | None = None
         if self._name in self._standings.of and not (
             self._config.only_tests or self._config.may_gain_members
         ):
@@ -105,6 +106,11 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
     async def run(self, node: Node[NodeConfig, SiteState]) -> None:
         """Keep the state, which says whether the site trains."""
         self._state = node.state
+
+    async def begin_launch(self) -> None:
+        """See `Service`."""
+        self._standings.begin_launch()
+        self._earlier_offer = read_note(self._folder.offer, Offer)
 
     async def change_status(self, member: str, status: Status) -> None:
         """See `Service`."""
@@ -180,19 +186,33 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
         )
 
     def _take_offer(self, state: SiteState) -> None:
-        """Kept weights are withdrawn if the site trains again, and its ranks no longer offer them."""
+        """Kept weights are withdrawn if the site trains again, and its ranks no longer offer them. Those of an earlier
+        launch wait until the ranks have shown which attempt they run."""
         offer = read_note(self._folder.offer, Offer)
         is_training = state.state == "training" and self.site.world.ranks.is_heard
-        if offer is not None:
+        is_doubted = (
+            offer is not None and offer == self._earlier_offer and not self.site.gossip.attempts.has_begun
+        )
+        if offer is not None and not is_doubted:
             kept = KeptFile(hash=offer.hash, num_bytes=offer.num_bytes, step=offer.step)
             self._own = self._own.model_copy(
                 update={"kept": kept, "change": offer.change, "has_ended": False}
             )
-        elif is_training or (self._config.only_tests and self.site.world.ranks.is_heard):
+        elif is_training or is_doubted or (self._config.only_tests and self.site.world.ranks.is_heard):
             self._own = self._own.model_copy(update={"kept": None, "change": None, "has_ended": False})
 
     def _offered(self) -> dict[str, KeptFile]:
-        standings = self._standings.of | {self._name: self._own}
+        """A site that makes up for an interrupted ending goes on with the weights that it had then."""
+        is_resumed = (
+            self._earlier_offer is not None
+            and self._own.kept is not None
+            and self._own.kept.hash == self._earlier_offer.hash
+        )
+        standings = {
+            name: each
+            for name, each in self._standings.of.items()
+            if is_resumed or self._standings.is_proven(name)
+        } | {self._name: self._own}
         return {name: each.kept for name, each in standings.items() if each.kept and name in self._training}
 
     def _find_files(self) -> None:

@@ -23,7 +23,6 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingRefused,
     TrainingStarted,
 )
-from p2pcodistill.federated.global_model.events import GlobalModelJoined
 from p2pcodistill.federated.own_model.events import HeldOutCounted, StartFingerprinted
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.site_baseline import compare_with_baseline
@@ -31,7 +30,6 @@ from p2pcodistill.report.site_baseline import compare_with_baseline
 RUN = Path("runs/run-berlin")
 EVENTS = RUN / "events.jsonl"
 ANEW, RESUMED = AttemptBegun(1, False, ""), AttemptBegun(1, True, "")
-GLOBAL = GlobalModelJoined(["tokyo"], 1.0, False)
 
 
 @pytest.fixture(autouse=True)
@@ -70,12 +68,10 @@ def test_an_attempt_that_ran_on_after_a_stop_is_trained_again(baseline: ScriptBa
     [
         (ANEW, launch(ANEW, batch="second"), "second"),
         (ANEW, launch(ANEW, batch=None), None),
-        (GLOBAL, launch(GLOBAL, batch="second"), "second"),
-        (GLOBAL, launch(GLOBAL, batch="second", step=5), "first"),
         (ANEW, launch(RESUMED, batch="second", step=5), "first"),
         (GroupJoined(), launch(batch="second"), "first"),
     ],
-    ids=["corrected", "without the flag", "global model", "resumed global model", "resumed", "older release"],
+    ids=["corrected", "without the flag", "resumed", "older release"],
 )
 def test_the_start_is_that_of_the_attempt_with_the_result(
     first: Event, second: list[Event], batch: str | None
@@ -112,7 +108,7 @@ def has_verdict() -> tuple[bool, bool]:
     )
 
 
-@pytest.mark.parametrize("begun", [[ANEW], [GLOBAL, TrainingStarted(0, 9, 9, 1, "cpu", "")]])
+@pytest.mark.parametrize("begun", [[ANEW], [TrainingStarted(0, 9, 9, 1, "cpu", ""), ANEW]])
 def test_a_new_attempt_gets_a_new_baseline_and_the_old_one_is_kept(
     baseline: ScriptBaseline, lone_runs: list[Path], begun: list[Event]
 ) -> None:

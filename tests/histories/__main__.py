@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import torch
 from histories import checking, drawing, playing
+from histories.averaging import attempts
 from histories.averaging import checking as averaging_checking
 from histories.averaging import drawing as averaging_drawing
 from histories.averaging import playing as averaging_playing
@@ -48,6 +49,12 @@ AVERAGING = Way(
     averaging_drawing.draw, averaging_playing.Play, averaging_checking.broken, averaging_checking.notes
 )
 ATTEMPTS = AVERAGING._replace(draw=averaging_drawing.draw_attempts)
+GLOBAL_ATTEMPTS = Way(
+    averaging_drawing.draw_global_attempts,
+    averaging_playing.Play,
+    attempts.broken_in_global_model,
+    attempts.notes_of_global_model,
+)
 
 
 def shrunk(history: History, fails: Callable[[History], bool]) -> History:
@@ -67,8 +74,10 @@ def main() -> int:
     parser.add_argument("--no-shrink", action="store_true")
     parser.add_argument("--averaging", action="store_true")
     parser.add_argument("--attempts", action="store_true")
+    parser.add_argument("--global-attempts", action="store_true")
     options = parser.parse_args()
     way = ATTEMPTS if options.attempts else AVERAGING if options.averaging else GLOBAL_MODEL
+    way = GLOBAL_ATTEMPTS if options.global_attempts else way
     torch.set_num_threads(1)
     gc.freeze()
     gc.set_threshold(50_000)

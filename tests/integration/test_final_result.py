@@ -23,12 +23,14 @@ while codistiller.num_steps < 20:
     for weight in model.parameters():
         weight.data -= (float("nan") if mistake == "diverges" else 0.01) * weight.grad
     codistiller.step()
+    if mistake == "raises" and codistiller.num_steps == 15:
+        torch.save((model.state_dict(), codistiller.state_dict()), checkpoint)
+    if mistake == "resumes":
+        model.bias.data += 1  # as other random numbers would
     if mistake == "node fails" and codistiller.num_steps == 5:
         pathlib.Path("disk fails").touch()
         while not codistiller.hears_stop():
             pass
-if mistake == "raises":
-    torch.save((model.state_dict(), codistiller.state_dict()), checkpoint)
 codistiller.finish()
 if site.name == "berlin" and mistake == "is killed":
     os.kill(os.getpid(), signal.SIGKILL)

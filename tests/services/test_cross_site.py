@@ -17,11 +17,12 @@ from p2pcodistill.assembly.config import GroupConfig, NodeConfig, PeerConfig
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.gossip import withholding
 from p2pcodistill.core.gossip.codec import encode_message
-from p2pcodistill.core.gossip.events import Declared
+from p2pcodistill.core.gossip.events import Declared, RanksReported
 from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES
 from p2pcodistill.core.gossip.messages import Lane, ServiceMessage
 from p2pcodistill.core.node.site import Site
 from p2pcodistill.core.statement_store import StatementStore
+from p2pcodistill.core.telemetry.training_events import AttemptBegun
 from p2pcodistill.core.transport.base import Received
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.cross_site.events import ConsensusSaved
@@ -112,6 +113,26 @@ async def begin(labs, *, offering, without=(), testing=()):
         await one.connect(other)
     for lab in offering:
         lab.offer()
+
+
+async def test_a_new_launch_takes_no_weights_of_a_member_that_may_have_aborted(labs):
+    berlin, tokyo = pair = labs[:2]
+    await begin(pair, offering=pair)
+    await run(*pair, seconds=10)
+    assert berlin.told[0] == {"berlin", "tokyo"}
+    for lab in pair:
+        await lab.service.begin_launch()
+    berlin.folder.offer.unlink()
+    berlin.offer(100)
+    await run(*pair, seconds=10)
+    assert berlin.told[0] == {"berlin"} and "tokyo" in berlin.told[1]
+    await tokyo.site.feed(RanksReported(AttemptBegun(1, True, "")))
+    await run(*pair, seconds=10)
+    assert berlin.told[0] == {"berlin", "tokyo"}
+    await berlin.service.begin_launch()
+    berlin.offer(200)
+    await run(berlin, seconds=10)
+    assert berlin.told[0] == {"berlin"}
 
 
 async def test_a_distant_member_is_awaited_while_it_trains_and_each_file_comes_once(labs):

@@ -143,6 +143,22 @@ def test_it_is_enough_that_one_of_the_two_has_finished(way, berlins, lagoss):
     assert ("berlin", "teacher-swapped") not in sites.events
 
 
+@pytest.mark.parametrize("way", TEACHERS)
+def test_a_new_folder_is_told_also_after_it_has_outrun_its_old_checkpoints(way):
+    sites = Sites(way)
+    sites.num_steps["berlin"] = 1000
+    sites.run(sites.berlin, sites.lagos, duration_s=3 * NUM_STEPS + 30)
+    (link,) = sites.copies.network.links.values()
+    link.block(True)
+    sites.replace(sites.berlin)
+    for _ in range(2):
+        sites.run(sites.berlin, duration_s=2 * NUM_STEPS)
+    link.block(False)
+    sites.run(duration_s=100)
+    assert sites.refuses("berlin")
+    assert ("berlin", "teacher-swapped") not in sites.events
+
+
 def interrupted(way):
     """Lagos has finished, and the others have far to go."""
     sites = Sites(way, "tokyo")

@@ -1,38 +1,98 @@
-"""The attempt that a launch belongs to, as its ranks see it. Only they know whether they resume or begin at step 0."""
+"""Whose training a launch may build on. Teachers, the global model and the files of the ending all ask here.
+
+Only the ranks know whether they resume or begin at step 0. Their node knows how the last attempt ended, and which attempts
+the other sites are running (`gossip.attempts`). Only rank 0 matters.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
-from typing import Any
+from typing import Any, Literal
 
 from p2pcodistill.core.codistill.exchange import AttemptExchange, Exchange
+from p2pcodistill.core.run_state import LastAttempt
 
 
 class Attempt:
-    """Keeps what the `teachers` have aborted from a student that has not learnt from them yet. Only rank 0 matters."""
+    """The attempt that this launch belongs to. It is a new one unless it is resumed before it begins."""
 
-    def __init__(self, exchange: Exchange, teachers: Collection[str]) -> None:
-        self._exchange = exchange if isinstance(exchange, AttemptExchange) else None
+    def __init__(self, exchange: Exchange | None = None, teachers: Collection[str] = ()) -> None:
+        self._exchange: AttemptExchange | None = exchange if isinstance(exchange, AttemptExchange) else None
+        self._inbox = exchange and exchange.inbox
         self._teachers = frozenset(teachers)
-        self._number, self._is_resumed = self._exchange.attempt if self._exchange else 0, False
+        self._last: LastAttempt | None = self._exchange.last_attempt if self._exchange else None
+        self.number: int = self._exchange.attempt if self._exchange else 0
+        """0 if it is not known."""
+        self._is_resumed = False
         self.trust(())
 
+    def begin(self) -> None:
+        """The site trains, or has a right to its earlier training. Only the first call counts."""
+        if self._exchange is not None:
+            self._exchange.begin_attempt(self.number, is_resumed=self._is_resumed)
+
+    def resume_last(self) -> None:
+        """Go on with the last attempt, whose training is kept outside of training checkpoints."""
+        self.number, self._is_resumed = self._last.number if self._last else 0, True
+
+    def state_dict(self, loaded: Collection[str]) -> dict[str, Any]:
+        """For a training checkpoint of a student that has `loaded` these teachers."""
+        return {"number": self.number, "trusted": sorted(self._trusted.union(loaded))}
+
+    def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
+        """Resume within the same run. Checkpoints from before 0.11.0 have no `state`."""
+        self.number, self._is_resumed = state["number"] if state else 0, True
+        self.trust(state["trusted"] if state else self._teachers)
+
+    # --- the training of other sites ---------------------------------------------------------------------------------
+
     def trust(self, teachers: Collection[str]) -> None:
-        """Take whatever the node holds of these `teachers`, and of no others."""
+        """Take whatever the node holds of these `teachers`. Of the others, only take what they have not aborted."""
         self._trusted = self._teachers.intersection(teachers)
         if self._exchange is not None:
             self._exchange.doubt(self._teachers - self._trusted)
 
-    def begin(self) -> None:
-        """The student has trained, and may be published. Only the first call counts."""
-        if self._exchange is not None:
-            self._exchange.begin_attempt(self._number, is_resumed=self._is_resumed)
+    def is_carried_on(self, members: Collection[str]) -> bool:
+        """Whether any of these `members` runs its attempt, or has finished it."""
+        return self._exchange is not None and any(map(self._exchange.is_proven, members))
 
-    def state_dict(self, loaded: Collection[str]) -> dict[str, Any]:
-        """For a training checkpoint of a student that has `loaded` these teachers."""
-        return {"number": self._number, "trusted": sorted(self._trusted.union(loaded))}
+    # --- the site's own earlier training -----------------------------------------------------------------------------
 
-    def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
-        """Resume within the same run. Checkpoints from before 0.11.0 have no `state`."""
-        self._number, self._is_resumed = state["number"] if state else 0, True
-        self.trust(state["trusted"] if state else self._teachers)
+    def has_made(self, number: int | None = None) -> bool:
+        """Whether an earlier launch of this attempt is the one with this `number`; by default, the last that has trained."""
+        if number is None:
+            number = self._last.number if self._last else 0
+        return self._is_resumed and (number == self.number or not (number and self.number))
+
+    @property
+    def repeats_last(self) -> bool:
+        """Whether the updates of this launch only make up for those of the last one: from its checkpoint, or from step 0
+        after a mere crash."""
+        has_crashed = self._last is not None and not self._last.was_stopped
+        return not self.is_changed and (self.has_made() if self._is_resumed else has_crashed)
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the run has finished before, and no member has anything to add."""
+        finished = self._inbox().run_finished if self._inbox else None
+        return finished is not None and finished.is_complete
+
+    @property
+    def is_changed(self) -> bool:
+        """Whether the last launch that has trained had another script, or other arguments."""
+        return (
+            self._exchange is not None
+            and self._last is not None
+            and self._last.program != self._exchange.program
+        )
+
+    def claim(self, *, starts_over: bool) -> Literal["kept", "doubtful", "aborted"]:
+        """What becomes of the last attempt's training in a model of all sites, if no training checkpoint resumes it. A loop
+        either `starts_over`, or skips the steps that it has made. What is doubtful stays if another site `is_carried_on`.
+
+        |              | the same program       | a changed one          |
+        | has crashed  | kept                   | doubtful from step 0   |
+        | was stopped  | doubtful from step 0   | aborted                |
+        """
+        signs = (self._last is not None and self._last.was_stopped, self.is_changed)
+        return "aborted" if all(signs) else "doubtful" if starts_over and any(signs) else "kept"

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
+from p2pcodistill.core.codistill.attempt import Attempt
 from p2pcodistill.core.codistill.selection import Predictions, teacher_strategies
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.stopping import StopVote
@@ -24,6 +25,8 @@ class Collaboration:
     """Each is like `Strategy.finish`. They are called before those, also if the script gives no `evaluate`."""
     stop_vote: StopVote
     """The codistiller sets it before `setup`, and takes it before each `step`. Whoever waits has to poll it."""
+    attempt = Attempt()
+    """Says whose training may be built on. `setup` replaces it at a site with a node."""
     has_start = False
     """Whether the initial weights are settled, by `fix_start` or by a training checkpoint."""
     is_trained = False

@@ -53,6 +53,10 @@ class Conclusion:
         """Load the weights that an interrupted ending has chosen after this step, and return whether there are any."""
         return False
 
+    def restore(self, step: int, *, has_updated: bool) -> bool:
+        """Load the result if the run has finished after this step before, and return whether it has."""
+        return False
+
     def diverged(self) -> list[str]:
         """On rank 0: the members that are known to have ended without last weights."""
         return []
@@ -205,7 +209,10 @@ class Ending:
     def _sequence(self, given: Evaluate, step: int, has_script: bool) -> Iterator[None]:
         collaboration = self._collaboration
         may_recall = self._concluded_step is None and not collaboration.stop_requested
-        if is_recalled := may_recall and self._conclusion.recall(step):
+        is_recalled = may_recall and self._conclusion.recall(step)
+        if may_recall and not (is_recalled or self._has_trainer or collaboration.endings):
+            is_recalled = self._conclusion.restore(step, has_updated=self._has_updated)
+        if is_recalled:
             self._note_final(step)
         if self._ended_step == step and not collaboration.endings:
             self._combiners.clear()

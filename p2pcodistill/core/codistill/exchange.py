@@ -16,6 +16,7 @@ from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.checkpoint.start_frame import StartFrame
+from p2pcodistill.core.run_state import LastAttempt
 from p2pcodistill.core.series.base import Series
 from p2pcodistill.core.series.teachers import TeacherFragments
 from p2pcodistill.core.telemetry.event import Event
@@ -115,6 +116,13 @@ class AttemptExchange(Protocol):
 
     attempt: int
     """Rank 0: the number of an attempt that begins in this launch."""
+    last_attempt: LastAttempt | None
+    """Rank 0: that of the last launch that has trained, if the node knows of any."""
+    program: str
+    """See `AttemptBegun`."""
+
+    def is_proven(self, teacher: str) -> bool:
+        """Rank 0: whether the `teacher` has finished or has been running since this launch began, or cannot tell."""
 
     def doubt(self, teachers: Collection[str]) -> None:
         """Rank 0: from now on, the inbox leaves out the unfinished checkpoints of these `teachers`, until they are known

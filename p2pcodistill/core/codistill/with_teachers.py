@@ -109,7 +109,7 @@ class WithTeachers(Collaboration):
             is_strict=tries_means and config.averaging_share != "auto",
         )
         self._ages = AgeClock(context.clock)
-        self._attempt = Attempt(self._exchange, names)
+        self.attempt = Attempt(self._exchange, names)
         self.start = Start(bank.student.read())
         """The weights that the student began with."""
         self.start.take_over(context.ranks.broadcast)
@@ -260,7 +260,7 @@ class WithTeachers(Collaboration):
         if self._publisher is not None:
             self._publisher.update_average(step, self._run_clock.burn_in_steps(step))
         self.rounds.conclude(step)
-        self._attempt.begin()
+        self.attempt.begin()
         if is_due:
             self._publish(step, is_last=is_last)
         if self.rounds.has_news or (is_due and self._config.wait_s):  # a checkpoint may have come early
@@ -339,7 +339,7 @@ class WithTeachers(Collaboration):
     def start_from_teacher(self, step: int, *, last_step: int) -> int | None:
         """Give the student a teacher's weights, if there are any yet. Returns the step to count on from."""
         self._kept_start.settle()
-        self._attempt.trust(self._bank.teachers)
+        self.attempt.trust(self._bank.teachers)
         self.rounds.run(step)
         self.stop_vote.poll()
         expired = self.rounds.expired
@@ -374,7 +374,7 @@ class WithTeachers(Collaboration):
         """Publish the student at the end of training. Returns the seconds that it took."""
         self._is_held = False
         if not self.is_cut_short:  # a script may resume after its last update
-            self._attempt.begin()
+            self.attempt.begin()
         if self._at_end is None and not self.is_cut_short:
             self._deliveries.tell(step, is_last=True)
         self._at_end = self._at_end or (step, self.rounds.newest)
@@ -423,7 +423,7 @@ class WithTeachers(Collaboration):
             "teachers": self._bank.state_dict(),
             "counters": self._bank.counters(),
             "ages": self._ages.state_dict(),
-            "attempt": self._attempt.state_dict(self._bank.versions),
+            "attempt": self.attempt.state_dict(self._bank.versions),
             "teacher_batch_share": self._config.teacher_batch_share,
             "gate": self._gate.state_dict(),
             "held_out_loss": self._gate.held_out_loss,
@@ -458,7 +458,7 @@ class WithTeachers(Collaboration):
             self.has_start = True
             self._kept_start.settle(is_resumed=True)
         if is_same_run:
-            self._attempt.load_state_dict(state.get("attempt"))
+            self.attempt.load_state_dict(state.get("attempt"))
         if teachers:
             self.rounds.find_teachers(state["num_steps"])
         self.rounds.restart(state["num_steps"])

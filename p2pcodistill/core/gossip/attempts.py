@@ -22,6 +22,7 @@ from p2pcodistill.core.gossip.messages import Attempt
 from p2pcodistill.core.gossip.provenance import Provenance, Standing
 from p2pcodistill.core.gossip.role import Role
 from p2pcodistill.core.identity import PublicIdentity
+from p2pcodistill.core.run_state import LastAttempt
 from p2pcodistill.core.telemetry.training_events import AttemptBegun, TeacherSwapped
 from p2pcodistill.core.transport.rate_limit import TokenBucket
 from p2pcodistill.errors import RefusedError, SignatureError
@@ -76,13 +77,24 @@ class Attempts:
 
     # --- this site's ranks -------------------------------------------------------------------------------------------
 
+    @property
+    def last(self) -> LastAttempt | None:
+        """See `Provenance`."""
+        return self._own.last
+
+    @property
+    def has_begun(self) -> bool:
+        """See `Provenance`."""
+        return self._own.has_begun
+
     def launch(self) -> None:
         """New ranks are about to start."""
         self._own.launch()
         self.stop()
 
-    def stop(self) -> None:
+    def stop(self, *, on_purpose: bool = False) -> None:
         """The ranks have ended."""
+        self._own.was_stopped |= on_purpose and self._own.has_begun
         self._is_running = False
         self._update()
 
@@ -91,8 +103,8 @@ class Attempts:
         if isinstance(event, AttemptBegun):
             self._own.begin(event, incarnation)
             self._is_running = True
-        elif not self._own.load(event.teacher, event.incarnation):
-            return
+        elif self._role.neighbours_of is not None or not self._own.load(event.teacher, event.incarnation):
+            return  # a new stage of a global model is meant to contain the earlier ones
         self._update()
 
     def finish(self) -> None:
@@ -138,6 +150,15 @@ class Attempts:
                 raise
             return  # two honest sites may list different keys for a third one
         self._choose(origin)
+
+    def of_other_folder(self, origin: str) -> Standing | None:
+        """The standing of the teacher `origin`, if it has learnt from this site in another run folder."""
+        held = self._held.get(origin) if origin in self._role.teachers else None
+        if held is None or not self._own.meets_other_folder(
+            held.standing, is_running=held.message.num_hops is not None
+        ):
+            return None
+        return held.standing
 
     def _read(self, message: Attempt) -> _Heard:
         held = self._held.get(message.origin)

@@ -183,7 +183,9 @@ class RanksReported:
 
 @dataclass(frozen=True, slots=True)
 class RanksStopped:
-    """The ranks have ended before their training was over."""
+    """The ranks have ended before their training was over, `on_purpose` if the node has got a signal."""
+
+    on_purpose: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,9 +1,9 @@
 """How a site knows that it has finished its run before, so that a second training does not inherit the first.
 
 The store remembers it. A site with a new folder is told by a peer that is still there: that shows the site its own
-statement that it has finished, or has finished itself and knows frames that this folder has never announced. The latter
-also happens to a replacement machine, so the site first looks for a teacher that knows such frames and still trains, and
-exchanges nothing meanwhile. A site of which no peer knows anything is a latecomer.
+statement that it has finished, or has finished itself and knows frames that this folder has never announced, or has
+training of another folder in its weights. That also happens to a replacement machine, so the site first looks for such a
+teacher that still trains, and exchanges nothing meanwhile. A site of which no peer knows anything is a latecomer.
 
 Only the ranks know whether they resume or begin at step 0, so it is they who refuse. Until they have gone on, the site
 announces nothing: a peer with a new folder would take the old frames for those of the new training. Members of a global
@@ -77,7 +77,7 @@ class FinishedRun:
         """`peer` says that a member has finished, which has been verified unless that is this site."""
         role = self._role
         if statement.member != role.name:
-            return self._doubt(statement.member, now_s)
+            return self.doubt(statement.member, now_s)
         try:
             text = finished_text(role.run, role.name, statement.incarnation)
             role.identity.public.verify(statement.signature, text)
@@ -112,7 +112,8 @@ class FinishedRun:
                 passed.append(action)
         return passed
 
-    def _doubt(self, finished: str, now_s: float) -> list[Action]:
+    def doubt(self, finished: str, now_s: float) -> list[Action]:
+        """This member has `finished`, which matters if it remembers the site."""
         if self._is_settled or finished not in self._remembering or finished in self._ended:
             return []
         self._ended.append(finished)

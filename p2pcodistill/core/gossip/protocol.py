@@ -307,8 +307,8 @@ class Gossip:
                 self.pacing.own = data
             case events.RanksReported(reported):
                 self.attempts.observe(reported, self.incarnation)
-            case events.RanksStopped():
-                self.attempts.stop()
+            case events.RanksStopped(on_purpose):
+                self.attempts.stop(on_purpose=on_purpose)
             case events.PeerOpened(peer):
                 return self._sessions.open(peer, now_s)
             case events.PeerClosed(peer, why):
@@ -419,6 +419,9 @@ class Gossip:
                 self.pacing.hear(peer, message)
             case messages.Attempt():
                 self.attempts.hear(peer, message)
+                if (standing := self.attempts.of_other_folder(message.origin)) is not None:
+                    self._finished_run.note_remembering(message.origin)
+                    return self._finished_run.doubt(message.origin, now_s) if standing.has_finished else []
             case messages.Finished():
                 return [*self._sharing.finish(peer, message), *self._finished_run.hear(peer, message, now_s)]
         return []

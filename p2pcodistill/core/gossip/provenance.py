@@ -2,24 +2,28 @@
 
 An *attempt* begins when ranks train from step 0, and goes on in every launch that resumes from it. For each member whose
 training has reached the weights, directly or through others, the site keeps a `Source`. All numbers in it are incarnations
-of that member, so no clocks are compared.
+of that member, so no clocks are compared. A new run folder counts from 1 again, so each folder has a random mark, too.
 """
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Collection, Mapping
+from types import MappingProxyType
 from typing import Any, NamedTuple
 
 import msgpack
 
 from p2pcodistill.core.checkpoint.manifest import MAX_COUNTER, MAX_NAME_CHARS
 from p2pcodistill.core.gossip.messages import MAX_SIGNERS
+from p2pcodistill.core.run_state import LastAttempt
 from p2pcodistill.core.telemetry.node_events import EarlierTrainingFound
 from p2pcodistill.core.telemetry.training_events import AttemptBegun
 from p2pcodistill.errors import MalformedError
 
 MAX_EARLIER_ATTEMPTS = 8
 """A script may resume from a checkpoint that is older than its last attempt."""
+_MARK_CHARS = 8
 
 
 class Source(NamedTuple):
@@ -38,16 +42,19 @@ class Standing(NamedTuple):
     last: int
     has_finished: bool
     sources: Mapping[str, Source]
+    folders: Mapping[str, str] = MappingProxyType({})
+    """The mark of the run folder from which each source has first come, as far as it has told one."""
 
     def encode(self) -> bytes:
         """The body of an `Attempt`."""
-        return bytes(msgpack.packb((*self[:-1], sorted(self.sources.items()))))
+        folders = [sorted(self.folders.items())] if self.folders else []
+        return bytes(msgpack.packb((*self[:3], sorted(self.sources.items()), *folders)))
 
     @classmethod
     def decode(cls, body: bytes) -> Standing:
         """The standing in a peer's bytes, to which later releases may add fields. Raises MalformedError."""
         try:
-            first, last, has_finished, pairs, *_ = msgpack.unpackb(
+            first, last, has_finished, pairs, *more = msgpack.unpackb(
                 body, max_array_len=MAX_SIGNERS, max_str_len=4 * MAX_NAME_CHARS, max_map_len=0, max_ext_len=0
             )
             sources = {name: Source(*numbers) for name, numbers in pairs}
@@ -58,7 +65,17 @@ class Standing(NamedTuple):
             type(n) is int and 0 <= n <= MAX_COUNTER for n in numbers
         ):
             raise MalformedError(f"an attempt has a flag, and incarnations between 0 and {MAX_COUNTER}")
-        return cls(first, last, has_finished, sources)
+        return cls(first, last, has_finished, sources, _read_folders(more[0] if more else None))
+
+
+def _read_folders(pairs: Any) -> dict[str, str]:
+    """What is no list of names and marks tells nothing."""
+    try:
+        return {
+            name: mark for name, mark in pairs if type(name) is type(mark) is str and len(mark) == _MARK_CHARS
+        }
+    except (ValueError, TypeError):
+        return {}
 
 
 class Provenance:
@@ -67,6 +84,9 @@ class Provenance:
     def __init__(self, site: str, members: Collection[str], record: Mapping[str, Any]) -> None:
         self._site, self._members = site, members
         self._program: str = record.get("program", "")
+        self._marks: list[str] = [*record.get("marks", ())] or [secrets.token_hex(_MARK_CHARS // 2)]
+        """That of this folder, and those of lost folders whose run it carries on."""
+        self.was_stopped = bool(record.get("was_stopped"))
         self._attempts = {
             number: Standing.decode(bytes.fromhex(body)) for number, body in record.get("own", ())
         }
@@ -77,7 +97,16 @@ class Provenance:
     def to_record(self) -> dict[str, Any]:
         """Plain data for the store."""
         attempts = [[number, standing.encode().hex()] for number, standing in self._attempts.items()]
-        return {"program": self._program, "own": attempts}
+        return {"program": self._program, "own": attempts, "marks": [*self._marks]} | (
+            {"was_stopped": True} if self.was_stopped else {}
+        )
+
+    @property
+    def last(self) -> LastAttempt | None:
+        """Of the last launch that has trained."""
+        if not self._attempts:
+            return None
+        return LastAttempt(next(reversed(self._attempts)), self._program, self.was_stopped)
 
     @property
     def standing(self) -> Standing | None:
@@ -105,8 +134,10 @@ class Provenance:
         sources = {**resumed.sources, site: resumed.sources[site]._replace(changed=changed)}
         self._attempts = dict([*self._attempts.items()][-MAX_EARLIER_ATTEMPTS:])
         first = resumed.first if resumed is last else incarnation
-        self._attempts[attempt.number] = Standing(first, incarnation, False, sources)
-        self._program, self.has_begun = attempt.program, True
+        self._attempts[attempt.number] = Standing(
+            first, incarnation, False, sources, {**resumed.folders, site: self._marks[0]}
+        )
+        self._program, self.has_begun, self.was_stopped = attempt.program, True, False
 
     def renumber(self, incarnation: int) -> bool:
         """Returns whether this launch has changed to `incarnation`, as it does if peers remember those of a lost store."""
@@ -128,11 +159,19 @@ class Provenance:
         self._loaded.add((teacher, incarnation))
         return is_new
 
+    def meets_other_folder(self, theirs: Standing, *, is_running: bool) -> bool:
+        """Whether a teacher's weights contain training of this site that this folder knows nothing of. If the teacher
+        `is_running`, the folder carries that on."""
+        mark = theirs.folders.get(self._site, self._marks[0])
+        if (is_other := mark not in self._marks) and is_running:
+            self._marks = [self._marks[0], *self._marks[1:][-MAX_EARLIER_ATTEMPTS:], mark]
+        return is_other
+
     def absorb(self, teachers: Mapping[str, Standing]) -> None:
         """Add the sources of what has been loaded, and what the `teachers` know of all sources."""
         if (standing := self.standing) is None or not self.has_begun:
             return
-        sources = dict(standing.sources)
+        sources, folders = dict(standing.sources), dict(standing.folders)
         for teacher, incarnation in () if standing.has_finished else self._loaded:
             theirs = teachers.get(teacher)
             behind = theirs.sources if theirs and theirs.first <= incarnation <= theirs.last else {}
@@ -141,11 +180,13 @@ class Provenance:
                     sources[name] = sources[name]._replace(oldest=min(sources[name].oldest, oldest))
                 elif name in self._members and len(sources) < MAX_SIGNERS:
                     sources[name] = Source(oldest)
+                if theirs and name in behind and name in sources and name in theirs.folders:
+                    folders.setdefault(name, theirs.folders[name])
         for theirs in teachers.values():
             for name in theirs.sources.keys() & sources.keys() - {self._site}:
                 own, told = sources[name], theirs.sources[name]
                 sources[name] = Source(own.oldest, max(own.begun, told.begun), max(own.changed, told.changed))
-        self._restate(sources=sources)
+        self._restate(sources=sources, folders=folders)
 
     @property
     def finding(self) -> EarlierTrainingFound:

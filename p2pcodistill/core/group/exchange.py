@@ -71,6 +71,7 @@ from p2pcodistill.core.group.link_messages import (
 from p2pcodistill.core.group.program import digest_program
 from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.group.sending import FrameSender
+from p2pcodistill.core.run_state import LastAttempt
 from p2pcodistill.core.runfolder import START_FILE
 from p2pcodistill.core.series.base import Series
 from p2pcodistill.core.series.teachers import TeacherFragments
@@ -114,6 +115,8 @@ class RankExchange:
     folder: Path | None = None
     """See `MemberExchange`."""
     attempt = 0
+    """See `AttemptExchange`."""
+    last_attempt: LastAttempt | None = None
     """See `AttemptExchange`."""
     program = ""
     """See `AttemptBegun`."""
@@ -177,6 +180,10 @@ class RankExchange:
         if span is None or teacher not in self._doubted or not self.trains:
             return True
         return bool(span) and span[0] <= version.incarnation <= span[-1]
+
+    def is_proven(self, teacher: str) -> bool:
+        """See `AttemptExchange`."""
+        return self._proven.get(teacher) != ()
 
     def doubt(self, teachers: Collection[str]) -> None:
         """See `AttemptExchange`."""
@@ -315,7 +322,8 @@ class RankExchange:
             self._finished = frozenset()
             self._run_finished = welcome.finished
             if welcome.attempts is not None:
-                self.attempt = self.attempt or welcome.attempts.incarnation
+                if not self.attempt:  # a job is welcomed again
+                    self.attempt, self.last_attempt = welcome.attempts.incarnation, welcome.attempts.last
                 self._note_proofs(welcome.attempts)
 
     def obey(self, order: NodeOrder) -> None:

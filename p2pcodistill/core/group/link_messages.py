@@ -16,6 +16,7 @@ import msgpack
 from p2pcodistill.core.checkpoint.chain import MAX_SERIES_CHAIN_FRAMES
 from p2pcodistill.core.checkpoint.offer import Offer, offer_fields, read_offer
 from p2pcodistill.core.checkpoint.run_finished import RunFinished
+from p2pcodistill.core.run_state import LastAttempt
 from p2pcodistill.core.telemetry.records import CORE_EVENTS, EventTypes, Record
 from p2pcodistill.errors import MalformedError
 
@@ -109,10 +110,11 @@ class VersionKnown:
 
 @dataclass(frozen=True, slots=True)
 class AttemptsKnown:
-    """node -> rank, at each change: the `incarnation` of this launch, and `gossip.attempts.Attempts.proven`."""
+    """node -> rank, at each change: the `incarnation` of this launch, and what `gossip.attempts.Attempts` knows."""
 
     incarnation: int
     proven: dict[str, tuple[int, ...]]
+    last: LastAttempt | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -371,8 +373,9 @@ def _read_offer(*fields: Any) -> Offer:
     return offer
 
 
-def _read_attempts(incarnation: int, proven: Any) -> AttemptsKnown:
-    return AttemptsKnown(incarnation, {name: tuple(span) for name, span in dict(proven).items()})
+def _read_attempts(incarnation: int, proven: Any, last: Any) -> AttemptsKnown:
+    spans = {name: tuple(span) for name, span in dict(proven).items()}
+    return AttemptsKnown(incarnation, spans, LastAttempt(*last) if last else None)
 
 
 def _check_types(message: RankMessage | NodeMessage) -> None:

@@ -165,7 +165,7 @@ class Node(Generic[ConfigT, StateT]):
         hooks = NodeHooks(
             self._begin_launch,
             self._welcome,
-            functools.partial(self._guard, self._hear),
+            lambda news: self._guard(self._hear, news),
             features.state_type.event_types,
         )
         self._awaited = next(filter(None, (service.awaited for service in self._services)), None)
@@ -399,6 +399,8 @@ class Node(Generic[ConfigT, StateT]):
             await self._leave(has_failed=True)
             raise
         site = self._site
+        if self._stop.is_pressed and not (finished or shows_finish(self.state)):
+            await site.feed(gossip.RanksStopped(on_purpose=True))
         await _until(self._stop.at_once, site.signer.drained())
         for service in self._services:  # before the others hear that this site has finished, and leave
             await service.finish(self)

@@ -183,7 +183,7 @@ class Site:
 
     def attempts_known(self) -> AttemptsKnown:
         """What ranks have to know of their own attempt and of their teachers'."""
-        return AttemptsKnown(self.gossip.incarnation, self.gossip.attempts.proven)
+        return AttemptsKnown(self.gossip.incarnation, self.gossip.attempts.proven, self.gossip.attempts.last)
 
     # --- what happens to it ------------------------------------------------------------------------------------------
 

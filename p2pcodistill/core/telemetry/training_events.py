@@ -462,7 +462,8 @@ class AttemptBegun(Event):
 
 @dataclass(frozen=True, slots=True)
 class TrainingRefused(Event):
-    """A second training has been stopped after `step` updates, of which its script may have saved a checkpoint."""
+    """A training that needs a new run has been stopped after `step` updates, of which its script may have saved a
+    checkpoint."""
 
     name: ClassVar[str] = "training-refused"
     step: int

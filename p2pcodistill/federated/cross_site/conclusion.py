@@ -47,12 +47,18 @@ class WriteAndTest(Conclusion):
         self.tester = Tester(testing.test, context, kept, is_reported=is_connected)
         self.cross_site = None
         if testing.spec is not None:
-            self.cross_site = CrossSite(testing.site, testing.spec, context, self.tester, testing.unlike)
+            self.cross_site = CrossSite(
+                testing.site, testing.spec, context, kept.attempt, self.tester, testing.unlike
+            )
             self.only_tests, self.needs_others = self.cross_site.only_tests, True
 
     def recall(self, step: int) -> bool:
         """The node of a global model holds all that the model is made of."""
         return self.cross_site is not None and self._global is None and self.cross_site.recall(step)
+
+    def restore(self, step: int, *, has_updated: bool) -> bool:
+        """See `Conclusion`."""
+        return self._kept.restore(step, has_updated=has_updated)
 
     def diverged(self) -> list[str]:
         """See `Conclusion`."""

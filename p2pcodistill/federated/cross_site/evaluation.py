@@ -18,6 +18,7 @@ import torch
 from p2pcodistill.core.checkpoint.initial_weights import near_starts_of
 from p2pcodistill.core.checkpoint.near_starts import NearStarts
 from p2pcodistill.core.checkpoint.snapshot import Schema
+from p2pcodistill.core.codistill.attempt import Attempt
 from p2pcodistill.core.distributed.whole import Whole
 from p2pcodistill.core.files.atomic import sync
 from p2pcodistill.core.models.copying import copy_into
@@ -58,11 +59,12 @@ class CrossSite:
         site: str,
         spec: CrossSiteSpec,
         context: Context,
+        attempt: Attempt,
         tester: Tester,
         unlike: Sequence[ModelPart] = (),
     ) -> None:
         self._site, self._spec, self._context, self._tester = site, spec, context, tester
-        self._part, self._ranks = context.teachers.student, context.ranks
+        self._part, self._ranks, self._attempt = context.teachers.student, context.ranks, attempt
         self._architectures = [self._part, *unlike]
         self._folder = CrossSiteFolder(spec.run_folder)
         self.only_tests = site not in spec.members
@@ -89,12 +91,13 @@ class CrossSite:
         return None
 
     def recall(self, step: int) -> bool:
-        """Load the weights that an interrupted ending has kept after this step, since the members may have tested them and
-        taken their mean. Returns whether there are any."""
+        """Load the weights that an interrupted ending of this attempt has kept after this step, since the members may have
+        tested them and taken their mean. Returns whether there are any."""
         whole, file = self._part.with_local(), None
         schema = whole.schema()
         with contextlib.suppress(RefusedError):
-            if (digest := self._offered_digest(step)) is not None:
+            is_own = self._attempt.has_made() or self._attempt.repeats_last
+            if is_own and (digest := self._offered_digest(step)) is not None:
                 kept = WeightsFile(self._folder.kept)
                 schema.check(kept.schema)
                 file = kept if kept.header.digest == digest else None
@@ -103,7 +106,7 @@ class CrossSite:
         weights.load(whole, file, self._ranks)
         self._context.warn(
             "the ending was interrupted, so the site ends with the weights that it had already sent to the members. A "
-            "changed training needs a run of its own"
+            "training on other data needs a run of its own"
         )
         return True
 
@@ -170,8 +173,8 @@ class CrossSite:
         return file
 
     def note_update(self, step: int) -> None:
-        """A site that trains beyond the weights that it has offered will keep others."""
-        if self._offered_step is not None and step > self._offered_step:
+        """A site will keep other weights than it has offered, unless this update only repeats one that has led to them."""
+        if self._offered_step is not None and (step > self._offered_step or not self._attempt.repeats_last):
             self._withdraw()
 
     def _withdraw(self) -> None:

@@ -7,7 +7,7 @@
     members/NAME.HASH.safetensors  what travels of each member's model
     members/NAME.HASH.change       the same as a change of its start, under a hash of its own
     members/NAME.HASH.guess        what rank 0 has rebuilt from that, unless all of it is right; .json lists the right pieces
-    offer.json                     from rank 0: the file to send. It goes when the workers end in order, or train beyond it.
+    offer.json                     from rank 0: the file to send. It goes when the workers end in order, or train otherwise.
     arrivals.json                  from the node: the members' files that are here, and who is awaited
 """
 

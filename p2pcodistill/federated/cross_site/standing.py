@@ -60,6 +60,7 @@ class Standings:
         self.of: dict[str, Standing] = {}
         self._bodies: Mapping[str, bytes] = {}
         self._heard_s: dict[str, float] = {}
+        self._first: dict[str, Standing] = {}  # of each member in this launch
         self._begun_s = self.moved_s = now_s
 
     def update(self, bodies: Mapping[str, bytes], now_s: float) -> None:
@@ -71,7 +72,16 @@ class Standings:
         if any(each.transfers != self.of.get(name, Standing()).transfers for name, each in news.items()):
             self.moved_s = now_s
         self.of = {name: news.get(name) or self.of[name] for name in bodies}
-        self._bodies = bodies
+        self._bodies, self._first = bodies, self.of | self._first
+
+    def begin_launch(self) -> None:
+        """The members may have aborted since they have made their statements."""
+        self._first = dict(self.of)
+
+    def is_proven(self, member: str) -> bool:
+        """Whether the attempt that has offered the `member`'s weights has finished, or has been running in this launch."""
+        now, first = self.of[member], self._first[member]
+        return now.has_ended or now.heartbeat > first.heartbeat or now.kept != first.kept
 
     def _expected(self, members: Collection[str]) -> dict[str, Standing]:
         named = {*self.of}.union(*(each.expects for each in self.of.values()))

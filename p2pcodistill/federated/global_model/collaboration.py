@@ -30,6 +30,7 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.follower import ChainFollower
 from p2pcodistill.core.checkpoint.fragments import turns_between
+from p2pcodistill.core.codistill.attempt import Attempt
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.selection import Predictions
 from p2pcodistill.core.config.codistillation import CodistillationConfig
@@ -120,6 +121,10 @@ class GlobalModel(Collaboration):
         self.logit_shift: Tensor | None = None
         """What turns the logits for all members' class frequencies into those for the site's."""
         self._is_launched = self._began_at_zero = False
+        self.has_other_data = False
+        """On rank 0: whether the site's data are known to differ from those that it has trained on."""
+        self.repeats_from_zero = False
+        """Whether a library's loop begins at step 0, whatever has been published; set it before the first `poll`."""
         self._has_begun = False
         """Whether the weights have been replaced by the global model, from which training begins."""
         self._has_published_last = self._has_stalled = False
@@ -159,10 +164,6 @@ class GlobalModel(Collaboration):
         """After a rollback: the learning rates of a step, as a multiple of those that the optimizers show."""
         return self._run_start.rate_factor
 
-    def describe_data(self, digest: str) -> None:
-        """Before the first `poll`: a `digest` by which the site notices changes to its training data. It is never sent."""
-        self._state.data_digest = digest
-
     def strategies(self, config: CodistillationConfig, shared: Predictions | None) -> list[Strategy]:
         if shared is not None:
             raise ConfigError(
@@ -181,6 +182,7 @@ class GlobalModel(Collaboration):
         self._constants = Constants(self._part, context.warn)
         assert context.exchange is not None, "a site on its own has no global model"
         self._link = cast("MemberExchange", context.exchange)
+        self.attempt = Attempt(context.exchange)
         self._is_rank_zero = context.ranks.rank == 0
         self._layout = Layout(self._part.read(), 1 + len(self._roster.others))
         self._run_start = RunStart(self.checkpoint_folder, self._config, self._roster, context)
@@ -246,7 +248,7 @@ class GlobalModel(Collaboration):
         self._began_at_zero |= step == 1
         if step == 1 and self._coordinator is not None:
             self._coordinator.collect()
-            self._coordinator.member.began_at_zero = True
+            self._coordinator.member.began_at_zero = self._coordinator.member.starts_over = True
             self._coordinator.member.refuse_second_training()
         self._num_updates += 1
         self._saving.advance()
@@ -594,8 +596,13 @@ class GlobalModel(Collaboration):
             last_linear_of(self._part, layout),
         )
         pace = BudgetPace if self._budget_tokens else Pace
-        member = Member(self._roster, self._config, origin, saved, vector, self._link, context.clock, pace)
-        member.began_at_zero = self._began_at_zero
+        member = Member(
+            self._roster, self._config, origin, saved, vector, self._link, context.clock, self.attempt, pace
+        )
+        member.began_at_zero, member.starts_over = (
+            self._began_at_zero,
+            self._began_at_zero or self.repeats_from_zero,
+        )
         coordinator = Coordinator(member, self._background, context, counts, self._state.gone)
         coordinator.head_members = frozenset(self._state.start.fitted_to or [])
         if self._run_start.store is not None:
@@ -718,7 +725,7 @@ class GlobalModel(Collaboration):
         if member is None or member.has_trained or not member.own.metadata.step:
             return False
         is_resized = self._config.weight is None and member.own.metadata.weight != self._weight
-        return is_resized or self._state.has_other_data
+        return is_resized or self.has_other_data
 
     def _adopt(self, result: Result | None, without: str | None = None) -> None:
         """Give all ranks the global model that rank 0 has as its `result`, `without` the contribution of one member."""

@@ -6,15 +6,17 @@ exchanges.
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
 from p2pcodistill.core.checkpoint.codec.frames import RAW_CODES_VERSION
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.checkpoint.run_finished import RunFinished
+from p2pcodistill.core.codistill.attempt import Attempt
 from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
@@ -22,7 +24,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TeacherSwapped,
     TrainingRefused,
 )
-from p2pcodistill.errors import BeginAgainError, ConfigError, RefusedError
+from p2pcodistill.errors import AbortedAttemptError, BeginAgainError, ConfigError, RefusedError
 from p2pcodistill.federated.global_model import forks, latecomers, resuming
 from p2pcodistill.federated.global_model.absence import unsettled
 from p2pcodistill.federated.global_model.arrivals import (
@@ -49,6 +51,7 @@ from p2pcodistill.federated.global_model.history import Roster
 from p2pcodistill.federated.global_model.origin import Origin
 from p2pcodistill.federated.global_model.pace import Pace
 from p2pcodistill.federated.global_model.rebalancing import age_warning
+from p2pcodistill.federated.global_model.rejoining import Rejoining
 from p2pcodistill.federated.global_model.replay import Replay
 from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
 from p2pcodistill.federated.global_model.series import steps_per_version
@@ -77,6 +80,7 @@ class Member:
         vector: CorrectionVector,
         exchange: MemberExchange,
         clock: Callable[[], float],
+        attempt: Attempt,
         make_pace: Callable[[Member], Pace],
     ) -> None:
         self.roster = roster
@@ -128,6 +132,9 @@ class Member:
         self._has_checkpoint = saved is not None
         self.began_at_zero = False
         """Whether the loop has made its first update as that of step 0, and has not skipped the published steps."""
+        self.starts_over = False
+        """The same, or a library's loop makes the published steps again from step 0."""
+        self._rejoining = Rejoining(attempt, clock)
         self._finished_run: RunFinished | None = None  # if this launch has found it so
         self._own_refusal: RefusedError | None = None
         self._unjudged: dict[str, tuple[Offer, Contribution | RefusedError]] = {}
@@ -376,6 +383,14 @@ class Member:
                 if own.metadata.is_final or not own.metadata.work.budget_tokens:
                     self._finished_run = self._exchange.inbox().run_finished
                 self.refuse_second_training()
+            first_step = origin.empty.metadata.step
+            with self._telling_refusal():
+                self._rejoining.greet(
+                    has_steps=own.metadata.step > first_step,
+                    has_saved_steps=saved is not None
+                    and bool(saved.own.metadata.step > first_step or saved.unpublished),
+                    has_finished=self._finished_run is not None,
+                )
             if saved is not None:
                 self._resume_outer(saved)
                 self.partitions.resume(saved.own, self.own)
@@ -394,6 +409,7 @@ class Member:
             self._begin_again(without)
             if saved is not None:
                 self._relaunch()
+            self._rejoining.greet(has_steps=False, has_saved_steps=False, has_finished=False)
         self._saved = self._published = None
         if self._guards_spikes:
             self.guard.resume(self.own.metadata.work)
@@ -413,6 +429,20 @@ class Member:
                 self.repeat()
             self.report(TrainingRefused(int(self.began_at_zero)))
             raise finished.refusal
+
+    @contextlib.contextmanager
+    def _telling_refusal(self) -> Iterator[None]:
+        try:
+            yield
+        except AbortedAttemptError:
+            self.report(TrainingRefused(0))
+            raise
+
+    def _awaits_members(self, *, goes_on: bool) -> bool:
+        """See `Rejoining.holds`."""
+        trained = [name for name, told in self.others.items() if told.step]
+        with self._telling_refusal():
+            return self._rejoining.holds(trained, starts_over=self.starts_over, goes_on=goes_on)
 
     def _resume_outer(self, saved: Saved) -> None:
         before = saved.own.metadata
@@ -578,7 +608,11 @@ class Member:
         self.pace.interval = interval
         if self.stop_requested:
             return False
-        if self.sides.awaited or self.steps.is_throttled:
+        if (
+            self.sides.awaited
+            or self.steps.is_throttled
+            or self._awaits_members(goes_on=interval.num_steps > 0)
+        ):
             return True
         if self.config.has_outer_optimizer and (
             why := self.vetting.why_hopeless(self.own.metadata, self.trusted, self.clock())
@@ -634,6 +668,8 @@ class Member:
     def contribute(self, gradient: PseudoGradient, interval: Interval, *, is_final: bool) -> None:
         """An outer step: judge, step, publish, apply. The `interval` has the updates since the last exchange of any turn."""
         turns = gradient.turns
+        if is_final:  # a launch may have had no update left to make
+            self._awaits_members(goes_on=True)
         work = self.pace.begin_exchange(interval, is_final=is_final)
         if interval.num_steps and self.config.has_outer_optimizer:
             work = work.after(interval)

@@ -19,6 +19,7 @@ from pathlib import Path
 from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.snapshot import own_tensors
+from p2pcodistill.core.codistill.attempt import Attempt
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.whole import Whole, gathered, require_room
 from p2pcodistill.core.group.host_memory import spare_bytes
@@ -33,6 +34,7 @@ from p2pcodistill.federated.results import weights
 from p2pcodistill.federated.results.changes import Changes, is_plain, is_writable, transient_buffers
 from p2pcodistill.federated.results.events import EARLIER_MODEL_FILE, ModelNotSaved, ModelSaved, ResultSpec
 from p2pcodistill.federated.results.fingerprints import fingerprint_of
+from p2pcodistill.federated.results.loading import load_weights
 
 _BASE_BYTES = 1 << 25
 """Unchanged buffers count as a base if together they have more than this, and more than the rest of the file."""
@@ -62,8 +64,10 @@ class _Deferred:
 class KeptModel:
     """The file of the student of `context`; without a `spec`, there is none. Only the ranks of a sharded model meet."""
 
-    def __init__(self, context: Context, spec: ResultSpec | None, *, has_consensus: bool) -> None:
-        self._context, self._spec = context, spec
+    def __init__(
+        self, context: Context, spec: ResultSpec | None, attempt: Attempt, *, has_consensus: bool
+    ) -> None:
+        self._context, self._spec, self.attempt = context, spec, attempt
         self.changes = Changes(context.model if spec or has_consensus else nn.Module(), context.ranks)
         self.step: int | None = None
         """That of the last `save`."""
@@ -77,13 +81,24 @@ class KeptModel:
         return self.path is not None or self._deferred is not None
 
     def has_earlier_file(self, step: int) -> bool:
-        """Whether an earlier launch has written the model after this `step`."""
+        """Whether an earlier launch of this attempt has written the model after this `step`."""
         with contextlib.suppress(OSError, MalformedError):
             if (spec := self._spec) is not None and self.step != step:
-                return weights.WeightsFile(spec.run_folder / KEPT_MODEL_FILE).header.steps == {
-                    spec.site: step
-                }
+                header = weights.WeightsFile(spec.run_folder / KEPT_MODEL_FILE).header
+                return header.steps == {spec.site: step} and self.attempt.has_made(header.attempt)
         return False
+
+    def restore(self, step: int, *, has_updated: bool) -> bool:
+        """On every rank: load the result of a finished run, unless this launch `has_updated` the model in another way.
+        Another ending would take another mean."""
+        context, attempt = self._context, self.attempt
+        is_final = (
+            attempt.is_complete and not (has_updated and attempt.is_changed) and self.has_earlier_file(step)
+        )
+        if self._spec is None or not context.ranks.broadcast_object(is_final):
+            return False
+        load_weights(context.model, self._spec.run_folder)
+        return True
 
     def save(
         self,
@@ -116,6 +131,7 @@ class KeptModel:
             kind="alone" if spec.is_alone else "kept",
             run=spec.run,
             steps={spec.site: step},
+            attempt=self.attempt.number,
             is_global=is_global,
             local=tuple(sorted(context.teachers.student.local)),
         )

@@ -71,6 +71,8 @@ class Header(StrictModel, extra="ignore"):
     run: str = ""
     steps: dict[str, int] = Field(default_factory=dict)
     """The updates of each site whose weights it holds."""
+    attempt: int = 0
+    """Of a kept model: the number of the attempt that has made it; 0 if that is not known."""
     unchanged: dict[str, tuple[float, ...]] = Field(default_factory=dict)
     """What 0.9.0 has in place of `left_out`: a few numbers of each."""
     left_out: dict[str, Fingerprint | None] = Field(default_factory=dict)

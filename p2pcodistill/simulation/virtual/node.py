@@ -170,6 +170,7 @@ class VirtualNode:
 
     def _go_off(self, start: int) -> None:
         if self._runs_since(start):
+            self._run(Site.feed, gossip.RanksStopped(on_purpose=True))
             self.end("stopped")
             comes_back = self._comes_back
             self._go_down("it left")

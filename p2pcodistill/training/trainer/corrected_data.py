@@ -1,4 +1,4 @@
-"""What becomes of training checkpoints after a site has corrected its table."""
+"""What becomes of training checkpoints after a site has corrected its data."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from typing import Protocol, runtime_checkable
 
 from torch import Tensor, nn
 
+from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.training.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
 
@@ -44,6 +45,21 @@ def load_fitting(checkpoints: TrainingCheckpoints, model: nn.Module) -> Training
         for warning in model.changes_since(saved):
             warn(warning)
     return checkpoint
+
+
+def why_refused(spec: GroupSpec, change: str, *, is_trained: bool) -> str | None:
+    """Why a checkpoint cannot be resumed after this `change` of the data (see `Inventory.compare`); None if it can.
+
+    A language model may anneal on other text. A finished member of a global model serves the others, and then says so."""
+    is_member = spec.global_model is not None
+    may_go_on = is_member if is_trained else change == "grown" or spec.task.name == "language-model"
+    if change == "same" or may_go_on:
+        return None
+    stage = ", or go on from the present model with `p2pcodistill continue`" if is_member else ""
+    return (
+        f"task.data has {change} since this run has trained on it, and its model would keep the earlier rows: restore "
+        f"them{stage}. To train anew, all sites begin a run with another name, which deletes nothing"
+    )
 
 
 def _columns_in(names: Iterable[str]) -> str | None:

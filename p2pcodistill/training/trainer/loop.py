@@ -37,17 +37,18 @@ from p2pcodistill.core.telemetry.training_events import (
     TaskDescribed,
     TrainingCheckpointed,
     TrainingEnded,
+    TrainingRefused,
     TrainingStarted,
 )
 from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.codistiller import Codistiller
-from p2pcodistill.training.data.digest import digest_of_data
+from p2pcodistill.training.data.inventory import Inventory
 from p2pcodistill.training.tasks.base import Evaluation, Predictions
 from p2pcodistill.training.tasks.device import require_same_device
 from p2pcodistill.training.tasks.fine_tuning.network_model import collect_router_losses
 from p2pcodistill.training.trainer.accumulation import accumulate_gradient
 from p2pcodistill.training.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
-from p2pcodistill.training.trainer.corrected_data import load_fitting
+from p2pcodistill.training.trainer.corrected_data import load_fitting, why_refused
 from p2pcodistill.training.trainer.ending import Ending
 from p2pcodistill.training.trainer.from_sums.fallback import Fallback
 from p2pcodistill.training.trainer.from_sums.head import HeadStart
@@ -125,6 +126,7 @@ class Training:
             self._resume_data(checkpoint)
             self._has_abandoned_checkpoints = True
             checkpoint = None
+        self._compare_data(checkpoint)
         if checkpoint is not None:
             self._resume(checkpoint)
         self.ending = Ending(learner, self._codistiller, is_rank_zero=self.is_rank_zero)
@@ -156,11 +158,29 @@ class Training:
                 for name, task in spec.teacher_tasks.items()
             },
         )
-        if self._rank == 0 and codistiller.exchanging is not None:
-            codistiller.exchanging.describe_data(digest_of_data(spec.task.data))
         if not spec.training.num_steps:  # the model comes from sums alone
             codistiller.own_model_share = 0.0
         return codistiller
+
+    def _compare_data(self, checkpoint: TrainingCheckpoint | None) -> None:
+        """Raise GroupError if the `checkpoint` has learnt from data that the result must not contain."""
+        spec, codistiller = self.spec, self._codistiller
+        self._data = self._trained_data = why = None
+        if self._rank == 0:
+            inventory = Inventory(spec.task.data, self.num_examples or 0, spec.training_folder.parent)
+            self._data = self._trained_data = inventory.state_dict()
+            if checkpoint is not None and checkpoint.step and (saved := checkpoint.shared.get("data")):
+                self._trained_data, change = saved, inventory.compare(saved)
+                is_trained = not self._has_budget and checkpoint.step >= self._config.num_steps
+                why = why_refused(spec, change, is_trained=is_trained)
+                if codistiller.exchanging is not None:
+                    codistiller.exchanging.has_other_data = change != "same"
+        if why := codistiller.context.ranks.broadcast_object(why):
+            codistiller.report(TrainingRefused(0))
+            try:
+                raise GroupError(why)
+            finally:
+                codistiller.close()
 
     def _plan_phases(self, head: HeadStart | None, checkpoint: TrainingCheckpoint | None) -> None:
         """List the phases in their order. The updates are made while none of them is due."""
@@ -293,6 +313,7 @@ class Training:
         self._optimizer.step()
         if (fit := self._codistiller.context.fit) is not None and self._offers.count_passes is not None:
             fit.repeats.told_passes = self._offers.count_passes()
+        self._trained_data = self._data
         self._codistiller.step(is_last=self._step + 1 == self._config.num_steps)
         self._step += 1
         self._follow_budget()
@@ -555,6 +576,7 @@ class Training:
             "average": None if self._average is None else self._average.state_dict(),
             "duration_s": self._duration_s,
             "rollback": self._rollback,
+            "data": self._trained_data,
             "device": self._device.type,
             "num_steps": self._config.num_steps,
             "pooled_counts": self._opening_sums.pooled_counts,

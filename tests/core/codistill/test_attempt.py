@@ -17,7 +17,7 @@ STORED = json.loads((Path(__file__).parent / "stored-attempt.json").read_bytes()
 def test_a_resumed_attempt_only_doubts_the_teachers_that_it_is_known_not_to_have_met(
     state: Any, number: int, doubted: set[str]
 ) -> None:
-    exchange = create_autospec(RankExchange, instance=True, attempt=7)
+    exchange = create_autospec(RankExchange, instance=True, attempt=7, last_attempt=None)
     attempt = Attempt(exchange, ["tokyo", "oslo"])
     exchange.doubt.assert_called_with({"tokyo", "oslo"})
     assert attempt.state_dict(["tokyo"]) == {"number": 7, "trusted": ["tokyo"]}

@@ -95,6 +95,17 @@ def test_a_stopped_ending_only_replaces_an_earlier_result_if_its_launch_has_trai
     assert torch.equal(loaded[0].weight, (second if num_updates else first).model[0].weight)
 
 
+def test_a_stopped_ending_replaces_the_result_of_another_attempt(tmp_path):
+    first, killed, resumed = Site(tmp_path).train(4), Site(tmp_path, seed=1), Site(tmp_path, seed=2)
+    first.codistiller.kept.attempt.number, killed.codistiller.kept.attempt.number = 1, 2
+    assert first.end() == (True, True)
+    resumed.codistiller.load_state_dict(killed.train(4).codistiller.state_dict())
+    assert resumed.stop().codistiller._stop_vote.poll()
+    resumed.codistiller.finish()
+    load_weights(loaded := nn.Sequential(linear(9)), tmp_path)
+    assert torch.equal(loaded[0].weight, resumed.model[0].weight)
+
+
 def test_close_ends_a_run_early_unless_an_error_has_led_to_it(tmp_path):
     for error, state in ((SystemExit(0), RunState.TRAINED), (RuntimeError(), RunState.BEGUN)):
         site = Site(tmp_path).train(1)

@@ -225,9 +225,10 @@ def test_a_recorded_message_of_version_12_is_still_read(sites: Any) -> None:
     message = decode_message(payload := tuple(map(bytes.fromhex, parts)))
     run = Run(sites, "berlin")
 
-    assert message in run.net.history["tokyo", "berlin"] and encode_message(message) == payload
-    assert isinstance(message, Attempt)
-    assert Standing.decode(message.body) == (1, 1, False, {"tokyo": Source(1, 1, 0)})
+    assert isinstance(message, Attempt) and encode_message(message) == payload
+    assert Standing.decode(message.body) == (1, 1, False, {"tokyo": Source(1, 1, 0)}, {})
+    sent = [each.body for each in run.net.history["tokyo", "berlin"] if isinstance(each, Attempt)]
+    assert msgpack.unpackb(message.body) in [msgpack.unpackb(body)[:4] for body in sent]
 
 
 def test_a_stored_record_is_still_read_and_a_damaged_one_says_nothing(sites: Any, tmp_path: Path) -> None:

@@ -410,13 +410,19 @@ def test_a_full_disk_loses_no_model_and_holds_nothing_up(tmp_path, monkeypatch):
     assert "No space left" in member.said(WorkerWarned)[-1].why
 
 
-@pytest.mark.parametrize(("num_steps", "is_recalled"), [(4, True), (6, False)])
-def test_an_interrupted_ending_keeps_its_weights_unless_the_run_is_longer_now(
-    tmp_path, num_steps, is_recalled
+@pytest.mark.parametrize(
+    ("resumes", "num_steps", "is_recalled"), [(True, 3, True), (True, 5, False), (False, 4, False)]
+)
+def test_an_interrupted_ending_keeps_its_weights_unless_the_run_is_longer_or_begins_anew(
+    tmp_path, resumes, num_steps, is_recalled
 ):
-    first = Member(tmp_path, "a", local=["3.*"]).train()
-    first.codistiller.finish()
-    again = Member(tmp_path, "a", local=["3.*"]).train(num_steps, rate=0.2)
+    first = Member(tmp_path, "a", local=["3.*"]).train(1)
+    state = copy.deepcopy(first.codistiller.state_dict())
+    first.train(3).codistiller.finish()
+    again = Member(tmp_path, "a", local=["3.*"])
+    if resumes:
+        again.codistiller.load_state_dict(state)
+    again.train(num_steps, rate=0.2)
     assert again.folder.offer.exists() == is_recalled
     expected = state_of((first if is_recalled else again).model)
     end(again)
@@ -530,7 +536,9 @@ def test_the_files_of_0_8_0_give_the_same_consensus_and_the_kept_model(tmp_path)
     )
     loaded = p2pcodistill.load_weights(network(), STORED, "consensus")
     assert_same(loaded[0].weight, load_file(folder.consensus)["0.weight"])
-    member = Member(tmp_path, "a").train(rate=0.5)
+    state = Member(tmp_path / "elsewhere", "a").train().codistiller.state_dict()
+    member = Member(tmp_path, "a")
+    member.codistiller.load_state_dict(state)
     member.codistiller.finish()
     assert_same(state_of(member.model), load_file(CrossSiteFolder(STORED).kept))
 

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 
 from histories.averaging.playing import POLL_S, Launch, Play
+
+from p2pcodistill.errors import AbortedAttemptError
 
 _DEAD_LINK_S = 60.0
 """A session may outlive its peer for so long if the link swallows everything."""
@@ -16,6 +19,62 @@ def failures(play: Play, launch: Launch) -> Iterator[tuple[str, str]]:
         yield from _aborted(play, launch)
         if launch.end_s is not None:
             yield from _told(play, launch)
+
+
+def broken_in_global_model(play: Play) -> dict[str, str]:
+    """No member goes on from what it has given up, and none is refused after a mere crash or with a checkpoint."""
+    found = {}
+    for launch in play.launches:
+        earlier = [
+            each for each in play.launches[: launch.number] if each.site == launch.site and _has_begun(each)
+        ]
+        is_anew = bool(earlier) and launch.attempt == launch.number
+        is_changed, is_stopped = (
+            is_anew and earlier[-1].program != launch.program,
+            is_anew and earlier[-1].is_stopped,
+        )
+        who = f"{launch.site}, launched at {launch.begin_s:.1f} s,"
+        if launch.error and not (
+            isinstance(launch.error, AbortedAttemptError) and (is_changed or is_stopped)
+        ):
+            found["fails"] = f"{who} {launch.error}"
+        has_own_past = any(each.number in launch.contained for each in earlier)
+        if has_own_past and _has_begun(launch) and (is_changed or is_stopped):
+            others = [
+                each
+                for each in play.launches
+                if each.site != launch.site
+                and _begun_s(each) < _begun_s(launch)
+                and (each.end_s is not None or each.seen_s >= launch.begin_s - _slack_s(play, each))
+            ]
+            if (is_changed and is_stopped) or not others:
+                found["aborted"] = f"{who} goes on from what it has given up"
+    if play.unfinished - {name for name, *_ in play.errors}:
+        found["ends"] = f"{sorted(play.unfinished)} never end"
+    return found
+
+
+def _has_begun(launch: Launch) -> bool:
+    return _begun_s(launch) < math.inf
+
+
+def _begun_s(launch: Launch) -> float:
+    return next((at_s for at_s, event in launch.events if event.name == "attempt-begun"), math.inf)
+
+
+def _slack_s(play: Play, maker: Launch) -> float:
+    """For so long, a launch that has ended may seem to run."""
+    history = play.history
+    slack_s = 2 * len(history.sites) * history.latency_ms / 1000 + POLL_S + history.site(maker.site).step_s
+    return slack_s + _DEAD_LINK_S * any(fault.kind == "hole" for fault in history.faults)
+
+
+def notes_of_global_model(play: Play) -> set[str]:
+    """What is worth counting."""
+    refusals = {f"refused: {str(error).partition(',')[0]}" for *_, error in play.errors}
+    return refusals | {
+        "rejoined" for each in play.launches[len(play.history.sites) :] if each.end_s is not None
+    }
 
 
 def notes(play: Play) -> set[str]:
@@ -34,11 +93,8 @@ def loaded(play: Play, launch: Launch) -> list[tuple[float, Launch]]:
 
 
 def _aborted(play: Play, launch: Launch) -> Iterator[tuple[str, str]]:
-    history = play.history
-    slack_s = 2 * len(history.sites) * history.latency_ms / 1000 + POLL_S
-    slack_s += _DEAD_LINK_S * any(fault.kind == "hole" for fault in history.faults)
     for at_s, maker in loaded(play, launch) if launch.attempt == launch.number else ():
-        since_s = launch.begin_s - slack_s - history.site(maker.site).step_s
+        since_s = launch.begin_s - _slack_s(play, maker)
         if not any(
             each.begin_s <= at_s and (each.end_s is not None or each.seen_s >= since_s)
             for each in play.launches[maker.number :]

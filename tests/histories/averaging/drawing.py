@@ -77,6 +77,8 @@ class History(NamedTuple):
     aborts: tuple[Abort, ...] = ()
     averages: bool = True
     """Otherwise, the sites only codistil."""
+    has_global_model: bool = False
+    """In place of either. Only what concerns aborts is checked then."""
 
     @property
     def all_faults(self) -> tuple[Fault, ...]:
@@ -156,6 +158,22 @@ def draw_attempts(seed: int) -> History:
         at = max(abort.at + abort.length for abort in aborts)
     history = history._replace(again=(), aborts=tuple(aborts))
     return history if rng.random() < 0.2 else history._replace(old="", unpaced="")
+
+
+def draw_global_attempts(seed: int) -> History:
+    """The same with a global model. More of its aborts are stops, since only these give an attempt up."""
+    history, rng = draw_attempts(seed), random.Random(f"global {seed}")
+    stopping = rng.choice([0, 0.5, 1, 1])
+    aborts = tuple(each._replace(is_gentle=rng.random() < stopping) for each in history.aborts)
+    sites = tuple(each._replace(num_steps=min(each.num_steps, 30)) for each in history.sites)
+    return History(
+        sites,
+        graph=history.graph,
+        wait_s=history.wait_s,
+        interval_steps=2,
+        aborts=aborts,
+        has_global_model=True,
+    )
 
 
 def _ratios(rng: random.Random, number: int) -> list[float]:

@@ -26,6 +26,8 @@ from p2pcodistill.core.codistill.kept_start import MIN_WEIGHTS
 from p2pcodistill.core.gossip.messages import PACING_VERSION, Terms
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import SecondTrainingError, UserError
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.rejoining import PATIENCE_S
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.link_shape import LinkShape
 from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
@@ -50,6 +52,7 @@ _TOLD = (
     "final-mean-tried",
     "worker-warned",
     "earlier-training-found",
+    "attempt-begun",
 )
 
 
@@ -94,6 +97,8 @@ class Launch:
     finish_s: list[float] = field(default_factory=list)
     """When it has called `finish`, if it has."""
     end_s: float | None = None
+    is_stopped: bool = False
+    error: UserError | None = None
 
 
 def _make_model(seed: int, num_marks: int) -> torch.nn.Linear:
@@ -145,6 +150,7 @@ class _Script:
 
     def _close(self, close: Callable[[], None]) -> None:
         close()
+        self._launch.is_stopped = self._site.stop_requested
         if not self._site.stop_requested:
             self._play.end(self._launch)
 
@@ -219,12 +225,17 @@ class Play:
         self._latest: dict[str, Launch] = {}
         self._due_s = ROUND_S * max((fault.at + fault.length for fault in history.all_faults), default=0)
         keys: dict[str, Any] = {"averaging_share": "auto"} if history.averages else {"burn_in_steps": 0}
+        if history.has_global_model:
+            keys = {"min_exchanges": 4}
         if history.interval_steps is not None:
             keys["exchange_interval_steps"] = history.interval_steps
         self._copies = Copies(
             self.topology,
             self._launch,
-            codistillation=CodistillationConfig(**keys, wait_s=history.wait_s),
+            codistillation=CodistillationConfig(
+                **keys, wait_s=0.0 if history.has_global_model else history.wait_s
+            ),
+            global_model=GlobalModelConfig(wait_s=history.wait_s) if history.has_global_model else None,
             step_time_s=self._step_s,
             settings=VirtualSettings(traffic_interval_s=None),
             shapes={(a, b): (self._shape(a), self._shape(b)) for a, b in itertools.combinations(names, 2)},
@@ -252,7 +263,11 @@ class Play:
         for fault in self.history.all_faults:
             faults.plan(fault)
         faults.start_all()
-        patience_s = len(self._nodes) * self.history.wait_s + OLD_FINAL_WAIT_S
+        patience_s = (
+            len(self._nodes) * self.history.wait_s
+            + OLD_FINAL_WAIT_S
+            + PATIENCE_S * self.history.has_global_model
+        )
         while self.unfinished or self._is_command_due:
             updated_s = (launch.updates[-1][0] for launch in self._latest.values() if launch.updates)
             if self.clock.now_s > max([self._due_s, *updated_s]) + patience_s:
@@ -307,6 +322,7 @@ class Play:
     def _fail(self, name: str, error: UserError) -> None:
         self._say(name, error)
         self.errors.append((name, self._trainings[name], error))
+        self._latest[name].error = error
         if (
             isinstance(error, SecondTrainingError)
             and self._trainings[name]

@@ -3,10 +3,11 @@
 import pytest
 from histories.averaging import attempts
 from histories.averaging.checking import broken
-from histories.averaging.drawing import ROUND_S, Abort, History, Site, draw_attempts
+from histories.averaging.drawing import ROUND_S, Abort, History, Site, draw_attempts, draw_global_attempts
 from histories.averaging.playing import Launch, Play
 from histories.drawing import Fault
 
+from p2pcodistill.core.codistill.attempt import Attempt
 from p2pcodistill.core.gossip.provenance import Provenance
 from p2pcodistill.core.group.exchange import RankExchange
 from p2pcodistill.core.telemetry.node_events import EarlierTrainingFound
@@ -164,3 +165,41 @@ def test_a_wrong_word_on_earlier_training_is_found(
     monkeypatch.setattr(Provenance, "finding", wrong)
 
     assert check in broken(Play(history))
+
+
+GLOBAL = PAIR._replace(has_global_model=True, interval_steps=2)
+STOPS = (Abort("a", 3, 3, is_gentle=True), Abort("b", 3, 4, is_gentle=True))
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_random_history_with_a_global_model(seed: int) -> None:
+    assert attempts.broken_in_global_model(Play(draw_global_attempts(seed))) == {}
+
+
+@pytest.mark.parametrize(
+    ("aborts", "refused"),
+    [
+        pytest.param(STOPS, "ab", id="all stop"),
+        pytest.param((STOPS[0]._replace(changes=True),), "a", id="one stops and changes"),
+        pytest.param(BOTH, "ab", id="all crash and change"),
+        pytest.param(STOPS[:1], "", id="one stops"),
+        pytest.param(BOTH[:1], "", id="one crashes and is mended"),
+        pytest.param(tuple(each._replace(is_gentle=False) for each in STOPS), "", id="all crash"),
+        pytest.param((STOPS[0], STOPS[1]._replace(resumes=True, changes=True)), "", id="the other resumes"),
+    ],
+)
+def test_who_may_begin_at_step_0_in_a_global_model(aborts: tuple[Abort, ...], refused: str) -> None:
+    play = Play(GLOBAL._replace(sites=SAVING.sites, aborts=aborts))
+
+    assert {name for name, *_ in play.errors} == {*refused} == play.unfinished
+    assert attempts.broken_in_global_model(play) == {}
+
+
+@pytest.mark.parametrize(("claim", "check"), [("kept", "aborted"), ("aborted", "fails")])
+def test_a_wrong_claim_in_a_global_model_is_found(
+    claim: str, check: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Attempt, "claim", lambda *_, **__: claim)
+    aborts = STOPS if claim == "kept" else (Abort("a", 3, 1),)
+
+    assert check in attempts.broken_in_global_model(Play(GLOBAL._replace(aborts=aborts)))

@@ -204,7 +204,7 @@ class CoreState:
     abandoned: str | None = None
     """Why the run will not be resumed."""
     is_refused: bool = False
-    """Whether the last launch of this node was stopped as a second training."""
+    """Whether the last launch of this node was stopped, because its training needs a new run."""
     refused_step: int = 0
     """How far a second training has come before it was stopped."""
     mean_awaited: FinalMeanAwaited | None = None
@@ -615,12 +615,12 @@ class CoreState:
 
     @property
     def num_bytes_sent(self) -> int:
-        """Bytes sent across restarts of the node."""
+        """Bytes sent in the last attempt, across restarts of the node."""
         return self._traffic.num_bytes_sent
 
     @property
     def num_bytes_received(self) -> int:
-        """Bytes received across restarts of the node."""
+        """Likewise."""
         return self._traffic.num_bytes_received
 
     @property

@@ -6,7 +6,8 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.node_events import NodeStarted, TrafficMeasured
+from p2pcodistill.core.telemetry.node_events import GroupStarted, NodeStarted, TrafficMeasured
+from p2pcodistill.core.telemetry.training_events import AttemptBegun, TrainingRefused
 
 
 @dataclass(slots=True)
@@ -14,14 +15,23 @@ class TrafficTotals:
     """Bytes sent and received across restarts of a node, from counters that begin at 0 with each start."""
 
     _earlier: tuple[int, int] = (0, 0)
+    _before_launch: tuple[int, int] = (0, 0)
+    _left_out: tuple[int, int] = (0, 0)
+    _left_out_before_launch: tuple[int, int] = (0, 0)
     _current: tuple[int, int] = (0, 0)
     _earlier_by_peer: dict[str, int] = field(default_factory=dict)
     _current_by_peer: dict[str, int] = field(default_factory=dict)
 
     def update(self, event: Event) -> None:
-        """Take a start of the node or a measurement into account; other events change nothing."""
+        """Take any event into account."""
         if isinstance(event, NodeStarted):
             self._note_start()
+        elif isinstance(event, GroupStarted):
+            self._before_launch, self._left_out_before_launch = self._totals, self._left_out
+        elif isinstance(event, AttemptBegun) and not event.is_resumed:
+            self._left_out = self._before_launch
+        elif isinstance(event, TrainingRefused):
+            self._left_out = self._left_out_before_launch
         elif isinstance(event, TrafficMeasured):
             measured = (event.num_bytes_sent, event.num_bytes_received)
             if measured[0] < self._current[0] or measured[1] < self._current[1]:
@@ -29,24 +39,28 @@ class TrafficTotals:
             self._current, self._current_by_peer = measured, event.num_bytes_sent_by_peer
 
     def _note_start(self) -> None:
-        self._earlier = (self.num_bytes_sent, self.num_bytes_received)
+        self._earlier = self._totals
         self._earlier_by_peer = self.num_bytes_sent_by_peer
         self._current, self._current_by_peer = (0, 0), {}
 
     @property
+    def _totals(self) -> tuple[int, int]:
+        return self._earlier[0] + self._current[0], self._earlier[1] + self._current[1]
+
+    @property
     def num_bytes_sent_by_peer(self) -> dict[str, int]:
-        """Of `num_bytes_sent`, those for each peer that was sent any."""
+        """The bytes of all attempts for each peer that was sent any."""
         return dict(Counter(self._earlier_by_peer) + Counter(self._current_by_peer))
 
     @property
     def num_bytes_sent(self) -> int:
-        """Bytes handed to the transport so far."""
-        return self._earlier[0] + self._current[0]
+        """Bytes handed to the transport in the last attempt."""
+        return self._totals[0] - self._left_out[0]
 
     @property
     def num_bytes_received(self) -> int:
-        """Bytes received from the transport so far."""
-        return self._earlier[1] + self._current[1]
+        """Bytes received from the transport in the last attempt."""
+        return self._totals[1] - self._left_out[1]
 
 
 class Elapsed:

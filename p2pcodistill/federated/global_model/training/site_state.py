@@ -37,8 +37,6 @@ class SiteState:
         """The site's contribution in the training checkpoint that was loaded, until training begins."""
         self.gone: list[str] = []
         """Members that had finished far ahead when that checkpoint was written."""
-        self.data_digest = ""
-        self._trained_digest = ""
         folder = owners.folder
         needed_bytes = _CHECKPOINT_BYTES * owners.num_weights
         if len(owners.rank_of) > 1 and folder is not None and shutil.disk_usage(folder).free < needed_bytes:
@@ -47,11 +45,6 @@ class SiteState:
                 "which has less room: make room there, or give a job another TMPDIR"
             )
             context.warn(warning)
-
-    @property
-    def has_other_data(self) -> bool:
-        """Whether the site's data are known to differ from those that it has trained on."""
-        return len({self._trained_digest, self.data_digest} - {""}) > 1
 
     def describe(
         self, coordinator: Coordinator | None, unsynced: Interval | None, *, sharded: bool
@@ -67,13 +60,10 @@ class SiteState:
             "gone": self.gone,
             "is_start_pooled": self.start.fitted_to is not None,
             "head_members": self.start.fitted_to or [],
-            "data_digest": self._trained_digest,
         }
         if coordinator is not None and (member := coordinator.member).has_greeted:
             if unsynced is not None:
                 member.note_training()
-            if member.has_trained or (unsynced is not None and unsynced.num_steps):
-                state["data_digest"] = self.data_digest
             state["gone"] = coordinator.gone
             saved = Saved(member.own, before=member.partitions.before, outer=member.steps.outer_state())
             state["own"] = saved.state_dict() | {
@@ -115,7 +105,6 @@ class SiteState:
         self.start.samples.load_state_dict(saved["samples"])
         self.own = saved["own"]
         self.gone = saved.get("gone", [])
-        self._trained_digest = saved.get("data_digest", "")
 
     def read_resumed(self) -> tuple[Mapping[str, Tensor], Unpublished | None]:
         """The buffers of the training checkpoint, and the pseudo-gradient that it holds. On every rank, while the model has

@@ -55,7 +55,7 @@ OF_VERSION_12 = [
     "LinksKnown paces students lacking fetching",
     "StartWanted origin incarnation step footer asked_s",
     "FragmentArrived offer",
-    "AttemptsKnown incarnation proven",
+    "AttemptsKnown incarnation proven last",
     "Finishing",
     "FinishRecorded",
 ]

@@ -1,0 +1,56 @@
+"""Whether a member may go on from its contribution. No member can take an aborted attempt out of the model, since the
+others have trained on it. So a launch that gives the attempt up is refused."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection
+
+from p2pcodistill.core.codistill.attempt import Attempt
+from p2pcodistill.errors import AbortedAttemptError
+
+PATIENCE_S = 20.0
+"""How long a site that starts over looks for a member that has not aborted."""
+
+
+class Rejoining:
+    """Tells the node of this launch's `attempt` as soon as that is settled."""
+
+    def __init__(self, attempt: Attempt, clock: Callable[[], float]) -> None:
+        self._attempt, self._clock = attempt, clock
+        self._is_open = False
+        self._until_s: float | None = None
+
+    def greet(self, *, has_steps: bool, has_saved_steps: bool, has_finished: bool) -> None:
+        """Before the launch publishes a contribution that `has_steps`, some of which a training checkpoint may have.
+        If the run `has_finished`, the launch may still turn out to be a second training. Raises AbortedAttemptError."""
+        attempt = self._attempt
+        if has_steps or has_saved_steps:
+            attempt.resume_last()
+        if has_steps and not has_saved_steps:
+            claim = attempt.claim(starts_over=True)
+            if claim == "aborted":
+                raise AbortedAttemptError(
+                    "this site was stopped, and comes with another script or other arguments",
+                    "restore the earlier command",
+                )
+            self._is_open = has_finished or claim != "kept"
+        if not self._is_open:
+            attempt.begin()
+
+    def holds(self, trained: Collection[str], *, starts_over: bool, goes_on: bool) -> bool:
+        """Whether the site has to wait for a sign of the members that have `trained`. Its loop either `starts_over`, or
+        `goes_on` from the published steps, or has yet to show which. Raises AbortedAttemptError."""
+        if not (self._is_open and (starts_over or goes_on)):
+            return False
+        attempt = self._attempt
+        if attempt.claim(starts_over=starts_over) == "kept" or attempt.is_carried_on(trained):
+            self._is_open = False
+            attempt.begin()
+            return False
+        self._until_s = self._until_s or self._clock() + PATIENCE_S
+        if trained and self._clock() < self._until_s:
+            return True
+        raise AbortedAttemptError(
+            "this site begins at step 0 again, and no other member trains on",
+            "start this site while another member trains, or let its loop use codistiller.updates()",
+        )

@@ -1,0 +1,97 @@
+"""An inventory of a site's data, by which it notices that they have grown or changed. It never leaves the site."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+from typing import Any, Literal
+
+import numpy as np
+import torch
+from blake3 import blake3
+
+_PIECE_BYTES = 1 << 20
+_MAX_READ_BYTES = 1 << 28
+"""Of each entry. The tables in a folder share them."""
+_MAX_TABLES = 1000
+_IN_LINES = frozenset({".csv", ".tsv", ".tab", ".txt", ".jsonl", ".ndjson", ".conll"})
+"""Such a file grows at its end."""
+_TABLES = (_IN_LINES - {".txt"}) | {".json", ".parquet", ".xlsx"}
+
+
+class Inventory:
+    """Of the files and folders among `entries`, from which a task makes `num_examples`. What they are called does not
+    matter. Of the files in a folder, only tables are read: the others count by name and size. Hidden files, the
+    `run_folder` and data sets of the hub are passed over. Raises OSError."""
+
+    def __init__(self, entries: Iterable[Path], num_examples: float, run_folder: Path) -> None:
+        self._num_examples = float(num_examples)
+        self._paths: dict[str, Path] = {}
+        self._read: dict[
+            str, tuple[int, int, str]
+        ] = {}  # the size, the bytes that were read, and their digest
+        marks = bytearray()
+        for number, entry in enumerate(entries):
+            files = dict(_files_of(entry, run_folder, str(number)))
+            tables = [
+                name
+                for name, path in files.items()
+                if path == entry or (path.suffix.lower() in _TABLES and os.access(path, os.R_OK))
+            ]
+            for name in tables if len(tables) <= _MAX_TABLES else ():
+                self._paths[name] = path = files.pop(name)
+                size = _size(path)
+                num_bytes = min(size, _MAX_READ_BYTES // len(tables))
+                self._read[name] = size, num_bytes, _digest(path, num_bytes)
+            for name, path in files.items():
+                marks += blake3(ascii((name, _size(path))).encode()).digest(8)
+        self._marks = np.frombuffer(marks, "<i8")
+
+    def state_dict(self) -> dict[str, Any]:
+        """For a training checkpoint."""
+        return {"num_examples": self._num_examples, "read": self._read, "marks": torch.tensor(self._marks)}
+
+    def compare(self, saved: Mapping[str, Any]) -> Literal["same", "grown", "changed"]:
+        """With the data that had this `state_dict`. A file without lines has grown if there are more examples."""
+        marks = saved["marks"].numpy()
+        if not (np.isin(marks, self._marks).all() and saved["read"].keys() <= self._read.keys()):
+            return "changed"
+        is_same = len(marks) == len(self._marks) and len(saved["read"]) == len(self._read)
+        for name, (size, num_bytes, digest) in saved["read"].items():
+            path, (size_now, num_bytes_now, digest_now) = self._paths[name], self._read[name]
+            begins_alike = digest == (digest_now if num_bytes == num_bytes_now else _digest(path, num_bytes))
+            has_more = path.suffix.lower() not in _IN_LINES and self._num_examples > saved["num_examples"]
+            if not (has_more or (begins_alike and size_now >= size)):
+                return "changed"
+            is_same &= begins_alike and size_now == size
+        return "same" if is_same else "grown"
+
+
+def _files_of(entry: Path, run_folder: Path, label: str) -> Iterator[tuple[str, Path]]:
+    if entry.is_file():
+        yield label, entry
+    seen = {run_folder.resolve()}  # links may lead in circles
+    for folder, inner, names in os.walk(entry, followlinks=True):
+        if (real := Path(folder).resolve()) in seen:
+            inner.clear()
+            continue
+        seen.add(real)
+        inner[:] = sorted(name for name in inner if not name.startswith("."))
+        place = Path(label, Path(folder).relative_to(entry))
+        yield from ((f"{place}/{name}", Path(folder, name)) for name in names if not name.startswith("."))
+
+
+def _size(path: Path) -> int:
+    try:
+        return path.stat().st_size
+    except FileNotFoundError:  # a broken link
+        return 0
+
+
+def _digest(path: Path, num_bytes: int) -> str:
+    digest = blake3()
+    with path.open("rb") as file:
+        while piece := file.read(min(_PIECE_BYTES, num_bytes - file.tell())):
+            digest.update(piece)
+    return digest.hexdigest(16)
