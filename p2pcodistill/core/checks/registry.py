@@ -14,6 +14,7 @@ from p2pcodistill.core.checks.opacus import LateOpacus
 from p2pcodistill.core.checks.replicas import Replicas
 from p2pcodistill.core.checks.run_length import RunLength
 from p2pcodistill.core.checks.same_batch import SameBatch
+from p2pcodistill.core.checks.same_scale import SameScale
 from p2pcodistill.core.checks.unused_loss import UnusedLoss
 from p2pcodistill.core.diagnostics import Warner, warn
 from p2pcodistill.core.distributed.ranks import Ranks
@@ -47,7 +48,10 @@ def checks_of_training(
         else:
             yield InferenceBesideShared(context, distils=distils)
         yield DryRun(context, teaching)
-        yield SameBatch(context)
+        yield SameBatch(context, teaching)
+        if teaching.fit is not None and teaching.own_loss is None:
+            # After `SameBatch`, which reads the change that this forgets.
+            yield SameScale(context, teaching)
         yield UnusedLoss(context.report, teaching.is_due)
         if context.link is not None:
             yield RunLength(context, context.link.run_clock, has_budget=has_budget)

@@ -19,6 +19,7 @@ from p2pcodistill.core.models.forward import own_containers
 from p2pcodistill.core.models.sharding import reshard
 from p2pcodistill.core.models.trial_runs import may_pass
 from p2pcodistill.core.strategies.base import Batch, Context
+from p2pcodistill.core.strategies.distillation import Distillation
 from p2pcodistill.core.strategies.offers import TakesShare
 
 _NUM_MISMATCHES = 8
@@ -37,8 +38,8 @@ _WARNING = (
 class SameBatch(Check):
     """Looks at one batch of each of the first updates. All ranks do so equally often, since a pass may need them all."""
 
-    def __init__(self, context: Context) -> None:
-        self._context = context
+    def __init__(self, context: Context, distillation: Distillation) -> None:
+        self._context, self._distillation = context, distillation
         bank = context.teachers
         self._num_left = _MAX_UPDATES if bank.teachers and bank.student.module is context.model else 0
         self._num_mismatches = 0
@@ -50,15 +51,19 @@ class SameBatch(Check):
         bank = self._context.teachers
         if not self._num_left or self._finding is not None:
             return
-        # A Trainer and the reference loop pass the very inputs that gave the logits.
-        is_trainers = isinstance(batch.inputs, TakesShare) or self._context.judge.draw is not None
-        if is_trainers or bank.carries_state or self._context.gate.outputs.kind == "none":
+        outputs = self._distillation.change.outputs  # without the loop's margins and masks
+        given = batch.logits if outputs is None else outputs
+        if (
+            passes_own_inputs(self._context, batch)
+            or bank.carries_state
+            or self._context.gate.outputs.kind == "none"
+        ):
             self._finding = _MATCH
         elif bank.student.can_run_before_backward:
-            self._finding = self._compare(_pattern(batch.logits), batch.inputs)
+            self._finding = self._compare(_pattern(given), batch.inputs)
         else:  # one update changes the logits far less than another batch would
             self._finding = _UNKNOWN
-            self._put_off = _pattern(batch.logits), KeptBatch(batch.inputs, None, None, bank.device)
+            self._put_off = _pattern(given), KeptBatch(batch.inputs, None, None, bank.device)
 
     def after_update(self, step: int) -> None:
         """On every rank: draw the conclusion."""
@@ -100,11 +105,21 @@ class SameBatch(Check):
         return _MISMATCH if float((first * given).sum()) < usual - _MARGIN else _MATCH
 
 
-def _pattern(logits: Any) -> Tensor:
-    """How some of the logits differ from row to row, with a norm of 1. A script may shift or scale them."""
+def passes_own_inputs(context: Context, batch: Batch) -> bool:
+    """Whether this is a Trainer or the reference loop, which pass the model's very inputs and outputs."""
+    return isinstance(batch.inputs, TakesShare) or context.judge.draw is not None
+
+
+def some_rows(logits: Any) -> Tensor:
+    """A matrix in float32 with some of the logits, always from the same places."""
     rows = to_local(getattr(logits, "hidden", logits).detach()).squeeze().unsqueeze(-1)
     rows = rows[:_MAX_COLUMNS].unsqueeze(-1).flatten(1)
-    rows = rows[:, :: 1 + rows.shape[1] // _MAX_COLUMNS].float().nan_to_num(0, 0, 0)
+    return rows[:, :: 1 + rows.shape[1] // _MAX_COLUMNS].float()
+
+
+def _pattern(logits: Any) -> Tensor:
+    """How some of the logits differ from row to row, with a norm of 1. A script may shift or scale them."""
+    rows = some_rows(logits).nan_to_num(0, 0, 0)
     rows = rows - rows.mean(0)
     if rows.shape[1] > 1:
         rows = rows - rows.mean(1, keepdim=True)

@@ -34,6 +34,8 @@ class KeptBatch:
                 for leaf in leaves
             ]
         self.num_bytes = sum(leaf.nbytes for leaf, device in self._leaves if device is not None)
+        self.masked_classes: Tensor | None = None
+        """Where the loop has masked its logits, if anywhere."""
         kind = device.type
         self._autocast = kind, torch.get_autocast_dtype(kind), torch.is_autocast_enabled(kind)
 

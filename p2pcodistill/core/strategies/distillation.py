@@ -20,10 +20,12 @@ from torch import Tensor, nn
 from p2pcodistill.core.losses.balance import Balance, Meeting
 from p2pcodistill.core.losses.batch_checks import keep_sound
 from p2pcodistill.core.losses.head_logits import computed, gather_like
+from p2pcodistill.core.losses.masks import without_padding
 from p2pcodistill.core.models.forward import State, map_tensors
 from p2pcodistill.core.models.subclasses import plain
 from p2pcodistill.core.strategies.base import Batch, Context, TeacherLoss, Teaching
 from p2pcodistill.core.strategies.offers import TakesShare
+from p2pcodistill.core.teachers.loop_change import Change
 from p2pcodistill.core.teachers.schedule import distillation_weight, in_turn, teachers_due
 from p2pcodistill.core.teachers.staleness import weigh_by_age
 from p2pcodistill.core.telemetry.training_events import BurnInPlanned, TeachersUnmeasured, TeachersWeighed
@@ -112,6 +114,8 @@ class Distillation(Teaching):
 
     def __init__(self, *, fits_weights: bool = False) -> None:
         self._fits_weights = fits_weights
+        self.change = Change()
+        """What the loop has done to the student's outputs in this batch, as far as a check has told."""
 
     def setup(self, context: Context) -> None:
         self._student, self._config, self._schedule = context.model, context.config, context.schedule
@@ -299,16 +303,20 @@ class Distillation(Teaching):
         else:
             self._report(TeachersWeighed(0, {}, ""))
 
+    def _like_student(self, name: str, theirs: Tensor, batch: Rows) -> Any:
+        is_copy = name not in self._bank.teachers or self._bank.is_like_student(name)
+        return self.change.of(theirs, batch.logits, is_copy=is_copy)
+
     def _distil(
         self, batch: Rows, running: Collection[str], weights: Mapping[str, float], step: int
     ) -> Tensor | None:
         """The psi of this batch; None if nobody teaches. Of the `running` teachers, those without `weights` are probed."""
         predicted = self._bank.predict(batch.inputs, running)
-        predicted = {name: gather_like(theirs, batch.logits) for name, theirs in predicted.items()}
+        predicted = {name: self._like_student(name, predicted.pop(name), batch) for name in [*predicted]}
         if batch.mask is not None:
             predicted = {name: _blank_out(theirs, batch.mask) for name, theirs in predicted.items()}
         if self.fit is not None and predicted:
-            self.fit.probe(Batch(*batch[:4]), predicted, step)
+            self.fit.probe(Batch(*batch[:4]), predicted, step, self.change)
         watched = self._gate.watch(batch.logits, predicted, batch.targets, batch.mask)
         if not weights:
             return None
@@ -322,12 +330,15 @@ class Distillation(Teaching):
                 self.own_loss.distil(whole, [computed(each.logits) for each in teachers], sound_weights)
                 * is_any_sound
             )
+        mask = batch.mask
+        if mask is None and self.fit is not None:
+            mask = without_padding(self._gate.outputs, batch.logits, plain(batch.targets))
         psi = self._gate.outputs.distillation_loss(
             batch.logits if batch.uncut is None else batch.uncut,
             [teacher.logits for teacher in teachers],
             sound_weights,
             self._config,
-            mask=batch.mask,
+            mask=mask,
             num_rows=None if batch.uncut is None else batch.logits.shape[0],
         )
         return psi * is_any_sound

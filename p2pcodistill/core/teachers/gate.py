@@ -44,6 +44,7 @@ from p2pcodistill.core.losses.batch_checks import STEP_MARGINS, Watched, compare
 from p2pcodistill.core.losses.criterion import Criterion
 from p2pcodistill.core.losses.head_logits import gather_logits
 from p2pcodistill.core.losses.outputs import Baseline, Outputs
+from p2pcodistill.core.models.routes import Step
 from p2pcodistill.core.teachers.gate_stats import NUM_COLUMNS, Counts, Tally, count_as_earlier, read_counts
 
 MIN_PREDICTIONS = 256
@@ -98,6 +99,8 @@ class Gate:
         """What the model's outputs mean. Like the `criterion`, it may be replaced until the first batch is watched."""
         self.criterion = criterion
         """The script's own; None for the default one of the `outputs`."""
+        self.loop_steps: tuple[Step, ...] | None = None
+        """What the training loop does to the outputs of any batch; None if teachers do not get its changes."""
         self._distillation_loss = loss
         self._baseline = Baseline()
         self._teachers = tuple(teachers)

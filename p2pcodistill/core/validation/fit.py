@@ -17,11 +17,11 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.core.losses.head_logits import gather_like
 from p2pcodistill.core.losses.mixture import MixtureLoss
 from p2pcodistill.core.models.batch import Batch
 from p2pcodistill.core.models.copying import has_dropout, leaving_no_trace
 from p2pcodistill.core.models.forward import own_containers
+from p2pcodistill.core.teachers.loop_change import Change
 from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.teachers.staleness import Limits
 from p2pcodistill.core.telemetry.training_events import TeachersWeighed
@@ -254,7 +254,7 @@ class TeacherFit:
 
     # --- on training batches ---------------------------------------------------------------------------------------------
 
-    def probe(self, batch: Batch, predicted: Mapping[str, Tensor], step: int) -> None:
+    def probe(self, batch: Batch, predicted: Mapping[str, Tensor], step: int, change: Change) -> None:
         """Measure a training batch, if teachers are `probed`. Its mask has the axes of the logits."""
         # A teacher that has rested lacks its carried state in the first batch.
         if self._probe is None or (self._bank.carries_state and step == self._probe[0]):
@@ -265,19 +265,19 @@ class TeacherFit:
         try:
             if batch.targets is None:
                 raise ValueError("loss got no targets")
-            batch = batch._replace(logits=self._without_dropout(batch))
+            batch = batch._replace(logits=self._without_dropout(batch, change))
             predictions.add(batch, {name: predicted[name] for name in teachers})
         except ValueError as error:  # single batches may lack labels
             self._probe_failure = str(error)
 
-    def _without_dropout(self, batch: Batch) -> Tensor:
+    def _without_dropout(self, batch: Batch, change: Change) -> Tensor:
         """The student's logits as a teacher would give them: dropout would make any teacher look better than it is."""
         model = self._bank.student.module
         if has_dropout(model) and self._bank.student.can_run_before_backward and not self._bank.carries_state:
             # The script's `forward` need only work on teachers.
             with contextlib.suppress(Exception), leaving_no_trace(model, keeps_hooks=False):
                 predicted, _ = self._judge.forward(model, own_containers(batch.inputs), None)
-                logits: Tensor = gather_like(predicted, batch.logits)
+                logits: Tensor = change.of(predicted, batch.logits)
                 if logits.shape == batch.logits.shape:
                     return logits
         return batch.logits

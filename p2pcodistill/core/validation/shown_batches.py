@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Collection, Iterator
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -16,10 +17,12 @@ from torch import Tensor
 from p2pcodistill.core.distributed.meeting import have_all_met
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import full_tensor
+from p2pcodistill.core.losses.masks import MASKED_LOGIT, are_masked
 from p2pcodistill.core.losses.mixture import MAX_KEPT_BYTES
 from p2pcodistill.core.models.batch import Batch, KeptBatch
 from p2pcodistill.core.models.copying import leaving_no_trace, same_random_numbers
 from p2pcodistill.core.models.forward import Forward, State, own_containers
+from p2pcodistill.core.models.routes import through
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.validation.predictions import Predictions
@@ -59,8 +62,25 @@ class ShownBatches:
         if self._num_batches % self._stride == 0 and self._is_full and not self._bank.carries_state:
             self._thin_out()
         if self._num_batches % self._stride == 0 and not self._is_full:
-            self._keep(KeptBatch(*batch[1:], self._bank.device))
+            self._keep(self._with_masked_classes(batch))
         self._num_batches += 1
+
+    def _with_masked_classes(self, batch: Batch) -> KeptBatch:
+        kept, gate = KeptBatch(*batch[1:], self._bank.device), self._gate
+        may_mask = gate.loop_steps is not None and gate.outputs.kind not in ("numbers", "none")
+        if may_mask and type(batch.logits) is Tensor and (masked := are_masked(batch.logits)).any():
+            kept.masked_classes = masked.cpu()
+            kept.num_bytes += masked.nbytes
+        return kept
+
+    def _as_in_loop(self, logits: Any, batch: KeptBatch) -> Any:
+        """With the loop's change."""
+        if not isinstance(logits, Tensor):
+            return logits
+        logits, masked = through(self._gate.loop_steps or (), logits), batch.masked_classes
+        if masked is None or masked.shape != logits.shape:
+            return logits
+        return logits.masked_fill(masked.to(logits.device), MASKED_LOGIT)
 
     @property
     def size(self) -> int:
@@ -158,7 +178,7 @@ class ShownBatches:
             predicted = {}
             for name, model in models.items():
                 logits, states[name] = self._forward(model, own_containers(inputs), states.get(name))
-                logits = full_tensor(logits)
+                logits = self._as_in_loop(full_tensor(logits), batch)
                 # With CUDA graphs, the next model's call overwrites this output.
                 predicted[name] = logits.clone() if teachers and isinstance(logits, Tensor) else logits
             own = self._gate.comparable(predicted.pop(""))

@@ -1,0 +1,183 @@
+"""Reads from the autograd graph what a script has done to each number of a tensor, so that it can be done to another.
+
+The graph keeps factors, divisors and limits, but not what was added or written over. Nothing here waits for the device.
+"""
+
+from __future__ import annotations
+
+import collections
+import re
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple, TypeAlias
+
+import torch
+from torch import Tensor
+from torch.nn import functional
+
+from p2pcodistill.core.distributed.shards import is_sharded
+
+Edge: TypeAlias = tuple[Any, int]
+"""A node of the graph, and which of its outputs is meant."""
+
+_PASSING = {"_DDPSink", "BackwardHookFunction"}
+"""Each of their outputs is the input of the same number."""
+_KEEPING = {"Alias", "Clone", "ToCopy", "LogSoftmax", *_PASSING}
+"""They leave each prediction as it is, and where it is."""
+_PICKING = {"Index", "IndexSelect"}
+_MOVING = {
+    *("View", "UnsafeView", "ReshapeAlias", "AsStrided", "Squeeze", "Unsqueeze", "Permute", "Transpose", "T"),
+    *("Select", "Slice", "Split", "SplitWithSizes", "Unbind", *_PICKING),
+}
+_SHIFTING = {
+    *(
+        "Add",
+        "Sub",
+        "Rsub",
+        "ScatterAdd",
+        "IndexAdd",
+        "Where",
+        "MaskedFill",
+        "IndexFill",
+        "IndexPut",
+        "Scatter",
+    ),
+    "CopySlices",
+}
+_FUNCTIONS: dict[str, tuple[Callable[..., Tensor], tuple[str, ...]]] = {
+    "Mul": (torch.mul, ("other",)),
+    "Div": (torch.div, ("other",)),
+    "Clamp": (torch.clamp, ("min", "max")),
+    "ClampMin": (torch.clamp_min, ("min",)),
+    "ClampMax": (torch.clamp_max, ("max",)),
+    "Hardtanh": (torch.clamp, ("min_val", "max_val")),
+    "Softplus": (functional.softplus, ("beta", "threshold")),
+    "Acos": (lambda cosines: cosines.clamp(-1, 1).acos(), ()),
+    **{name: (getattr(torch, name.lower()), ()) for name in ("Neg", "Tanh", "Sigmoid", "Relu", "Exp", "Cos")},
+}
+"""Each with the names under which its node saves the further arguments."""
+_SYMMETRIC = {"Mul", "Add", "Sub", "Where"}
+"""The tensor may be either of their inputs."""
+_LAYERS = {"Addmm", "Mm", "Bmm", "Convolution"}
+COMPILED = "CompiledFunction"
+
+
+class Step(NamedTuple):
+    """A function of each number, with its further arguments."""
+
+    function: Callable[..., Tensor]
+    arguments: tuple[Any, ...] = ()
+
+    def __call__(self, values: Tensor) -> Tensor:
+        """`values` may be just the first rows."""
+        cut = (
+            each[: len(values)] if isinstance(each, Tensor) and each.ndim == values.ndim > 0 else each
+            for each in self.arguments
+        )
+        return self.function(values, *cut)
+
+    @property
+    def tensors(self) -> list[Tensor]:
+        """Those among its arguments."""
+        return [each for each in self.arguments if isinstance(each, Tensor)]
+
+
+def through(steps: tuple[Step, ...], values: Tensor) -> Tensor:
+    """The `values` after all these steps."""
+    for step in steps:
+        values = step(values)
+    return values
+
+
+class Route(NamedTuple):
+    """How a tensor has come from the one at `start`."""
+
+    start: Edge
+    steps: tuple[Step, ...]
+    is_shifted: bool
+    """Whether something was also added, or written over some of its numbers."""
+    is_picked: bool
+    """Whether indices have chosen among its numbers."""
+
+
+def edge_of(tensor: Tensor) -> Edge:
+    """Where the graph has a tensor that needs a gradient, as it is now."""
+    node, number, *_ = torch.autograd.graph.get_gradient_edge(tensor)
+    return node, number
+
+
+def last_operations(tensor: Tensor) -> tuple[str, ...]:
+    """The names of those that change predictions, from the last one back to the first that no route can pass."""
+    return tuple(name for name in _names_back(tensor) if name not in _KEEPING and name not in _MOVING)
+
+
+def is_from_layer(tensor: Tensor) -> bool:
+    """Whether it has the very predictions of a linear layer or a convolution."""
+    return next(iter(last_operations(tensor)), "") in _LAYERS
+
+
+def is_compiled(edge: Edge) -> bool:
+    """Whether this is an output of compiled code."""
+    return _name(edge[0]) == COMPILED
+
+
+def _names_back(tensor: Tensor) -> Iterator[str]:
+    edge: Edge | None = (tensor.grad_fn, tensor.output_nr) if tensor.grad_fn else None
+    while edge is not None:
+        yield _name(edge[0])
+        edge = next((before for _, before in _inputs(edge)), None)
+
+
+def route_to(tensor: Tensor, is_start: Callable[[Edge], bool]) -> Route | None:
+    """The shortest one from any start; None if there is none that could be repeated."""
+    if not tensor.requires_grad:
+        return None
+    waiting: collections.deque[tuple[Edge, tuple[Edge, ...]]] = collections.deque([(edge_of(tensor), ())])
+    seen = set()
+    while waiting:
+        edge, passed = waiting.popleft()
+        if is_start(edge):
+            try:
+                return _route(edge, passed, tensor.shape)
+            except RuntimeError:  # a backward pass has freed the arguments
+                return None
+        if edge not in seen:
+            seen.add(edge)
+            waiting.extend((before, (*passed, (edge[0], index))) for index, before in _inputs(edge))
+    return None
+
+
+def _name(node: Any) -> str:
+    return re.sub(r"^.*::|Backward\d*$", "", node.name())
+
+
+def _inputs(edge: Edge) -> Iterator[tuple[int, Edge]]:
+    """Those by which a route may come, with their numbers."""
+    node, number = edge
+    name = _name(node)
+    if any(name in known for known in (_KEEPING, _MOVING, _SHIFTING, _FUNCTIONS)):
+        indices = (number,) if name in _PASSING else (0, 1) if name in _SYMMETRIC else (0,)
+        for index, before in enumerate(node.next_functions):
+            if index in indices and before[0] is not None:
+                yield index, before
+
+
+def _route(start: Edge, passed: tuple[Edge, ...], shape: torch.Size) -> Route | None:
+    """`passed` are the nodes from the last one back, each with the number of the input by which the route comes."""
+    steps: list[Step] = []
+    names: set[str] = set()
+    for node, index in passed:
+        name = _name(node)
+        if name != "View" or node._saved_self_sym_sizes != shape:
+            names.add(name)
+        if name == "Rsub" or (name == "Sub" and index):
+            steps.append(Step(torch.neg))
+        elif name in _FUNCTIONS:
+            function, keys = _FUNCTIONS[name]
+            saved = [getattr(node, f"_saved_{key}") for key in (("self",) if index else keys)]
+            step = Step(
+                function, tuple(each.detach() if isinstance(each, Tensor) else each for each in saved)
+            )
+            if any(is_sharded(each) or (each.numel() > 1 and names & _MOVING) for each in step.tensors):
+                return None  # its arguments are not where the numbers are now
+            steps.append(step)
+    return Route(start, tuple(reversed(steps)), bool(names & _SHIFTING), bool(names & _PICKING))

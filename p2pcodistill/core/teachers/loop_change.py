@@ -1,0 +1,288 @@
+"""Gives the teachers' outputs what the loop does to the student's: a temperature, a margin, a soft cap or a mask.
+
+    teacher's logits = steps(teacher's outputs) + (student's logits - steps(student's outputs))
+
+The steps are read from the autograd graph of each batch (`models.routes`), so they may be learnt, or differ by row. A hook
+shows where the model ends and the loop begins. Only a model whose logits may have been changed gets it, from its second
+batch on. No model runs for this, and nothing waits for the device.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import enum
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.utils import _pytree as pytree
+from torch.utils.hooks import RemovableHandle
+
+from p2pcodistill.core.distributed.shards import full_tensor
+from p2pcodistill.core.losses.head_logits import HeadLogits, gather_like
+from p2pcodistill.core.losses.masks import masked_like
+from p2pcodistill.core.losses.outputs import Outputs
+from p2pcodistill.core.models.compilation import compiler_stance
+from p2pcodistill.core.models.copying import same_random_numbers
+from p2pcodistill.core.models.forward import Forward, forward_stateless, own_containers
+from p2pcodistill.core.models.routes import (
+    COMPILED,
+    Edge,
+    Step,
+    edge_of,
+    is_compiled,
+    is_from_layer,
+    last_operations,
+    route_to,
+    through,
+)
+from p2pcodistill.core.models.subclasses import plain
+
+_NUM_CALLS = 4
+"""A loop may call its model on other views of a batch before it passes the logits of one."""
+
+
+class Sight(enum.Enum):
+    """What is known of the way from the model to the logits of a batch."""
+
+    UNCHANGED = enum.auto()
+    FOLLOWED = enum.auto()
+    NEXT_TIME = enum.auto()
+    HIDDEN = enum.auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """What the loop has done in one batch to get the student's `logits`. The default is nothing."""
+
+    logits: Tensor | HeadLogits | None = None
+    sight: Sight = Sight.UNCHANGED
+    may_mask: bool = False
+    steps: tuple[Step, ...] = ()
+    outputs: Tensor | None = None
+    """What the logits were before, if that is known."""
+    is_shifted: bool = False
+    """Whether the steps alone do not lead from these to the logits."""
+
+    @torch.no_grad()
+    def lasting_steps(self, outputs: Outputs) -> tuple[Step, ...]:
+        """What suits any other batch, such as one of a validation: no margin or prior, but the mean shift of numbers."""
+        if not isinstance(self.logits, Tensor):
+            return ()
+        is_flat = self.logits.ndim < 2
+        shapes = [each.shape for step in self.steps for each in step.tensors]
+        if any(shape.numel() > (1 if is_flat else shape[-1:].numel()) for shape in shapes):
+            return ()
+        if outputs.kind != "numbers" or not self.is_shifted or self.outputs is None:
+            return self.steps
+        shifts = self.logits - through(self.steps, self.outputs)
+        return *self.steps, Step(torch.add, (shifts.mean() if is_flat else shifts.flatten(0, -2).mean(0),))
+
+    def of(self, theirs: Any, own: Tensor, *, is_copy: bool = True) -> Any:
+        """Another model's outputs with this change, in the form of `own`: the gathered logits, or their first rows."""
+        if self.logits is None:
+            return gather_like(theirs, own)
+        with torch.no_grad():
+            if isinstance(self.logits, HeadLogits):
+                return gather_like(_with_head_of(self.logits, theirs, is_copy=is_copy), own)
+            theirs = gather_like(theirs, own)
+            if theirs.shape != own.shape:
+                return theirs  # which the loss refuses
+            theirs = through(self.steps, theirs.to(own.dtype))
+            if self.is_shifted and self.outputs is not None:
+                before = through(self.steps, full_tensor(self.outputs)[: len(own)].to(own.dtype))
+                # Where the model itself masks a class, this is NaN, and teachers have their own mask.
+                theirs = (own - before).nan_to_num_(0.0, 0.0, -torch.inf).add_(theirs)
+            return masked_like(own, theirs) if self.may_mask else theirs
+
+
+def _with_head_of(own: HeadLogits, theirs: Any, *, is_copy: bool) -> Any:
+    """Another architecture may have no use for the student's `transform`."""
+    if not isinstance(theirs, HeadLogits):
+        return theirs
+    theirs = theirs.gathered()
+    if own.bias is not None:
+        own_bias = full_tensor(own.bias.detach()).to(theirs.weight)
+        bias = torch.zeros_like(own_bias) if theirs.bias is None else theirs.bias
+        theirs = replace(theirs, bias=masked_like(own_bias, bias))
+    return replace(theirs, transform=own.transform) if is_copy and theirs.transform is None else theirs
+
+
+class _Call(NamedTuple):
+    """What the model has returned, and how each tensor in it was then."""
+
+    output: Any
+    tensors: list[tuple[Tensor, Edge, int]]
+
+    @classmethod
+    def of(cls, output: Any) -> _Call:
+        leaves = (leaf for leaf in pytree.tree_leaves(output) if _is_trained(leaf))
+        return cls(output, [(leaf, edge_of(leaf), leaf._version) for leaf in leaves])
+
+    @property
+    def is_overwritten(self) -> bool:
+        return any(tensor._version != version for tensor, _, version in self.tensors)
+
+
+def _is_trained(leaf: Any) -> bool:
+    return isinstance(leaf, Tensor) and leaf.requires_grad and leaf.ndim > 0
+
+
+class _Hook:
+    """Keeps the model's last outputs. In a copy of the model, it does nothing."""
+
+    def __init__(self, is_on: bool = False) -> None:
+        self._is_on = is_on
+        self.gives_copies = False
+        """For a loop that changes them in place."""
+        self._calls: collections.deque[_Call] = collections.deque(maxlen=_NUM_CALLS)
+        self._compiled: tuple[Any, ...] = ()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return type(self), ()
+
+    def __call__(self, model: nn.Module, inputs: Any, output: Any) -> Any:
+        if not (self._is_on and torch.is_grad_enabled()):
+            return None
+        if torch.compiler.is_compiling():  # more than this would break its graph
+            self._compiled = (output,)
+            return None
+        self._calls.append(_Call.of(output))
+        return pytree.tree_map_only(_is_trained, torch.clone, output) if self.gives_copies else None
+
+    def take(self) -> list[_Call]:
+        calls = [*self._calls, *map(_Call.of, self._compiled)]
+        self._calls.clear()
+        self._compiled = ()
+        return calls
+
+
+class _Answered:
+    """Stands for the model in the script's `forward`, and gives one answer that is already known. Nothing else can run."""
+
+    def __init__(self, model: nn.Module, output: Any) -> None:
+        self._model, self._answers = model, [output]
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return self._answers.pop()
+
+    def __getattr__(self, name: str) -> Any:
+        if callable(value := getattr(self._model, name)):
+            raise TypeError(f"{name} cannot be called here")
+        return value
+
+
+class LoopChange:
+    """Follows one rank's training batches. It leaves the `model` alone until one may have been changed."""
+
+    def __init__(self, model: nn.Module, forward: Forward) -> None:
+        self._model, self._forward = model, forward
+        self._hook = _Hook(is_on=True)
+        self._handle: RemovableHandle | None = None
+        self._settled: dict[tuple[str, ...], Sight] = {}  # by the last operations, where no hook helps
+        self._has_followed = self._has_answered = False
+        self._has_given_up = False
+
+    def follow(self, logits: Any, inputs: Any, outputs: Outputs) -> Change:
+        """The change behind the `logits` of a training batch."""
+        calls = self._hook.take()
+        if outputs.kind == "none" or not logits.ndim:
+            return Change()
+        if isinstance(logits, HeadLogits):
+            return Change(logits, Sight.HIDDEN)
+        if is_from_layer(logits):
+            return Change()
+        change = Change(logits, Sight.HIDDEN, may_mask=outputs.kind != "numbers")
+        operations = last_operations(logits)
+        if operations in ((), (COMPILED,)):
+            return replace(change, sight=Sight.UNCHANGED)
+        if self._has_given_up or operations in self._settled:
+            return replace(change, sight=self._settled.get(operations, Sight.HIDDEN))
+        if self._needs_hook(calls):
+            return replace(change, sight=Sight.NEXT_TIME)
+        change = self._trace(change, logits, inputs, calls)
+        self._has_followed |= change.sight is Sight.FOLLOWED
+        if not self._has_followed:
+            self._settled[operations] = change.sight
+            self.close()
+        return change
+
+    def _needs_hook(self, calls: list[_Call]) -> bool:
+        """Whether the hook has to be set, or has to work in another way, before it can show anything."""
+        if self._handle is None and not isinstance(self._model, torch.jit.ScriptModule):  # which takes none
+            self._handle = self._model.register_forward_hook(self._hook)
+            return True
+        if not self._hook.gives_copies and any(call.is_overwritten for call in calls):
+            self._hook.gives_copies = True
+            return True
+        return False
+
+    def _trace(self, hidden: Change, logits: Tensor, inputs: Any, calls: list[_Call]) -> Change:
+        starts = {edge: (call, tensor) for call in calls for tensor, edge, _ in call.tensors}
+        # Compiled code takes no notice of a late hook on a module of PyTorch's own, such as a `Sequential`.
+        is_stock = type(self._model).forward.__module__.startswith("torch.nn.")
+        if not calls and is_stock and self._forward is forward_stateless:
+            route = route_to(logits, is_compiled)
+            return hidden if route is None else replace(hidden, sight=Sight.FOLLOWED, steps=route.steps)
+        if (route := route_to(logits, starts.__contains__)) is None:
+            return hidden
+        if not (route.steps or route.is_shifted):
+            return replace(hidden, sight=Sight.UNCHANGED)
+        answer, start = self._as_teacher(*starts[route.start], inputs)
+        if answer is None or (of_forward := route_to(answer, lambda edge: edge == start)) is None:
+            return hidden
+        if of_forward.steps:  # the script has seen to its teachers itself
+            return (
+                hidden if len(route.steps) > len(of_forward.steps) else replace(hidden, sight=Sight.UNCHANGED)
+            )
+        is_aligned = answer.shape == logits.shape and of_forward.is_picked == route.is_picked
+        return replace(
+            hidden,
+            sight=Sight.FOLLOWED,
+            steps=route.steps,
+            outputs=answer.detach() if is_aligned else None,
+            is_shifted=route.is_shifted,
+        )
+
+    def _as_teacher(self, call: _Call, tensor: Tensor, inputs: Any) -> tuple[Tensor | None, Edge]:
+        """What `forward` makes of the output of a `call`, and where its graph has this `tensor` of it.
+
+        The first time, it gets copies, since it might write to them."""
+        keep: Callable[[Tensor], Tensor] = (
+            Tensor.detach if self._has_answered else lambda each: each.detach().clone()
+        )
+        apart = {id(each): keep(plain(each)).requires_grad_() for each, _, _ in call.tensors}
+        output = pytree.tree_map(lambda leaf: apart.get(id(leaf), leaf), call.output)
+        start, answer = edge_of(apart[id(tensor)]), None
+        versions = [each._version for each in apart.values()]
+        with (
+            contextlib.suppress(Exception),
+            contextlib.ExitStack() as stack,
+        ):  # it may call parts of the model
+            if self._forward is not forward_stateless:
+                stack.enter_context(same_random_numbers(tensor.device))
+                stack.enter_context(compiler_stance("force_eager"))
+            answered: Any = _Answered(self._model, output)
+            answer = self._forward(answered, own_containers(inputs), None)[0]
+        is_intact = versions == [each._version for each in apart.values()]
+        self._has_answered = is_intact and isinstance(answer, Tensor)
+        return answer if self._has_answered else None, start
+
+    def end_update(self) -> None:
+        """Let go of outputs that no `follow` has asked for."""
+        self._hook.take()
+
+    def give_up(self) -> None:
+        """From now on, teachers only get the loop's masks."""
+        self._has_given_up = True
+        self.close()
+
+    def close(self) -> None:
+        """Take the hook from the model. Another batch may bring it back."""
+        if self._handle is not None:
+            self._handle.remove()
+        self._handle = None
+        self._hook.take()
