@@ -33,7 +33,8 @@ def model_lines(folder: Path, state: SiteState, entry: Mapping[str, Any] | None)
             yield "finish() changed the weights, so any file that the script saved before differs."
     elif has_gained and state.unsaved_model is None:
         yield "Use the run's model."
-    yield from _export_lines(read_exports(folder, kept.step if kept else state.step))
+    if not (state.unsaved_model and state.unsaved_model.has_diverged):
+        yield from _export_lines(read_exports(folder, kept.step if kept else state.step))
     if lone is not None and not (advice or has_gained):
         yield from file_lines("The lone model is in", Path(lone.path), folder, "alone")
     if state.consensus is not None:

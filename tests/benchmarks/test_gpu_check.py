@@ -93,7 +93,7 @@ def test_a_check_ends_at_its_time_limit(capsys: pytest.CaptureFixture[str]) -> N
     [
         (0, [*gpu_check.RANK_CHECKS], 2, "no GPU"),
         (1, [*gpu_check.VALUE_CHECKS, *gpu_check.SPEED_CHECKS], 0, "left out"),
-        (2, [*gpu_check.VALUE_CHECKS, *gpu_check.RANK_CHECKS, *gpu_check.SPEED_CHECKS], 0, "26 of 26"),
+        (2, [*gpu_check.VALUE_CHECKS, *gpu_check.RANK_CHECKS, *gpu_check.SPEED_CHECKS], 0, "27 of 27"),
     ],
 )
 def test_a_machine_gets_the_checks_that_suit_it_and_values_come_first(

@@ -13,7 +13,7 @@ from p2pcodistill.core.config.site import RUN_FOLDER_VARIABLE
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.federated.cross_site.events import ConsensusSaved
-from p2pcodistill.federated.results.events import ModelSaved
+from p2pcodistill.federated.results.events import ModelNotSaved, ModelSaved
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.model_files import model_lines, task_model_lines
 from p2pcodistill.report.terminal.status import SiteStatus
@@ -78,6 +78,8 @@ def test_the_folders_of_a_trainer_are_named_while_they_are_those_of_the_run(tmp_
     stored = '{"version": 1, "step": 5, "paths": {"kept": "out/checkpoint-5", "own": "out/own-model"}}'
     Path("run", EXPORTS_FILE).write_text(stored)
     assert named() == ["run/out/checkpoint-5", "run/out/own-model"] and not named(step=9)
+    diverged = SiteState(unsaved_model=ModelNotSaved(5, "kept", "", has_diverged=True), step=5)
+    assert not [*model_lines(tmp_path / "run", diverged, None)]
     note_export("script", Path("shared"), 5)
     assert named() == ["shared (for from_pretrained)", "run/out/own-model"]
     shutil.rmtree("shared")
