@@ -12,7 +12,7 @@ from __future__ import annotations
 import socket
 import sys
 
-from torch.distributed import TCPStore, run
+from torch.distributed import TCPStore, run  # type: ignore[attr-defined]
 
 LOOPBACK = "127.0.0.1"
 

@@ -39,7 +39,7 @@ def copies_beyond_chance(keys_N: ArrayLike, held_out_keys_H: ArrayLike) -> Mask:
     rows = np.flatnonzero(shared(keys_N, keys_H))
     if not len(rows):
         return is_copy_N
-    num_single = np.count_nonzero(np.unique(keys_N, return_counts=True)[1] == 1)
+    num_single = int(np.count_nonzero(np.unique(keys_N, return_counts=True)[1] == 1))
     # The rate is an estimate, and its variance counts twice, since rows repeat in pairs.
     rate = 1 - num_single / (len(keys_N) + 2)
     rate = min(1.0, rate + 2 * (2 * rate * (1 - rate) / len(keys_N)) ** 0.5)
