@@ -26,7 +26,7 @@ from p2pcodistill.core.group.joining import connect, prepare_launch, reach
 from p2pcodistill.core.models.forward import Forward, forward_stateless
 from p2pcodistill.core.models.part import ModelPart, Published
 from p2pcodistill.core.strategies.shared_examples import Shared, SharedPredictions
-from p2pcodistill.core.telemetry.training_events import EvaluatingStarted
+from p2pcodistill.core.telemetry.training_events import EvaluatingStarted, FramesDescribed
 from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.codistiller import Codistiller
 
@@ -92,6 +92,7 @@ def evaluate_teachers(
         published=published,
         teacher_models=others,
     )
+    codistiller.report(FramesDescribed(has_predictions=True))
     try:
         predictions = SharedPredictions(_Mean(codistiller, part.module, forward or forward_stateless), shared)
         codistiller.report(EvaluatingStarted())

@@ -192,6 +192,10 @@ class Codistiller(CoreCodistiller):
         return self._cross_site is not None and self._cross_site.only_tests
 
     @property
+    def _may_only_teach(self) -> bool:
+        return self.is_connected and not (self.only_tests or self.has_global_model or self.sums.is_allowed)
+
+    @property
     def exchanging(self) -> GlobalModel | None:
         """This rank's side of the global model, for integrations with libraries; None without one."""
         return self._global

@@ -56,7 +56,8 @@ def _on_training(history: SiteHistory, num_steps: int) -> Iterator[str]:
     if history.state.is_exact and not (history.evaluations and history.reached_end):
         yield "has not compared any model." if history.reached_end else "did not finish."
     elif not history.evaluations:
-        yield from () if history.state.site in history.state.testing_members else ["was never evaluated."]
+        trains = not (history.state.only_teaches or history.state.site in history.state.testing_members)
+        yield from ["was never evaluated."] * trains
     elif history.is_undefined:
         yield "has sound weights, but its last validation figure is undefined (NaN)."
     elif history.final_val_loss is None or not math.isfinite(history.final_val_loss):

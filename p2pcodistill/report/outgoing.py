@@ -20,7 +20,7 @@ from p2pcodistill.core.telemetry.node_events import (
 )
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.state.site import printable
-from p2pcodistill.core.telemetry.training_events import RowsCounted, TrainingStarted
+from p2pcodistill.core.telemetry.training_events import FramesDescribed, RowsCounted, TrainingStarted
 from p2pcodistill.federated.global_model.events import GlobalModelJoined
 from p2pcodistill.federated.sums.events import PartPublished, SumTaken
 from p2pcodistill.training.data.writing import write_table
@@ -34,6 +34,7 @@ _EVENTS = frozenset(
         NodeStarted,
         MemberTrustChanged,
         GlobalModelJoined,
+        FramesDescribed,
         RowsCounted,
         TrainingStarted,
         FramePublished,
@@ -54,7 +55,10 @@ class Kind(StrEnum):
     START = "checkpoint to start from"
     INITIAL = "initial weights, offered to neighbours that lack them"
     KEPT = "final weights, passed on to all members with cross_site"
+    WEIGHTS = "frame of weights"
+    PREDICTIONS = "frame of predictions on shared examples"
     FRAME = "frame of weights or predictions"
+    """Logs from before 0.12.0 do not say which."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,6 +153,8 @@ def items_of(records: Iterable[Record]) -> Iterator[Item]:
             case GlobalModelJoined():
                 students.update(event.members)
                 frame_kind = Kind.CONTRIBUTION
+            case FramesDescribed() if frame_kind is not Kind.CONTRIBUTION:
+                frame_kind = Kind.PREDICTIONS if event.has_predictions else Kind.WEIGHTS
             case RowsCounted():
                 num_rows = event.num_rows
             case TrainingStarted():

@@ -10,7 +10,7 @@ from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.core.words import named
 from p2pcodistill.federated.global_model.status import state_in_words
 from p2pcodistill.report.convergence import convergence_in_words
-from p2pcodistill.report.teaching import never_averaged
+from p2pcodistill.report.teaching import ONLY_TAUGHT, never_averaged
 from p2pcodistill.report.terminal import troubles
 from p2pcodistill.report.terminal.progress import advice_in_words, describe, gain_in_words
 
@@ -22,6 +22,8 @@ def figure_lines(state: SiteState, file: str) -> Iterator[str]:
     """With what the site has ended. `file` is the site's, for advice that names it."""
     site = state.site
     yield f"{site}: {describe(state, _MAX_FIGURE_CHARACTERS - len(f'{site}: '))}"
+    if state.only_teaches:
+        yield f"{site} {ONLY_TAUGHT}"
     if state.regression is not None:
         yield _capitalised(printable(state.regression.summary, max_characters=1000))
     if state.global_model is not None:

@@ -35,6 +35,7 @@ from p2pcodistill.report.site_baseline import baseline_lines, compare_with_basel
 from p2pcodistill.report.site_result import site_warnings
 from p2pcodistill.report.summary import summarise
 from p2pcodistill.report.table import table
+from p2pcodistill.report.teaching import ONLY_TAUGHT
 
 
 class NoResultError(RunFolderError):
@@ -62,7 +63,8 @@ def read_site_run(folder: Path, name: str) -> RecordedRun:
     history = SiteHistory.read(folder / EVENTS_FILE)
     if described.name in history.state.testing_members and not history.state.tested:
         raise NoResultError(f"no model has been tested in {folder} yet: `p2pcodistill status` says why")
-    if described.group.script and not (history.state.step or history.evaluations or history.state.tested):
+    has_news = history.state.step or history.evaluations or history.state.tested or history.state.only_teaches
+    if described.group.script and not has_news:
         raise NoResultError(
             f"the training script has told of no step in {folder} yet: have it call codistiller.step() after each update"
         )
@@ -70,7 +72,9 @@ def read_site_run(folder: Path, name: str) -> RecordedRun:
         raise NoResultError(
             f"the regression in {folder} has no result yet: `p2pcodistill status` says what it waits for"
         )
-    if not history.evaluations and not described.group.script and not history.state.is_exact:
+    if not (
+        history.evaluations or described.group.script or history.state.is_exact or history.state.only_teaches
+    ):
         raise NoResultError(
             f"nothing in {folder} has been evaluated yet: wait for step "
             f"{described.training.evaluation_interval_steps}, the first evaluation (training.evaluation_interval_steps)"
@@ -174,9 +178,11 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
     if len(overview.members) > 1 or overview.outcome or models:
         print(*overview_lines(overview), sep="\n", end="\n\n", file=stream)
     report_outgoing(outgoing, out, stream)
+    trains = not (overview.only_teaches or overview.site in overview.testing_members)
     tell(
-        [table(summary)] if regression is None and overview.site not in overview.testing_members else [],
+        [table(summary)] if regression is None and trains else [],
         [
+            *[f"{overview.site} {ONLY_TAUGHT}"] * overview.only_teaches,
             *run.unfinished,
             *convergence_of_arms(run.results, is_simulated=False),
             *(baseline_lines(gain) if gain else ()),

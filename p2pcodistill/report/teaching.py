@@ -16,6 +16,8 @@ from p2pcodistill.report.figure_words import ABSENT
 if TYPE_CHECKING:
     from p2pcodistill.report.arms import ArmResult
 
+ONLY_TAUGHT = "has only taught: it has offered its model as it was, and trained nothing."
+"""Follows the name of such a site."""
 _CAPTIONS = {
     "steps taught": "Steps taught: those in which the site learnt from the neighbour's predictions, of those in which it "
     "could have.",

@@ -10,10 +10,12 @@ import pytest
 import torch
 from federated.sums.parties import Parties
 
+from p2pcodistill.assembly.state import read_state
 from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.core.telemetry.node_events import FramePublished, MemberTrustChanged, NodeStarted
 from p2pcodistill.core.telemetry.records import to_record
-from p2pcodistill.core.telemetry.training_events import RowsCounted, TrainingStarted
+from p2pcodistill.core.telemetry.state.ending import ending_of
+from p2pcodistill.core.telemetry.training_events import FramesDescribed, RowsCounted, TrainingStarted
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.federated.sums.events import PartPublished, SumTaken
 from p2pcodistill.federated.sums.records import Part, decode
@@ -73,6 +75,12 @@ def test_frames_are_recorded_with_their_time_their_rows_and_the_students_of_that
     assert second.recipients == ("tokyo",) and "10" in second.title
 
 
+def test_each_launch_says_whether_weights_or_predictions_leave():
+    frame = FramePublished(1, 5, "keyframe", 100, 200)
+    found = items(STARTED, FramesDescribed(False), frame, FramesDescribed(True), frame)
+    assert [item.kind for item in found] == [Kind.WEIGHTS, Kind.PREDICTIONS]
+
+
 def test_initial_weights_are_named_and_rest_on_no_rows():
     frames = FramePublished(1, 0, "keyframe", 100, 200, is_start=True), FramePublished(1, 1, "delta", 9, 200)
     start, frame = items(STARTED, RowsCounted(70), *frames)
@@ -100,6 +108,13 @@ def test_a_sentence_only_speaks_of_rows_that_were_counted():
     assert "rows" not in Outgoing(items(STARTED, frame)).sentences()[0]
     counted = items(STARTED, RowsCounted(70), frame, RowsCounted(90), frame)
     assert "70 to 90 rows" in Outgoing(counted).sentences()[0]
+
+
+def test_the_stored_log_of_a_teacher_whose_student_never_came_is_read():
+    log = Path(__file__).with_name("stored-only-teaching.jsonl")
+    assert [item.kind for item in Outgoing.read(log).items] == [Kind.WEIGHTS]
+    ending = ending_of(read_state(log))
+    assert "may not have reached lima" in ending.shortfalls[0] and not ending.is_fault
 
 
 def test_a_stored_record_is_read():

@@ -219,6 +219,8 @@ class Overview:
     testing_members: tuple[str, ...] = ()
     relays: tuple[str, ...] = ()
     """The members that only relay."""
+    only_teaches: bool = False
+    """Whether this site does."""
 
     @classmethod
     def of(
@@ -258,6 +260,7 @@ class Overview:
             state.lacking_in_words,
             consensus=state.consensus,
             testing_members=state.testing_members,
+            only_teaches=state.only_teaches,
         )
 
     @property
@@ -400,7 +403,7 @@ def _seen(state: SiteState, name: str) -> str:
 def _lacks_baseline(state: SiteState) -> bool:
     if not state.has_finished or state.privacy is not None or state.script_compared is not None:
         return False
-    if state.site in state.testing_members:
+    if state.only_teaches or state.site in state.testing_members:
         return False
     if (compared := state.scores.compared) is not None:
         return "lone" not in compared.losses

@@ -53,6 +53,10 @@ class Position(NamedTuple):
         return cls(progress, interval, is_last) if is_valid else None
 
 
+ONLY_TEACHING = Position(1.0, 1e-9, is_last=True)
+"""What a site tells that offers a finished model, and trains nothing. No run has so short an interval."""
+
+
 class Pace(NamedTuple):
     """All numbers are fractions of the site's run."""
 

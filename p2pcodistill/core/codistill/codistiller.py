@@ -682,6 +682,9 @@ class CoreCodistiller:
         does `try_final_mean` and publishes the result, or says why it cannot. After a stop, nothing waits, and only a site
         that has made all of its steps writes its model.
 
+        A site that calls this without any update only teaches: it offers its model as it is, and learns from nobody.
+        That does not hold after a stop, or with `only_tests`, sums or a global model.
+
         If the site has used `validate`, or the weights change here, the final model's loss is logged, unless the script has
         logged one for these weights.
         Once this returns, the run has finished: the node does not restart a script that fails later. If the script does not
@@ -696,9 +699,18 @@ class CoreCodistiller:
         self._check_call("finish")
         if not self._collaboration.has_start:  # there has been no update
             self.poll()
+        if not self._num_steps and self._may_only_teach:
+            self._stop_vote.poll()
+            if not self.stop_requested:
+                self.ending.teach_only()
         self.ending.begin(evaluate, self._num_steps, has_trainer=has_trainer)
         self.wait()
         self._finished_in = os.getpid()
+
+    @property
+    def _may_only_teach(self) -> bool:
+        """Whether a `finish` without any update has no other meaning at this site."""
+        return self.is_connected
 
     def close_at_exit(self) -> None:
         """For `atexit`: `close`, if the script has called `finish`, and has not failed since."""

@@ -123,6 +123,9 @@ class Collaboration:
         """Whether they stop before the site `is_trained`."""
         return self.stop_requested and not self.is_trained
 
+    def teach_only(self) -> None:
+        """The site is about to finish without any update, and only offers its model."""
+
     def publish_last(self, step: int, *, has_changed: bool) -> float:
         """Publish at the end of training; see `Codistiller.publish`. Returns the seconds that count as exchange."""
         return 0.0

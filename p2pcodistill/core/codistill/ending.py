@@ -182,6 +182,11 @@ class Ending:
             self._context.fit is not None or self._is_auto or self.is_compared or self._validations.has_curve
         )
 
+    def teach_only(self) -> None:
+        """Before `begin`: the model is a finished one, so nothing of the others goes into it."""
+        self._combiners.clear()
+        self._collaboration.teach_only()
+
     def begin(self, evaluate: Evaluate, step: int, *, has_trainer: bool, has_script: bool = True) -> None:
         """End after `step` updates; see `Codistiller.finish`. `poll` does the work."""
         self._has_trainer = has_trainer

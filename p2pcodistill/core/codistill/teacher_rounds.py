@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 
 from p2pcodistill.core.checkpoint.ages import AgeClock
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
-from p2pcodistill.core.checkpoint.position import WITHDRAWN, Position
+from p2pcodistill.core.checkpoint.position import ONLY_TEACHING, WITHDRAWN, Position
 from p2pcodistill.core.checkpoint.snapshot import METADATA
 from p2pcodistill.core.codistill.bulletin import Bulletin, max_bulletin_bytes
 from p2pcodistill.core.codistill.candidates import Candidate, Candidates, Vote
@@ -116,6 +116,10 @@ class TeacherRounds:
         """The teachers whose last checkpoint that arrived was refused."""
         return self._candidates.refused
 
+    def only_teaches(self, name: str) -> bool:
+        """Whether the loaded checkpoint of this teacher is a finished model, whose steps and age mean nothing."""
+        return self._run_clock.told.get(name) == ONLY_TEACHING
+
     @property
     def has_news(self) -> bool:
         """Whether a rank that need not agree with others should run a round now, because something has arrived."""
@@ -189,7 +193,9 @@ class TeacherRounds:
         self._apply_limits(bulletin, step)
         versions = self._bank.versions.items()
         self._gate.outdated = frozenset(
-            name for name, version in versions if self._limits.is_outdated(version, step)
+            name
+            for name, version in versions
+            if self._limits.is_outdated(version, step) and not self.only_teaches(name)
         )
         self.newest = bulletin.newest
         for strategy in self._strategies:
@@ -226,7 +232,7 @@ class TeacherRounds:
         newest = bulletin.newest
         for name, version in self._bank.versions.items():
             in_use_s, candidate_s = bulletin.ages_s[name]
-            age_s = candidate_s if name in self._loaded else in_use_s
+            age_s = 0.0 if self.only_teaches(name) else candidate_s if name in self._loaded else in_use_s
             stale = staleness_steps(newest.get(name, version), version)
             self._ages.forget(name, version)
             first_trusted = bulletin.trusted_from.get(name, version)

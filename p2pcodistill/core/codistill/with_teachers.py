@@ -15,6 +15,7 @@ from torch import Tensor, nn
 from p2pcodistill.core.checkpoint.ages import AgeClock
 from p2pcodistill.core.checkpoint.initial_weights import Start, tells_last
 from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.checkpoint.position import ONLY_TEACHING
 from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.codistill.attempt import Attempt
 from p2pcodistill.core.codistill.collaboration import Collaboration
@@ -36,7 +37,7 @@ from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.teachers.schedule import agreement_is_due
-from p2pcodistill.core.telemetry.training_events import EndedAhead, StartTaken
+from p2pcodistill.core.telemetry.training_events import EndedAhead, OnlyTeaches, StartTaken
 from p2pcodistill.core.words import named
 from p2pcodistill.errors import GroupError
 
@@ -72,7 +73,7 @@ class WithTeachers(Collaboration):
         self._has_students, self._on_host = has_students, on_host
         self._snapshots_on_device = snapshots_on_device
         self._progress, self._named_optimizers = progress, optimizers
-        self._is_held = False
+        self._is_held = self._only_teaches = False
         self._step = 0
         self._at_end: tuple[int, Mapping[str, Version]] | None = (
             None  # the last step, and what was announced then
@@ -357,6 +358,7 @@ class WithTeachers(Collaboration):
         self.has_start = True
         self.start.adopt(self._bank.teachers[name].start)
         told, length = self._run_clock.told.get(name), self._progress.length(step)
+        told = None if self.rounds.only_teaches(name) else told  # all of this site's training lies ahead
         first_step = min(
             round(min(told.progress, 1.0) * length) if told and length else version.step, last_step
         )
@@ -370,12 +372,18 @@ class WithTeachers(Collaboration):
         """See `Collaboration`."""
         return self._publisher is not None and self._publisher.has_changed_since(step)
 
+    def teach_only(self) -> None:
+        """See `Collaboration`."""
+        if not self._only_teaches:
+            self._only_teaches = True
+            self._exchange.report(OnlyTeaches())
+
     def publish_last(self, step: int, *, has_changed: bool) -> float:
         """Publish the student at the end of training. Returns the seconds that it took."""
         self._is_held = False
         if not self.is_cut_short:  # a script may resume after its last update
             self.attempt.begin()
-        if self._at_end is None and not self.is_cut_short:
+        if self._at_end is None and not (self.is_cut_short or self._only_teaches):
             self._deliveries.tell(step, is_last=True)
         self._at_end = self._at_end or (step, self.rounds.newest)
         if self._publisher is None or (self.is_cut_short and step < self._run_clock.burn_in_steps(step)):
@@ -385,12 +393,17 @@ class WithTeachers(Collaboration):
         is_last, last_step = not self.is_cut_short, self._publisher.last_step or 0
         # While this site waits for the others' last weights, its node cannot tell them that it has finished.
         waits = any(strategy.tries_weights and strategy.has_ending for strategy in self._strategies)
-        if has_changed or (is_last and waits and last_step == step and not self._publisher.has_told_last):
+        is_untold = is_last and waits and last_step == step and not self._publisher.has_told_last
+        if self._only_teaches:
+            is_untold = self._publisher.last_step is not None and self._publisher.position != ONLY_TEACHING
+        if has_changed or is_untold:
             step = max(step, last_step) + 1  # each step is published once
         if self._publisher.last_step != step:
             for strategy in self._strategies:
                 strategy.before_last_publish(step)
-        self._publisher.position = self._run_clock.position(step, is_last=is_last)
+        self._publisher.position = (
+            ONLY_TEACHING if self._only_teaches else self._run_clock.position(step, is_last=is_last)
+        )
         self._offer_start(step)
         self._publisher.publish_at_end(step, is_last=is_last)
         self._note_withdrawals(self._publisher, step, is_last=is_last)
@@ -408,6 +421,8 @@ class WithTeachers(Collaboration):
             return
         (step, then), behind = at_end, {}
         for name, version in then.items():
+            if self.rounds.only_teaches(name):
+                continue
             length = self.rounds.newest.get(name, version).step
             if not (name in self.rounds.finished or tells_last(self._bank.teachers[name].start)):
                 length = max(length, step)

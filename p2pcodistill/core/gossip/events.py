@@ -13,7 +13,7 @@ from p2pcodistill.core.checkpoint.manifest import SignedManifest, Version
 from p2pcodistill.core.gossip.messages import Lane, Payload, ServiceMessage, ServicePiece, Statement
 from p2pcodistill.core.identity import PublicIdentity
 from p2pcodistill.core.telemetry.event import Event as TelemetryEvent
-from p2pcodistill.core.telemetry.training_events import AttemptBegun, TeacherSwapped
+from p2pcodistill.core.telemetry.training_events import AttemptBegun, OnlyTeaches, TeacherSwapped
 from p2pcodistill.core.transport.base import Cause
 
 # --- events ------------------------------------------------------------------------------------------------
@@ -178,7 +178,7 @@ class PaceChanged:
 class RanksReported:
     """The ranks have begun to train, or have loaded a teacher's checkpoint."""
 
-    event: AttemptBegun | TeacherSwapped
+    event: AttemptBegun | OnlyTeaches | TeacherSwapped
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,11 +3,13 @@
 A student answers a request for a receipt once it has nothing more to fetch from that teacher. The request travels right
 behind an announcement, so the answer means that the frame has arrived, or that it never will because it was refused.
 
-None of this is signed or passed on, and all of it ends with the session. A site only sends it once its ranks have asked.
+None of this is signed or passed on, and all of it ends with the session. A site only sends it once its ranks have asked,
+or if it only teaches.
 """
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 from p2pcodistill.core.gossip.codec import send
@@ -40,6 +42,11 @@ class Pacing:
         ] = {}  # ready ones, and the number of the receipt that each is owed
         self._students: dict[str, bool] = {}  # ready ones, and whether each owes the newest receipt
         self._number = 0
+        self._confirming: dict[
+            str, int
+        ] = {}  # the number of the receipt that each was asked for in `confirm`
+        self.supplied: set[str] = set()
+        """The students that have given such a receipt."""
 
     @property
     def students(self) -> tuple[str, ...]:
@@ -70,7 +77,7 @@ class Pacing:
 
     def close(self, peer: str) -> None:
         """The session with `peer` is over."""
-        for known in (self._teachers, self._students, self.paces):
+        for known in (self._teachers, self._students, self.paces, self._confirming):
             known.pop(peer, None)
 
     def publish(self) -> list[Action]:
@@ -80,6 +87,13 @@ class Pacing:
         self._number += 1
         self._students = dict.fromkeys(self._students, True)
         return [send(name, AskReceipt(self._number)) for name in self._students]
+
+    def confirm(self, is_told: Callable[[str], bool]) -> list[Action]:
+        """This site publishes no more. Ask each ready student for a last receipt, once it `is_told` of the frames."""
+        names = [name for name in self._students if name not in self._confirming and is_told(name)]
+        self._number += bool(names)
+        self._confirming |= dict.fromkeys(names, self._number)
+        return [send(name, AskReceipt(self._number)) for name in names]
 
     def hear(self, peer: str, message: Pace | AskReceipt | Receipt) -> None:
         """Take a message of a ready peer. Raises RefusedError."""
@@ -94,6 +108,8 @@ class Pacing:
                 raise MalformedError(f"{peer} sent a receipt that it was not asked for")
             case Receipt(number):
                 self._students[peer] &= number < self._number
+                if number >= self._confirming.get(peer, math.inf):
+                    self.supplied.add(peer)
 
     def next_actions(self, now_s: float) -> list[Action]:
         """After any event: the receipts that are due, and the site's pace if it is new."""

@@ -44,6 +44,7 @@ from p2pcodistill.core.gossip.sessions import BLAMED, SessionHooks, Sessions
 from p2pcodistill.core.gossip.statements import Statements, Topic
 from p2pcodistill.core.gossip.withholding import Withholding
 from p2pcodistill.core.telemetry import node_events
+from p2pcodistill.core.telemetry.training_events import AttemptBegun, OnlyTeaches, TeacherSwapped
 from p2pcodistill.core.transport.bandwidth import LinkEstimate
 from p2pcodistill.errors import (
     ChecksumError,
@@ -163,6 +164,7 @@ class Gossip:
             neighbours={*(role.neighbours_of or {}).get(site, ())} & {*role.teachers},
             was_in_touch=bool(stored_state.pinned_schemas),
         )
+        self._awaited: list[str] | None = None  # as last reported, once a site that only teaches has finished
         self._is_flooded = role.neighbours_of is not None
         self._sharing = Sharing(
             role,
@@ -197,8 +199,13 @@ class Gossip:
 
     @property
     def students_finished(self) -> bool:
-        """Whether every trusted student has signed that its training is over, and has not been launched again since."""
-        return all(self._is_done(student) for student in self._publishing.students)
+        """Whether every trusted student has signed that its training is over, and has not been launched again since.
+        To a site that only teaches, it is enough that a student has its frames."""
+        return not self._students_to_serve()
+
+    def _students_to_serve(self) -> list[str]:
+        supplied = self.pacing.supplied
+        return [name for name in self._publishing.students if not (name in supplied or self._is_done(name))]
 
     @property
     def students_read_raw_codes(self) -> bool:
@@ -241,6 +248,10 @@ class Gossip:
         download = self._transfers.plan(teacher).download
         return self.pacing.own is not None or download is None or not download.is_paused
 
+    def _is_told(self, student: str) -> bool:
+        """Whether no announcement of this site's frames is held back from a ready `student`."""
+        return self._withholding.allows(student, self._site)
+
     def _is_done(self, member: str) -> bool:
         return self._finishing.statement_of(member) is not None or member in self._revoked
 
@@ -272,6 +283,9 @@ class Gossip:
             if type(action) is events.AbandonFrame:
                 actions += self._sharing.abandon(action.frame_id)
         actions += self.pacing.next_actions(now_s)
+        if self._awaited is not None and (awaited := self._students_to_serve()) != self._awaited:
+            self._awaited = awaited
+            actions.append(Report(node_events.StudentsAwaited(awaited)))
         actions = self._withholding.screen(self._finished_run.screen(actions), now_s)
         return self._relay_filter.screen(self.attempts.screen(actions, self.incarnation, now_s))
 
@@ -293,6 +307,7 @@ class Gossip:
                     *self._sharing.tick(now_s),
                     *self._recovery.tick(now_s),
                     *self._finished_run.tick(now_s),
+                    *(() if self._awaited is None else self.pacing.confirm(self._is_told)),
                 ]
             case events.FrameLost(frame_id):
                 if self._serving.origin_of(frame_id) == self._site:
@@ -305,7 +320,9 @@ class Gossip:
                 return actions if signed.part is Part.FRAGMENT else actions + self.pacing.publish()
             case events.PaceChanged(data):
                 self.pacing.own = data
-            case events.RanksReported(reported):
+            case events.RanksReported(OnlyTeaches()):
+                return self._sharing.stop_fetching()
+            case events.RanksReported(AttemptBegun() | TeacherSwapped() as reported):
                 self.attempts.observe(reported, self.incarnation)
             case events.RanksStopped(on_purpose):
                 self.attempts.stop(on_purpose=on_purpose)
@@ -331,6 +348,7 @@ class Gossip:
                 return self._publishing.forgo_keyframe()
             case events.TrainingFinished():
                 self.attempts.finish()
+                self._awaited = None if self._sharing.is_fetching else []
                 kept = self._finished_run.finish()
                 return [*kept, *self._sharing.finish_training(now_s), *self._publishing.finish()]
             case events.IncarnationRaised(incarnation):
@@ -442,7 +460,7 @@ class Gossip:
             self._finished_run.note_announced(peer)
         disputed = self._ready[peer].disputed
         is_void = origin in self._revoked and origin not in self._retired
-        if self._sharing.is_over(origin) or is_void or origin in disputed:
+        if self._sharing.is_over(origin) or is_void or origin in disputed or not self._sharing.is_fetching:
             if announce.num_more == 0:
                 self._transfers.forgo(peer, origin)  # that was the answer
             return []  # not an offence: others cannot know that it is of no interest here

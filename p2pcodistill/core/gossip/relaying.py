@@ -111,6 +111,8 @@ class Sharing:
         self._neighbours_of = role.neighbours_of
         self._relay_search = RelaySearch(role.teachers, relay_after_s=relay_after_s, never=role.relay_members)
         self._chains = serving.chains
+        self.is_fetching = True
+        """False once the site only teaches."""
         self.relayed: dict[str, _Relayed] = {}
         """The origins whose frames are fetched only for others."""
         self._once_relayed: set[str] = set()
@@ -187,6 +189,12 @@ class Sharing:
         self._drop(member)
         return actions
 
+    def stop_fetching(self) -> list[Action]:
+        """Want no frames of others any more, neither for this site nor for its peers."""
+        self.is_fetching = False
+        origins = [*self._teachers, *self.relayed]
+        return [action for origin in origins for action in self.revoke(origin, is_retired=False)]
+
     def restore(self, member: str, now_s: float) -> list[Action]:
         """`member` may teach again, if it is a teacher."""
         if member not in self._teachers:
@@ -231,7 +239,7 @@ class Sharing:
 
     def _ask_for_relays(self, now_s: float) -> list[Action]:
         actions: list[Action] = []
-        for peer, teacher in self._relay_search.tick(self._ready, now_s):
+        for peer, teacher in self._relay_search.tick(self._ready, now_s) if self.is_fetching else ():
             held, known = self._transfers.plan(teacher).held, self._announcements.known_incarnation(teacher)
             actions.append(send(peer, Follow(teacher, held, known)))
         return actions
@@ -271,7 +279,8 @@ class Sharing:
         only_relays = not self._teachers and not self._students_of.get(self._site)
         has_room = only_relays or origin in self.relayed or len(self.relayed) < MAX_RELAYED_ORIGINS
         can_relay = self._relays and has_room
-        if not (is_taught or can_relay) or origin not in self._ready or len(followers) >= MAX_FOLLOWERS:
+        is_willing = self.is_fetching and (is_taught or can_relay)
+        if not is_willing or origin not in self._ready or len(followers) >= MAX_FOLLOWERS:
             return [send(peer, Unfollow(origin))]
         is_new = peer not in followers
         actions = [] if is_taught else self._relay_for(peer, request)

@@ -45,7 +45,7 @@ from p2pcodistill.core.run_state import RunState
 from p2pcodistill.core.strategies.counts import steps_of, tokens_of
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.strategies.shared_examples import Shared, predictions_of
-from p2pcodistill.core.telemetry.training_events import StepsCounted
+from p2pcodistill.core.telemetry.training_events import FramesDescribed, StepsCounted
 from p2pcodistill.errors import BeginAgainError, ConfigError, GroupError, UserError, may_pass
 
 _FRAME_SLACK_BYTES = 16 << 20
@@ -177,6 +177,7 @@ def join(
         teacher_models=others,
         **options,
     )
+    codistiller.report(FramesDescribed(has_predictions=predictions is not None))
     codistiller.tells_progress = True
     codistiller.tell_times()
     if launch is None or launch.group.program is not None:  # the reference loop loses nothing by a restart

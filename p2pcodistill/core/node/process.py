@@ -17,6 +17,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import math
 import os
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
@@ -68,7 +69,7 @@ from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.state.ending import ending_of, shows_finish
 from p2pcodistill.core.telemetry.state.saving import read_state_of, saved
 from p2pcodistill.core.telemetry.state.site import StateT
-from p2pcodistill.core.telemetry.training_events import AttemptBegun, TeacherSwapped
+from p2pcodistill.core.telemetry.training_events import AttemptBegun, OnlyTeaches, TeacherSwapped
 from p2pcodistill.core.transport.buffers import keep_freed_buffers
 from p2pcodistill.core.transport.sockets import Timing
 from p2pcodistill.core.transport.zeromq import ZeroMQTransport
@@ -416,9 +417,10 @@ class Node(Generic[ConfigT, StateT]):
             # Only its own frames count: it may relay those of others for as long as they train.
             delivered = functools.partial(site.uploads.delivered, self._config.name)
             if self.state.connected_peers or self.state.step != self.served_step:
-                lingering = linger(
-                    site.gossip, site.moved, linger_s=self._config.linger_s, delivered=delivered
-                )
+                # A site that only teaches is there for nothing else, and its students may start much later.
+                is_patient = self.state.only_teaches and "linger_s" not in self._config.model_fields_set
+                linger_s = math.inf if is_patient else self._config.linger_s
+                lingering = linger(site.gossip, site.moved, linger_s=linger_s, delivered=delivered)
                 await _until(self._stop.requested, lingering)
                 await self._deliver()
         elif self._stop.is_pressed and shows_finish(self.state):  # the script was past its training
@@ -482,7 +484,7 @@ class Node(Generic[ConfigT, StateT]):
             case EventHappened(record):
                 self._events.write_record(record)
                 event = self._features.state_type.event_types.from_record(record)
-                if isinstance(event, AttemptBegun | TeacherSwapped):
+                if isinstance(event, AttemptBegun | OnlyTeaches | TeacherSwapped):
                     await self._site.feed(gossip.RanksReported(event))
             case FrameReady() | ReferenceReady():
                 self._site.signer.submit(message, self._folder.outbox / Path(message.path).name)

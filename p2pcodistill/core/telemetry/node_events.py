@@ -342,6 +342,15 @@ class FramePublished(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class StudentsAwaited(Event):
+    """A site that only teaches stays for these `students`, which have neither fetched its model nor finished. This replaces
+    the last such event."""
+
+    name: ClassVar[str] = "students-awaited"
+    students: list[str]
+
+
+@dataclass(frozen=True, slots=True)
 class TrafficMeasured(Event):
     """Bytes handed to and received from the transport since the node started, envelopes included."""
 

@@ -33,6 +33,21 @@ class TaskDescribed(Event):
 
 
 @dataclass(frozen=True, slots=True)
+class FramesDescribed(Event):
+    """The frames of this launch hold weights, or else predictions on shared examples."""
+
+    name: ClassVar[str] = "frames-described"
+    has_predictions: bool
+
+
+@dataclass(frozen=True, slots=True)
+class OnlyTeaches(Event):
+    """The script has called `finish` before any update, so the site offers its model as it is, and learns from nobody."""
+
+    name: ClassVar[str] = "only-teaches"
+
+
+@dataclass(frozen=True, slots=True)
 class RowsCounted(Event):
     """The site's frames come from `num_rows` training rows, by a trainer's data or the `weight` given to `join`."""
 

@@ -49,7 +49,7 @@ from p2pcodistill.report.regression import RegressionResults
 from p2pcodistill.report.site_baseline import baseline_lines
 from p2pcodistill.report.summary import Summary
 from p2pcodistill.report.table import has_pooled_read_less, headline, site_table, time_lost
-from p2pcodistill.report.teaching import teaching_of_arms
+from p2pcodistill.report.teaching import ONLY_TAUGHT, teaching_of_arms
 from p2pcodistill.report.terminal.progress import duration
 from p2pcodistill.report.time_shares import shares_in_words
 
@@ -134,6 +134,8 @@ def _headline(summary: Summary, overview: Overview | None, regression: Regressio
     outcome = "" if overview is None else overview.outcome
     if overview is not None and overview.site in overview.testing_members:
         return f"{overview.site} has trained nothing, and has tested the members' models on its own data."
+    if overview is not None and overview.only_teaches:
+        return f"{overview.site} {ONLY_TAUGHT}"
     if "baseline" in summary:
         return " ".join(
             [

@@ -35,6 +35,7 @@ from p2pcodistill.core.telemetry.node_events import (
     RelayStarted,
     RelayStopped,
     RunAbandoned,
+    StudentsAwaited,
     TeacherRelayed,
 )
 from p2pcodistill.core.telemetry.records import Record
@@ -45,6 +46,7 @@ from p2pcodistill.core.telemetry.training_events import (
     EvaluatingStarted,
     FinalMeanAwaited,
     FinalMeanTried,
+    OnlyTeaches,
     StepMeasured,
     StepsCounted,
     TaskDescribed,
@@ -311,6 +313,10 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return "trains nothing, and tests the members' final models"
         case EvaluatingStarted():
             return f"publishes what its teachers predict, until they have finished: {', '.join(progress.teachers)}"
+        case OnlyTeaches():
+            return "only teaches, since its script has called finish() before any step"
+        case StudentsAwaited(students=[_, *_]):
+            return f"stays until its model has reached {', '.join(map(named, event.students))}"
         case LengthChosen():
             return event.in_words
         case SumAwaited() | SumTaken():

@@ -148,6 +148,8 @@ def _of_exchange(state: CoreState) -> Ending:
             ),
             is_fault=True,
         )
+    if state.only_teaches:
+        return _of_teaching(state)
     if (found := state.exchange_shortfalls()) is not None:
         return Ending(tuple(whole(each.text) for each in found), any(each.is_fault for each in found))
     unlearnt = [lack for teacher in state.teachers if (lack := _unlearnt(state, teacher)) is not None]
@@ -173,6 +175,20 @@ def _of_exchange(state: CoreState) -> Ending:
         told.append(f"it published nothing for {', '.join(state.students)}{why}{advice}")
     is_fault = learnt_nothing or taught_nothing or any(shortfall.is_fault for shortfall in unlearnt)
     return Ending(tuple(map(whole, told)), is_fault)
+
+
+def _of_teaching(state: CoreState) -> Ending:
+    """Of a site that only teaches."""
+    if not state.students:
+        return Ending(("the topology gives it no student, so it taught nobody",))
+    if not state.num_published:
+        why = f": the attempt failed at {state.unpublished}" if state.unpublished else ""
+        return Ending((whole(f"it published nothing for {', '.join(state.students)}{why}"),), is_fault=True)
+    if lacking := ", ".join(map(named, state.awaited_students)):
+        return Ending(
+            (whole(f"its model may not have reached {lacking}: start this node again to offer it anew"),)
+        )
+    return Ending()
 
 
 def _unlearnt(state: CoreState, name: str) -> Shortfall | None:

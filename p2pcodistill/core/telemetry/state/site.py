@@ -38,6 +38,7 @@ from p2pcodistill.core.telemetry.node_events import (
     Refused,
     ResultFixed,
     RunAbandoned,
+    StudentsAwaited,
     TeacherRelayed,
     TrafficMeasured,
     VersionAnnounced,
@@ -57,6 +58,7 @@ from p2pcodistill.core.telemetry.training_events import (
     FinalMeanAwaited,
     FinalMeanTried,
     LengthChanged,
+    OnlyTeaches,
     SnapshotSkipped,
     StartAwaited,
     StateKept,
@@ -188,6 +190,10 @@ class CoreState:
     """Whether the workers have ever joined the exchange."""
     only_evaluates: bool = False
     """Whether they train nothing, and publish what the teachers predict."""
+    only_teaches: bool = False
+    """Whether they train nothing, and offer a finished model."""
+    awaited_students: tuple[str, ...] = ()
+    """Those that have yet to fetch that model."""
     counts_steps: bool = False
     """Whether the codistiller tells the steps and the speed of a script."""
     has_checkpoints: bool = False
@@ -424,7 +430,11 @@ class CoreState:
             case AttemptBegun(is_resumed=False):
                 self._forget_earlier_attempts()
             case GroupJoined():
-                self.has_joined = True
+                self.has_joined, self.only_teaches, self.awaited_students = True, False, ()
+            case OnlyTeaches():
+                self.only_teaches = True
+            case StudentsAwaited():
+                self.awaited_students = tuple(event.students)
             case StateKept() | TrainingCheckpointed():
                 self.has_checkpoints = True
             case TrainingRefused():

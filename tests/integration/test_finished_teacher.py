@@ -1,0 +1,63 @@
+"""At real nodes, a site offers a finished model, and leaves once its student has that."""
+
+import csv
+import io
+import tomllib
+from pathlib import Path
+
+from p2pcodistill.simulation.reporting import report_runs
+
+COMMON = """
+import torch, p2pcodistill
+from torch.nn.functional import cross_entropy
+torch.manual_seed(0)
+centres = torch.randn(10, 32)
+best = torch.nn.Sequential(torch.nn.Linear(32, 10))
+"""
+TEACHER = """
+codistiller = p2pcodistill.join(best)
+best[0].weight.data, best[0].bias.data = centres / 4, -centres.square().sum(1) / 8
+codistiller.finish()
+print("it is offered")
+"""
+STUDENT = """
+labels = torch.arange(340) % 10
+rows, model = centres[labels] + 2 * torch.randn(340, 32), torch.nn.Linear(32, 10)
+codistiller = p2pcodistill.join(
+    model, validate=lambda m: cross_entropy(m(rows[40:]), labels[40:]), num_steps=200, teacher_models={"tokyo": best}
+)
+optimizer, num_taught = torch.optim.SGD(model.parameters(), 0.05), 0
+for _ in range(200):
+    term = codistiller.loss(logits := model(rows[:40]), rows[:40], labels[:40])
+    num_taught += bool(term)
+    optimizer.zero_grad()
+    (cross_entropy(logits, labels[:40]) + term).backward()
+    optimizer.step()
+    codistiller.step()
+codistiller.finish()
+(p2pcodistill.site().folder / "taught.txt").write_text(str(num_taught))
+"""
+
+
+async def test_a_late_student_learns_from_a_teacher_that_ends_well(sites, monkeypatch):
+    monkeypatch.chdir(sites.folder)
+    lima, tokyo = sites.make("lima", "tokyo")
+    for site, script in ((lima, STUDENT), (tokyo, TEACHER)):
+        table = tomllib.loads(site.file.read_text())
+        site.write({key: table[key] for key in ("name", "run", "listen", "peers")})
+        Path(f"{site.name}.py").write_text(COMMON + script)
+        site.set(group={"script": f"{site.name}.py"}, codistillation={"wait_s": 600, "max_age_s": 1e-3})
+    await tokyo.start("--tee", "--average")
+    await tokyo.until("students-awaited")
+    await lima.start()
+    assert [await tokyo.wait(), await lima.wait()] == [0, 0], tokyo.log() + lima.log()
+    assert int((lima.run_folder / "taught.txt").read_text()) > 100
+    assert not (tokyo.all("frame-fetched") or lima.all("teacher-expired") or lima.all("teacher-gated"))
+    screens = {name: Path(f"{name}.log").read_text() for name in ("lima", "tokyo")}
+    assert "it is offered" in screens["tokyo"] and "only taught" in screens["tokyo"]
+    assert "warning" not in "".join(screens.values()).lower(), screens
+
+    report_runs([str(tokyo.run_folder)], stream=io.StringIO())
+    (line,) = csv.DictReader((tokyo.run_folder / "outgoing.csv").read_text().splitlines())
+    assert (line["kind"], line["for"]) == ("frame of weights", "lima")
+    assert "only taught" in (tokyo.run_folder / "report.html").read_text()
