@@ -36,6 +36,7 @@ _MODULES = (
     "learning.tasks",
     "learning.architectures",
     "learning.unlike_sites",
+    "learning.finished_teacher",
     "learning.sparse_steps",
     "survival.disjoint_labels",
     "privacy",
