@@ -151,7 +151,7 @@ def _with_habits(seed: int) -> Job:
     spoils_statistics = "accumulated" in loss_habit or logit_habit == "padded"
     return replace(
         job,
-        rate=job.rate / job.loss_factor if job.optimizer == "sgd" else job.rate,
+        rate=job.rate / (10 if is_regression else job.loss_factor) if job.optimizer == "sgd" else job.rate,
         norm="layer" if job.norm == "batch" and spoils_statistics else job.norm,
     )
 
