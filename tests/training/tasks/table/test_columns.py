@@ -20,7 +20,7 @@ from helpers.wording import Naming
 from p2pcodistill import load_table_model
 from p2pcodistill.cli import main
 from p2pcodistill.core.topology.build import build_topology
-from p2pcodistill.errors import DataError
+from p2pcodistill.errors import DataError, GroupError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.virtual.training_job import ReferenceStudent
@@ -304,9 +304,9 @@ def test_a_site_starts_after_it_has_corrected_its_file(
     training.run()
     assert len([*tmp_path.glob("training/set-aside/columns_*/step-*")]) == 1
     caplog.clear()
-    training = start(frame.assign(ef=frame["ef"] / 100))
-    training.run()
-    assert training.num_steps == 5 and "when training began" in caplog.text
+    with pytest.raises(GroupError, match="has changed since"):
+        start(frame.assign(ef=frame["ef"] / 100))
+    assert "when training began" in caplog.text
 
 
 def test_a_stored_run_keeps_the_spelling_that_it_was_trained_with(tmp_path: Path) -> None:
