@@ -40,9 +40,9 @@ class CodistillationConfig(StrictModel):
     none: only if the site publishes its first update anyway, as with `--average --wait` if the file does not set
     `exchange_interval_steps`."""
     burn_in_steps: NonNegativeInt = USUAL_BURN_IN_STEPS
-    """Steps before distillation starts, as in the paper: early teachers know little, and models should stay diverse. The
-    default ends once the validation loss rises, and checkpoints travel from a tenth of a run whose length is known. A
-    fixed `weight` or `averaging_share` applies from then on. It is 0 with `averaging_share = "auto"`."""
+    """Steps before distillation starts, as in the paper: early teachers know little, and models should stay diverse. By
+    default, checkpoints travel from a tenth of a run whose length is known, and teachers with fitted weights wait until the
+    student overfits or is clearly worse than them. It is 0 with `averaging_share = "auto"`."""
     ramp_steps: NonNegativeInt = 0
     """Steps after burn-in over which the distillation weight grows from 0; 0: full weight at once, as in the paper."""
     exchange_interval_steps: PositiveInt = 50
