@@ -92,10 +92,10 @@ def evaluate_teachers(
         published=published,
         teacher_models=others,
     )
-    codistiller.report(FramesDescribed(has_predictions=True))
     try:
         predictions = SharedPredictions(_Mean(codistiller, part.module, forward or forward_stateless), shared)
         codistiller.report(EvaluatingStarted())
+        codistiller.report(FramesDescribed(has_predictions=True))
         evaluated: dict[str, Version] = {}
         changed_s = math.inf
         while not codistiller.stop_requested and time.monotonic() - changed_s < quiet_s:
