@@ -23,7 +23,7 @@ from p2pcodistill.training.regression.summing import Array, Summing, add_up
 from p2pcodistill.training.regression.table_one import without
 from p2pcodistill.training.regression.thresholds import Thresholds, Verdict
 from p2pcodistill.training.tasks.table.drift import Moments
-from p2pcodistill.training.tasks.table.exact_rows import ExactRows
+from p2pcodistill.training.tasks.table.exact_rows import TIME, ExactRows
 from p2pcodistill.training.tasks.table.statistics import difference_of
 
 _REST = "the other sites"
@@ -108,6 +108,8 @@ def review(own: Columns, rows: ExactRows, cohort: Cohort) -> Summing[Review]:
         names, *(each.astype(int) for each in totals), strict=True
     ):
         if rows.config.lets_differ(column := rows.name_of(name)):
+            continue
+        if name == TIME and rows.config.time_column:  # Cox's model only compares times within a site
             continue
         if mixed := _mixed_codes(codes_S):
             unlike[column] = f"has {mixed}"

@@ -223,6 +223,19 @@ def test_sites_that_train_by_steps_stop_at_other_codes(tmp_path: Path, may_diffe
         copies.run()
 
 
+def test_evaluate_allows_for_groups_if_the_file_has_them(
+    model: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    people, widths = patients(60, seed=1).assign(person=range(60)), []
+    [path] = table(pd.concat([people] * 9), tmp_path)["data"]
+    for column in ("person", "absent"):
+        assert main(["evaluate", str(model), path, "--json", "--set", f"task.group_column={column}"]) == 0
+        scores = json.loads(capsys.readouterr().out)
+        assert any(repr(column) in note for note in scores["notes"])
+        widths.append(scores["metrics"]["log_loss"]["high"] - scores["metrics"]["log_loss"]["low"])
+    assert widths[0] > 2 * widths[1]
+
+
 def test_ordinary_files_of_any_size_get_no_warning(model: Path, caplog: pytest.LogCaptureFixture) -> None:
     loaded = load_table_model(model)
     for seed in range(60):

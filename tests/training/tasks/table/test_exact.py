@@ -502,7 +502,8 @@ def test_the_cohort_is_described_without_a_fit_and_again_after_a_correction(
 ) -> None:
     monkeypatch.setattr(ExactFit, "fit", ExactFit.describe)
     frame = patients({"berlin": 100, "lima": 60}).rename(columns={"age": "age at index"})  # which is no id
-    sites = Sites(tmp_path, frame, {"label_column": "died", "classes": [0, 1], "ignored_columns": ["site"]})
+    task = {"label_column": "died", "classes": [0, 1], "ignored_columns": ["site"], "may_differ": ["days"]}
+    sites = Sites(tmp_path, frame, task)
     for num_rows in (160, 130):
         sites.frame = frame[:num_rows]
         for site in sites.copies.network.sites.values() if num_rows < 160 else ():
