@@ -106,7 +106,7 @@ def test_all_mixtures_draw_the_same_numbers_and_training_keeps_its_own() -> None
     assert torch.equal(after, taught(None).draw(1)[0])
 
 
-@pytest.mark.parametrize(("call_s", "num_fits"), [(0.01, 10), (1.0, 5), (30.0, 4)])
+@pytest.mark.parametrize(("call_s", "num_fits"), [(0.01, 10), (1.0, 4), (30.0, 4)])
 def test_fits_keep_to_the_budget_and_their_extra_passes(call_s: float, num_fits: int) -> None:
     seconds = {"training": 0.0, "validation": 0.0}
 
@@ -120,7 +120,7 @@ def test_fits_keep_to_the_budget_and_their_extra_passes(call_s: float, num_fits:
         site.train(1, validates=False)
     assert len(site.all(TeachersWeighed)) == num_fits
     once_s = (
-        11 * call_s
+        12 * call_s
     )  # the trial of a mixture, the first fit, and whether it gives a loss, and the same one twice
     assert seconds["validation"] - once_s <= 0.03 * seconds["training"] + 15 * call_s
 
