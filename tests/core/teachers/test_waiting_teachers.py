@@ -1,6 +1,8 @@
 """Teachers wait until the student overfits, or until they are clearly better than it."""
 
+import json
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -153,6 +155,14 @@ def test_a_restart_changes_nothing(step: int) -> None:
     first, again = Student("function", 50).train(step), Student("function", 50)
     again.site.load_state_dict(first.site.state_dict())
     assert again.train(120).taught == [each for each in first.train(120).taught if each >= step] != []
+
+
+def test_a_stored_need_opens() -> None:
+    student = Student("function", length=5000).train(25)
+    fit = student.site.context.fit
+    assert fit.is_waiting
+    fit.load_state_dict(json.loads(Path(__file__).with_name("stored-need.json").read_text()))
+    assert student.train(30).taught == [*range(25, 30)], "its teacher was leading"
 
 
 @pytest.mark.parametrize(("scale", "is_known"), [(1, True), (50, False)])
