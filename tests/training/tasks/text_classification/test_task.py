@@ -189,7 +189,7 @@ def test_copies_of_a_text_are_on_one_side(tmp_path: Path) -> None:
     assert set(train.texts).isdisjoint(held_out.texts)
     assert len(train.texts) + len(held_out.texts) == 3 * len(TEXTS)
     given = configure(path, held_out=[write(tmp_path / "held.csv", TEXTS[:5])]).task
-    assert [len(part.texts) for part in split_texts(given)[:2]] == [3 * len(TEXTS), 5]
+    assert [len(part.texts) for part in split_texts(given)[:2]] == [3 * (len(TEXTS) - 5), 5]
 
 
 def test_labels_are_found_as_spreadsheets_leave_them(tmp_path: Path) -> None:
