@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Literal
 
@@ -11,21 +11,28 @@ import numpy as np
 import torch
 from blake3 import blake3
 
+from p2pcodistill.training.data.tables import is_table
+
 _PIECE_BYTES = 1 << 20
 _MAX_READ_BYTES = 1 << 28
 """Of each entry. The tables in a folder share them."""
 _MAX_TABLES = 1000
 _IN_LINES = frozenset({".csv", ".tsv", ".tab", ".txt", ".jsonl", ".ndjson", ".conll"})
 """Such a file grows at its end."""
-_TABLES = (_IN_LINES - {".txt"}) | {".json", ".parquet", ".xlsx"}
 
 
 class Inventory:
     """Of the files and folders among `entries`, from which a task makes `num_examples`. What they are called does not
-    matter. Of the files in a folder, only tables are read: the others count by name and size. Hidden files, the
-    `run_folder` and data sets of the hub are passed over. Raises OSError."""
+    matter. Of the files in a folder, only those count that the task would `choose`. Tables are read, and the others count by
+    name and size. Hidden files, the `run_folder` and data sets of the hub are passed over. Raises OSError."""
 
-    def __init__(self, entries: Iterable[Path], num_examples: float, run_folder: Path) -> None:
+    def __init__(
+        self,
+        entries: Iterable[Path],
+        num_examples: float,
+        run_folder: Path,
+        choose: Callable[[list[Path]], Iterable[Path]] = iter,
+    ) -> None:
         self._num_examples = float(num_examples)
         self._paths: dict[str, Path] = {}
         self._read: dict[
@@ -34,11 +41,10 @@ class Inventory:
         marks = bytearray()
         for number, entry in enumerate(entries):
             files = dict(_files_of(entry, run_folder, str(number)))
-            tables = [
-                name
-                for name, path in files.items()
-                if path == entry or (path.suffix.lower() in _TABLES and os.access(path, os.R_OK))
-            ]
+            if entry.is_dir():
+                chosen = {*choose([*files.values()])}
+                files = {name: path for name, path in files.items() if path in chosen}
+            tables = [name for name, path in files.items() if path == entry or _has_rows(path)]
             for name in tables if len(tables) <= _MAX_TABLES else ():
                 self._paths[name] = path = files.pop(name)
                 size = _size(path)
@@ -80,6 +86,10 @@ def _files_of(entry: Path, run_folder: Path, label: str) -> Iterator[tuple[str, 
         inner[:] = sorted(name for name in inner if not name.startswith("."))
         place = Path(label, Path(folder).relative_to(entry))
         yield from ((f"{place}/{name}", Path(folder, name)) for name in names if not name.startswith("."))
+
+
+def _has_rows(path: Path) -> bool:
+    return (is_table(path) or path.suffix.lower() == ".conll") and os.access(path, os.R_OK)
 
 
 def _size(path: Path) -> int:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from pathlib import Path
 from typing import Protocol, runtime_checkable
 
 from torch import Tensor, nn
 
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.core.diagnostics import warn
+from p2pcodistill.training.data.tables import tables_among
 from p2pcodistill.training.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
 
 _COLUMNS = re.compile(r"columns_[0-9a-f]{16}")
@@ -45,6 +47,22 @@ def load_fitting(checkpoints: TrainingCheckpoints, model: nn.Module) -> Training
         for warning in model.changes_since(saved):
             warn(warning)
     return checkpoint
+
+
+def read_by(task: str, files: list[Path]) -> list[Path]:
+    """Those of a folder's `files` that this task trains on. Logs and notes beside them may change at any time."""
+    match task:
+        case "table" | "text-classification" | "chat":
+            return tables_among([*filter(Path.is_file, files)])
+        case "token-classification":
+            from p2pcodistill.training.tasks.token_classification.sentences import has_known_ending
+
+            return [*filter(has_known_ending, files)]
+        case "images":
+            from p2pcodistill.training.tasks.images.pictures import is_picture
+
+            return [*filter(is_picture, files)]
+    return files
 
 
 def why_refused(spec: GroupSpec, change: str, *, is_trained: bool) -> str | None:

@@ -11,6 +11,7 @@ resume is just as complete, but cuDNN may compute different last bits.
 
 from __future__ import annotations
 
+import functools
 import time
 from collections import ChainMap
 from collections.abc import Callable
@@ -48,7 +49,7 @@ from p2pcodistill.training.tasks.device import require_same_device
 from p2pcodistill.training.tasks.fine_tuning.network_model import collect_router_losses
 from p2pcodistill.training.trainer.accumulation import accumulate_gradient
 from p2pcodistill.training.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
-from p2pcodistill.training.trainer.corrected_data import load_fitting, why_refused
+from p2pcodistill.training.trainer.corrected_data import load_fitting, read_by, why_refused
 from p2pcodistill.training.trainer.ending import Ending
 from p2pcodistill.training.trainer.from_sums.fallback import Fallback
 from p2pcodistill.training.trainer.from_sums.head import HeadStart
@@ -167,7 +168,8 @@ class Training:
         spec, codistiller = self.spec, self._codistiller
         self._data = self._trained_data = why = None
         if self._rank == 0:
-            inventory = Inventory(spec.task.data, self.num_examples or 0, spec.training_folder.parent)
+            choose = functools.partial(read_by, spec.task.name)
+            inventory = Inventory(spec.task.data, self.num_examples or 0, spec.training_folder.parent, choose)
             self._data = self._trained_data = inventory.state_dict()
             if checkpoint is not None and checkpoint.step and (saved := checkpoint.shared.get("data")):
                 self._trained_data, change = saved, inventory.compare(saved)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gzip
 import json
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +23,7 @@ from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.results.weights import Header
 from p2pcodistill.training.data.inventory import Inventory
+from p2pcodistill.training.trainer.corrected_data import read_by
 from p2pcodistill.training.trainer.loop import Training
 
 ROWS = "age,died\n" + "".join(f"{20 + row % 7},{row % 2}\n" for row in range(60))
@@ -31,9 +34,9 @@ VERSIONS = {
 }
 
 
-def launch(folder: Path, rows: str, table: GlobalModelConfig | None) -> Training:
-    (file := folder / "rows.csv").write_text(rows)
-    task = {"name": "table", "data": [str(file)], "label_column": "died", "classes": [0, 1]}
+def launch(folder: Path, rows: str, table: GlobalModelConfig | None, data: Path | None = None) -> Training:
+    (file := (data or folder) / "rows.csv").write_text(rows)
+    task = {"name": "table", "data": [str(data or file)], "label_column": "died", "classes": [0, 1]}
     spec = spec_of(task, folder, batch_size=4, num_steps=4)
     spec.training_folder.mkdir(exist_ok=True)
 
@@ -92,6 +95,37 @@ def test_what_has_become_of_a_folder(
     saved = Inventory([tmp_path], 1, tmp_path / "run").state_dict()
     write(name, content)
     assert Inventory([tmp_path], num_examples, tmp_path / "run").compare(saved) == change
+
+
+def test_a_log_beside_the_rows_is_no_reason_to_refuse(tmp_path: Path) -> None:
+    (data := tmp_path / "data").mkdir(), (run := tmp_path / "run").mkdir()
+    (data / "node.log").write_text("starting")
+    train(launch(run, ROWS, None, data), 4)
+    (data / "node.log").write_text("starting\nfinished")
+    launch(run, ROWS, None, data).codistiller.close()
+    with pytest.raises(GroupError, match="has changed"):
+        launch(run, VERSIONS["changed"], None, data)
+
+
+@pytest.mark.parametrize(
+    ("task", "name"), [("chat", "a.jsonl"), ("token-classification", "a.conll"), ("images", "a.png")]
+)
+def test_only_the_files_count_that_a_task_reads(tmp_path: Path, task: str, name: str) -> None:
+    inventory = partial(Inventory, [tmp_path], 1, tmp_path / "run", partial(read_by, task))
+    for each in (name, "README.md", "~$open.xlsx"):
+        (tmp_path / each).write_text("first")
+    saved = inventory().state_dict()
+    (tmp_path / "README.md").write_text("second"), (tmp_path / "~$open.xlsx").unlink()
+    assert inventory().compare(saved) == "same"
+    (tmp_path / name).write_text("second")
+    assert inventory().compare(saved) == "changed"
+
+
+def test_a_packed_table_in_a_folder_may_grow(tmp_path: Path) -> None:
+    (file := tmp_path / "rows.csv.gz").write_bytes(gzip.compress(ROWS.encode()))
+    saved = Inventory([tmp_path], 60, tmp_path / "run").state_dict()
+    file.write_bytes(gzip.compress(VERSIONS["grown"].encode()))
+    assert Inventory([tmp_path], 61, tmp_path / "run").compare(saved) == "grown"
 
 
 def test_what_0_12_0_has_stored_of_an_attempt_and_its_data(tmp_path: Path) -> None:

@@ -98,7 +98,7 @@ def sentence_files(paths: Sequence[Path]) -> list[Path]:
         files = [path]
         if path.is_dir():
             every = files_in(path)
-            others = {file: "neither a table nor CoNLL" for file in every if not _has_known_ending(file)}
+            others = {file: "neither a table nor CoNLL" for file in every if not has_known_ending(file)}
             warn_of_left_out(path, others)
             files = [file for file in every if file not in others]
         for file in files:
@@ -106,7 +106,8 @@ def sentence_files(paths: Sequence[Path]) -> list[Path]:
     return list(found.values())
 
 
-def _has_known_ending(file: Path) -> bool:
+def has_known_ending(file: Path) -> bool:
+    """Whether a file in a folder is read."""
     return is_export(file) or unpacked_name(file.name.lower()).endswith(_CONLL)
 
 
