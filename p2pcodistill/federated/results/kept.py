@@ -158,8 +158,8 @@ class KeptModel:
         with gathered(self._context.ranks if has_shards(model) else Ranks(), plain) as wholes:
             if wholes is None:
                 return
-            if not path.parent.is_dir():
-                raise _UnwritableError("rank 0 does not see the node's run folder")
+            if not os.access(path.parent, os.W_OK | os.X_OK):  # a job may run under another account
+                raise _UnwritableError("rank 0 does not see the node's run folder, or may not write to it")
             described = {firsts[name] for name in left_out}
             prints = {name: fingerprint_of(tensors[name], wholes.get(name)) for name in sorted(described)}
             found = {

@@ -1,6 +1,7 @@
 """What `finish` writes, and what `load_weights` makes of it."""
 
 import math
+import os
 import shutil
 from pathlib import Path
 from types import SimpleNamespace
@@ -143,6 +144,18 @@ def test_a_mishap_leaves_the_earlier_file_and_lets_the_script_go_on(tmp_path, mo
     assert (load_weights(build(), tmp_path / "earlier-model.safetensors").head.weight == 2).all()
     site.train(4.0).finish()
     assert [*tmp_path.iterdir()] == [tmp_path / FILE]
+
+
+@pytest.mark.parametrize("is_there", [False, True])
+def test_a_job_that_cannot_write_to_the_run_folder_was_never_to_write_a_result(
+    tmp_path, monkeypatch, is_there
+):
+    folder, access = tmp_path / "run", os.access
+    if is_there:  # root may write anywhere
+        folder.mkdir()
+        monkeypatch.setattr(os, "access", lambda path, mode: access(path, mode) and path != folder)
+    (unsaved,) = Site(folder).train().finish().said(ModelNotSaved)
+    assert unsaved.is_unwritable and not unsaved.may_follow
 
 
 def limit_disk(monkeypatch, folder, num_bytes):
