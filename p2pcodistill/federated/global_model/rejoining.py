@@ -31,7 +31,7 @@ class Rejoining:
             if claim == "aborted":
                 raise AbortedAttemptError(
                     "this site was stopped, and comes with another script or other arguments",
-                    "restore the earlier command",
+                    "restore the earlier command, or let all sites go on with `p2pcodistill continue`",
                 )
             self._is_open = has_finished or claim != "kept"
         if not self._is_open:
