@@ -6,8 +6,8 @@ The jobs `text`, `scarce`, `long` and `three` train the transformer of `versus_t
 .txt or .txt.xz files. `photos` trains the network of examples/cifar10.py on photos of 16 pixels, and its DATA is as for
 the benchmark `photos`. The seed is 0 by default. A way takes about a minute of one core for 1000 steps.
 
-The sites train in each of the job's `WAYS`, or in those that are named, with an upload of 10 Mbit/s. Each also trains `alone`, from the same start
-and on the same batches, and alone for `longer`: for as many steps as give it the work of the dearest way.
+The sites train in the named ways, or else in all of the job's, with an upload of 10 Mbit/s. Each also trains `alone`, from
+the same start and on the same batches, and alone for `longer`: for as many steps as give it the work of the dearest way.
 All take the learning rate that suits a lone site. With the word `search`, a lone site only tries that rate, half of it
 and twice it, and gives its validation loss as the figure `price_tried`.
 
