@@ -12,27 +12,22 @@ tiny gradients. A gradient that never meets the script's passes as it is. Nothin
 from __future__ import annotations
 
 import functools
-import re
-from collections.abc import Iterator
 from dataclasses import replace
-from typing import Any, TypeAlias, cast
+from typing import TypeAlias, cast
 
 import torch
 from torch import Tensor
-from torch.autograd.graph import Node, get_gradient_edge
 
 from p2pcodistill.core.losses.criterion import have_labels
 from p2pcodistill.core.losses.distillation import in_parts
 from p2pcodistill.core.losses.head_logits import HeadLogits, as_head_logits, chunks_of, computed
 from p2pcodistill.core.losses.outputs import Outputs
+from p2pcodistill.core.models.routes import way_back
 
 MAX_RATIO = 1.5
 """Of the norm of the teachers' gradient to that of the script's."""
 _HEAD_INTERVAL_BATCHES = 7
 """The plain gradient of `HeadLogits` takes two more passes through the head, so it only comes in one of so many batches."""
-_REARRANGES = re.compile(
-    r"(Alias|(Unsafe)?View|Reshape(Alias)?|(Uns|S)queeze|Select|Slice|Index(Select)?|Permute|Transpose|T|Clone|ToCopy)Backward"
-)
 
 _Gradients: TypeAlias = tuple[Tensor | None, ...]
 
@@ -40,7 +35,8 @@ _Gradients: TypeAlias = tuple[Tensor | None, ...]
 class Balance:
     """One rank's. Each batch has a `Meeting`."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, compares_probabilities: bool = True) -> None:
+        self._compares_probabilities = compares_probabilities
         self.lowering: Tensor | None = None
         """The first two bounds, as last measured."""
         self.scale: Tensor | None = None
@@ -56,18 +52,23 @@ class Balance:
         self._num_heads += head is not None
         if labels is None:
             self.lowering = None
-        return Meeting(self, plain_norm(outputs, logits, labels) if labels is not None and is_due else None)
+        plain = plain_norm(outputs, logits, labels) if labels is not None and is_due else None
+        return Meeting(self, plain, is_softmax=outputs.are_classes and self._compares_probabilities)
 
 
 class Meeting:
-    """Follows the teachers' gradient of one batch back through slices, copies and casts, until the script's joins it.
+    """Follows the teachers' gradient of one batch back through slices, casts and factors, until the script's joins it.
 
-    Autograd adds the two up by itself. The script's is their difference, so neither has to be held back."""
+    Autograd adds the two up by itself, and the script's is their difference. In 16 bits, a small one would be lost in that
+    sum, so zeros are sent in the place of the teachers'."""
 
-    def __init__(self, balance: Balance, plain: Tensor | None) -> None:
-        self._balance, self._plain = balance, plain
+    def __init__(self, balance: Balance, plain: Tensor | None, *, is_softmax: bool) -> None:
+        self._balance, self._plain, self._is_softmax = balance, plain, is_softmax
         self._factor: Tensor | None = None
         self._ours: Tensor | None = None
+        self._sent: Tensor | None = None
+        self._gain: Tensor | float = 1.0  # of the stages that it has passed
+        self._has_company = False
 
     def apart(self, logits: Tensor) -> Tensor:
         """The `logits` from which to compute the term, and nothing else."""
@@ -78,12 +79,14 @@ class Meeting:
             )
             return cast("Tensor", apart)
         view = logits.view_as(logits)
-        way = [*_way_back(view)]
-        for position, (node, index) in enumerate(way):
+        for position, stage in enumerate(way_back(view)):
+            # What a hook holds must not lead back to its node.
+            output, input_, is_first = stage.output, stage.input, not position
             if position:
-                node.register_prehook(functools.partial(self._meet, index, position == len(way) - 1))
-            if position < len(way) - 1:
-                node.register_hook(functools.partial(self._follow, not position))
+                is_put_off = self._is_softmax and stage.name == "LogSoftmax" and input_ is not None
+                stage.node.register_prehook(functools.partial(self._meet, output, input_ is None, is_put_off))
+            if input_ is not None:
+                stage.node.register_hook(functools.partial(self._follow, input_, is_first, stage.keeps_size))
         return view
 
     def watch(self, term: Tensor) -> Tensor:
@@ -102,21 +105,38 @@ class Meeting:
     def _note_factor(self, gradient: Tensor | None) -> None:
         self._factor = gradient
 
-    def _follow(self, is_first: bool, passed_on: _Gradients, _: _Gradients) -> None:
-        if is_first or self._ours is not None:
-            self._ours = passed_on[0]
+    def _follow(
+        self, index: int, is_first: bool, keeps_size: bool, passed_on: _Gradients, _: _Gradients
+    ) -> _Gradients | None:
+        if is_first:
+            self._gain, self._has_company = 1.0, False
+        elif self._ours is None or self._has_company:
+            return None
+        before, ours = self._ours, passed_on[index]
+        self._ours = self._sent = ours
+        if before is not None and ours is not None and not keeps_size:
+            self._gain = self._gain * _norm(ours) / _norm(before)
+        if ours is None or ours.itemsize > 2:
+            return None
+        self._sent = ours.new_zeros(()).expand_as(ours)
+        return _with(passed_on, index, self._sent)
 
-    def _meet(self, index: int, is_last: bool, gradients: _Gradients) -> _Gradients | None:
-        ours, whole = self._ours, gradients[index]
-        if ours is None or whole is None:
+    def _meet(self, index: int, is_last: bool, is_put_off: bool, gradients: _Gradients) -> _Gradients | None:
+        """At log-probabilities, the script's gradient is large even for a row that the student knows. So the two are
+        compared before the `log_softmax`, which leaves the teachers' gradient as it is."""
+        ours, sent, whole = self._ours, self._sent, gradients[index]
+        if ours is None or sent is None or whole is None:
             return None
-        if whole is ours:
+        if whole is sent:
             if is_last:
-                self._ours = self._balance.scale = self._balance.lowering = None
+                self._ours = self._sent = self._balance.scale = self._balance.lowering = None
+            return _with(gradients, index, ours)
+        if is_put_off:
+            self._has_company = True
             return None
-        self._ours = None
-        own = whole - ours
-        return (*gradients[:index], own.addcmul_(ours, self._scale(own, ours)), *gradients[index + 1 :])
+        self._ours = self._sent = None
+        own = whole - sent  # on a GPU, a `log_softmax` may have taken 16 bits and returned 32
+        return _with(gradients, index, own.addcmul_(ours, self._scale(own, ours)).to(whole.dtype))
 
     @torch.no_grad()
     def _scale(self, own: Tensor, ours: Tensor) -> Tensor:
@@ -124,7 +144,7 @@ class Meeting:
         balance, own_norm = self._balance, _norm(own)
         is_seen, one = own_norm > 0, torch.ones_like(own_norm)
         if self._plain is not None and self._factor is not None:
-            plain, factor = self._plain.to(own.device), self._factor.to(own.device)
+            plain, factor = self._plain.to(own.device) * self._gain, self._factor.to(own.device)
             balance.lowering = one.fmin(own_norm / (plain * factor.abs())).where(plain.isfinite(), one)
             is_seen |= plain.isfinite()  # a student may know its labels so well
         lowering = one if balance.lowering is None else balance.lowering
@@ -133,15 +153,8 @@ class Meeting:
         return scale
 
 
-def _way_back(tensor: Tensor) -> Iterator[tuple[Node, int]]:
-    """The functions that only rearrange what `tensor` was made of, and the one that has made that, with its output."""
-    node: Any
-    node, index, *_ = get_gradient_edge(tensor)
-    while True:
-        yield node, index
-        if not _REARRANGES.match(node.name()) or node.next_functions[0][0] is None:
-            return
-        node, index = node.next_functions[0]
+def _with(gradients: _Gradients, index: int, gradient: Tensor) -> _Gradients:
+    return *gradients[:index], gradient, *gradients[index + 1 :]
 
 
 def _norm(gradient: Tensor) -> Tensor:

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, TypeAlias
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.core.distributed.shards import is_sharded
@@ -24,9 +24,10 @@ _PASSING = {"_DDPSink", "BackwardHookFunction"}
 _KEEPING = {"Alias", "Clone", "ToCopy", "LogSoftmax", *_PASSING}
 """They leave each prediction as it is, and where it is."""
 _PICKING = {"Index", "IndexSelect"}
+_SPLITTING = {"Split", "SplitWithSizes", "Unbind"}
 _MOVING = {
     *("View", "UnsafeView", "ReshapeAlias", "AsStrided", "Squeeze", "Unsqueeze", "Permute", "Transpose", "T"),
-    *("Select", "Slice", "Split", "SplitWithSizes", "Unbind", *_PICKING),
+    *("Select", "Slice", *_SPLITTING, *_PICKING),
 }
 _SHIFTING = {
     *(
@@ -125,6 +126,37 @@ def _names_back(tensor: Tensor) -> Iterator[str]:
     while edge is not None:
         yield _name(edge[0])
         edge = next((before for _, before in _inputs(edge)), None)
+
+
+class Stage(NamedTuple):
+    """A `node` on a `way_back`, with the numbers of its `output` and `input` on that way. The last one has no `input`."""
+
+    node: Any
+    output: int
+    input: int | None
+
+    @property
+    def name(self) -> str:
+        """That of the operation."""
+        return _name(self.node)
+
+    @property
+    def keeps_size(self) -> bool:
+        """Whether a gradient comes out as large as it went in."""
+        return self.name in _KEEPING or self.name in _MOVING
+
+
+def way_back(tensor: Tensor) -> Iterator[Stage]:
+    """The nodes that all of the tensor's gradient passes, as far as a route could. It ends before a parameter, whose node
+    may outlast the batch."""
+    edge = edge_of(tensor)
+    while len(inputs := [*_inputs(edge)]) == 1 and _name(edge[0]) not in _SPLITTING:
+        ((index, before),) = inputs
+        if isinstance(getattr(before[0], "variable", None), nn.Parameter):
+            break
+        yield Stage(*edge, index)
+        edge = before
+    yield Stage(*edge, None)
 
 
 def route_to(tensor: Tensor, is_start: Callable[[Edge], bool]) -> Route | None:

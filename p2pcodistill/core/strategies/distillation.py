@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from p2pcodistill.core.config.losses import LOSSES
 from p2pcodistill.core.losses.balance import Balance, Meeting
 from p2pcodistill.core.losses.batch_checks import keep_sound
 from p2pcodistill.core.losses.head_logits import computed, gather_like
@@ -127,7 +128,7 @@ class Distillation(Teaching):
             )
         self._unmeasured: list[str] = []
         self._planned_burn_in, self._told_burn_in = context.burn_in_steps, context.config.burn_in_steps
-        self._balance = Balance()
+        self._balance = Balance(compares_probabilities=LOSSES[context.config.loss].needs_classes)
 
     def _burn_in_steps(self, step: int) -> int:
         """A teacher that leads may begin before the site itself publishes."""

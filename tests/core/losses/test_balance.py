@@ -64,6 +64,7 @@ def test_the_smaller_factor_counts_once(kind: str, of_own: float, of_term: float
         lambda logits: logits[:],
         lambda logits: logits[None].transpose(1, 2).contiguous()[0].T,
         lambda logits: logits.double()[torch.arange(len(logits))],
+        lambda logits: logits.log_softmax(1),
     ],
 )
 def test_the_scripts_gradient_is_found_behind_slices_and_casts(passed: Callable[[Tensor], Tensor]) -> None:
@@ -73,6 +74,63 @@ def test_the_scripts_gradient_is_found_behind_slices_and_casts(passed: Callable[
     logits = site.student(inputs)
     loss = F.cross_entropy(logits, targets) / 8 + site.codistiller.loss(passed(logits), inputs, targets)
     torch.testing.assert_close(8 * gradient(site, loss), own + theirs)
+
+
+def balanced(outputs: Outputs, logits: Tensor, labels: Tensor, psi: Callable[[Tensor], Tensor]) -> Tensor:
+    meeting = Balance().meeting(outputs, logits, labels)
+    return meeting.watch(psi(meeting.apart(logits)))
+
+
+@pytest.mark.parametrize("change", [lambda outputs: 16 * outputs, lambda outputs: outputs / 4 - 1])
+def test_the_script_may_change_the_outputs_once_for_each_loss(change: Callable[[Tensor], Tensor]) -> None:
+    torch.manual_seed(0)
+    leaf, targets, soft = (
+        torch.randn(32, 4).requires_grad_(),
+        torch.randint(4, (32,)),
+        torch.full((32, 4), 0.25),
+    )
+    outputs = leaf @ torch.eye(4)
+    term = balanced(
+        Outputs("classes"), change(outputs), targets, lambda logits: F.cross_entropy(logits, soft)
+    )
+    (found,) = torch.autograd.grad(F.cross_entropy(change(outputs), targets) / 8 + term, leaf)
+    (expected,) = torch.autograd.grad(
+        sum(F.cross_entropy(change(leaf), each) for each in (targets, soft)), leaf
+    )
+    torch.testing.assert_close(8 * found, expected)
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+@pytest.mark.parametrize("skill", [2, 4])
+def test_log_probabilities_are_held_like_logits(skill: float, dtype: torch.dtype) -> None:
+    def gradient_with(end: Callable[[Tensor], Tensor], own: Callable[..., Tensor]) -> Tensor:
+        leaf, targets, soft = (
+            (skill * torch.eye(4)).requires_grad_(),
+            torch.arange(4),
+            torch.full((4, 4), 0.25),
+        )
+        logits = end((leaf @ torch.eye(4)).to(dtype))
+        term = balanced(
+            Outputs("classes"), logits, targets, lambda given: F.cross_entropy(given.float(), soft)
+        )
+        return torch.autograd.grad(own(logits.float(), targets) / 8 + term, leaf)[0]
+
+    found = gradient_with(lambda logits: logits.log_softmax(1), F.nll_loss)
+    expected = gradient_with(lambda logits: logits, F.cross_entropy)
+    assert (found - expected).norm() < 0.2 * expected.norm()
+
+
+def test_a_small_gradient_of_the_script_is_not_lost_in_16_bits() -> None:
+    def gradient_in(dtype: torch.dtype, of_own: float) -> Tensor:
+        torch.manual_seed(0)
+        leaf, targets, theirs = torch.ones(256, requires_grad=True), *(1000 * torch.randn(2, 256))
+        outputs = (leaf @ torch.eye(256)).to(dtype)
+        term = balanced(Outputs("numbers"), outputs, targets, lambda given: F.mse_loss(given.float(), theirs))
+        return torch.autograd.grad(term + (F.l1_loss(outputs.float(), targets) if of_own else 0), leaf)[0]
+
+    for of_own in (1, 0):
+        expected = gradient_in(torch.float32, of_own)
+        assert (gradient_in(torch.bfloat16, of_own) - expected).norm() < 0.02 * expected.norm()
 
 
 def test_an_absolute_error_is_not_drowned_by_a_squared_one() -> None:
@@ -209,6 +267,16 @@ def test_under_ddp_and_fsdp2(tmp_path: Path) -> None:
     run_ranks(__file__, tmp_path)
 
 
+class WithLoss(nn.Module):
+    def __init__(self) -> None:
+        super().__init__()
+        self.used, self.unused = model(1), model(1)
+
+    def forward(self, inputs: Tensor, targets: Tensor) -> tuple[Tensor, Tensor]:
+        logits = self.used(inputs)
+        return F.cross_entropy(logits, targets), logits
+
+
 def _rank_main(rank: int, folder: Path) -> None:
     from torch.distributed.fsdp import fully_shard
 
@@ -227,6 +295,14 @@ def _rank_main(rank: int, folder: Path) -> None:
             of_weight = next(student.parameters()).grad / factor
             found.append(of_weight.full_tensor() if wrap is fully_shard else of_weight)
         torch.testing.assert_close(*found)
+
+    # DDP may return copies of the outputs, behind which a model's own loss joins.
+    student = nn.parallel.DistributedDataParallel(WithLoss(), find_unused_parameters=True)
+    balance = Balance()
+    loss, logits = student(inputs, targets)
+    meeting = balance.meeting(Outputs("classes"), logits, targets)
+    (loss / 8 + meeting.watch(F.cross_entropy(meeting.apart(logits), soft))).backward()
+    assert float(balance.scale) == pytest.approx(1 / 8, rel=0.01)
     dist.destroy_process_group()
 
 
