@@ -55,7 +55,8 @@ class SameScale(Check):
             if not (self._num_left or change.is_shifted):
                 change = replace(change, outputs=None)  # they may be a language model's
             self._distillation.change = change
-            context.gate.loop_steps = change.lasting_steps(context.gate.outputs)
+            if batch.logits.numel():
+                context.gate.loop_steps = change.lasting_steps(context.gate.outputs)
         return batch
 
     def after_loss(self, batch: Batch, term: Tensor | None) -> None:

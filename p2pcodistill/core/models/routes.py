@@ -76,6 +76,16 @@ class Step(NamedTuple):
         )
         return self.function(values, *cut)
 
+    def suiting(self, values: Tensor) -> Step:
+        """For `values` of another batch, whose last axis may have another length. Its arguments' means then count."""
+        arguments = (
+            each.float().mean()
+            if isinstance(each, Tensor) and each.numel() > 1 and each.shape[-1:] != values.shape[-1:]
+            else each
+            for each in self.arguments
+        )
+        return Step(self.function, tuple(arguments))
+
     @property
     def tensors(self) -> list[Tensor]:
         """Those among its arguments."""

@@ -242,7 +242,7 @@ class Distillation(Teaching):
         return self._balance.meeting(self._gate.outputs, batch.logits, self._labels(batch))
 
     def _note_training_loss(self, fit: TeacherFit, batch: Batch, step: int) -> None:
-        if self.wants_batch(step) and batch.targets is not None:
+        if self.wants_batch(step):  # all ranks gather, also one whose batch has no targets
             with torch.no_grad():
                 batch = batch._replace(logits=self._gate.comparable(batch.logits))
             if (labels := self._labels(batch)) is not None:
@@ -250,10 +250,13 @@ class Distillation(Teaching):
 
     def _labels(self, batch: Batch) -> Tensor | None:
         """Those of the default loss; None if the targets are of another kind."""
+        outputs = self._gate.outputs
         try:
-            labels = self._gate.outputs.labels(plain(batch.targets), batch.logits, batch.mask)
+            labels = outputs.labels(plain(batch.targets), batch.logits, batch.mask)
         except ValueError:
             return None
+        if outputs.kind is None and outputs.are_numbers(self._config.loss) and labels.is_floating_point():
+            return None  # they need not be distributions
         return labels.to(batch.logits.device, non_blocking=labels.is_cpu)
 
     def trial_rows(self, batch: Batch) -> Rows:

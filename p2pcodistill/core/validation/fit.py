@@ -266,7 +266,7 @@ class TeacherFit:
             if batch.targets is None:
                 raise ValueError("loss got no targets")
             batch = batch._replace(logits=self._without_dropout(batch, change))
-            predictions.add(batch, {name: predicted[name] for name in teachers})
+            predictions.add(batch, {name: predicted[name] for name in teachers}, sharpens=False)
         except ValueError as error:  # single batches may lack labels
             self._probe_failure = str(error)
 

@@ -65,6 +65,8 @@ class LabelWatch(overrides.TorchFunctionMode):
         if self._kind == "classes":
             if predicted.shape[outputs.class_axis] != self._num_classes:
                 return
+            if predicted.ndim == 1:  # a single row
+                predicted, targets = predicted[None], targets[None]
             if not targets.is_floating_point():
                 is_ignored = targets == options.get("ignore_index", IGNORED_CLASS)
                 targets = targets.long().masked_fill(is_ignored, IGNORED_CLASS)

@@ -83,8 +83,9 @@ class Predictions:
         """What the log loss adds to the logits: see `label_shift`."""
 
     @torch.no_grad()
-    def add(self, batch: Batch, predicted: Mapping[str, Tensor]) -> None:
-        """Add a batch whose mask has the axes of its logits. Only a criterion makes this wait for the device.
+    def add(self, batch: Batch, predicted: Mapping[str, Tensor], *, sharpens: bool = True) -> None:
+        """Add a batch whose mask has the axes of its logits. Only a criterion makes this wait for the device. For
+        `sharper_loss`, it `sharpens` a copy of the logits.
 
         Raises ValueError, or what the criterion raises."""
         outputs, own = self._outputs, batch.logits.detach()
@@ -125,7 +126,7 @@ class Predictions:
             )
             self._entropies.append(outputs.label_loss(best, labels).nan_to_num())
         count = outputs.count(own, labels) if self._criterion is None else num_positions
-        can_sharpen = bool(theirs) and outputs.kind != "numbers"
+        can_sharpen = sharpens and bool(theirs) and outputs.kind != "numbers"
         sharper_loss = loss_of(keep(_sharpened(outputs, own)), []) if can_sharpen else math.nan
         kept, theirs = keep(own), {name: keep(each) for name, each in theirs.items()}
         self._batches.append(_Predicted(kept, theirs, loss_of, loss_of(kept, []), count, sharper_loss))

@@ -77,7 +77,8 @@ class ShownBatches:
         """With the loop's change."""
         if not isinstance(logits, Tensor):
             return logits
-        logits, masked = through(self._gate.loop_steps or (), logits), batch.masked_classes
+        steps = tuple(step.suiting(logits) for step in self._gate.loop_steps or ())
+        logits, masked = through(steps, logits), batch.masked_classes
         if masked is None or masked.shape != logits.shape:
             return logits
         return logits.masked_fill(masked.to(logits.device), MASKED_LOGIT)

@@ -177,6 +177,16 @@ def test_a_term_whose_gradient_meets_no_other_stays_and_one_that_is_dropped_teac
     )
 
 
+def test_the_targets_of_an_undeclared_regression_are_not_taken_for_distributions() -> None:
+    def single(skill: float) -> nn.Module:
+        return nn.Sequential(model(skill), nn.Flatten(0))
+
+    site = Site(single(1), {"b": single(1.5)}, None, config={"loss": "squared-error"}, criterion=F.mse_loss)
+    inputs = torch.randn(64, 4)
+    site.train(12, validates=False, batch=(inputs, 3 * inputs.flatten()))
+    assert site.loss(inputs, 3 * inputs.flatten()) > 0
+
+
 class Squares(TeacherLoss):
     def distil(self, batch: Any, predictions: Any, weights: Any) -> Tensor:
         return F.mse_loss(batch.logits, predictions[0])

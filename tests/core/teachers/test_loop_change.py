@@ -161,6 +161,24 @@ def test_numbers_get_their_unit_also_in_a_validation() -> None:
     assert site.codistiller.last_distillation_loss.item() == pytest.approx(expected.item(), rel=0.01)
 
 
+def test_the_shift_of_numbers_suits_validation_batches_of_another_length_and_outlasts_an_empty_batch() -> (
+    None
+):
+    site = Looping(lambda outputs, _: outputs[..., 0] + 1000, kind="numbers", forward=first_output)
+
+    def draw(size: int) -> tuple[Tensor, Tensor]:
+        is_training = torch.is_grad_enabled()
+        inputs = torch.randn(size * (site.codistiller.num_steps % 10 < 9), 5 if is_training else 7, 4)
+        return inputs, 3 * inputs[..., 0] + 1000
+
+    site.draw = draw
+    assert site.train(60).weights["a"] > 1 and not site.all(WorkerWarned)
+
+
+def first_output(teacher: nn.Module, inputs: Tensor, state: None) -> tuple[Tensor, None]:
+    return teacher(inputs)[..., 0], None
+
+
 def test_validation_batches_are_judged_with_the_change() -> None:
     """Without the factor, the overconfident teacher would be the right one."""
 

@@ -34,10 +34,11 @@ VALIDATIONS: dict[str, Callable[[Tensor], Tensor]] = {
     "hundredth": lambda logits: F.nll_loss(logits.log_softmax(1), NOISY) / 100,
     "padded": lambda logits: nn.CrossEntropyLoss(ignore_index=1)(logits, NOISY),
     "unreduced": lambda logits: F.cross_entropy(logits, NOISY, reduction="none").mean(),
+    "row by row": lambda logits: sum(map(F.cross_entropy, logits[::5], NOISY[::5])),
     "masked by hand": lambda logits: F.cross_entropy(logits, NOISY, reduction="none")[5:].mean(),
     "by hand": lambda logits: -logits.log_softmax(1).gather(1, NOISY[:, None]).mean(),
 }
-IN_ONE_UNIT = ["function", "sum", "hundredth", "padded", "unreduced", "batches"]
+IN_ONE_UNIT = ["function", "sum", "hundredth", "padded", "unreduced", "row by row", "batches"]
 
 
 def skilled(skill: float) -> nn.Module:
