@@ -25,7 +25,7 @@ from p2pcodistill.core.models.sharding import reshard
 from p2pcodistill.core.models.trial_runs import may_pass
 from p2pcodistill.core.strategies.base import Batch, Context
 from p2pcodistill.core.strategies.distillation import Distillation
-from p2pcodistill.core.teachers.loop_change import Change, LoopChange, Sight
+from p2pcodistill.core.teachers.loop_change import Change, Sight
 from p2pcodistill.errors import ConfigError
 
 _MAX_UPDATES = 20
@@ -42,7 +42,7 @@ class SameScale(Check):
 
     def __init__(self, context: Context, distillation: Distillation) -> None:
         self._context, self._distillation = context, distillation
-        self._loop = LoopChange(context.model, context.forward)
+        self._loop = distillation.loop
         self._num_left, self._num_gaps = _MAX_UPDATES, 0
         self._finding: int | None = None
         self._put_off: tuple[Tensor, tuple[Step, ...], KeptBatch] | None = None

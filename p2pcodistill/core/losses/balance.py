@@ -12,8 +12,9 @@ tiny gradients. A gradient that never meets the script's passes as it is. Nothin
 from __future__ import annotations
 
 import functools
+from collections.abc import Mapping
 from dataclasses import replace
-from typing import TypeAlias, cast
+from typing import Any, TypeAlias, cast
 
 import torch
 from torch import Tensor
@@ -54,6 +55,19 @@ class Balance:
             self.lowering = None
         plain = plain_norm(outputs, logits, labels) if labels is not None and is_due else None
         return Meeting(self, plain, is_softmax=outputs.are_classes and self._compares_probabilities)
+
+    def state_dict(self) -> dict[str, Any]:
+        """What `HeadLogits` take from earlier batches, as plain data. This waits for the device."""
+        measured = [None if each is None else float(each) for each in (self.lowering, self.scale)]
+        return {"num_heads": self._num_heads, "measured": measured}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from `state`."""
+        self._num_heads = state["num_heads"]
+        self.lowering, self.scale = (
+            None if each is None else torch.tensor(each, dtype=torch.float32, device="cpu")
+            for each in state["measured"]
+        )
 
 
 class Meeting:
@@ -147,7 +161,7 @@ class Meeting:
             plain, factor = self._plain.to(own.device) * self._gain, self._factor.to(own.device)
             balance.lowering = one.fmin(own_norm / (plain * factor.abs())).where(plain.isfinite(), one)
             is_seen |= plain.isfinite()  # a student may know its labels so well
-        lowering = one if balance.lowering is None else balance.lowering
+        lowering = one if balance.lowering is None else balance.lowering.to(own.device)
         scale = lowering.fmin(MAX_RATIO * own_norm / _norm(ours)).where(is_seen, one)
         balance.scale = scale.nan_to_num(1.0)
         return scale

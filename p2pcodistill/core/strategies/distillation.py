@@ -26,7 +26,7 @@ from p2pcodistill.core.models.forward import State, map_tensors
 from p2pcodistill.core.models.subclasses import plain
 from p2pcodistill.core.strategies.base import Batch, Context, TeacherLoss, Teaching
 from p2pcodistill.core.strategies.offers import TakesShare
-from p2pcodistill.core.teachers.loop_change import Change
+from p2pcodistill.core.teachers.loop_change import Change, LoopChange
 from p2pcodistill.core.teachers.schedule import distillation_weight, in_turn, teachers_due
 from p2pcodistill.core.teachers.staleness import weigh_by_age
 from p2pcodistill.core.telemetry.training_events import BurnInPlanned, TeachersUnmeasured, TeachersWeighed
@@ -129,6 +129,8 @@ class Distillation(Teaching):
         self._unmeasured: list[str] = []
         self._planned_burn_in, self._told_burn_in = context.burn_in_steps, context.config.burn_in_steps
         self._balance = Balance(compares_probabilities=LOSSES[context.config.loss].needs_classes)
+        self.loop = LoopChange(context.model, context.forward)
+        """A check uses it to tell the `change`."""
 
     def _burn_in_steps(self, step: int) -> int:
         """A teacher that leads may begin before the site itself publishes."""
@@ -299,11 +301,16 @@ class Distillation(Teaching):
                 self._report(TeachersUnmeasured(step, unmeasured))
 
     def state_dict(self) -> dict[str, Any] | None:
-        return None if self.fit is None else self.fit.state_dict()
+        if self.fit is None:
+            return None
+        return self.fit.state_dict() | {"loop": self.loop.state_dict(), "balance": self._balance.state_dict()}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if self.fit is not None:
             self.fit.load_state_dict(state)
+            if "loop" in state and self.own_loss is None:
+                self.loop.load_state_dict(state["loop"])
+                self._balance.load_state_dict(state["balance"])
         else:
             self._report(TeachersWeighed(0, {}, ""))
 

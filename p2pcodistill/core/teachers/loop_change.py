@@ -12,7 +12,7 @@ from __future__ import annotations
 import collections
 import contextlib
 import enum
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
@@ -212,13 +212,18 @@ class LoopChange:
 
     def _needs_hook(self, calls: list[_Call]) -> bool:
         """Whether the hook has to be set, or has to work in another way, before it can show anything."""
-        if self._handle is None and not isinstance(self._model, torch.jit.ScriptModule):  # which takes none
-            self._handle = self._model.register_forward_hook(self._hook)
+        if self._sets_hook():
             return True
         if not self._hook.gives_copies and any(call.is_overwritten for call in calls):
             self._hook.gives_copies = True
             return True
         return False
+
+    def _sets_hook(self) -> bool:
+        if self._handle is not None or isinstance(self._model, torch.jit.ScriptModule):  # which takes none
+            return False
+        self._handle = self._model.register_forward_hook(self._hook)
+        return True
 
     def _trace(self, hidden: Change, logits: Tensor, inputs: Any, calls: list[_Call]) -> Change:
         starts = {edge: (call, tensor) for call in calls for tensor, edge, _ in call.tensors}
@@ -279,6 +284,20 @@ class LoopChange:
         """From now on, teachers only get the loop's masks."""
         self._has_given_up = True
         self.close()
+
+    def state_dict(self) -> dict[str, bool]:
+        """With this, the first batch after a restart is followed like any other."""
+        return {
+            "has_hook": self._handle is not None,
+            "gives_copies": self._hook.gives_copies,
+            "has_given_up": self._has_given_up,
+        }
+
+    def load_state_dict(self, state: Mapping[str, bool]) -> None:
+        """Continue from `state`."""
+        self._hook.gives_copies, self._has_given_up = state["gives_copies"], state["has_given_up"]
+        if state["has_hook"]:
+            self._sets_hook()
 
     def close(self) -> None:
         """Take the hook from the model. Another batch may bring it back."""

@@ -243,8 +243,13 @@ def test_head_logits_follow_at_the_hidden_states_and_from_the_second_batch_on_in
         return torch.autograd.grad(loss / 4, (before, student.weight, student.bias))
 
     first, second = (gradients(1 / 8, is_fused=True) for _ in range(2))
+    state = site.codistiller.state_dict()
     expected = [each / 8 for each in gradients(1, is_fused=False)]
     torch.testing.assert_close([first[0], *second], [expected[0], *expected])
+
+    site = Site(model(1), {"b": model(1.5)})
+    site.codistiller.load_state_dict(state)
+    torch.testing.assert_close([*gradients(1 / 8, is_fused=True)], expected)
 
 
 @pytest.mark.parametrize("axis", [1, -1])

@@ -92,6 +92,13 @@ def test_teachers_get_the_change_of_the_loop(name: str, validates: bool) -> None
     assert not [event for event in site.all(WorkerWarned) if "validation batch had" not in event.why]
 
 
+@pytest.mark.parametrize("name", ["factor", "in place"])
+def test_the_first_batch_after_a_restart_is_followed(name: str) -> None:
+    first, again = Looping(LOOPS[name]).train(40), Looping(LOOPS[name])
+    again.codistiller.load_state_dict(first.codistiller.state_dict())
+    assert again.excess() < 2e-3
+
+
 def test_a_temperature_may_begin_late_and_keep_changing() -> None:
     site = Looping(LOOPS["unchanged"]).train(40)
     assert not site.student._forward_hooks
