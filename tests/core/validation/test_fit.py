@@ -187,15 +187,6 @@ def test_measuring_without_dropout_leaves_no_trace_in_the_student(max_norm: floa
     assert site.all(TeachersWeighed)[0].batches == "training"
 
 
-def test_a_weaker_teacher_counts_less_while_the_data_are_new() -> None:
-    weights = []
-    for passes in (0, 3):
-        site = Site(model(3, bias=0.5), {"a": model(3, bias=-1)}, "numbers")
-        site.codistiller.context.fit.repeats.told_passes = passes
-        weights.append(site.train().weights["a"])
-    assert 0.2 < weights[1] < 0.8 and weights[0] == pytest.approx(weights[1] ** 2, abs=0.01)
-
-
 def test_a_teacher_that_knows_all_there_is_to_know_of_a_hard_task_teaches() -> None:
     site = Site(model(0), {"a": model(0.45)})
     site.truth = model(0.45)

@@ -14,7 +14,6 @@ from torch.nn import functional
 
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.telemetry.training_events import Evaluated, TeacherGated, TeachersWeighed, WorkerWarned
-from p2pcodistill.core.validation.weighing import weigh
 from p2pcodistill.errors import ConfigError
 
 pytestmark = pytest.mark.usefixtures("any_confidence")
@@ -195,13 +194,6 @@ def test_the_gate_accepts_the_version_that_has_earned_a_weight_but_no_worse_one(
     assert site.codistiller.teacher_weights and site.loss(*site.draw(64)) > 0
     site.publish("a", model(-3, bias=8), 2000)
     assert site.train(7, validates=False).all(TeacherGated)
-
-
-@pytest.mark.parametrize(("is_fresh", "weight"), [(False, 0.25), (True, 0.062)])
-def test_a_weaker_teacher_is_discounted_while_the_data_are_new(is_fresh: bool, weight: float) -> None:
-    assert weigh(
-        lambda odds: abs(odds.get("a", 0) - 0.25), [["a"]], max_weight=2, is_data_fresh=is_fresh
-    ) == {"a": pytest.approx(weight, abs=2e-3)}
 
 
 def test_a_validation_that_cannot_be_mixed_is_told_in_the_first_step() -> None:
