@@ -134,18 +134,18 @@ def _is_trained(leaf: Any) -> bool:
 class _Hook:
     """Keeps the model's last outputs. In a copy of the model, it does nothing."""
 
-    def __init__(self, is_on: bool = False) -> None:
-        self._is_on = is_on
+    def __init__(self) -> None:
         self.gives_copies = False
         """For a loop that changes them in place."""
         self._calls: collections.deque[_Call] = collections.deque(maxlen=_NUM_CALLS)
         self._compiled: tuple[Any, ...] = ()
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return type(self), ()
+        """A function of three arguments that does nothing, and lets a saved model load without this package."""
+        return getattr, (contextlib.nullcontext(), "__exit__")
 
     def __call__(self, model: nn.Module, inputs: Any, output: Any) -> Any:
-        if not (self._is_on and torch.is_grad_enabled()):
+        if not torch.is_grad_enabled():
             return None
         if torch.compiler.is_compiling():  # more than this would break its graph
             self._compiled = (output,)
@@ -180,7 +180,7 @@ class LoopChange:
 
     def __init__(self, model: nn.Module, forward: Forward) -> None:
         self._model, self._forward = model, forward
-        self._hook = _Hook(is_on=True)
+        self._hook = _Hook()
         self._handle: RemovableHandle | None = None
         self._settled: dict[tuple[str, ...], Sight] = {}  # by the last operations, where no hook helps
         self._has_followed = self._has_answered = False

@@ -295,10 +295,13 @@ def test_following_a_loop_waits_for_nothing() -> None:
 
 def test_the_hook_does_nothing_in_copies_and_ends_with_the_run() -> None:
     site = Looping(LOOPS["margin"]).train(3)
-    torch.save(site.student, io.BytesIO())
+    torch.save(site.student, saved := io.BytesIO())
+    assert b"p2pcodistill" not in saved.getvalue()
     copied = copy.deepcopy(site.student)
-    copied(torch.ones(2, 4))
-    assert [hook.take() for hook in copied._forward_hooks.values()] == [[]]
+    assert torch.equal(copied(torch.ones(2, 4)), site.student(torch.ones(2, 4)))
+    assert torch.equal(
+        torch.compile(copied, backend="eager", fullgraph=True)(torch.ones(4)), copied(torch.ones(4))
+    )
     site.codistiller.close()
     assert not site.student._forward_hooks
 
