@@ -26,6 +26,8 @@ from p2pcodistill.core.validation.predictions import LabelLoss
 
 GAP = 0.05
 LEAD = 0.05
+_MIN_GAP = -0.5
+"""Beyond this, training is another task than the validation, as with a large margin or heavy augmentation."""
 _ALONE = 1e6
 """The odds at which a mixture is its teacher."""
 _MAX_BATCHES = 32
@@ -76,7 +78,8 @@ class Need:
         first_step = step - max(_MIN_RECENT_STEPS, _RECENT_SHARE * step)
         trained = LabelLoss([sums for at, sums in self._recent if at >= first_step]).mean(self._ranks)
         gap = label_loss / max(trained, 1e-30) - 1
-        self.gap = gap if math.isfinite(gap) else self.gap
+        if math.isfinite(gap):
+            self.gap = gap if gap > _MIN_GAP else math.nan
         if gap > GAP:
             self.is_for_all = True
             self._recent.clear()

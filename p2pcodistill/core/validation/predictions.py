@@ -42,9 +42,13 @@ class LabelLoss:
     @staticmethod
     @torch.no_grad()
     def sums(outputs: Outputs, logits: Tensor, labels: Tensor) -> Tensor:
-        """The sum of a batch's losses and their number, without waiting for the device."""
+        """The sum of a batch's losses and their number, without waiting for the device. What mixed or smoothed classes add
+        to the loss of any model is left out."""
         count = outputs.count(logits, labels) if outputs.are_classes else (~labels.isnan()).sum().float()
-        return torch.stack([outputs.label_loss(logits, labels) * count, count])
+        total = outputs.label_loss(logits, labels) * count
+        if outputs.are_classes and labels.is_floating_point():
+            total = total - torch.special.entr(labels).sum()
+        return torch.stack([total, count])
 
     def add(self, outputs: Outputs, logits: Tensor, labels: Tensor) -> None:
         """Count a batch."""

@@ -158,6 +158,21 @@ def test_a_restart_changes_nothing(step: int) -> None:
     assert again.train(120).taught == [each for each in first.train(120).taught if each >= step] != []
 
 
+@pytest.mark.parametrize(
+    ("targets", "num_steps"),
+    [(1 - CLEAN, 210), (0.7 * F.one_hot(CLEAN) + 0.15, 50)],
+    ids=["another task", "smoothed"],
+)
+def test_targets_that_raise_the_training_loss_do_not_keep_teachers_out(
+    targets: Tensor, num_steps: int
+) -> None:
+    student = Student("function")
+    for _ in range(num_steps):
+        is_taught = student.site.loss(student.model(ROWS), ROWS, targets) > 0
+        student.site.step()
+    assert is_taught and student.site.context.fit.need.is_for_all == targets.is_floating_point()
+
+
 def test_a_stored_need_opens() -> None:
     student = Student("function", length=5000).train(25)
     fit = student.site.context.fit
