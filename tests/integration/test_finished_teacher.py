@@ -1,10 +1,17 @@
 """At real nodes, a site offers a finished model, and leaves once its student has that."""
 
+import asyncio
+import contextlib
 import csv
 import io
+import os
+import sys
 import tomllib
 from pathlib import Path
 
+from integration.conftest import free_ports
+
+from p2pcodistill.cli import commands as cli
 from p2pcodistill.simulation.reporting import report_runs
 
 COMMON = """
@@ -61,3 +68,39 @@ async def test_a_late_student_learns_from_a_teacher_that_ends_well(sites, monkey
     (line,) = csv.DictReader((tokyo.run_folder / "outgoing.csv").read_text().splitlines())
     assert (line["kind"], line["for"]) == ("frame of weights", "lima")
     assert "only taught" in (tokyo.run_folder / "report.html").read_text()
+
+
+async def test_a_job_that_teaches_gets_over_a_link_that_breaks_after_its_finish(sites):
+    _, tokyo = sites.make("lima", "tokyo")
+    (port,), key, writers = free_ports(1), sites.folder / "tokyo.job", []
+    tokyo.set(job={"listen": f"tcp://127.0.0.1:{port}"}, linger_s=0)
+    assert cli.main(["node", str(tokyo.file), "--job-key", str(key)]) == 0
+    (script := sites.folder / "tokyo.py").write_text(COMMON + TEACHER + "input()")
+
+    async def copy(reader, writer):
+        writers.append(writer)
+        with contextlib.closing(writer), contextlib.suppress(OSError):
+            while data := await reader.read(1 << 16):
+                writer.write(data)
+
+    async def forward(from_job, to_job):
+        from_node, to_node = await asyncio.open_connection("127.0.0.1", port)
+        await asyncio.gather(copy(from_job, to_node), copy(from_node, to_job))
+
+    await tokyo.start()
+    await tokyo.until("job-awaited")
+    async with await asyncio.start_server(forward, "127.0.0.1", 0) as link:
+        address = f"tcp://127.0.0.1:{link.sockets[0].getsockname()[1]}"
+        variables = os.environ | {"P2PCODISTILL_NODE": address, "P2PCODISTILL_JOB_KEY": str(key)}
+        job = await asyncio.create_subprocess_exec(
+            sys.executable, script, env=variables, stdin=asyncio.subprocess.PIPE
+        )
+        try:
+            await tokyo.until("result-fixed")
+            for writer in writers:
+                writer.close()
+            await tokyo.until("result-fixed", count=2)
+        finally:
+            await job.communicate(b"\n")
+        assert [job.returncode, await tokyo.wait()] == [0, 0], tokyo.log()
+    assert tokyo.all("frame-published")[-1]["incarnation"] == 2

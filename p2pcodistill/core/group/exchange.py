@@ -76,7 +76,7 @@ from p2pcodistill.core.runfolder import START_FILE
 from p2pcodistill.core.series.base import Series
 from p2pcodistill.core.series.teachers import TeacherFragments
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.training_events import AttemptBegun
+from p2pcodistill.core.telemetry.training_events import AttemptBegun, OnlyTeaches
 
 CONNECT_TIMEOUT_S = 30.0
 CLOSE_TIMEOUT_S = 10.0
@@ -415,6 +415,7 @@ class GroupExchange(RankExchange):
         """What the node has told the ranks."""
         self._pid = os.getpid()
         self._told_s = -math.inf
+        self._only_teaches = False
         self._has_finished, self._finish_recorded = False, threading.Event()
         self._terminated_path = (
             node.terminated_path if isinstance(node, LaunchSpec) and is_rank_zero else None
@@ -491,6 +492,11 @@ class GroupExchange(RankExchange):
         else:
             super().obey(order)
 
+    def report(self, event: Event) -> None:
+        """See `RankExchange`."""
+        self._only_teaches |= isinstance(event, OnlyTeaches)
+        super().report(event)
+
     def record_finish(self) -> None:
         """On rank 0: return once the node knows that the run has finished, unless it is away. This overtakes the last
         frames, which may take long."""
@@ -537,6 +543,8 @@ class GroupExchange(RankExchange):
         self.greet(welcome)
         if self._begun is not None:
             self.report(replace(self._begun, is_resumed=True))
+        if self._only_teaches:
+            self.report(OnlyTeaches())
         if self._has_finished:
             self._link.send(Finishing())
         if self._pace is not None:

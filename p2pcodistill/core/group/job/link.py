@@ -27,6 +27,7 @@ from p2pcodistill.core.group.job.key import Job
 from p2pcodistill.core.group.job.messages import (
     ALIVE_INTERVAL_S,
     PART_BYTES,
+    UNDELIVERED,
     Alive,
     Farewell,
     Leaving,
@@ -51,7 +52,6 @@ RETRY_S = 5.0
 """Between two attempts to attach again to a node that has refused."""
 MAX_WAITING_EVENTS = 100_000
 _NUM_PARTS_AHEAD = 8
-_UNDELIVERED = "has finished without handing over its last checkpoint: launch it again"
 
 
 class JobLink:
@@ -273,6 +273,6 @@ class JobLink:
         if leaving == Leaving("") and self._num_chains_due > 0 and self._newest_step != self._taken_step:
             # The node has come back after the sender had ended. It must not end as if its students had everything.
             note("the node has come back too late for the last checkpoint: launch this job again")
-            leaving = Leaving(_UNDELIVERED)
+            leaving = Leaving(UNDELIVERED)
         yield encode_job_message(leaving)
         yield from itertools.repeat(None)

@@ -2,7 +2,7 @@
 
 The node serves one job at a time, and waits for the next until one has finished. It starts and kills nothing. If it
 is killed after that, it finds a marker file at its next start, and waits only briefly: its scheduler may launch the job
-again.
+again. A job that is lost after its `finish` may only be out of reach, so the node waits as long for it, and for no other.
 """
 
 from __future__ import annotations
@@ -33,6 +33,7 @@ from p2pcodistill.core.group.job.messages import (
     JOB_LINK_VERSION,
     MAX_JOB_MESSAGE_BYTES,
     PART_BYTES,
+    UNDELIVERED,
     Alive,
     AnyMessage,
     Attach,
@@ -87,7 +88,8 @@ from p2pcodistill.core.transport.sockets import (
 from p2pcodistill.errors import LateFailureError, MalformedError, NoRoomError, OversizedError
 
 RELAUNCH_S = 120.0
-"""How long a node that was killed after its job had finished waits for another."""
+"""How long a node that was killed after its job had finished waits for another, and any node for a finished job that it has
+lost."""
 MAX_OUTBOX_FILES = 256
 _FLUSH_MS = 1000
 _MAX_QUOTED_CHARACTERS = 300
@@ -104,7 +106,6 @@ class _Job:
     stepped_s: float = field(default_factory=time.monotonic)
     stall_told_s: float = STALL_TOLD_S
     is_asked_to_stop: bool = False
-    has_finished: bool = False
 
     def __str__(self) -> str:
         return f"process {self.attach.pid} on {_quoted(self.attach.host)}"
@@ -131,7 +132,8 @@ class AttachedWorkers:
         self._next_jobs: list[_Job] = []  # they wait until the present one turns out to be alive, or gone
         self._num_launches = 0
         self._has_finished, self._late_failure = False, ""
-        self._waits_until_s = math.inf
+        self._finisher: _Job | None = None  # the job that is through its `finish`
+        self._waits_until_s, self._how_lost = math.inf, ""
         self._folders: dict[str, str] = {}  # of each teacher's frames: a job can read nothing else
         self._refusals = TokenBucket(1 / 60, burst=5)  # a job that was refused may try again for days
 
@@ -208,7 +210,7 @@ class AttachedWorkers:
             elif self._job is None and self._next_jobs and not self._has_finished:
                 await self._admit(self._next_jobs.pop())
             elif now_s >= self._waits_until_s:
-                self._finish()
+                self._finish(self._how_lost and f"{self._how_lost}, and has not come back")
 
     async def _look_after_job(self, now_s: float) -> None:
         if (job := self._job) is None:
@@ -246,12 +248,14 @@ class AttachedWorkers:
             )
             return
         if self._job is not None and self._job.attach.token == job.attach.token:
-            self._job.has_finished = False  # it says so again
             await self._lose("connects again")
         self._next_jobs.append(job)
 
     async def _admit(self, job: _Job) -> None:
         if not _tell(job.route, Alive()):  # it has not waited for so long
+            return
+        if self._finisher is not None and job.attach.token != self._finisher.attach.token:
+            self._turn_away(job, f"the run has finished, in {self._finisher}: no other job is taken")
             return
         self._waits_until_s = math.inf
         self._finished_marker.unlink(missing_ok=True)
@@ -267,17 +271,21 @@ class AttachedWorkers:
         self._job = _Job(job.route, job.attach)
 
     async def _lose(self, how: str) -> None:
-        job, self._job = self._job, None
-        await self._node.hear(Left())
-        if job is not None and job.has_finished:
-            self._has_finished, self._late_failure = True, f"the job {how}"
-            self._events.write(GroupExited(1, None, self._late_failure))
-        elif not self._stop.requested.is_set():
-            self._events.write(JobAwaited(self._address, f"the last one {how}"))
+        await self._let_go()
+        why = f"the last one {how}"
+        if self._finisher is not None:
+            self._waits_until_s, self._how_lost = time.monotonic() + RELAUNCH_S, how
+            why += f" after finish(), and has {RELAUNCH_S:g} s to come back"
+        if not self._stop.requested.is_set():
+            self._events.write(JobAwaited(self._address, why))
 
-    def _finish(self) -> None:
-        self._has_finished = True
-        self._events.write(GroupExited(exit_status=0, restart_in_s=None))
+    async def _let_go(self) -> None:
+        self._job = None
+        await self._node.hear(Left())
+
+    def _finish(self, how_failed: str = "") -> None:
+        self._has_finished, self._late_failure = True, how_failed and f"the job {how_failed}"
+        self._events.write(GroupExited(1 if how_failed else 0, None, self._late_failure))
 
     def _turn_away(self, job: _Job, why: str) -> None:
         _tell(job.route, TurnedAway(why))
@@ -311,7 +319,8 @@ class AttachedWorkers:
             ):
                 await self._node.hear(message)
             case Finishing():
-                job.has_finished = not self._stop.is_interrupting
+                if not self._stop.is_interrupting:
+                    self._finisher = job
                 await self._node.hear(message)
             case OutboxPart():
                 await self._keep(message)
@@ -321,10 +330,14 @@ class AttachedWorkers:
                 with contextlib.suppress(OSError):  # a full disk is no reason not to serve the students
                     await asyncio.to_thread(write_durably, self._finished_marker, b"")
                 _tell(job.route, Farewell())
-                self._job = None
-                await self._node.hear(Left())
+                await self._let_go()
                 self._finish()
+            case Leaving(how_failed) if self._finisher is not None and how_failed != UNDELIVERED:
+                _tell(job.route, Farewell())
+                await self._let_go()
+                self._finish(_quoted(how_failed))
             case Leaving(why_unfinished):
+                self._finisher = None
                 _tell(job.route, Farewell())
                 await self._lose(_quoted(why_unfinished))
             case _:

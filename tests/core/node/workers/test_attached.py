@@ -38,6 +38,7 @@ from p2pcodistill.core.group.job.key import Job, JobKey
 from p2pcodistill.core.group.job.link import JobLink
 from p2pcodistill.core.group.job.messages import (
     PART_BYTES,
+    UNDELIVERED,
     AnyMessage,
     Attach,
     Leaving,
@@ -269,6 +270,44 @@ async def test_a_job_that_fails_after_its_finish_is_the_last(berlin):
         await berlin.running
     assert len(berlin.all("job-awaited")) == 1
     await berlin.start()
+
+
+async def lose_finished_job(berlin: Berlin) -> Attach:
+    connection = await berlin.connect(attach := attach_message(1))
+    assert connection.offer(encode_job_message(Finishing()))
+    await until(lambda: berlin.heard)
+    connection.close()
+    await until(lambda: Left() in berlin.heard)
+    return attach
+
+
+async def test_a_job_that_loses_its_link_after_its_finish_may_come_back_and_no_other(berlin):
+    attach = await lose_finished_job(berlin)
+    assert not berlin.all("group-exited")
+    with pytest.raises(GroupError, match="the run has finished"):
+        await berlin.attach()
+    connection = await berlin.connect(attach)
+    for message in (OutboxPart("step-5.frame", 0, b"last"), Leaving("")):
+        assert connection.offer(encode_job_message(message))
+    assert await berlin.running is True
+    assert (berlin.paths.outbox / "step-5.frame").read_bytes() == b"last"
+
+
+async def test_a_job_that_stays_away_after_its_finish_has_failed(berlin, monkeypatch):
+    monkeypatch.setattr("p2pcodistill.core.node.workers.attached.RELAUNCH_S", 0.0)
+    await lose_finished_job(berlin)
+    with pytest.raises(GroupError, match="has gone without a word, and has not come back"):
+        await berlin.running
+    await berlin.start()
+
+
+async def test_a_job_that_was_too_late_with_its_last_checkpoint_may_be_launched_again(berlin):
+    link = await berlin.attach()
+    link.send(Finishing())
+    await until(lambda: FinishRecorded() in berlin.told)
+    await asyncio.to_thread(link.close, GENEROUS_S, UNDELIVERED)
+    await berlin.attach()
+    assert berlin.num_launches == 2 and not berlin.all("group-exited")
 
 
 async def test_a_job_whose_machine_has_died_is_replaced_by_one_that_waits(berlin, monkeypatch):
