@@ -200,7 +200,8 @@ class CoreConfig(StrictModel):
     it if a proxy or a firewall limits connections."""
     linger_s: NonNegativeFloat = 600.0
     """How long a finished site keeps serving its last checkpoint to students that are still training, counted from the last
-    chunk that any of them received. A site that only teaches has no such limit, unless it sets this key."""
+    chunk that any of them received. Unless it sets this key, a site that only teaches waits without a limit for
+    students that it has never served."""
     metrics_port: Annotated[int, Field(ge=0, le=65535)] | None = None
     """Port that answers HTTP requests for a page of all members (`/`), `/metrics` (Prometheus) and `/ready`; none: there
     is none."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import time
 from collections.abc import Callable, Collection, Hashable
 from typing import Protocol
@@ -42,6 +43,11 @@ async def linger(
     await _wait_until(lambda: neighbours.students_finished, moved, progress.deadline_s)
     deadline_s = min(progress.deadline_s(), time.monotonic() + TELL_TIMEOUT_S)
     await _wait_until(lambda: neighbours.teachers_told, moved, lambda: deadline_s)
+
+
+async def wait_without_limit(condition: Callable[[], bool], moved: asyncio.Event) -> None:
+    """Return when the `condition` holds."""
+    await _wait_until(condition, moved, lambda: math.inf)
 
 
 async def wait_until_delivered(

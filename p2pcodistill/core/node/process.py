@@ -17,7 +17,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
-import math
 import os
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
@@ -43,7 +42,7 @@ from p2pcodistill.core.group.link_messages import (
     Welcome,
 )
 from p2pcodistill.core.node.http_server import MetricsServer, open_metrics
-from p2pcodistill.core.node.linger import linger, wait_until_delivered
+from p2pcodistill.core.node.linger import linger, wait_until_delivered, wait_without_limit
 from p2pcodistill.core.node.membership.former_keys import FormerKeys
 from p2pcodistill.core.node.membership.trust import Trust
 from p2pcodistill.core.node.plan import CorePlan
@@ -418,9 +417,12 @@ class Node(Generic[ConfigT, StateT]):
             delivered = functools.partial(site.uploads.delivered, self._config.name)
             if self.state.connected_peers or self.state.step != self.served_step:
                 # A site that only teaches is there for nothing else, and its students may start much later.
-                is_patient = self.state.only_teaches and "linger_s" not in self._config.model_fields_set
-                linger_s = math.inf if is_patient else self._config.linger_s
-                lingering = linger(site.gossip, site.moved, linger_s=linger_s, delivered=delivered)
+                if "linger_s" not in self._config.model_fields_set:
+                    waiting = wait_without_limit(lambda: not self.state.awaited_students, site.moved)
+                    await _until(self._stop.requested, waiting)
+                lingering = linger(
+                    site.gossip, site.moved, linger_s=self._config.linger_s, delivered=delivered
+                )
                 await _until(self._stop.requested, lingering)
                 await self._deliver()
         elif self._stop.is_pressed and shows_finish(self.state):  # the script was past its training

@@ -315,8 +315,8 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return f"publishes what its teachers predict, until they have finished: {', '.join(progress.teachers)}"
         case OnlyTeaches():
             return "only teaches, since its script has called finish() before any step"
-        case StudentsAwaited(students=[_, *_]):
-            return f"stays until its model has reached {', '.join(map(named, event.students))}"
+        case StudentsAwaited() if progress.awaited_students:
+            return f"stays until its model has reached {', '.join(map(named, progress.awaited_students))}"
         case LengthChosen():
             return event.in_words
         case SumAwaited() | SumTaken():

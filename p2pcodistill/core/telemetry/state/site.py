@@ -193,7 +193,9 @@ class CoreState:
     only_teaches: bool = False
     """Whether they train nothing, and offer a finished model."""
     awaited_students: tuple[str, ...] = ()
-    """Those that have yet to fetch that model."""
+    """Those that have yet to fetch that model, and may depend on it."""
+    served_students: set[str] = field(default_factory=set)
+    """Those that have had it or finished, in any launch, or beside which the site has trained. They may be gone for good."""
     counts_steps: bool = False
     """Whether the codistiller tells the steps and the speed of a script."""
     has_checkpoints: bool = False
@@ -422,6 +424,8 @@ class CoreState:
             case JobAwaited():
                 self.state, self.awaited, self.has_finished = "no job", event, False
             case GroupStarted():
+                if self.step and not self.only_teaches:
+                    self.served_students.update(self.students)
                 self.state = "starting"
                 self.has_finished = self.only_evaluates = self.is_refused = self.is_interrupted = False
                 self.ended_ahead, self._unpublished_step, self.is_fixed = None, 0, False
@@ -434,7 +438,10 @@ class CoreState:
             case OnlyTeaches():
                 self.only_teaches = True
             case StudentsAwaited():
-                self.awaited_students = tuple(event.students)
+                self.served_students |= {*self.students} - {*event.students}
+                self.awaited_students = tuple(
+                    name for name in event.students if name not in self.served_students
+                )
             case StateKept() | TrainingCheckpointed():
                 self.has_checkpoints = True
             case TrainingRefused():
@@ -455,7 +462,7 @@ class CoreState:
                     self.state = "failed"
                 elif self.state != "stopping" or self.is_fixed:
                     self.has_finished = True
-                    if self.state in ("training", "evaluating", "averaging") and self.neighbours:
+                    if self.state in ("training", "evaluating", "averaging", "no job") and self.neighbours:
                         self.state = "serving"  # a script that logs nothing does not tell its end
             case EvaluatingStarted():
                 self.state, self.only_evaluates = "evaluating", True
