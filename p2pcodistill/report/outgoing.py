@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import codecs
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -9,6 +10,7 @@ from enum import StrEnum
 from pathlib import Path
 
 from p2pcodistill.assembly.events import from_record
+from p2pcodistill.core.files.foreign import require_room
 from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.core.telemetry.node_events import (
     FramePublished,
@@ -26,6 +28,7 @@ from p2pcodistill.federated.sums.events import PartPublished, SumTaken
 from p2pcodistill.training.data.writing import write_table
 
 OUTGOING_FILE = "outgoing.csv"
+_HEADINGS = b"time,kind,name,rows,bytes,for,summed with"
 MAX_SHOWN = 200
 """A page lists this many of the newest items; the file has all."""
 _EVENTS = frozenset(
@@ -125,6 +128,15 @@ class Outgoing:
         """Write all items as a table. There has to be one."""
         rows = [item.cells for item in self.items]
         write_table(path, [{heading: [row[heading] for row in rows] for heading in rows[0]}])
+
+
+def require_room_for_record(folder: Path) -> None:
+    """Raise RunFolderError if what `folder` has under the record's name is no earlier record."""
+    if (path := folder / OUTGOING_FILE).is_file():
+        with path.open("rb") as file:
+            if file.readline(2 * len(_HEADINGS)).removeprefix(codecs.BOM_UTF8).rstrip() == _HEADINGS:
+                return
+    require_room(folder, [OUTGOING_FILE])
 
 
 def items_of(records: Iterable[Record]) -> Iterator[Item]:

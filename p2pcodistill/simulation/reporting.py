@@ -11,7 +11,7 @@ from p2pcodistill.consortium.study.runs import is_study, read_study
 from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.runfolder import EVENTS_FILE
 from p2pcodistill.errors import ConfigError, RunFolderError
-from p2pcodistill.report.outgoing import Outgoing
+from p2pcodistill.report.outgoing import Outgoing, require_room_for_record
 from p2pcodistill.report.recorded import RecordedRun
 from p2pcodistill.report.results import require_room_for_report, tell
 from p2pcodistill.report.site_run import (
@@ -115,6 +115,7 @@ def _report_one(
                 f"{folder} is the run of a single site, which has no baseline: leave out --baseline"
             )
         require_room_for_report(out)  # a script may save its own figures in the run folder
+        require_room_for_record(out)
         try:
             run = read_site_run(folder, name or folder.resolve().name)
         except NoResultError:  # what has left the site is on record all the same

@@ -117,6 +117,17 @@ def test_the_stored_log_of_a_teacher_whose_student_never_came_is_read():
     assert "may not have reached lima" in ending.shortfalls[0] and not ending.is_fault
 
 
+def test_a_report_replaces_an_earlier_record_but_no_file_of_the_users(tmp_path):
+    folder, out = shutil.copytree(STORED_RUN, tmp_path / "run"), tmp_path / "out"
+    for _ in range(2):
+        report_runs([str(folder)], out=out, stream=io.StringIO())
+    for place in (out, tmp_path):  # beside an earlier report, and alone
+        (own := place / OUTGOING_FILE).write_text("time,calls\n")
+        with pytest.raises(RunFolderError, match=r"outgoing\.csv would be replaced"):
+            report_runs([str(folder)], out=place, stream=io.StringIO())
+        assert own.read_text() == "time,calls\n"
+
+
 def test_a_stored_record_is_read():
     part, frame = Outgoing.read(Path(__file__).with_name("stored-outgoing.jsonl")).items
     assert (part.kind, part.title, part.num_rows, part.recipients) == (Kind.PART, "mean #0", 60, (*OTHERS,))
