@@ -17,6 +17,7 @@ _PIECE_BYTES = 1 << 20
 _MAX_READ_BYTES = 1 << 28
 """Of each entry. The tables in a folder share them."""
 _MAX_TABLES = 1000
+"""In a folder with more, they count like other files."""
 _IN_LINES = frozenset({".csv", ".tsv", ".tab", ".txt", ".jsonl", ".ndjson", ".conll"})
 """Such a file grows at its end."""
 
@@ -45,8 +46,9 @@ class Inventory:
                 chosen = {*choose([*files.values()])}
                 files = {name: path for name, path in files.items() if path in chosen}
             tables = [name for name, path in files.items() if path == entry or _has_rows(path)]
+            self._paths |= {name: files[name] for name in tables}
             for name in tables if len(tables) <= _MAX_TABLES else ():
-                self._paths[name] = path = files.pop(name)
+                path = files.pop(name)
                 size = _size(path)
                 num_bytes = min(size, _MAX_READ_BYTES // len(tables))
                 self._read[name] = size, num_bytes, _digest(path, num_bytes)
@@ -61,11 +63,12 @@ class Inventory:
     def compare(self, saved: Mapping[str, Any]) -> Literal["same", "grown", "changed"]:
         """With the data that had this `state_dict`. A file without lines has grown if there are more examples."""
         marks = saved["marks"].numpy()
-        if not (np.isin(marks, self._marks).all() and saved["read"].keys() <= self._read.keys()):
+        if not (np.isin(marks, self._marks).all() and saved["read"].keys() <= self._paths.keys()):
             return "changed"
         is_same = len(marks) == len(self._marks) and len(saved["read"]) == len(self._read)
         for name, (size, num_bytes, digest) in saved["read"].items():
-            path, (size_now, num_bytes_now, digest_now) = self._paths[name], self._read[name]
+            path = self._paths[name]
+            size_now, num_bytes_now, digest_now = self._read.get(name) or (_size(path), None, None)
             begins_alike = digest == (digest_now if num_bytes == num_bytes_now else _digest(path, num_bytes))
             has_more = path.suffix.lower() not in _IN_LINES and self._num_examples > saved["num_examples"]
             if not (has_more or (begins_alike and size_now >= size)):

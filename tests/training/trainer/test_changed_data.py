@@ -121,6 +121,20 @@ def test_only_the_files_count_that_a_task_reads(tmp_path: Path, task: str, name:
     assert inventory().compare(saved) == "changed"
 
 
+@pytest.mark.parametrize(
+    ("version", "change"),
+    [(ROWS, "grown"), (VERSIONS["grown"], "grown"), (ROWS.replace(",1", ",0"), "changed")],
+)
+def test_a_folder_may_grow_past_the_tables_that_are_read(tmp_path: Path, version: str, change: str) -> None:
+    inventory = partial(Inventory, [tmp_path], 1, tmp_path / "run")
+    for number in range(1000):
+        (tmp_path / f"{number}.csv").write_text(ROWS)
+    saved = inventory().state_dict()
+    (tmp_path / "1000.csv").write_text(ROWS), (tmp_path / "7.csv").write_text(version)
+    assert inventory().compare(saved) == change
+    assert inventory().compare(inventory().state_dict()) == "same"
+
+
 def test_a_packed_table_in_a_folder_may_grow(tmp_path: Path) -> None:
     (file := tmp_path / "rows.csv.gz").write_bytes(gzip.compress(ROWS.encode()))
     saved = Inventory([tmp_path], 60, tmp_path / "run").state_dict()
