@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import dataclasses
+import os
 from pathlib import Path
 from typing import Any
 
@@ -112,6 +113,20 @@ class Member:
     @property
     def warnings(self) -> list[str]:
         return [event.why for event in self.events if isinstance(event, WorkerWarned)]
+
+
+def test_a_job_that_may_not_write_to_its_nodes_checkpoints_uses_its_own_folder(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (nodes := tmp_path / "node").mkdir()
+    access = os.access  # root may write anywhere
+    monkeypatch.setattr(os, "access", lambda path, mode: access(path, mode) and path != nodes)
+    monkeypatch.setenv("P2PCODISTILL_RUN_FOLDER", str(tmp_path / "job"))
+    berlin = Member("berlin", MemoryBoard(), nodes)
+    berlin.train(4)
+    berlin.codistiller.finish()
+    assert any("under one account" in warning for warning in berlin.warnings)
+    assert any((tmp_path / "job/checkpoints").iterdir()) and not any(nodes.iterdir())
 
 
 def test_no_frame_or_checkpoint_has_local_tensors_and_nothing_writes_them(tmp_path: Path) -> None:

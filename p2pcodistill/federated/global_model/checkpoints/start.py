@@ -88,14 +88,16 @@ class RunStart:
 def _open_store(
     folder: Path | None, config: GlobalModelConfig, ranks: Ranks, warn: Warner
 ) -> CheckpointStore | None:
-    """On all ranks: the store in the node's `folder`. A job that does not see it uses its own run folder, if it has one.
+    """On all ranks: the store in the node's `folder`. A job that cannot use it takes its own run folder, if it has one.
 
     Raises ConfigError if the run's start cannot reach the ranks.
     """
-    if folder is not None and ranks.min_max(int(folder.is_dir()))[0]:
+    rights = os.R_OK | os.W_OK | os.X_OK  # a job may run under another account
+    if folder is not None and ranks.min_max(int(os.access(folder, rights) and folder.is_dir()))[0]:
         return CheckpointStore(folder)
     advice = (
-        f"not all ranks see the node's folder {folder}: put that on a disk which the node and the job share"
+        f"not all ranks see the node's folder {folder}: put that on a disk which the node and the job share, and run "
+        "both under one account"
     )
     own = os.environ.get(RUN_FOLDER_VARIABLE) if folder is not None else None
     if config.initial_weights_from or (config.checkpoint and not own):
