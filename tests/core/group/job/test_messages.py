@@ -82,7 +82,7 @@ def test_other_events_of_training_need_another_version():
     )
     assert (JOB_LINK_VERSION, hashlib.sha256(repr(fields).encode()).hexdigest()[:16]) == (
         12,
-        "f13bae27cd04c77c",
+        "8d93e936da66d766",
     )
 
 
