@@ -20,6 +20,7 @@ import peft
 import pytest
 import torch
 from core.codistill.scripted import EACH_STEP
+from helpers.tiny_models import save_causal_model
 from torch import nn
 from transformers import AutoModelForSequenceClassification
 
@@ -189,6 +190,22 @@ def test_two_sites_end_without_a_warning(name: str, way: str, tmp_path: Path, sc
         assert len(scales) >= 20 and statistics.median(scales) > 0.5, "it has been taught"
 
 
+def test_a_folder_of_transformers_is_offered_as_it_is(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    board, declared = MemoryBoard(), {}
+
+    def join(model: nn.Module, **options: Any) -> Codistiller:
+        declared.update(options)
+        return make_codistiller(model, EACH_STEP, exchange=board.exchange("tokyo", []), teachers=[])
+
+    monkeypatch.setattr("p2pcodistill.join", join)
+    monkeypatch.setattr(sys, "argv", ["finished_teacher", str(save_causal_model(tmp_path / "model"))])
+    names = runpy.run_path(str(EXAMPLES / "finished_teacher.py"))
+    assert "tokyo" in board.newest and names["model"].can_generate()
+    assert declared["classes"] is None and 1 < len(declared["vocabulary"]) <= names["config"].vocab_size
+
+
 def test_the_table_that_the_example_on_branches_shows_is_the_one_that_it_prints(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
@@ -248,7 +265,16 @@ def test_a_script_in_the_style_of_nanogpt_trains_until_the_sites_budget_is_spent
 RUN_BY = {
     "test_examples.py": [
         *LOADED,
-        *("architectures", "branches", "docstrings", "fedprox", "global_model", "minimal", "nanogpt"),
+        *(
+            "architectures",
+            "branches",
+            "docstrings",
+            "fedprox",
+            "finished_teacher",
+            "global_model",
+            "minimal",
+            "nanogpt",
+        ),
         *("own_heads", "restarts", "segmentation", "shared_examples"),
     ],
     "test_docs.py": ["evaluator", "next_token"],
@@ -271,7 +297,8 @@ def test_every_example_is_run_by_a_test_that_allows_no_warning() -> None:
         code = Path(__file__).parent.joinpath(file).read_text().partition("\nRUN_BY = ")[0]
         assert [name for name in names if name not in code] == [], file
         assert re.search(
-            r'warns_of_nothing|not site.all\("worker-warned|"Warning:" not in|run.stderr\) == \[\]', code
+            r'warns_of_nothing|not site.all\("worker-warned|"Warning:" not in|run.stderr\) == \[\]',
+            code,
         ), file
 
 

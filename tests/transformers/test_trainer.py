@@ -547,6 +547,8 @@ def train_once(
 @pytest.mark.parametrize("smoothing", [0.0, 0.1])
 def test_an_update_in_parts_is_the_same_as_at_once(site: Site, tmp_path: Path, smoothing: float) -> None:
     """Although texts have different numbers of labels."""
+    if smoothing:  # a fitted weight follows the smoothed gradient of each part
+        site.config = KL.model_copy(update={"weight": 1.0})
     site.teach(varied(llama, seed=1))
     rows = texts(second_half)
     at_once = train_once(site, tmp_path, llama, rows, label_smoothing_factor=smoothing)
@@ -889,6 +891,7 @@ def test_the_weights_are_fitted_on_the_evaluation_set(
 
 
 @pytest.mark.parametrize(("rare_weight", "weight"), [(1.0, 2.0), (20.0, 0.0)])
+@pytest.mark.usefixtures("any_confidence")
 def test_the_loss_of_a_subclass_decides(
     rare_weight: float, weight: float, site: Site, tmp_path: Path
 ) -> None:

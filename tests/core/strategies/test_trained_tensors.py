@@ -355,7 +355,9 @@ def test_networks_that_take_turns_are_both_averaged(
                 moved[name] += step >= known_step and not before[name].equal(
                     site.model.get_submodule(name).weight
                 )
-    assert moved["backbone"] == moved["head"] > 5
+    assert moved["backbone"] == moved["head"] > 3, (
+        "an update that no hook sees puts the neighbour on probation"
+    )
 
 
 def test_a_network_that_rests_in_the_last_update_is_in_the_final_mean() -> None:

@@ -38,7 +38,8 @@ def check(task: TaskConfig) -> None:
 
 def test_one_patient_cannot_multiply_the_numbers_of_the_others_by_a_thousand(tmp_path: Path) -> None:
     def first_fever(task: TableConfig) -> float:
-        task = task.model_copy(update={"held_out": task.data})
+        other = task_of(tmp_path / "other.csv", THOUSANDS.replace("a;1.234", "c;37"))
+        task = task.model_copy(update={"held_out": other.data})
         return float(load_site_rows(task, find_features(task)).rows.numbers_ND[0, 0])
 
     without = task_of(tmp_path / "without.csv", THOUSANDS)

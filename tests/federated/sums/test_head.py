@@ -323,7 +323,11 @@ def test_a_class_of_a_few_people_is_only_added_to_the_class_counts_as_a_few(tmp_
     rows += [{"age": index, "patient": 99, "label": "z"} for index in range(9)]
     data = [str(write_rows(tmp_path / "visits.jsonl", rows))]
     task = {"name": "table", "label_column": "label", "classes": [*"xyzw"], "group_column": "patient"}
-    spec = spec_with_sums(task | {"data": data, "held_out": data, "hidden_sizes": [4]}, tmp_path / "run", 1)
+    others = [row | {"patient": 100 + index} for index, row in enumerate(rows[:10])]
+    held_out = [str(write_rows(tmp_path / "others.jsonl", [row | {"age": 50} for row in others]))]
+    spec = spec_with_sums(
+        task | {"data": data, "held_out": held_out, "hidden_sizes": [4]}, tmp_path / "run", 1
+    )
     assert counts_to_add(Learner(spec, torch.device("cpu"))) == [20, 20, 2.5, 0]
 
 
