@@ -70,7 +70,7 @@ class WriteAndTest(Conclusion):
 
     def write(self, step: int, *, has_changed: bool, is_partial: bool) -> bool:
         """See `Conclusion`. A built-in task has written its model already."""
-        if self._kept.step != step and not self.only_tests:
+        if self._kept.step != step and not (self.only_tests or self._kept.spares_trained(step)):
             with awaiting_rank_zero(self._context.ranks):
                 self._kept.save(
                     step, has_changed=has_changed, is_global=self._global is not None and not is_partial

@@ -88,6 +88,17 @@ class KeptModel:
                 return header.steps == {spec.site: step} and self.attempt.has_made(header.attempt)
         return False
 
+    def spares_trained(self, step: int) -> bool:
+        """On every rank: whether the file stays, since it is the result of a training, and this launch has made no step."""
+        if step or (spec := self._spec) is None:
+            return False
+        path, is_trained = spec.run_folder / KEPT_MODEL_FILE, False
+        with contextlib.suppress(OSError, MalformedError):
+            is_trained = weights.WeightsFile(path).header.steps.get(spec.site, 0) > 0
+        if is_spared := bool(self._context.ranks.broadcast_object(is_trained)):
+            self.step, self.path = step, None if self._context.ranks.rank else path
+        return is_spared
+
     def restore(self, step: int, *, has_updated: bool) -> bool:
         """On every rank: load the result of a finished run, unless this launch `has_updated` the model in another way.
         Another ending would take another mean."""

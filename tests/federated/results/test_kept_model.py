@@ -63,6 +63,14 @@ def test_the_file_says_what_it_is_and_holds_what_has_changed(tmp_path):
     assert [*tmp_path.iterdir()] == [tmp_path / FILE]
 
 
+def test_a_script_that_skips_its_training_leaves_the_result_as_it_is(tmp_path):
+    Site(tmp_path).finish()
+    assert weights.WeightsFile(tmp_path / FILE).header.steps == {"a": 0}
+    Site(tmp_path).train().finish()
+    assert not Site(tmp_path).finish().said(ModelNotSaved)
+    assert (load_weights(build(), tmp_path).head.weight == 2).all()
+
+
 def test_a_stored_file_loads_into_a_cast_and_compiled_model():
     model = build().bfloat16().eval()
     model["head"] = torch.compile(model.head, backend="eager")
