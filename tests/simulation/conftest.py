@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager
 from pathlib import Path
-from typing import TextIO
+from typing import IO, Any
 from unittest import mock
 
 import pytest
@@ -20,11 +20,11 @@ def unrendered() -> Iterator[None]:
     """Figures are only rendered for tests that look at them, because each takes a third of a second, half of it to find room
     for every label."""
 
-    def save(_figure: Figure, target: Path | TextIO, **_options: object) -> None:
+    def save(_figure: Figure, target: Path | IO[Any], **options: object) -> None:
         if isinstance(target, Path):
             target.write_bytes(b"")
         else:
-            target.write("<svg></svg>")
+            target.write(b"" if options["format"] == "png" else "<svg></svg>")
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Figure, "savefig", save)
