@@ -43,7 +43,7 @@ _KEYS_OF_FLAGS: dict[str, tuple[str, ...]] = {
     **{name: ("group", key) for name, key in GROUP_KEYS.items() if name != "arguments"},
 }
 _COULD_AVERAGE = (
-    "This site learns from its neighbours' predictions alone. Sites with the same architecture often gain more if all "
+    "This site learns from its neighbours' predictions only. Sites with the same architecture often gain more if all "
     "pass --average, or train a global model; codistillation.averaging_share = 0 hides this line."
 )
 _EPILOG = """\

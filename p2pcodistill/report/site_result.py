@@ -30,13 +30,16 @@ def figure_lines(state: SiteState, file: str) -> Iterator[str]:
         yield from (f"{site} {told}." for told in state_in_words(state.global_model, site))
     if has_declined_all(state):
         teachers, why = state.learning.teachers.values(), "no teacher has helped on its data"
+        how = "as if"
         if any(teacher.idle for teacher in teachers):
             why = "it has taken no mean with a neighbour"
+        elif any(map(state.learning.num_taught_steps, teachers)):
+            how, why = "almost as if", f"its teachers were hardly of use; {_OTHER_WAYS}"
         elif any(teacher.is_needless for teacher in teachers):
             why = f"it did not overfit and no teacher was clearly better, so none had to teach; {_OTHER_WAYS}"
         elif any(teacher.is_waiting for teacher in teachers):
             why = f"teachers wait until step 200, or until its validation loss rises; {_OTHER_WAYS}"
-        yield f"{site} has trained as if alone: {why}."
+        yield f"{site} has trained {how} alone: {why}."
     if (kept := state.kept_neighbour) is not None:
         why = ""
         if kept.loss is not None and kept.student_loss is not None:

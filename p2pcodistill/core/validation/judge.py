@@ -38,7 +38,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.validation.ensemble import Ensemble, changes_outputs
 from p2pcodistill.core.validation.ensemble import UnusableError as UnusableError
 from p2pcodistill.core.validation.label_shift import LabelShift
-from p2pcodistill.core.validation.metric_mode import Directions
+from p2pcodistill.core.validation.metric_mode import SAME_FIGURE, Directions
 from p2pcodistill.core.validation.predictions import ROUNDING, Predictions, mean_of_ranks
 from p2pcodistill.core.validation.replay import Replay, ReplayCheck
 from p2pcodistill.core.validation.shown_batches import ShownBatches
@@ -457,6 +457,8 @@ class Judge:
             if not (self._has_mixed or is_trial):  # an untrained student is no better than its opposite
                 ensemble.require_dependence(own)
                 self._has_mixed = True
+        if not is_trial and math.isclose(own, ensemble.label_loss, rel_tol=SAME_FIGURE):
+            self.directions.of_function.note_default_loss()
         loss_of = self._falling_back()(lambda odds: ensemble.loss(odds) if odds else own)
         sharper_loss = self._falling_back()(lambda: ensemble.loss({}, change=sharper))
         return Mixtures(loss_of, "own validation", ensemble.label_loss, sharper_loss)

@@ -55,6 +55,11 @@ class Direction:
         elif own <= MAX_SCORE:  # or else the model has diverged
             self.is_loss = False
 
+    def note_default_loss(self) -> None:
+        """The function's figure is the default loss, so the passes of further checks can be spared."""
+        if self.is_loss:
+            self.is_certain = True
+
     def note(self, figure: float) -> float:
         """Remember that the function has given this `figure`, and return it."""
         self._given.append(figure)

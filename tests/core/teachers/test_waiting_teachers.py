@@ -146,9 +146,16 @@ def test_a_ruined_teacher_is_reported_although_it_waits() -> None:
     assert student.train(60).state().learning.of("b").is_ruined and not student.taught
 
 
+def test_a_site_that_was_taught_for_a_few_steps_does_not_say_that_none_had_to_teach() -> None:
+    student = Student("function", skill=BETTER).train(25)
+    student.publish(EQUAL, 700)
+    (line,) = (line for line in figure_lines(student.train(1200).state(), "FILE") if "alone" in line)
+    assert student.taught and "almost as if alone" in line
+
+
 def test_a_long_wait_takes_few_validations() -> None:
     student = Student("function", length=2000).train(2000)
-    assert not student.taught and student.num_calls < 22
+    assert not student.taught and student.num_calls < 20
 
 
 @pytest.mark.parametrize("step", [55, 110])
