@@ -197,7 +197,6 @@ def _node(options: argparse.Namespace) -> int:
         from p2pcodistill.assembly.config import run_folder_of
         from p2pcodistill.cli.describe import describing, print_table_one, require_describable
         from p2pcodistill.cli.models.evaluate_together import evaluating, print_evaluation, require_evaluable
-        from p2pcodistill.cli.node_result import lacks_result
         from p2pcodistill.core.node import Node
         from p2pcodistill.core.node.process import RESTARTING
         from p2pcodistill.core.node.workers.program import require_program
@@ -243,9 +242,7 @@ def _node(options: argparse.Namespace) -> int:
             )
             status = asyncio.run(baseline.conclude())
             _show_result(options, config, base_folder)
-            return status or (
-                ConfigError.exit_status if lacks_result(config, run_folder_of(config, base_folder)) else 0
-            )
+            return status or _status_of_result(config, run_folder_of(config, base_folder))
 
     tells_gain = baseline is not None and config.cards is not None and "gain" in config.cards.fields
     started_in = Path.cwd() if tells_gain else Path()  # the lone run changes the folder while the node runs
@@ -308,7 +305,7 @@ def _node(options: argparse.Namespace) -> int:
         if baseline is not None and not status:
             status = await baseline.conclude()
         _show_result(options, config, started_in / base_folder)
-        return status or (ConfigError.exit_status if lacks_result(config, node.run_folder) else 0)
+        return status or _status_of_result(config, node.run_folder)
 
     with (
         describing(options.describe),
@@ -316,6 +313,12 @@ def _node(options: argparse.Namespace) -> int:
         baseline.comparing() if baseline else contextlib.nullcontext(),
     ):
         return asyncio.run(run())
+
+
+def _status_of_result(config: NodeConfig, run_folder: Path) -> int:
+    from p2pcodistill.cli.node_result import lacks_result
+
+    return ConfigError.exit_status if lacks_result(config, run_folder) else 0
 
 
 def _show_result(options: argparse.Namespace, config: NodeConfig, base_folder: Path) -> None:
