@@ -84,7 +84,7 @@ class Walker:
         self.model = make_model(*run.shapes.get(name, ()))
         self.codistiller = join(self.model)
         if run.trusts_stored:
-            self.codistiller.context.link._attempt.trust(run.nodes)
+            self.codistiller.context.link.attempt.trust(run.nodes)
         self._generator = torch.Generator().manual_seed(ord(name) + 1000 * len(run.launches))
         run.launches.append(name)
         self._launch = run.launches.count(name)
