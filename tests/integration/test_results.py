@@ -83,7 +83,8 @@ async def test_the_file_has_the_reported_figures(sites, loop, way, habits):
             give_script(site, SCRIPT, "train", loop, site.name, sites.folder / site.name, *habits)
     statuses = await run(made, *WAYS[way], *["--cross-site"] * (loop != "task"))
     has_failed = "divergence" in habits and "has not recovered" in (sites.folder / "berlin.log").read_text()
-    assert statuses == [2 if has_failed else 0, 0], "\n".join(site.log() for site in made)
+    lacks_result = not (berlin.run_folder / "kept-model.safetensors").exists() and "divergence" in habits
+    assert statuses == [2 if has_failed or lacks_result else 0, 0], "\n".join(site.log() for site in made)
 
     for site in made:
         found = json.loads(await last_line_of(SCRIPT, "score", loop, site.name, site.run_folder, *habits))

@@ -19,10 +19,10 @@ _EVENTS = ("training-started", "regression-fitted", "worker-warned", "evaluated"
 
 @pytest.fixture(scope="module")
 def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """Berlin's run folder. Lima has the age in months, and a ward's name is markup."""
+    """Berlin's run folder. A column repeats the age in months, and a ward's name is markup."""
     root, frame = tmp_path_factory.mktemp("fitted"), patients({"berlin": 300, "lima": 100})
-    frame.loc[frame["site"] == "lima", "age"] *= 12
-    events = fit(root, frame.replace({"east": "<b>east"}), LOGISTIC)
+    frame["age_months"], task = 12 * frame["age"], LOGISTIC | {"features": ["age", "age_months", "ward"]}
+    events = fit(root, frame.replace({"east": "<b>east"}), task)
     records = [to_record(event) for name in _EVENTS for site, event in events[name] if site == "berlin"]
     (root / "berlin/events.jsonl").write_text("".join(f"{json.dumps(record)}\n" for record in records))
     shutil.copy(Path(__file__).with_name("stored-run") / "config.json", root / "berlin")

@@ -23,17 +23,18 @@ class Attempt:
         self._last: LastAttempt | None = self._exchange.last_attempt if self._exchange else None
         self.number: int = self._exchange.attempt if self._exchange else 0
         """0 if it is not known."""
-        self._is_resumed = False
+        self.is_resumed = False
+        """The same on every rank."""
         self.trust(())
 
     def begin(self) -> None:
         """The site trains, or has a right to its earlier training. Only the first call counts."""
         if self._exchange is not None:
-            self._exchange.begin_attempt(self.number, is_resumed=self._is_resumed)
+            self._exchange.begin_attempt(self.number, is_resumed=self.is_resumed)
 
     def resume_last(self) -> None:
         """Go on with the last attempt, whose training is kept outside of training checkpoints."""
-        self.number, self._is_resumed = self._last.number if self._last else 0, True
+        self.number, self.is_resumed = self._last.number if self._last else 0, True
 
     def state_dict(self, loaded: Collection[str]) -> dict[str, Any]:
         """For a training checkpoint of a student that has `loaded` these teachers."""
@@ -41,7 +42,7 @@ class Attempt:
 
     def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
         """Resume within the same run. Checkpoints from before 0.11.0 have no `state`."""
-        self.number, self._is_resumed = state["number"] if state else 0, True
+        self.number, self.is_resumed = state["number"] if state else 0, True
         self.trust(state["trusted"] if state else self._teachers)
 
     # --- the training of other sites ---------------------------------------------------------------------------------
@@ -62,14 +63,14 @@ class Attempt:
         """Whether an earlier launch of this attempt is the one with this `number`; by default, the last that has trained."""
         if number is None:
             number = self._last.number if self._last else 0
-        return self._is_resumed and (number == self.number or not (number and self.number))
+        return self.is_resumed and (number == self.number or not (number and self.number))
 
     @property
     def repeats_last(self) -> bool:
         """Whether the updates of this launch only make up for those of the last one: from its checkpoint, or from step 0
         after a mere crash."""
         has_crashed = self._last is not None and not self._last.was_stopped
-        return not self.is_changed and (self.has_made() if self._is_resumed else has_crashed)
+        return not self.is_changed and (self.has_made() if self.is_resumed else has_crashed)
 
     @property
     def is_complete(self) -> bool:

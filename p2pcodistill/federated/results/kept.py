@@ -20,6 +20,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.snapshot import own_tensors
 from p2pcodistill.core.codistill.attempt import Attempt
+from p2pcodistill.core.distributed.meeting import have_all_met
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.whole import Whole, gathered, require_room
 from p2pcodistill.core.group.host_memory import spare_bytes
@@ -89,24 +90,31 @@ class KeptModel:
         return False
 
     def spares_trained(self, step: int) -> bool:
-        """On every rank: whether the file stays, since it is the result of a training, and this launch has made no step."""
+        """Whether the file stays, since it is the result of a training, and this launch has made no step."""
         if step or (spec := self._spec) is None:
             return False
         path, is_trained = spec.run_folder / KEPT_MODEL_FILE, False
         with contextlib.suppress(OSError, MalformedError):
             is_trained = weights.WeightsFile(path).header.steps.get(spec.site, 0) > 0
-        if is_spared := bool(self._context.ranks.broadcast_object(is_trained)):
+        if has_shards(self._context.model):
+            is_trained = self._context.ranks.broadcast_object(is_trained)
+        if is_trained:
             self.step, self.path = step, None if self._context.ranks.rank else path
-        return is_spared
+        return is_trained
 
     def restore(self, step: int, *, has_updated: bool) -> bool:
         """On every rank: load the result of a finished run, unless this launch `has_updated` the model in another way.
         Another ending would take another mean."""
         context, attempt = self._context, self.attempt
+        # A script may call `finish` on rank 0 alone.
+        if self._spec is None or not (
+            attempt.is_resumed and have_all_met(context.ranks, context.teachers.device)
+        ):
+            return False
         is_final = (
             attempt.is_complete and not (has_updated and attempt.is_changed) and self.has_earlier_file(step)
         )
-        if self._spec is None or not context.ranks.broadcast_object(is_final):
+        if not context.ranks.broadcast_object(is_final):
             return False
         load_weights(context.model, self._spec.run_folder)
         return True

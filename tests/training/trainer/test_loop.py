@@ -137,7 +137,7 @@ def assert_same_model(one: dict[str, Tensor], other: dict[str, Tensor]) -> None:
 def test_a_run_reports_its_events_and_leaves_a_model(spec: GroupSpec, run: Any, stub_node) -> None:
     model_tensors = run(spec)
     events = stub_node.events
-    counted, started = events[:2]
+    _described, counted, started = events[:3]
     assert isinstance(counted, RowsCounted) and isinstance(started, TrainingStarted)
     assert (started.start_step, started.num_steps, started.num_ranks) == (0, 12, 1)
     assert started.num_parameters == sum(tensor.numel() for tensor in model_tensors.values())
@@ -470,7 +470,7 @@ def test_a_finished_run_that_is_started_again_evaluates_and_publishes_once_more(
     val_loss = [event.val_loss for event in stub_node.events if isinstance(event, Evaluated)][-1]
     crashes = crash_at(monkeypatch, 0)
     assert_same_model(run(spec), model_tensors)
-    _counted, _begun, evaluated, _spent, ended = stub_node.events
+    _described, _counted, _begun, evaluated, _spent, ended = stub_node.events
     assert isinstance(evaluated, Evaluated) and (evaluated.step, evaluated.val_loss) == (12, val_loss)
     assert isinstance(ended, TrainingEnded) and ended.finished and ended.step == 12
     assert [frame.step for frame in stub_node.frames] == [12]

@@ -13,7 +13,6 @@ from p2pcodistill.assembly.config.tasks import LanguageModelConfig, is_hub_sourc
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.training.data.left_out import LeftOutRows, warn_of_left_out
-from p2pcodistill.training.data.overlap import copied_texts, rows_without
 from p2pcodistill.training.data.plain_text import holds_rows, is_documentation, text_size, why_not_text
 from p2pcodistill.training.data.tables import Table, open_table, table_files, tables_among
 from p2pcodistill.training.data.validation import key_of
@@ -184,6 +183,8 @@ def load_site_text(task: LanguageModelConfig) -> SiteText:
     held_out = load_held_out(task) if task.held_out else _separated(split.held_out_documents, task)
     train = _separated(train, task)
     if task.held_out:
+        from p2pcodistill.training.data.overlap import copied_texts, rows_without  # late: it needs NumPy
+
         is_copy_N = copied_texts([*map(key_of, train)], [*map(key_of, held_out)])
         train = tuple(train[index] for index in rows_without(is_copy_N, task.held_out))
     return SiteText(train, held_out)
