@@ -21,7 +21,7 @@ def task_and_file(name: str, folder: Path) -> tuple[dict, Path]:
             )
         )
         return {"name": name, "num_generated_examples": 400, "num_buckets": 8, "hidden_sizes": [8]}, path
-    files = wards.files_of(folder, seed=1, num_patients=8)
+    files = wards.files_of(folder, seed=1, num_patients=12)
     short = {"max_new_tokens": 2} if name == "chat" else {}
     return wards.task_named(name, folder) | files | short, Path(*files["held_out"])
 

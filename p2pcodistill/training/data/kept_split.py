@@ -30,6 +30,8 @@ class KeptSplit:
     """That of the run with this `training_folder`; None: every split is new."""
 
     training_folder: Path | None = None
+    is_private: bool = False
+    """Whether the site has `[privacy]`, so that no unit may decide whether another is trained on."""
 
     def held_out(self, keys_N: ArrayLike, chosen: NDArray[np.int64]) -> NDArray[np.int64]:
         """Ascending indices of the rows to validate on: those of earlier launches, and the new ones among those that a split

@@ -51,12 +51,15 @@ class RowKeys:
     texts: array[int] = field(default_factory=lambda: array("Q"))
     groups: array[int] = field(default_factory=lambda: array("Q"))
 
-    def rows_without(self, held_out: RowKeys, config: TextClassificationConfig) -> NDArray[np.int64]:
+    def rows_without(
+        self, held_out: RowKeys, config: TextClassificationConfig, *, is_private: bool = False
+    ) -> NDArray[np.int64]:
         """The indices of these rows, without those whose text or group is `held_out`. Raises DataError if none is left."""
         rows = np.arange(len(self.texts))
         if self.groups:
             rows = rows_without(shared(self.groups, held_out.groups), config.held_out, by=config.group_column)
-        return rows[rows_without(copied_texts(np.asarray(self.texts)[rows], held_out.texts), config.held_out)]
+        is_copy_N = copied_texts(np.asarray(self.texts)[rows], held_out.texts)
+        return rows[rows_without(is_copy_N, config.held_out, is_private=is_private)]
 
 
 def read_labelled_texts(

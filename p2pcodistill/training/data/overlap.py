@@ -60,11 +60,23 @@ def copied_texts(keys_N: ArrayLike, held_out_keys_H: ArrayLike) -> Mask:
     return is_copy_N
 
 
-def rows_without(is_copy_N: Mask, held_out: Sequence[Path], *, by: str | None = None) -> NDArray[np.int64]:
+def rows_without(
+    is_copy_N: Mask, held_out: Sequence[Path], *, by: str | None = None, is_private: bool = False
+) -> NDArray[np.int64]:
     """The indices of the rows that stay for training. The user is told of the others, which are in `held_out`, or whose
-    group in the column `by` is. Raises DataError if none stays."""
+    group in the column `by` is. Raises DataError if none stays.
+
+    If the site `is_private`, copies stay: other rows decide what is a copy, so one unit could add or remove many. A group
+    is the unit of such a site, and leaving it out changes no other.
+    """
     source, num_copies = ", ".join(map(str, held_out)), np.count_nonzero(is_copy_N)
     what = "are held out there" if by is None else f"have a {by!r} that is held out there"
+    if num_copies and is_private and by is None:
+        warn(
+            f"{escaped(source)}: {num_copies} of the {len(is_copy_N)} rows of task.data {what}. With [privacy] they are "
+            "still trained on, so held-out figures are too good: hold out other rows"
+        )
+        return np.arange(len(is_copy_N))
     if num_copies and num_copies == len(is_copy_N):
         raise DataError(
             f"{source}: all rows of task.data {what}: hold out other rows, or remove task.held_out"

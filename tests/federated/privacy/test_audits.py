@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +23,7 @@ from torch.nn import functional
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.gossip import provenance
 from p2pcodistill.federated.privacy import chance, gradients, training
 from p2pcodistill.federated.privacy.accounting import noise_multiplier_for
 from p2pcodistill.federated.privacy.chance import Units
@@ -68,10 +69,16 @@ def test_the_audit_of_sensitivity_finds_statistics_of_the_batch() -> None:
     assert largest_move(lambda inputs_BF: inputs_BF - inputs_BF.mean(0)) > 2
 
 
-def sums_of(folder: Path, task: dict[str, Any], privacy: dict[str, Any], visits: list[Any]) -> Tensor:
+def sums_of(
+    folder: Path,
+    task: dict[str, Any],
+    privacy: dict[str, Any],
+    visits: list[Any],
+    held_out: Sequence[Any] = (),
+) -> Tensor:
     """The sum of a step of a built-in task that takes every unit: with all rows clipped to 0.001, and with none clipped."""
     files = {"data": write_visits(folder / "visits.jsonl", visits)}
-    files["held_out"] = write_visits(folder / "held-out.jsonl", [visit("other", 0, num_words=2)])
+    files["held_out"] = write_visits(folder / "held-out.jsonl", [visit("other", 0, num_words=2), *held_out])
     table = {"name": "north", "task": task | files, "training": {"batch_size": 1}, "global_model": {}}
     spec = spec_of(parse_model(NodeConfig, table | {"privacy": privacy}, source="north.toml"))
     loaded = load_task(spec, rank=0, num_ranks=1, device=torch.device("cpu"))
@@ -104,6 +111,22 @@ def test_in_each_task_one_more_unit_adds_one_clipped_gradient_and_changes_no_oth
     clipped_N, whole_N = having_2N - without_2N
     assert 0.999e-3 < clipped_N.norm() <= 1.001e-3
     assert (whole_N - own_2N[1]).norm() < 1e-3 * own_2N[1].norm()
+
+
+@pytest.mark.parametrize("unit", [{"unit_column": "patient"}, {"unit": "row"}], ids=["patient", "row"])
+@pytest.mark.parametrize("name", NAMES)
+def test_a_held_out_unit_does_not_decide_whether_others_are_trained_on(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, unit: dict[str, str]
+) -> None:
+    """Its row equals that of another patient in training."""
+    monkeypatch.setattr(chance, "_words", lambda count: np.zeros(count, np.uint64))
+    task, privacy = task_named(name, tmp_path), {"epsilon": 3.0, "num_units": 10, **unit}
+    visits = [visit(f"p{row}", row, num_words=3, is_ill=False) | {"prompt": f"how {row}"} for row in range(4)]
+    without_2N, having_2N = (
+        sums_of(tmp_path / str(len(held_out)), task, privacy, visits, held_out)
+        for held_out in ([], [visits[0] | {"patient": "new"}])
+    )
+    assert (having_2N - without_2N)[0].norm() < 1e-6
 
 
 def test_many_small_entries_beside_large_ones_count_towards_the_norm() -> None:
@@ -189,6 +212,11 @@ def test_the_accountant_holds_with_sampling_for_a_row_more_and_for_one_less(is_a
 # --- 3. no other path ----------------------------------------------------------------------------------------------------
 
 
+class SeededSecrets(random.Random):
+    def token_hex(self, num_bytes: int) -> str:
+        return self.randbytes(num_bytes).hex()
+
+
 def what_leaves(folder: Path, patch: pytest.MonkeyPatch, task: dict[str, Any]) -> list[list[Any]]:
     """For two runs with the same noisy sums, in which north has other rows: all that is sent, and the model that it saves.
 
@@ -217,6 +245,8 @@ def what_leaves(folder: Path, patch: pytest.MonkeyPatch, task: dict[str, Any]) -
     ]
     for seed, num_patients in ((1, 30), (4, 21)):
         results.append([])
+        # A run folder's mark is random, so both runs get the same chance. A mark made from data would still differ.
+        patch.setattr(provenance, "secrets", SeededSecrets(0))
         here = folder / str(seed)
         lengths = {"num_steps": 20, "batch_size": 6}
         north, south = (

@@ -55,7 +55,11 @@ class ChatTask(SequenceTask):
         """Read the site's chats and the model's tokenizer. Raises DataError and ConfigError, which say what to change."""
         assert isinstance(spec.task, ChatConfig)
         self._config = config = spec.task
-        parts = split_site(config, lambda paths: read_chats(paths, config), KeptSplit(spec.training_folder))
+        parts = split_site(
+            config,
+            lambda paths: read_chats(paths, config),
+            KeptSplit(spec.training_folder, is_private=spec.privacy is not None),
+        )
         self._template = template = ChatTemplate(config.pretrained, config, config.chat_template)
         sequences, keys, num_cut = [], [], 0
         for part in parts:

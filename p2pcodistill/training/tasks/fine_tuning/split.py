@@ -42,7 +42,8 @@ def split_site(
     keys = np.array([each.key for each in train], np.uint64)
     if held_out:
         is_copy_N = (shared if config.group_column else copied_texts)(keys, [each.key for each in held_out])
-        train = [train[index] for index in rows_without(is_copy_N, config.held_out, by=config.group_column)]
+        rows = rows_without(is_copy_N, config.held_out, by=config.group_column, is_private=split.is_private)
+        train = [train[index] for index in rows]
     try:
         if not held_out:
             apart = split.held_out(keys, split_validation(keys, max_rows=config.max_held_out_examples)[1])

@@ -206,7 +206,8 @@ def _choose_images(
     given = _examples(held_out_sources, class_names) if held_out_sources else []
     if held_keys := _identities(given):
         is_copy_N = shared_keys(_keys_of(examples), held_keys)
-        examples = [examples[index] for index in rows_without(is_copy_N, task.held_out, by=task.group_column)]
+        rows = rows_without(is_copy_N, task.held_out, by=task.group_column, is_private=kept.is_private)
+        examples = [examples[index] for index in rows]
     split = _split(task, examples, None if held_out_sources else kept)
     train, held_out, shared = (
         [examples[index] for index in part] for part in (split.train, split.held_out, split.shared)

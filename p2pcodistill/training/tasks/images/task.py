@@ -69,7 +69,10 @@ class ImagesTask:
         """Read the site's images. Raises DataError if something is wrong with them, ConfigError for batches of one image."""
         assert isinstance(spec.task, ImagesConfig)
         self._config, self._device = spec.task, device
-        self._normalised, self._split = Normaliser(spec.task, device), KeptSplit(spec.training_folder)
+        self._normalised, self._split = (
+            Normaliser(spec.task, device),
+            KeptSplit(spec.training_folder, is_private=spec.privacy is not None),
+        )
         if spec.task.pretrained is not None:
             self._images = self._prepare_fine_tuning(spec.task.pretrained, spec.training, num_ranks)
         elif spec.training.batch_size < 2:

@@ -99,8 +99,11 @@ def load_site_rows(
             is_copy_N = copies_beyond_chance(
                 _with_labels(plain_keys_N, rows), _with_labels(given_keys_N, given)
             )
+        staying = rows_without(
+            is_copy_N, config.held_out, by=config.group_column, is_private=split.is_private
+        )
         is_trained_N[:] = False
-        is_trained_N[rows_without(is_copy_N, config.held_out, by=config.group_column)] = True
+        is_trained_N[staying] = True
     else:
         chosen = split.held_out(keys_N, _choose_held_out(rows, keys_N, config))
         held_out, held_out_keys_N, is_trained_N[chosen] = rows.take(chosen), keys_N[chosen], False

@@ -10,6 +10,7 @@ from p2pcodistill.assembly.config.sums import fits_exactly
 from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.federated.sums.added_rows import AddedRows
 from p2pcodistill.training.data.columns import listed
+from p2pcodistill.training.data.kept_split import KeptSplit
 from p2pcodistill.training.regression.cohort import describe_cohort
 from p2pcodistill.training.regression.estimates import MODEL_NAMES
 from p2pcodistill.training.tasks.data_summary import noted_warnings
@@ -35,7 +36,7 @@ def rehearse(site: NodeConfig, task: TableConfig, training_folder: Path) -> list
                 raise refusal_of_changes(site.sums.min_rows)
             lines = [*_describe_model(rows), *_describe_rows(rows, site)]
         else:
-            load_site_rows(task, features)
+            load_site_rows(task, features, split=KeptSplit(is_private=site.privacy is not None))
     return [*lines, *(f"warning: {warning}" for warning in warnings)]
 
 

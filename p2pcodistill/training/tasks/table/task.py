@@ -57,7 +57,7 @@ class TableTask:
         self._device, self._has_others = device, spec.global_model is not None
         self._features = find_features(config)
         self._is_exact = is_exact(config, spec.sums) and spec.privacy is None
-        self._split = KeptSplit(spec.training_folder)
+        self._split = KeptSplit(spec.training_folder, is_private=spec.privacy is not None)
         self._site = site = load_site_rows(config, self._features, is_exact=self._is_exact, split=self._split)
         self._statistics = measure(site, self._features, config, Encoder(self._features, config).gap_codes)
         self.num_examples, self.groups = len(site.train), site.groups

@@ -88,7 +88,7 @@ def split_texts(
     hashes = np.asarray(keys.texts) if keys.texts else _hashes_of(known.texts)
     if config.held_out:
         held_out = read_labelled_texts(config.held_out, config, keys=held_out_keys)
-        rows = keys.rows_without(held_out_keys, config) if keys.texts else rows
+        rows = keys.rows_without(held_out_keys, config, is_private=kept.is_private) if keys.texts else rows
     try:
         split = _split(known, hashes, rows, config, kept)
     except DataError as error:

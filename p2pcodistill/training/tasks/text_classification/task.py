@@ -78,7 +78,7 @@ class TextClassificationTask:
             self._tokenizer,
             max_tokens=spec.task.max_tokens or (kept.max_tokens if kept else None),
             limit=max_tokens_of(spec.task.pretrained, spec.task.revision, self._tokenizer),
-            split=KeptSplit(spec.training_folder),
+            split=KeptSplit(spec.training_folder, is_private=spec.privacy is not None),
         )
         max_tokens = self._data.max_tokens
         self.pooling = kept.pooling if kept and spec.task.pooling == "auto" else pooling_of(spec.task)

@@ -44,7 +44,9 @@ class TokenClassificationTask(SequenceTask):
         assert isinstance(spec.task, TokenClassificationConfig)
         self._config = config = spec.task
         parts = split_site(
-            config, lambda paths: read_sentences(paths, config), KeptSplit(spec.training_folder)
+            config,
+            lambda paths: read_sentences(paths, config),
+            KeptSplit(spec.training_folder, is_private=spec.privacy is not None),
         )
         tokenizer, max_tokens = load_word_tokenizer(config.pretrained, config)
         train, self._sentences = (TokenizedSentences(part, tokenizer, max_tokens) for part in parts)
