@@ -162,7 +162,7 @@ class Script:
         ("minimal", "averaged"),
         ("architectures", "averaged"),
         ("own_heads", "averaged"),
-        ("fedprox", "at once"),  # its data never repeat, so teachers would wait
+        ("fedprox", "codistilled"),
         ("own_heads", "at once"),
         ("segmentation", "at once"),
         ("fedprox", "averaged"),
@@ -186,7 +186,8 @@ def test_two_sites_end_without_a_warning(name: str, way: str, tmp_path: Path, sc
         state.update(to_record(GroupExited(0, None)))  # virtual ranks are no processes
         assert state.has_finished and state.staleness_steps
         assert site_warnings(state) == []
-    if way in ("codistilled", "at once") and name != "shared_examples":
+    # The data of fedprox never repeat, so its teachers wait, and only its own strategy pulls.
+    if way in ("codistilled", "at once") and name not in ("shared_examples", "fedprox"):
         assert len(scales) >= 20 and statistics.median(scales) > 0.5, "it has been taught"
 
 

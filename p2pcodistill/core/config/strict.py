@@ -34,7 +34,7 @@ _LONG_KEY = re.compile(
 )
 _MAX_SHOWN_CHARS = 80
 _POSITION = re.compile(r"\(at line (\d+), column (\d+)\)")
-_QUOTED_BACKSLASH = re.compile(r"""(?:[^"'#]|'[^']*'|"[^"\\]*")*+"[^"\\]*\\""")
+_QUOTED_BACKSLASH = re.compile(r"""(?:[^"'#]|'[^']*'|"[^"\\]*")*"[^"\\]*\\""")
 _ODD_QUOTES = frozenset("“”„‟‘’‚‛«»‹›″′´")
 
 
