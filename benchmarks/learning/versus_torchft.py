@@ -15,7 +15,8 @@ takes what its stored search has chosen, if that was on the same text. Run the n
 is, the fewer steps late a frame comes.
 
 The arms with sparse steps search nothing. `sparse` and `sparse-often` take the rate that was best for `orthogonal`. So does
-`sixteen`, whose sixteen sites have a quarter of the batch.
+`sixteen`, whose sixteen sites have a quarter of the batch. `defaults-muon` has the default outer settings of `nesterov`, and
+`means-muon` takes plain means; both take the rate that was best for `nesterov-muon`.
 
 Bytes are TCP payload. For the nodes, relays between them count all of it, with encryption and control messages. For torchft,
 the kernel counts what the sites receive from other processes, which leaves out what they send to the lighthouse.
@@ -79,7 +80,13 @@ _SEARCHED = {
     "sparseloco": ((1.0, 0.95), (2.0, 0.95), (0.5, 0.95)),
 }
 _SPARSE = {"learning_rate": 4e-3}
-_FIXED = {"sparse": _SPARSE, "sparse-often": _SPARSE, "sixteen": _SPARSE | {"num_sites": 16, "batch_size": 2}}
+_FIXED: dict[str, dict[str, Any]] = {
+    "sparse": _SPARSE,
+    "sparse-often": _SPARSE,
+    "sixteen": _SPARSE | {"num_sites": 16, "batch_size": 2},
+    "defaults-muon": {},
+    "means-muon": {"outer": (1.0, 0.0)},
+}
 """The jobs of the arms that search nothing."""
 _TABLES = {
     "topology": "full",
@@ -342,6 +349,8 @@ ARMS: dict[str, Arm] = {
     "nesterov": run_nesterov,
     "orthogonal": partial(run_nodes, settings={"max_upload_mbit": WEAK_LINK_MBIT}),
     "nesterov-muon": run_nesterov,
+    "defaults-muon": partial(run_nodes, settings={"global_model": {"outer_optimizer": "nesterov"}}),
+    "means-muon": run_nesterov,
     "orthogonal-muon": partial(run_nodes, settings={"max_upload_mbit": WEAK_LINK_MBIT}),
     "sparse": partial(run_sparse, interval_steps=SPARSE_INTERVAL_STEPS, upload_mbit=0.5),
     "sparse-often": partial(run_sparse, interval_steps=6, upload_mbit=WEAK_LINK_MBIT),
