@@ -13,8 +13,9 @@ from p2pcodistill.core.telemetry.node_events import (
     NodeStarted,
     NodeStopped,
 )
-from p2pcodistill.core.telemetry.state.site import CoreState, printable
+from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.core.telemetry.training_events import AttemptBegun, TrainingRefused
+from p2pcodistill.core.words import printable
 
 
 @dataclass

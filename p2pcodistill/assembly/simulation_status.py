@@ -6,7 +6,8 @@ from dataclasses import dataclass
 
 from p2pcodistill.assembly.simulation_events import FaultInjected, SyntheticMeasured
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.state.site import CoreState, printable
+from p2pcodistill.core.telemetry.state.site import CoreState
+from p2pcodistill.core.words import printable
 
 
 @dataclass
@@ -29,7 +30,7 @@ class SimulationStatus(CoreState):
                 self.last_fault = printable(f"{event.kind}{whom}{factor} at step {event.step}")
                 if event.ends_node and self.synthetic is None:
                     self.state = "killed"
-                    self.last_peers, self.connected_peers = self.connected_peers, set()
+                    self.peers.last, self.peers.connected = self.peers.connected, set()
             case SyntheticMeasured():
                 self.state = "simulating"
                 self.step, self.num_steps, self.synthetic = event.step, event.num_steps, event

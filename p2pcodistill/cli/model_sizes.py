@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.core.files.encoding import decode
-from p2pcodistill.core.telemetry.state.site import printable
+from p2pcodistill.core.words import printable
 from p2pcodistill.errors import ConfigError
 
 MAX_FILE_BYTES = 4 << 20

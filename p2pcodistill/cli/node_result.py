@@ -12,7 +12,7 @@ from p2pcodistill.assembly.state import SiteState, read_state
 from p2pcodistill.cli.new_run import earlier_training_lines
 from p2pcodistill.cli.output import drop_output
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE
-from p2pcodistill.core.telemetry.state.site import whole
+from p2pcodistill.core.words import whole
 from p2pcodistill.report.federation import read_overview
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.model_files import model_lines, task_model_lines, unsaved_lines

@@ -1,7 +1,22 @@
-"""Counts, names and tables as plain text."""
+"""Counts, names and tables as plain text, and text from outside in a form that is safe to show."""
 
 import re
 from collections.abc import Collection, Sequence
+
+MAX_SENTENCE_CHARACTERS = 300
+
+
+def printable(text: str, *, max_characters: int = MAX_SENTENCE_CHARACTERS) -> str:
+    """`text` on one line, without control characters, and cut to a length that by default fits a screen."""
+    clean = "".join(
+        character if character.isprintable() else "\N{REPLACEMENT CHARACTER}" for character in text
+    )
+    return clean if len(clean) <= max_characters else clean[: max_characters - 1] + "…"
+
+
+def whole(warning: str) -> str:
+    """A warning ends with its advice, so it gets more room than other `printable` text."""
+    return printable(warning, max_characters=2000)
 
 
 def counted(count: float, noun: str) -> str:

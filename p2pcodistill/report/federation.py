@@ -14,7 +14,7 @@ from p2pcodistill.consortium.cards.card import TOPIC_NAME, read_cards
 from p2pcodistill.consortium.cards.overview import Overview
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, CONFIG_FILE, EVENTS_FILE, RunPaths
 from p2pcodistill.core.statement_store import StatementStore
-from p2pcodistill.core.telemetry.state.site import printable
+from p2pcodistill.core.words import printable
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.report.terminal.status import SiteStatus
 
@@ -28,7 +28,7 @@ def read_overview(folder: Path, state: SiteState) -> Overview:
     except (OSError, ValueError, KeyError, TypeError) as error:
         raise RunFolderError(f"cannot read the members and cards in {folder}: {error!r}") from None
     cards = read_cards({each.signer: each for each in statements if each.topic == TOPIC_NAME})
-    relays = sorted((state.connected_peers | state.last_peers).difference(names))
+    relays = sorted((state.peers.connected | state.peers.last).difference(names))
     overview = Overview.of(run, [*names, *state.testing_members, *relays], state, cards, time.time())
     overview = replace(overview, relays=tuple(name for name in relays if name not in state.testing_members))
     return replace(overview, lacks_baseline=False) if (folder / BASELINE_FOLDER).is_dir() else overview

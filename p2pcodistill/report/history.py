@@ -38,7 +38,6 @@ from p2pcodistill.core.telemetry.node_events import (
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.state.fetched import Fetched
 from p2pcodistill.core.telemetry.state.scores import ROWS_METRIC
-from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.core.telemetry.state.totals import Elapsed
 from p2pcodistill.core.telemetry.training_events import (
     AttemptBegun,
@@ -54,6 +53,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingRefused,
     TrainingStarted,
 )
+from p2pcodistill.core.words import printable
 from p2pcodistill.federated.own_model.events import ComparisonSpoilt, HeldOutCounted, StartFingerprinted
 from p2pcodistill.report.earlier_logs import migrated
 from p2pcodistill.report.peers import PeerHistory, note_peers

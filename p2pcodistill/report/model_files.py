@@ -10,8 +10,7 @@ from typing import Any
 from p2pcodistill.assembly.exports import read_exports
 from p2pcodistill.assembly.state import SiteState, read_state
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE, RunPaths
-from p2pcodistill.core.telemetry.state.site import whole
-from p2pcodistill.core.words import next_run_name
+from p2pcodistill.core.words import next_run_name, whole
 from p2pcodistill.federated.results.events import EARLIER_MODEL_FILE
 from p2pcodistill.report.sample import lone_advice
 

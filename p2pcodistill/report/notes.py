@@ -9,7 +9,7 @@ from typing import Any
 from rich.filesize import decimal
 
 from p2pcodistill.core.telemetry.state.ending import cautions_of, has_declined_all, tell_endings
-from p2pcodistill.core.telemetry.state.site import printable
+from p2pcodistill.core.words import printable
 from p2pcodistill.report.arms import KINDS, ArmResult
 from p2pcodistill.report.convergence import convergence_of_arms
 from p2pcodistill.report.history import SiteHistory

@@ -21,8 +21,8 @@ from p2pcodistill.core.telemetry.node_events import (
     SumServed,
 )
 from p2pcodistill.core.telemetry.records import Record
-from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.core.telemetry.training_events import FramesDescribed, RowsCounted, TrainingStarted
+from p2pcodistill.core.words import printable
 from p2pcodistill.federated.global_model.events import GlobalModelJoined
 from p2pcodistill.federated.sums.events import PartPublished, SumTaken
 from p2pcodistill.training.data.writing import write_table

@@ -10,7 +10,7 @@ from pathlib import Path
 from rich.cells import cell_len, set_cell_size
 
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.core.telemetry.state.site import printable
+from p2pcodistill.core.words import printable
 from p2pcodistill.federated.sums.events import RegressionFitted
 from p2pcodistill.training.regression.paper_table import (
     TABLE_ONE_FILE,

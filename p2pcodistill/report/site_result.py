@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.core.telemetry.state.diagnosis import kept_neighbour
 from p2pcodistill.core.telemetry.state.ending import has_declined_all, tell_endings
-from p2pcodistill.core.telemetry.state.site import printable
-from p2pcodistill.core.words import named
+from p2pcodistill.core.words import named, printable
 from p2pcodistill.federated.global_model.status import state_in_words
 from p2pcodistill.report.convergence import convergence_in_words
 from p2pcodistill.report.teaching import ONLY_TAUGHT, never_averaged
@@ -40,7 +40,7 @@ def figure_lines(state: SiteState, file: str) -> Iterator[str]:
         elif any(teacher.is_waiting for teacher in teachers):
             why = f"teachers wait until step 200, or until its validation loss rises; {_OTHER_WAYS}"
         yield f"{site} has trained {how} alone: {why}."
-    if (kept := state.kept_neighbour) is not None:
+    if (kept := kept_neighbour(state)) is not None:
         why = ""
         if kept.loss is not None and kept.student_loss is not None:
             why = f": here, they have a held-out loss of {kept.loss:.3f}, and its own had {kept.student_loss:.3f}"

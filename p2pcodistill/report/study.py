@@ -16,8 +16,7 @@ from rich.console import Console
 from p2pcodistill.consortium.study.decisions import pause_in_words
 from p2pcodistill.consortium.study.runs import StudyRun
 from p2pcodistill.core.files.private import make_folder
-from p2pcodistill.core.telemetry.state.site import printable
-from p2pcodistill.core.words import counted
+from p2pcodistill.core.words import counted, printable
 from p2pcodistill.errors import escaped
 from p2pcodistill.federated.cross_site.status import figure_in_words
 from p2pcodistill.report.columns import Column, FittedTable

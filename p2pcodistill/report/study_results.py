@@ -17,7 +17,7 @@ from p2pcodistill.consortium.cards.overview import cut_off, verdict_in_json, ver
 from p2pcodistill.consortium.study.documents import ERRORS
 from p2pcodistill.consortium.study.runs import Study, StudyRun
 from p2pcodistill.core.runfolder import EVENTS_FILE
-from p2pcodistill.core.telemetry.state.site import printable
+from p2pcodistill.core.words import printable
 from p2pcodistill.federated.cross_site.events import CONSENSUS, GLOBAL, LONE, OWN
 from p2pcodistill.report.model_tables import Cells, mean_table
 

@@ -7,9 +7,8 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
-from p2pcodistill.core.words import named
+from p2pcodistill.core.words import named, printable
 from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.figure_words import ABSENT
 

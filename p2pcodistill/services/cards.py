@@ -98,10 +98,10 @@ class CardService(Service[NodeConfig, SiteState]):
         if (
             own is None
             or not notices.failure_in_words(read_card(own))
-            or state.finished_peers.issuperset(state.neighbours)
+            or state.peers.finished.issuperset(state.neighbours)
         ):
             return True
-        return any(statements.is_held_by(peer, own) for peer in state.connected_peers)
+        return any(statements.is_held_by(peer, own) for peer in state.peers.connected)
 
     def _pending(self) -> list[str]:
         """A member that was killed, or is out of reach, no longer renews its card."""

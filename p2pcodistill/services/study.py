@@ -100,7 +100,7 @@ class StudyService(Service[NodeConfig, SiteState]):
             return []
         board, now_s = self._follower.board, time.monotonic()
         for name in state.testing_members:
-            if name in state.connected_peers or name not in self._in_touch_s:
+            if name in state.peers.connected or name not in self._in_touch_s:
                 self._in_touch_s[name] = now_s
         return [
             name

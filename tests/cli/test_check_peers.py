@@ -267,7 +267,7 @@ async def test_a_running_node_tells_of_a_peer_that_cannot_reach_it(
         _plan=SitePlan(muted, base_folder=tmp_path),
         _awaited=None,
         _events=SimpleNamespace(write=told.append),
-        state=SimpleNamespace(known_peers={"tokyo"} if has_connected else set()),
+        state=SimpleNamespace(peers=SimpleNamespace(known={"tokyo"} if has_connected else set())),
     )
 
     await Node._tell_who_is_out_of_reach(node)

@@ -27,6 +27,7 @@ from p2pcodistill.core.telemetry.node_events import (
     VersionAnnounced,
 )
 from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.state.diagnosis import resting_teachers
 from p2pcodistill.core.telemetry.state.ending import cautions_of, ending_of
 from p2pcodistill.core.telemetry.training_events import (
     EndedAhead,
@@ -95,8 +96,8 @@ def lines_of(*events: Event) -> list[str]:
     [TeachersWeighed(60, {"tokyo": 0.0}, "validation"), TeacherGated(60, "tokyo", 1, 50, 3, 1, "worse")],
 )
 def test_a_site_learns_from_a_neighbour_with_which_it_averages(rest: Event) -> None:
-    assert "tokyo" in state_of(*MET, TeacherSwapped(50, "tokyo", 1, 50), rest).resting_teachers
-    assert not state_of(*MET, *AVERAGED, rest).resting_teachers
+    assert "tokyo" in resting_teachers(state_of(*MET, TeacherSwapped(50, "tokyo", 1, 50), rest))
+    assert not resting_teachers(state_of(*MET, *AVERAGED, rest))
     shown = screen_of(*MET, *AVERAGED, rest)
     assert "averages with tokyo" in shown
     assert "does not learn from tokyo" not in shown + "".join(lines_of(*MET, *AVERAGED, rest))
@@ -111,7 +112,7 @@ def test_a_copy_is_not_called_a_mean() -> None:
 
 def test_a_neighbour_whose_checkpoint_has_expired_gives_no_weights_either() -> None:
     state = state_of(*MET, *AVERAGED, TeacherExpired(90, "tokyo", 1, 50, 40, 9.0, "too old"))
-    assert state.resting_teachers == {"tokyo": "too old"}
+    assert resting_teachers(state) == {"tokyo": "too old"}
     assert "averages with lagos," in describe(state)
 
 

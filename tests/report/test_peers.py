@@ -28,6 +28,7 @@ from p2pcodistill.core.telemetry.node_events import (
     VersionAnnounced,
 )
 from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.state.diagnosis import quarantined_peers
 from p2pcodistill.core.telemetry.training_events import TeacherSwapped, TrainingStarted
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.html.document import write_report
@@ -67,20 +68,20 @@ def test_a_link_in_words_says_what_was_measured_and_nothing_else() -> None:
 
 def test_who_does_not_answer_is_known_until_it_does_or_is_gone() -> None:
     suspected = PeerSuspected("tokyo", 12.0)
-    assert progress_of(STARTED, suspected).suspected_peers == {"tokyo": 12.0}
+    assert progress_of(STARTED, suspected).peers.suspected == {"tokyo": 12.0}
     for end in (PeerRecovered("tokyo", 30.0), PeerDisconnected("tokyo", "reset"), STARTED):
-        assert progress_of(STARTED, suspected, end).suspected_peers == {}
+        assert progress_of(STARTED, suspected, end).peers.suspected == {}
 
 
 def test_a_quarantine_is_over_when_its_time_is() -> None:
     progress = progress_of(STARTED, QUARANTINED)
-    assert progress.quarantined_peers == {
+    assert quarantined_peers(progress) == {
         "lima": "for 60 s, after 20 refusals, the last of them replayed",
     }
     progress.update(to_record(PeerConnected("tokyo"), time_unix_s=1059.0))
-    assert progress.quarantined_peers
+    assert quarantined_peers(progress)
     progress.update(to_record(PeerConnected("tokyo"), time_unix_s=1060.0))
-    assert not progress.quarantined_peers
+    assert not quarantined_peers(progress)
 
 
 def test_plain_lines_tell_at_once_what_peers_do() -> None:
@@ -191,13 +192,13 @@ def test_what_is_fetched_for_others_is_not_from_a_teacher() -> None:
 def test_whom_a_teacher_is_reached_through_is_known_until_it_is_connected() -> None:
     events = STARTED, TRAINING, PeerConnected("lima"), PeerConnected("oslo"), TeacherRelayed("tokyo", "oslo")
     progress = progress_of(*events)
-    assert progress.relays == {"tokyo": "oslo"}
+    assert progress.peers.relays == {"tokyo": "oslo"}
     assert "1/2 peers (relayed: tokyo)" in describe(progress), "a relay is no neighbour"
     assert "~ berlin to tokyo: through oslo" in lines_of(*events[2:], connected=())
     progress.update(to_record(PeerConnected("tokyo")))
-    assert progress.relays == {} and "2/2 peers" in describe(progress)
+    assert progress.peers.relays == {} and "2/2 peers" in describe(progress)
     lost = *events, TeacherRelayed("tokyo", None)
-    assert progress_of(*lost).relays == {} and history_of(*lost).relays == {"tokyo": "oslo"}
+    assert progress_of(*lost).peers.relays == {} and history_of(*lost).relays == {"tokyo": "oslo"}
 
 
 @pytest.fixture

@@ -25,7 +25,7 @@ from p2pcodistill.core.telemetry.node_events import (
     VersionAnnounced,
 )
 from p2pcodistill.core.telemetry.records import to_record
-from p2pcodistill.core.telemetry.state.site import MAX_SENTENCE_CHARACTERS, printable
+from p2pcodistill.core.telemetry.state.diagnosis import frame_ratio, resting_teachers
 from p2pcodistill.core.telemetry.training_events import (
     Evaluated,
     SnapshotSkipped,
@@ -38,6 +38,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingEnded,
     TrainingStarted,
 )
+from p2pcodistill.core.words import MAX_SENTENCE_CHARACTERS, printable
 from p2pcodistill.federated.sums.events import SumAwaited
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.figure_words import against_fp16
@@ -114,11 +115,11 @@ def test_peers_staleness_and_traffic():
         VersionAnnounced("tokyo", 1, 100, 10),
         TrafficMeasured(100, 200, {}, {}),
     )
-    assert progress.connected_peers == {"tokyo"}
+    assert progress.peers.connected == {"tokyo"}
     assert progress.staleness_steps == {"tokyo": 50}
     assert (progress.num_bytes_sent, progress.num_bytes_received) == (100, 200)
     progress.update(to_record(PeerDisconnected("tokyo", "gone")))
-    assert not progress.connected_peers
+    assert not progress.peers.connected
     progress.update(to_record(NODE_STARTED))
     progress.update(to_record(TrafficMeasured(5, 5, {}, {})))
     assert (progress.num_bytes_sent, progress.num_bytes_received) == (105, 205)
@@ -131,17 +132,17 @@ def test_what_was_learnt_from_is_compared_with_fp16_as_in_the_report():
         FrameFetched("tokyo", 1, 100, "delta", 20, 0, 0.1),
     )
     first, second = TeacherSwapped(55, "tokyo", 1, 50), TeacherSwapped(105, "tokyo", 1, 100)
-    assert progress_of(published, keyframe).frame_ratio is None, "nothing was learnt from yet"
+    assert frame_ratio(progress_of(published, keyframe)) is None, "nothing was learnt from yet"
     events = [published, keyframe, first, delta, second]
-    assert progress_of(*events[:3]).frame_ratio == pytest.approx(1.25)
-    assert progress_of(*events).frame_ratio == pytest.approx(2.0)
-    assert progress_of(*events, second).frame_ratio == pytest.approx(2.0), "once more, from the store"
-    assert progress_of(published, first, delta, second).frame_ratio == pytest.approx(5.0), (
+    assert frame_ratio(progress_of(*events[:3])) == pytest.approx(1.25)
+    assert frame_ratio(progress_of(*events)) == pytest.approx(2.0)
+    assert frame_ratio(progress_of(*events, second)) == pytest.approx(2.0), "once more, from the store"
+    assert frame_ratio(progress_of(published, first, delta, second)) == pytest.approx(5.0), (
         "the first version was in the store"
     )
     history = SiteHistory.of([to_record(event) for event in events])
     summary = summarise("pair", [ArmResult("pair", "codistilled", 0, {"berlin": history})], 100)
-    assert summary["arms"][0]["sites"]["berlin"]["bytes_vs_fp16_ratio"] == progress_of(*events).frame_ratio
+    assert summary["arms"][0]["sites"]["berlin"]["bytes_vs_fp16_ratio"] == frame_ratio(progress_of(*events))
 
 
 def test_checkpoints_that_took_more_than_fp16_are_not_called_smaller():
@@ -214,20 +215,20 @@ def test_teachers_that_are_kept_from_teaching_are_named_until_they_teach_again()
         TeacherSwapped(55, "tokyo", 1, 50),
         TeacherExpired(60, "tokyo", 1, 50, 90, 1.0, "stale\x1b"),
     )
-    assert progress_of(swapped).resting_teachers == {}
-    assert progress_of(swapped, GATED).resting_teachers == {"tokyo": GATED.why}
+    assert resting_teachers(progress_of(swapped)) == {}
+    assert resting_teachers(progress_of(swapped, GATED)) == {"tokyo": GATED.why}
     newer = TeacherSwapped(70, "tokyo", 1, 100)
-    assert progress_of(swapped, GATED, newer).resting_teachers == {"tokyo": GATED.why}, (
+    assert resting_teachers(progress_of(swapped, GATED, newer)) == {"tokyo": GATED.why}, (
         "gated until it recovers"
     )
-    assert progress_of(GATED, TeacherReadmitted(75, "tokyo", 1, 100, 1.5, 1.4)).resting_teachers == {}
-    assert progress_of(swapped, expired).resting_teachers == {"tokyo": "stale\N{REPLACEMENT CHARACTER}"}
-    assert progress_of(swapped, expired, newer).resting_teachers == {}
-    assert progress_of(GATED, expired, TRAINING_STARTED).resting_teachers == {}, (
+    assert resting_teachers(progress_of(GATED, TeacherReadmitted(75, "tokyo", 1, 100, 1.5, 1.4))) == {}
+    assert resting_teachers(progress_of(swapped, expired)) == {"tokyo": "stale\N{REPLACEMENT CHARACTER}"}
+    assert resting_teachers(progress_of(swapped, expired, newer)) == {}
+    assert resting_teachers(progress_of(GATED, expired, TRAINING_STARTED)) == {}, (
         "training starts from scratch"
     )
     resumed = replace(TRAINING_STARTED, start_step=60)
-    assert progress_of(GATED, resumed).resting_teachers == {"tokyo": GATED.why}
+    assert resting_teachers(progress_of(GATED, resumed)) == {"tokyo": GATED.why}
     line = describe(progress_of(NODE_STARTED, swapped, GATED))
     assert "teacher tokyo is of no help for now" in line
 
@@ -288,7 +289,7 @@ def test_a_refusal_names_its_peer_once() -> None:
 def test_a_node_that_is_stopped_while_it_closes_keeps_its_last_peers() -> None:
     ends = NodeStopped("berlin", "restarting"), NodeStopped("berlin", "stopped")
     progress = progress_of(PeerConnected("tokyo"), *ends)
-    assert (progress.state, progress.last_peers, progress.connected_peers) == ("stopped", {"tokyo"}, set())
+    assert (progress.state, progress.peers.last, progress.peers.connected) == ("stopped", {"tokyo"}, set())
 
 
 @pytest.mark.parametrize("end", [NodeStopped("berlin", "stopped"), GroupExited(1, 2.0), NODE_STARTED])

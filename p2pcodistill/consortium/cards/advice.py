@@ -6,8 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.core.telemetry.state.site import printable
-from p2pcodistill.core.words import counted
+from p2pcodistill.core.words import counted, printable
 from p2pcodistill.federated.global_model.events import ModelsCompared
 from p2pcodistill.metrics.scores import few_rows_caveat, show
 

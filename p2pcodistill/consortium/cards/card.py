@@ -176,7 +176,7 @@ def full_card(state: SiteState, now_unix_s: float, *, has_failed: bool = False) 
     model = state.global_model
     finished, awaited = (model.finished, model.awaited) if model else (None, None)
     scores = state.scores
-    left = state.finished_peers & state.known_peers  # or a finished run would seem to have had no links
+    left = state.peers.finished & state.peers.known  # or a finished run would seem to have had no links
     is_over = state.has_finished and doing in ("serving", "stopping", "stopped")
     waiting = None
     if awaited is not None:
@@ -199,7 +199,7 @@ def full_card(state: SiteState, now_unix_s: float, *, has_failed: bool = False) 
             "digest": finished and finished.digest,
             "consensus": state.consensus and state.consensus.digest,
         },
-        "links": tuple(sorted(state.connected_peers | state.last_peers | left)[:MAX_NAMES]),
+        "links": tuple(sorted(state.peers.connected | state.peers.last | left)[:MAX_NAMES]),
         "waiting": waiting if doing in ("starting", "joining", "training", "averaging") else None,
         "test": _four_digits(_tested(state)),  # so that all members show the same table
         "script": state.script_digest,

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from p2pcodistill.core.telemetry.state.site import printable
+from p2pcodistill.core.words import printable
 from p2pcodistill.federated.cross_site.events import CONSENSUS, GLOBAL, LONE, MAX_FIGURES, MEMBER, OWN
 from p2pcodistill.federated.cross_site.status import Cell, figure_in_words
 

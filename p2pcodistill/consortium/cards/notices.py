@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping
 from p2pcodistill.assembly.config.cards import CardsConfig
 from p2pcodistill.assembly.script_events import CardNoticed
 from p2pcodistill.consortium.cards.card import Card
-from p2pcodistill.core.telemetry.state.site import printable
+from p2pcodistill.core.words import printable
 
 
 def failure_in_words(card: Card | None) -> str:

@@ -14,7 +14,7 @@ from p2pcodistill.consortium.cards.model_table import ModelTable
 from p2pcodistill.consortium.cards.notices import failure_in_words
 from p2pcodistill.core.telemetry.state.ending import tell_endings
 from p2pcodistill.core.telemetry.state.scores import MAIN_METRICS
-from p2pcodistill.core.telemetry.state.site import printable
+from p2pcodistill.core.words import printable
 from p2pcodistill.federated.cross_site.events import LONE, ConsensusSaved
 from p2pcodistill.federated.cross_site.status import cross_site_news
 from p2pcodistill.federated.global_model.status import wait_in_words
@@ -377,10 +377,16 @@ def cut_off(state: SiteState, cards: Mapping[str, Card], now_unix_s: float) -> s
     links = {
         name: card.links for name, card in cards.items() if card.links is not None and name != state.site
     }
-    reached = {state.site, *state.connected_peers, *state.last_peers, *state.finished_peers, *state.relays}
+    reached = {
+        state.site,
+        *state.peers.connected,
+        *state.peers.last,
+        *state.peers.finished,
+        *state.peers.relays,
+    }
     while further := {peer for name in reached for peer in links.get(name, ())} - reached:
         reached |= further
-    lost = set(state.known_peers)
+    lost = set(state.peers.known)
     for name, card in cards.items():
         is_old = now_unix_s - (card.made_unix_s or now_unix_s) >= OLD_CARD_S
         if card.progress and card.progress.state in (*_AT_REST, "baseline"):
@@ -391,13 +397,13 @@ def cut_off(state: SiteState, cards: Mapping[str, Card], now_unix_s: float) -> s
 
 
 def _seen(state: SiteState, name: str) -> str:
-    if name in state.finished_peers:
+    if name in state.peers.finished:
         return "finished"
-    if name in state.relays:
-        return f"through {state.relays[name]}"
-    if name in state.last_peers:
+    if name in state.peers.relays:
+        return f"through {state.peers.relays[name]}"
+    if name in state.peers.last:
         return "was connected"
-    return "connected" if name in state.connected_peers else "not connected"
+    return "connected" if name in state.peers.connected else "not connected"
 
 
 def _lacks_baseline(state: SiteState) -> bool:

@@ -415,7 +415,7 @@ class Node(Generic[ConfigT, StateT]):
             self.afterwards = None
             # Only its own frames count: it may relay those of others for as long as they train.
             delivered = functools.partial(site.uploads.delivered, self._config.name)
-            if self.state.connected_peers or self.state.step != self.served_step:
+            if self.state.peers.connected or self.state.step != self.served_step:
                 # A site that only teaches is there for nothing else, and its students may start much later.
                 if "linger_s" not in self._config.model_fields_set:
                     waiting = wait_without_limit(lambda: not self.state.awaited_students, site.moved)
@@ -467,7 +467,7 @@ class Node(Generic[ConfigT, StateT]):
     def _is_needed_as_relay(self) -> bool:
         """A relay is needed until all sites have finished and left, also before a restart of this node."""
         gone = self.trust.roster.having(Status.REVOKED, Status.RETIRED)
-        return not self.state.finished_peers.union(gone).issuperset(self._plan.neighbours)
+        return not self.state.peers.finished.union(gone).issuperset(self._plan.neighbours)
 
     async def _begin_launch(self) -> None:
         await self._site.begin_launch()
@@ -537,7 +537,7 @@ class Node(Generic[ConfigT, StateT]):
         """Report the neighbours that no address leads to, unless they connect soon, locally or through a tunnel."""
         await asyncio.sleep(Timing().unanswered_s)
         for name, why in self._plan.out_of_reach.items():
-            if name not in self.state.known_peers and self._awaited is None:
+            if name not in self.state.peers.known and self._awaited is None:
                 self._events.write(Refused(name, UnansweredError.reason, why))
 
 

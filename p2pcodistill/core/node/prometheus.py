@@ -66,7 +66,7 @@ def metrics_of(
     )
     yield for_each("activity", "time_share", "The same, as shares of the run so far.", state.times.shares)
     peers = {
-        peer: float(peer in state.connected_peers) for peer in {*state.neighbours, *state.connected_peers}
+        peer: float(peer in state.peers.connected) for peer in {*state.neighbours, *state.peers.connected}
     }
     yield for_each("peer", "peer_connected", "Whether the peer is connected (1) or not (0).", peers)
     yield Metric(

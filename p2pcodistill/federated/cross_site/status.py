@@ -8,9 +8,9 @@ from pathlib import Path
 
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import GroupExited, GroupJoined, NodeStarted, NodeStopped
-from p2pcodistill.core.telemetry.state.site import CoreState, printable, whole
+from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.core.telemetry.training_events import TrainingRefused
-from p2pcodistill.core.words import counted
+from p2pcodistill.core.words import counted, printable, whole
 from p2pcodistill.federated.cross_site.events import (
     GLOBAL,
     LONE,

@@ -6,8 +6,9 @@ from dataclasses import dataclass
 
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import GroupExited, GroupStarted, NodeStarted, NodeStopped
-from p2pcodistill.core.telemetry.state.site import CoreState, Shortfall, printable
+from p2pcodistill.core.telemetry.state.site import CoreState, Shortfall
 from p2pcodistill.core.telemetry.training_events import TrainingStarted
+from p2pcodistill.core.words import printable
 from p2pcodistill.federated.sums.events import (
     ConvergenceJudged,
     LengthChosen,

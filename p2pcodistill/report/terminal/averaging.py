@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
 from p2pcodistill.core.telemetry.training_events import (
     FinalMeanAwaited,
@@ -12,7 +11,7 @@ from p2pcodistill.core.telemetry.training_events import (
     WaitEnded,
     WeightsAdopted,
 )
-from p2pcodistill.core.words import counted, named
+from p2pcodistill.core.words import counted, named, printable
 from p2pcodistill.federated.global_model import status
 
 

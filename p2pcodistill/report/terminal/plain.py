@@ -39,8 +39,8 @@ from p2pcodistill.core.telemetry.node_events import (
     TeacherRelayed,
 )
 from p2pcodistill.core.telemetry.records import Record
+from p2pcodistill.core.telemetry.state.diagnosis import quarantined_peers, resting_teachers
 from p2pcodistill.core.telemetry.state.refusals import ABSENCES
-from p2pcodistill.core.telemetry.state.site import printable
 from p2pcodistill.core.telemetry.training_events import (
     Evaluated,
     EvaluatingStarted,
@@ -61,7 +61,7 @@ from p2pcodistill.core.telemetry.training_events import (
     WeightsKept,
     WorkerWarned,
 )
-from p2pcodistill.core.words import named
+from p2pcodistill.core.words import named, printable
 from p2pcodistill.federated.cross_site.events import (
     ConsensusSaved,
     KeptWeightsAwaited,
@@ -328,7 +328,7 @@ def _news(event: Event, progress: SiteState) -> str | None:
         case WarningWithdrawn():
             return f"no longer holds: {event.why.partition(': ')[0]}"
         case TeacherGated(teacher=name) | TeacherExpired(teacher=name) if progress.learning.of(name).resting:
-            what = "" if name in progress.resting_teachers else "the predictions of "
+            what = "" if name in resting_teachers(progress) else "the predictions of "
             return f"does not learn from {what}{named(name)} for now: {progress.learning.of(name).resting}"
         case TeacherReadmitted():
             return f"learns from {named(event.teacher)} again"
@@ -353,7 +353,7 @@ def _news(event: Event, progress: SiteState) -> str | None:
         case PeerRecovered():
             return f"{event.peer} answers again, after {event.silent_s:.0f} s"
         case PeerQuarantined():
-            return f"ignores {event.peer} {progress.quarantined_peers[event.peer]}"
+            return f"ignores {event.peer} {quarantined_peers(progress)[event.peer]}"
         case MemberTrustChanged():
             return f"{'trusts' if event.is_trusted else 'no longer trusts'} {event.member}: {event.why}"
         case TeacherRelayed(teacher=teacher, relay=relay):

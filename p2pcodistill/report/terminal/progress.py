@@ -13,10 +13,11 @@ from p2pcodistill.consortium.cards.advice import Advice
 from p2pcodistill.consortium.cards.card import full_card
 from p2pcodistill.consortium.cards.overview import Member, metric_in_words
 from p2pcodistill.core.telemetry.node_events import ConfigReloaded, GroupStalled, Refused
+from p2pcodistill.core.telemetry.state.diagnosis import arriving_teachers, frame_ratio, waiting_share
 from p2pcodistill.core.telemetry.state.scores import LOSS
-from p2pcodistill.core.telemetry.state.site import ENDED, printable
+from p2pcodistill.core.telemetry.state.site import ENDED
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
-from p2pcodistill.core.words import counted, named
+from p2pcodistill.core.words import counted, named, printable
 from p2pcodistill.metrics.scores import few_rows_caveat, show
 from p2pcodistill.report.figure_words import ABSENT, against_fp16, byte_count, speed
 from p2pcodistill.report.sample import sample_in_words
@@ -69,7 +70,7 @@ def published_in_words(progress: SiteState) -> str:
 
 def arriving_in_words(progress: SiteState) -> list[str]:
     """Whose first frame is on its way, in one phrase; none if nobody's is."""
-    if not (names := progress.arriving_teachers):
+    if not (names := arriving_teachers(progress)):
         return []
     whose = " and ".join(map(named, names)) if len(names) <= _MAX_NAMED_PEERS else f"{len(names)} sites"
     what = published_in_words(progress)
@@ -172,9 +173,9 @@ def _parts_of(progress: SiteState) -> Iterator[tuple[_Need, str]]:
     if progress.neighbours and progress.state not in ENDED:
         yield from ((_Need.OTHERS, told) for told in _others_in_words(progress) + arriving_in_words(progress))
         absent = {
-            "without": [peer for peer in progress.missing_neighbours if peer not in progress.relays],
-            "relayed:": [peer for peer in progress.missing_neighbours if peer in progress.relays],
-            "finished:": sorted(progress.finished_peers),
+            "without": [peer for peer in progress.missing_neighbours if peer not in progress.peers.relays],
+            "relayed:": [peer for peer in progress.missing_neighbours if peer in progress.peers.relays],
+            "finished:": sorted(progress.peers.finished),
         }
         notes = [
             f" ({how} {', '.join(map(named, of))})"
@@ -191,8 +192,8 @@ def _parts_of(progress: SiteState) -> Iterator[tuple[_Need, str]]:
         yield _Need.TRAFFIC, f"sent {byte_count(progress.num_bytes_sent)}"
         if progress.synthetic is None:
             yield _Need.TRAFFIC, f"received {byte_count(progress.num_bytes_received)}"
-    if progress.frame_ratio is not None:
-        yield _Need.TRAFFIC, against_fp16(progress.frame_ratio)
+    if (ratio := frame_ratio(progress)) is not None:
+        yield _Need.TRAFFIC, against_fp16(ratio)
     yield from ((_Need.TRAINING, told) for told in speed_in_words(progress))
     if progress.time_left_s is not None:
         yield _Need.RESULT, f"{duration(progress.time_left_s)} left"
@@ -205,14 +206,14 @@ def speed_in_words(progress: SiteState) -> list[str]:
     parts = [f"{speed(progress.steps_per_s)} steps/s"]
     if progress.tokens_per_s:
         parts.append(f"{progress.tokens_per_s:,.0f} tokens/s")
-    if (share := progress.waiting_share) is not None and share >= 0.005:
+    if (share := waiting_share(progress)) is not None and share >= 0.005:
         parts.append(f"waits {share:.0%} of the time")
     return parts
 
 
 def connected_in_words(progress: SiteState) -> str:
     """How many of its neighbours are connected."""
-    return f"{len(progress.connected_peers.intersection(progress.neighbours))}/{len(progress.neighbours)}"
+    return f"{len(progress.peers.connected.intersection(progress.neighbours))}/{len(progress.neighbours)}"
 
 
 def describe_synthetic(measured: SyntheticMeasured) -> list[str]:

@@ -11,9 +11,10 @@ from rich.text import Text
 
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.consortium.cards.overview import metric_in_words
+from p2pcodistill.core.telemetry.state.diagnosis import frame_ratio, quarantined_peers, waiting_share
 from p2pcodistill.core.telemetry.state.scores import LOSS, ScoreState
-from p2pcodistill.core.telemetry.state.site import ENDED, State, printable
-from p2pcodistill.core.words import counted, named
+from p2pcodistill.core.telemetry.state.site import ENDED, State
+from p2pcodistill.core.words import counted, named, printable
 from p2pcodistill.federated.global_model.status import state_in_words
 from p2pcodistill.metrics.scores import FEW_ROWS, show
 from p2pcodistill.report.figure_words import ABSENT, byte_count, number, speed, times
@@ -233,7 +234,9 @@ def _line(cells: Mapping[str, Text], widths: Mapping[str, int], gap: int) -> Tex
 
 
 def _cells(site: str, progress: SiteState) -> dict[str, Text]:
-    is_cut_off = progress.state not in ENDED and not progress.relays.keys() >= {*progress.missing_neighbours}
+    is_cut_off = progress.state not in ENDED and not progress.peers.relays.keys() >= {
+        *progress.missing_neighbours
+    }
     name = Text(f"  {named(site)}", style="bold red" if progress.refusals.last_open else "")
     name.truncate(MAX_SITE_CHARACTERS, overflow="ellipsis")
     peers = connected_in_words(progress) if progress.neighbours else ABSENT
@@ -250,10 +253,10 @@ def _cells(site: str, progress: SiteState) -> dict[str, Text]:
         "peers": Text(peers, style="bold yellow" if is_cut_off else ""),
         "sent": Text(byte_count(progress.num_bytes_sent)),
         "received": Text(byte_count(progress.num_bytes_received)),
-        "frame_ratio": Text(times(progress.frame_ratio)),
+        "frame_ratio": Text(times(frame_ratio(progress))),
         "speed": Text(speed(progress.steps_per_s) if is_training and progress.shows_steps else ABSENT),
         "tokens": Text(f"{progress.tokens_per_s:,.0f}" if is_training and progress.tokens_per_s else ABSENT),
-        "waiting": Text(ABSENT if progress.waiting_share is None else f"{progress.waiting_share:.0%}"),
+        "waiting": Text(ABSENT if waiting_share(progress) is None else f"{waiting_share(progress):.0%}"),
         "time_left": Text(ABSENT if progress.time_left_s is None else duration(progress.time_left_s)),
     }
 
@@ -391,11 +394,11 @@ def _peer_lines(groups: Groups) -> list[Text]:
     for who, progress in _named(groups):
         if progress.state not in ENDED:
             lines += [
-                f"! {who} ignores {named(peer)} {why}" for peer, why in progress.quarantined_peers.items()
+                f"! {who} ignores {named(peer)} {why}" for peer, why in quarantined_peers(progress).items()
             ]
             lines += [
                 f"! {who} gets no answer from {named(peer)}: others are asked first"
-                for peer in progress.suspected_peers
+                for peer in progress.peers.suspected
             ]
     return [Text(printable(line), style="yellow") for line in lines[-MAX_PEER_LINES:]]
 
@@ -455,20 +458,20 @@ def _link_lines(groups: Groups) -> list[Text]:
         for who, progress in _named(groups)
         if progress.state not in (*ENDED, "killed")
         for peer in progress.missing_neighbours
-        if peer not in progress.relays
+        if peer not in progress.peers.relays
     ]
     relayed = [
         f"{who} to {named(teacher)}: through {named(relay)}"
         for who, progress in _named(groups)
         if progress.state not in ENDED
-        for teacher, relay in progress.relays.items()
+        for teacher, relay in progress.peers.relays.items()
     ]
     links = [
         (link, f"{who} to {named(link.peer)}: {link_sentence(link)}")
         for who, progress in _named(groups)
         if progress.state not in ENDED
         for link in progress.links.values()
-        if link.peer in progress.connected_peers
+        if link.peer in progress.peers.connected
     ]
     thinnest = [line for _, line in sorted(links, key=lambda told: rate_mbit(told[0]))]
     styled = [(line, "yellow") for line in cut_off] + [(line, "dim") for line in (*relayed, *thinnest)]

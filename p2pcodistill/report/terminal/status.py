@@ -16,10 +16,11 @@ from typing import Any, TextIO
 
 from p2pcodistill.assembly.state import SiteState, read_state
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE, is_locked
+from p2pcodistill.core.telemetry.state.diagnosis import quarantined_peers, resting_teachers, waiting_share
 from p2pcodistill.core.telemetry.state.ending import ending_of
-from p2pcodistill.core.telemetry.state.site import ENDED, printable
+from p2pcodistill.core.telemetry.state.site import ENDED
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
-from p2pcodistill.core.words import aligned_lines, counted
+from p2pcodistill.core.words import aligned_lines, counted, printable
 from p2pcodistill.errors import RunFolderError, SchemaMismatchError
 from p2pcodistill.federated.global_model.status import state_in_words
 from p2pcodistill.report.convergence import convergence_in_words
@@ -121,7 +122,7 @@ class SiteStatus:
             "val_loss": state.val_loss,
             "steps_per_s": state.steps_per_s,
             "tokens_per_s": state.tokens_per_s,
-            "waiting_share": state.waiting_share,
+            "waiting_share": waiting_share(state),
             "time_spent_s": state.times.seconds or None,
             "time_shares": state.time_shares or None,
             "waits_for": state.wait.teachers if state.wait else [],
@@ -149,10 +150,10 @@ class SiteStatus:
             "why_not_published": state.unpublished,
             "links": {
                 peer: {
-                    "is_connected": peer in state.connected_peers,
-                    "has_finished": peer in state.finished_peers,
-                    "relay": state.relays.get(peer),
-                    "spliced_by": state.spliced.get(peer),
+                    "is_connected": peer in state.peers.connected,
+                    "has_finished": peer in state.peers.finished,
+                    "relay": state.peers.relays.get(peer),
+                    "spliced_by": state.peers.spliced.get(peer),
                     "upload_mbit": link.upload_mbit if link else None,
                     "download_mbit": link.download_mbit if link else None,
                     "round_trip_ms": link.round_trip_ms if link else None,
@@ -292,7 +293,7 @@ class SiteStatus:
         age_s = self.age_s(teacher.in_use_since_s) or 0.0
         stale = self.state.staleness_steps.get(name, 0)
         why = _why_not_teaching(teacher)
-        what = "does not teach" if name in self.state.resting_teachers else "its predictions are not used"
+        what = "does not teach" if name in resting_teachers(self.state) else "its predictions are not used"
         resting = f"; {what} {'at the end' if self.state.has_finished else 'for now'}: {why}" if why else ""
         if teacher.weight and not why:
             resting = f"; teaches with a weight of {teacher.weight:.{2 if teacher.weight >= 0.01 else 3}f}"
@@ -304,7 +305,7 @@ class SiteStatus:
                 return f"its contribution is {duration(age_s)} old{resting}"
             held = "its contribution up to step"
         held += f" {teacher.in_use[1]}"
-        is_last = name in self.state.finished_peers or teacher.in_use[1] - 1 == self.state.num_steps
+        is_last = name in self.state.peers.finished or teacher.in_use[1] - 1 == self.state.num_steps
         if (model is None and not stale and is_last) or (teacher.progress or 0) >= 1:
             held = "the end of its run"  # its last checkpoint may be numbered one past the last step
         elif teacher.progress is not None:
@@ -313,15 +314,15 @@ class SiteStatus:
 
     def _link_in_words(self, peer: str) -> str:
         state = self.state
-        relay = f", through {state.relays[peer]}" if peer in state.relays else ""
-        if peer in state.spliced and not relay:
-            relay = f", encrypted from end to end through {state.spliced[peer]}"
-        silent = ", does not answer" if peer in state.suspected_peers else ""
-        ignored = f", ignored {state.quarantined_peers[peer]}" if peer in state.quarantined_peers else ""
+        relay = f", through {state.peers.relays[peer]}" if peer in state.peers.relays else ""
+        if peer in state.peers.spliced and not relay:
+            relay = f", encrypted from end to end through {state.peers.spliced[peer]}"
+        silent = ", does not answer" if peer in state.peers.suspected else ""
+        ignored = f", ignored {quarantined_peers(state)[peer]}" if peer in quarantined_peers(state) else ""
         measured = f", {link_sentence(state.links[peer])}" if peer in state.links else ""
-        if peer in state.finished_peers:
+        if peer in state.peers.finished:
             connection = "has finished and left"
-        elif peer in state.connected_peers | state.last_peers:
+        elif peer in state.peers.connected | state.peers.last:
             connection = "connected" if self.is_running else "connected until this node ended"
         else:
             connection = "not connected"

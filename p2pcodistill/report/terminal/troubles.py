@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.core.telemetry.state.diagnosis import resting_teachers
 from p2pcodistill.core.telemetry.state.ending import cautions_of
-from p2pcodistill.core.telemetry.state.site import printable
-from p2pcodistill.core.words import named
+from p2pcodistill.core.words import named, printable
 from p2pcodistill.federated.cross_site.status import cross_site_news
 from p2pcodistill.federated.global_model.status import state_in_words
 from p2pcodistill.report.terminal.averaging import awaited_in_words, wait_in_words
@@ -45,7 +45,7 @@ def troubles_of(state: SiteState) -> Iterator[Trouble]:
     """All that holds the site up, or did so when it ended."""
     if words := failed_publishing(state):
         yield Trouble("publishing", words)
-    for teacher, why in state.resting_teachers.items():
+    for teacher, why in resting_teachers(state).items():
         if (of := state.learning.teachers[teacher]).gated or of.expired or of.is_unused:
             yield Trouble("teacher", f"does not learn from {named(teacher)}: {why}")
     if (

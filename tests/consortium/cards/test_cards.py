@@ -189,7 +189,7 @@ def test_equally_good_models_rarely_get_a_verdict(num_rows: int) -> None:
 )
 def test_a_distant_member_only_trains_while_a_link_leads_to_it(links: tuple[str, ...], doing: str) -> None:
     state = state_of("berlin", [])
-    state.connected_peers.add("tokyo")
+    state.peers.connected.add("tokyo")
     told = {"tokyo": links, "lima": ("tokyo",)}
     cards = {name: card_of(12).model_copy(update={"links": of}) for name, of in told.items()}
     overview = Overview.of("run", told, state, cards, 1000.0)

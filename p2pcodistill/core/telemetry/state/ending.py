@@ -10,9 +10,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from p2pcodistill.core.telemetry.state.refusals import ABSENCES
-from p2pcodistill.core.telemetry.state.site import CoreState, Shortfall, whole
+from p2pcodistill.core.telemetry.state.site import CoreState, Shortfall
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
-from p2pcodistill.core.words import named
+from p2pcodistill.core.words import named, whole
 from p2pcodistill.errors import (
     HelloMismatchError,
     NoRoomError,
@@ -165,7 +165,7 @@ def _of_exchange(state: CoreState) -> Ending:
         ]
     told = [shortfall.text for shortfall in unlearnt]
     lone_share = min(1.0, state.num_lone_steps / max(1, state.step))
-    if lone_share >= _MIN_LONE_SHARE and state.known_peers and not learnt_nothing:
+    if lone_share >= _MIN_LONE_SHARE and state.peers.known and not learnt_nothing:
         told.append(f"it could reach no neighbour in {lone_share:.0%} of its steps")
     taught_nothing = bool(state.students) and not state.num_published
     if taught_nothing:
@@ -257,7 +257,7 @@ def _why_none_arrived(state: CoreState, name: str, teacher: TeacherState) -> Sho
     """A checkpoint that is refused by the node is not known to have been announced, so a refusal comes before all else."""
     never, refusal = f"it never learnt from {name}: ", state.refusals.cause_from(name)
     was_announced = teacher.announced is not None and not teacher.is_announced_late
-    was_reached = name in state.known_peers or name in state.relays
+    was_reached = name in state.peers.known or name in state.peers.relays
     if refusal is not None and (was_announced or (was_reached and refusal.reason not in ABSENCES)):
         label = "" if refusal.reason in ABSENCES else "refused as "
         advice = (
@@ -277,13 +277,13 @@ def _why_none_arrived(state: CoreState, name: str, teacher: TeacherState) -> Sho
             f"the link or the max_upload_mbit of {name} is too slow for it",
             is_fault=False,
         )
-    if name in state.learning.met_peers or name in state.relays:
+    if name in state.learning.met_peers or name in state.peers.relays:
         return Shortfall(
             f"{never}it was connected, but published nothing while this site trained; if its own node names no trouble, "
             f"train for longer{burn_in}, {together}",
             is_fault=False,
         )
-    if name in state.known_peers or teacher.is_announced_late:
+    if name in state.peers.known or teacher.is_announced_late:
         return Shortfall(
             f"{never}it only came online after this site's last step; {together}", is_fault=False
         )

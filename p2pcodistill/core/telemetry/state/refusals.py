@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from dataclasses import dataclass, field
 
+from p2pcodistill.core.telemetry.node_events import Refused
+from p2pcodistill.core.telemetry.training_events import TeacherRefused
+from p2pcodistill.core.words import printable
 from p2pcodistill.errors import (
     HelloMismatchError,
     ProxyError,
@@ -58,6 +62,16 @@ class Refusals:
     open: list[OpenRefusal] = field(default_factory=list)
     """What still matters, by peer and reason, the newest last."""
     _outdated: str | None = None
+
+    def update(self, event: Refused | TeacherRefused) -> None:
+        """Put `event` into a sentence that names the peer, and note it."""
+        if isinstance(event, TeacherRefused):
+            why = f"teacher {event.teacher} of step {event.teacher_step}: {event.why}"
+            self.note(event.teacher, event.reason, printable(f"{event.reason}: {why}"))
+        else:
+            is_named = event.peer is None or event.peer in re.findall(r"[\w.-]+", event.why)
+            why = event.why if is_named else f"from {event.peer}: {event.why}"
+            self.note(event.peer, event.reason, printable(f"{event.reason}: {why}"), event.num_times)
 
     def note(self, peer: str | None, reason: str, sentence: str, num_times: int = 1) -> None:
         """Something was refused from `peer`; None: from somebody unknown."""

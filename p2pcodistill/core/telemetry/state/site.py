@@ -1,7 +1,7 @@
 """One site's state according to its events so far: what the live view, `status` and the node itself know of it.
 
-`CoreState` follows the events of the core. A feature adds its fields and words in a subclass that extends `take`, and one
-class inherits from all of these subclasses.
+`CoreState` folds the events of the core; `diagnosis` and `ending` say what follows from it. A feature adds its fields and
+words in a subclass that extends `take`, and one class inherits from all of these subclasses.
 
 Text that peers may have influenced is stripped of control characters here, before it reaches a screen or a log.
 """
@@ -9,7 +9,6 @@ Text that peers may have influenced is stripped of control characters here, befo
 from __future__ import annotations
 
 import math
-import re
 from dataclasses import dataclass, field, replace
 from typing import ClassVar, Literal, TypeAlias, TypeVar
 
@@ -26,25 +25,20 @@ from p2pcodistill.core.telemetry.node_events import (
     JobAwaited,
     LinkMeasured,
     MembersChanged,
-    MemberTrustChanged,
     NodeStarted,
     NodeStopped,
     NodeStopping,
     PeerConnected,
-    PeerDisconnected,
-    PeerQuarantined,
-    PeerRecovered,
-    PeerSuspected,
     Refused,
     ResultFixed,
     RunAbandoned,
     StudentsAwaited,
-    TeacherRelayed,
     TrafficMeasured,
     VersionAnnounced,
 )
 from p2pcodistill.core.telemetry.records import CORE_EVENTS, EventTypes, Record
-from p2pcodistill.core.telemetry.state.fetched import Fetched, fp16_ratio, note_fetched
+from p2pcodistill.core.telemetry.state.fetched import Fetched, note_fetched
+from p2pcodistill.core.telemetry.state.peers import Peers
 from p2pcodistill.core.telemetry.state.refusals import ABSENCES, Refusals
 from p2pcodistill.core.telemetry.state.scores import ScoreState
 from p2pcodistill.core.telemetry.state.teachers import TeacherTracker
@@ -77,6 +71,7 @@ from p2pcodistill.core.telemetry.training_events import (
     WeightsAdopted,
     WorkerWarned,
 )
+from p2pcodistill.core.words import printable, whole
 
 State: TypeAlias = Literal[
     "waiting",
@@ -129,7 +124,6 @@ WAITING_MEMORY_S = 1800.0
 """Large models exchange every few minutes, and may wait for a part of each interval."""
 SPEED_SMOOTHING = 0.2
 """Weight of a new measurement in the speed that the time left is estimated from."""
-MAX_SENTENCE_CHARACTERS = 300
 MIN_MEASURING_BYTES, MIN_MEASURING_S = 256 << 10, 2.0
 """A frame that is both smaller and quicker measures the delays of a link and its nodes, and not what the link carries."""
 
@@ -168,22 +162,7 @@ class CoreState:
     teachers: tuple[str, ...] = ()
     students: tuple[str, ...] = ()
     """Empty, like `teachers`, if the log does not say who of the neighbours is what."""
-    connected_peers: set[str] = field(default_factory=set)
-    known_peers: set[str] = field(default_factory=set)
-    """Peers that have been connected at any time, except for those that only an earlier attempt has met."""
-    finished_peers: set[str] = field(default_factory=set)
-    """Peers that have left because their training is over."""
-    last_peers: set[str] = field(default_factory=set)
-    """Peers that were connected when the node ended."""
-    _num_farewells: dict[str, int] = field(default_factory=dict)
-    """Per peer: the connections of this node that ended because the peer had finished, and so were not lost."""
-    relays: dict[str, str] = field(default_factory=dict)
-    """Who relays the checkpoints of each teacher that cannot be reached."""
-    spliced: dict[str, str] = field(default_factory=dict)
-    """Through which relay the last connection with each peer ran, unless it was direct."""
-    """The relays that older releases need to read."""
-    suspected_peers: dict[str, float] = field(default_factory=dict)
-    """Peers that have a session but do not answer, and how many seconds they had been silent when this was noticed."""
+    peers: Peers = field(default_factory=Peers)
     links: dict[str, LinkMeasured] = field(default_factory=dict)
     """The last measurement of the link with each peer."""
     has_joined: bool = False
@@ -251,7 +230,6 @@ class CoreState:
     facts: list[str] = field(default_factory=list)
     """What there is to know about a pretrained model and its data."""
     refusals: Refusals = field(default_factory=Refusals)
-    _quarantines: dict[str, tuple[float, PeerQuarantined]] = field(default_factory=dict)
     time_s: float = 0.0
     """The time of the last record."""
     num_fp16_bytes: int | None = None
@@ -293,12 +271,13 @@ class CoreState:
             return event
         self._traffic.update(event)
         self.times.update(event, self.time_s)
+        self.peers.update(event, self.time_s)
         note_fetched(self.fetched, event)
         match event:
             case VersionAnnounced() | FrameFetched() | TeacherSwapped() | TrafficMeasured():
                 pass
             case LinkMeasured():
-                num_losses = max(0, event.num_connection_losses - self._num_farewells.get(event.peer, 0))
+                num_losses = max(0, event.num_connection_losses - self.peers.num_farewells.get(event.peer, 0))
                 self.links[event.peer] = replace(self.as_measured(event), num_connection_losses=num_losses)
             case FramePublished(is_fragment=True):
                 pass
@@ -359,19 +338,12 @@ class CoreState:
         match event:
             case NodeStarted():
                 if event.only_relays and self.state == "finished":  # it is started for sites that go on
-                    self.finished_peers.clear()
+                    self.peers.finished.clear()
                 self.state = "relaying" if event.only_relays else "starting"
                 self.site, self.pid = event.site, event.pid
                 self.neighbours = tuple(event.neighbours)
                 self.teachers, self.students = tuple(event.teachers), tuple(event.students)
-                self.connected_peers.clear()
-                self.last_peers.clear()
-                self._num_farewells.clear()
-                self.relays.clear()
-                self.spliced.clear()
-                self.suspected_peers.clear()
                 self.links.clear()
-                self._quarantines.clear()
                 self.last_crash = self.reloaded = None
                 self.failure = ""
             case ConfigReloaded():
@@ -392,35 +364,8 @@ class CoreState:
                 self.state, self.abandoned = "stopping", printable(event.in_words)
             case NodeStopped():
                 self.state = _ENDINGS.get(event.reason, "failed")
-                # A node that is stopped while it closes logs this event twice.
-                self.last_peers |= self.connected_peers
-                self.connected_peers = set()
             case PeerConnected():
-                self.connected_peers.add(event.peer)
-                self.known_peers.add(event.peer)
-                self.finished_peers.discard(event.peer)
-                self.relays.pop(event.peer, None)
-                self.spliced.pop(event.peer, None)
-                self.spliced |= {} if event.relay is None else {event.peer: event.relay}
                 self.refusals.note_connected(event.peer, is_last=not self.missing_neighbours)
-            case MemberTrustChanged(is_trusted=False):
-                self.relays.pop(event.member, None)
-            case TeacherRelayed(teacher, str(relay)):
-                self.relays[teacher] = relay
-            case TeacherRelayed():
-                self.relays.pop(event.teacher, None)
-            case PeerDisconnected():
-                self.connected_peers.discard(event.peer)
-                self.suspected_peers.pop(event.peer, None)
-                if event.has_finished:
-                    self.finished_peers.add(event.peer)
-                    self._num_farewells[event.peer] = self._num_farewells.get(event.peer, 0) + 1
-            case PeerSuspected():
-                self.suspected_peers[event.peer] = event.silent_s
-            case PeerRecovered():
-                self.suspected_peers.pop(event.peer, None)
-            case PeerQuarantined():
-                self._quarantines[event.peer] = self.time_s + event.duration_s, event
             case JobAwaited():
                 self.state, self.awaited, self.has_finished = "no job", event, False
             case GroupStarted():
@@ -492,45 +437,26 @@ class CoreState:
                 self.adopted = event
             case FinalMeanTried():
                 self.final_mean, self.mean_awaited, self._is_mean_earlier = event, None, False
-            case Refused() if self.is_expected(event):
-                pass
-            case Refused():
-                is_named = event.peer is None or event.peer in re.findall(r"[\w.-]+", event.why)
-                why = event.why if is_named else f"from {event.peer}: {event.why}"
-                self._refuse(event.peer, event.reason, why, event.num_times)
+            case Refused() if event.reason in ABSENCES and event.peer in self.peers.finished:
+                pass  # it only says that a peer which has finished is no longer there
+            case Refused() | TeacherRefused():
+                self.refusals.update(event)
             case SnapshotSkipped() if event.reason != "busy":
                 self.step = max(self.step, event.step)
                 self.unpublished = whole(f"step {event.step}: {event.why}")
                 self._unpublished_step = event.step
-            case TeacherRefused(teacher=teacher):
-                self._refuse(
-                    teacher, event.reason, f"teacher {teacher} of step {event.teacher_step}: {event.why}"
-                )
 
     def _forget_earlier_attempts(self) -> None:
         """Keep only what this launch has counted. `learning` has done so already."""
         self.num_published -= self._num_published_earlier
         self._num_published_earlier, self.mean_awaited = 0, None
-        self.known_peers &= self.learning.met_peers | self.connected_peers
+        self.peers.known &= self.learning.met_peers | self.peers.connected
         if not self.num_published:
             self.published_s = None
         if self._is_mean_earlier:
             self.final_mean = None
         if all(teacher.adopted_step is None for teacher in self.learning.teachers.values()):
             self.adopted = None
-
-    @property
-    def kept_neighbour(self) -> WeightsAdopted | None:
-        """If the site has ended with a teacher's weights in place of its own: whose, and why."""
-        mean, adopted = self.final_mean, self.adopted
-        if mean is None or adopted is None or mean.is_kept:
-            return None
-        return adopted if adopted.step == mean.step >= self.step else None
-
-    @property
-    def waiting_share(self) -> float | None:
-        """The share of the recent time in which training has waited for the exchange; None for a site without one."""
-        return self.recent_waiting_s / self.recent_s if self.recent_s and self.neighbours else None
 
     def _measure_speed(self, steps_per_s: float | None) -> None:
         self.steps_per_s = steps_per_s or None
@@ -539,13 +465,6 @@ class CoreState:
             step_s = 1 / steps_per_s
             before = step_s if self._smooth_step_s is None else self._smooth_step_s
             self._smooth_step_s = before + SPEED_SMOOTHING * (step_s - before)
-
-    def _refuse(self, peer: str | None, reason: str, why: str, num_times: int = 1) -> None:
-        self.refusals.note(peer, reason, printable(f"{reason}: {why}"), num_times)
-
-    def is_expected(self, refused: Refused) -> bool:
-        """Whether this only says that a peer which has finished is no longer there."""
-        return refused.reason in ABSENCES and refused.peer in self.finished_peers
 
     @property
     def state_in_words(self) -> str:
@@ -575,20 +494,13 @@ class CoreState:
 
     @property
     def missing_neighbours(self) -> tuple[str, ...]:
-        """Neighbours without a connection that have not finished. Other peers may be connected, too: relays, and sites
-        relayed for."""
-        return tuple(
-            peer
-            for peer in self.neighbours
-            if peer not in self.connected_peers and peer not in self.finished_peers
-        )
+        """Neighbours without a connection that have not finished."""
+        return self.peers.missing(self.neighbours)
 
     @property
     def is_cut_off(self) -> bool:
         """Whether no teacher can be reached, although some have not finished."""
-        awaited = [name for name in self.teachers if name not in self.finished_peers]
-        reached = (self.connected_peers - self.suspected_peers.keys()) | self.relays.keys()
-        return bool(awaited) and reached.isdisjoint(awaited)
+        return self.peers.are_out_of_reach(self.teachers)
 
     @property
     def num_lone_steps(self) -> int:
@@ -597,38 +509,9 @@ class CoreState:
         return self._num_lone_steps + (0 if since is None else max(0, self.step - since))
 
     @property
-    def quarantined_peers(self) -> dict[str, str]:
-        """For how long and why, for each peer that is ignored now."""
-        return {
-            peer: printable(
-                f"for {event.duration_s:g} s, after {event.num_refusals} refusals, the last of them {event.reason}"
-            )
-            for peer, (until_s, event) in self._quarantines.items()
-            if self.time_s < until_s
-        }
-
-    @property
     def staleness_steps(self) -> dict[str, int]:
         """Per teacher in use: its newest announced step minus the step in use."""
         return self.learning.staleness_steps()
-
-    @property
-    def arriving_teachers(self) -> list[str]:
-        """The teachers whose first checkpoint is on its way, while the site can still use it."""
-        if self.has_finished or self.state in (*ENDED, "killed"):
-            return []
-        return [name for name, teacher in self.learning.teachers.items() if teacher.is_arriving]
-
-    @property
-    def resting_teachers(self) -> dict[str, str]:
-        """The reason for each teacher from which the site learns nothing now: not by its predictions, its weights or its
-        text."""
-        return {
-            name: printable(why)
-            for name, of in self.learning.teachers.items()
-            if (why := of.resting)
-            and (of.expired or of.is_ruined or not (of.has_given_weights or of.has_written))
-        }
 
     @property
     def num_bytes_sent(self) -> int:
@@ -639,12 +522,6 @@ class CoreState:
     def num_bytes_received(self) -> int:
         """Likewise."""
         return self._traffic.num_bytes_received
-
-    @property
-    def frame_ratio(self) -> float | None:
-        """How many times smaller than as raw fp16 the checkpoints that the site has learnt from travelled; None before the
-        first. The report has the same figure."""
-        return fp16_ratio(self.num_fp16_bytes, self.fetched.values())
 
     @property
     def done_share(self) -> float | None:
@@ -660,16 +537,3 @@ class CoreState:
 
 
 StateT = TypeVar("StateT", bound=CoreState)
-
-
-def printable(text: str, *, max_characters: int = MAX_SENTENCE_CHARACTERS) -> str:
-    """`text` on one line, without control characters, and cut to a length that by default fits a screen."""
-    clean = "".join(
-        character if character.isprintable() else "\N{REPLACEMENT CHARACTER}" for character in text
-    )
-    return clean if len(clean) <= max_characters else clean[: max_characters - 1] + "…"
-
-
-def whole(warning: str) -> str:
-    """A warning ends with its advice, so it gets more room than other `printable` text."""
-    return printable(warning, max_characters=2000)
