@@ -29,7 +29,6 @@ RATIOS = {
 }
 """What the exponential of a coefficient is called."""
 REFERENCE, SEPARATED = "reference", "no finite estimate: it separates the outcomes"
-_MAX_DISPERSION = 1.5
 _RUNAWAY_SHARE = 0.01
 _MIN_CLUSTERS = 40
 
@@ -133,14 +132,6 @@ def cautions_of(study: Study) -> Iterator[str]:
         )
     if 0 < (num_clusters := study.errors.num_clusters) < _MIN_CLUSTERS:
         yield f"with only {num_clusters} clusters, the clustered standard errors tend to be too small"
-    assumes_poisson = study.design.family == "poisson" and not num_clusters
-    if assumes_poisson and (dispersion := fit.dispersion) > _MAX_DISPERSION:
-        is_pooled = study.question.is_shared and not study.question.has_site_intercepts
-        advice = ". If the sites' rates differ, set task.site_intercepts, or an own model can be worse than a lone one"
-        yield (
-            f"the counts vary {dispersion:.3g} times as much as Poisson's model says (overdispersion): for quasi-Poisson "
-            f"intervals, multiply the standard errors by {math.sqrt(dispersion):.3g}{advice if is_pooled else ''}"
-        )
 
 
 def _follows(design: Design, places: Sequence[int]) -> str:

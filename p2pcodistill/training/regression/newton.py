@@ -68,6 +68,7 @@ class Fit:
     dispersion: float
     """The variance of a number's errors, or how many times that of counts is Poisson's; else 1."""
     degrees_of_freedom: float
+    """The rows less the parameters that were estimated."""
     aliases: dict[int, list[int]]
     """Terms that were left out, each with the earlier terms that it follows from."""
     runaway_P: Array
@@ -154,7 +155,7 @@ def fit_regression(
                 penalty,
                 penalty or _choose_penalty(best, problem, sample, is_free_P),
                 dispersion,
-                freedom if sample.family == "gaussian" else math.inf,
+                freedom,
                 aliases,
                 step_P * runs_away,
                 best - own + ridge * penalty + held,

@@ -1,5 +1,7 @@
 """The standard errors of a fit: for independent rows, or for clusters of rows such as the visits of a patient.
 
+Counts that vary more than Poisson's model allows get quasi-Poisson errors (Wedderburn 1974), which need no further sum.
+
 Clusters get the sandwich of Liang and Zeger (1986), and each lies at one site. One more sum then has, for each coefficient,
 the squares of all clusters' influences on it. The whole matrix of the sandwich is not summed, since one of its cells may be
 over the only patient who has been in two categories.
@@ -9,14 +11,17 @@ Axes of arrays are those of `likelihood`; G counts this site's clusters.
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 import numpy as np
+from scipy.special import chdtrc
 
 from p2pcodistill.training.regression.likelihood import Sample
 from p2pcodistill.training.regression.newton import Fit, Problem, following_slopes, with_own_intercepts
 from p2pcodistill.training.regression.summing import Array, Summing, add_up
 
+_CHANCE = 0.05
 _MIN_RATIO, _MAX_RATIO = 1e-12, 1e12
 """Of a clustered variance to that of independent rows. Within these, a sum has room, and no standard error is 0."""
 
@@ -29,12 +34,21 @@ class Errors:
     errors_P: Array
     degrees_of_freedom: float
     num_clusters: int = 0
+    overdispersion: float | None = None
+    """By which the variances of Poisson's model have been multiplied, if they have."""
 
 
-def independent_errors(fit: Fit, to_own_units_PP: Array) -> Errors:
-    """Those that the model implies."""
-    variances_P = ((to_own_units_PP @ fit.covariance_PP) * to_own_units_PP).sum(axis=1)
-    return Errors(np.sqrt(variances_P.clip(0)), fit.degrees_of_freedom)
+def independent_errors(family: str, fit: Fit, to_own_units_PP: Array) -> Errors:
+    """Those that the model implies, unless Pearson's test finds that counts are overdispersed."""
+    errors_P, freedom = _implied_errors(fit, to_own_units_PP), fit.degrees_of_freedom
+    if family == "poisson" and chdtrc(freedom, fit.dispersion * freedom) < _CHANCE:
+        return Errors(errors_P * math.sqrt(fit.dispersion), freedom, overdispersion=fit.dispersion)
+    return Errors(errors_P, freedom if family == "gaussian" else math.inf)
+
+
+def _implied_errors(fit: Fit, to_own_units_PP: Array) -> Array:
+    variances_P: Array = ((to_own_units_PP @ fit.covariance_PP) * to_own_units_PP).sum(axis=1)
+    return np.sqrt(variances_P.clip(0))
 
 
 def clustered_errors(
@@ -46,7 +60,7 @@ def clustered_errors(
     Small samples are corrected for as in statsmodels: by G / (G - 1) x (N - 1) / (N - P) for the pooled numbers, and not in
     Cox's model. A linear regression is left with G - 1 degrees of freedom.
     """
-    plain_P = independent_errors(fit, to_own_units_PP).errors_P
+    plain_P = _implied_errors(fit, to_own_units_PP)
     inverse_hessian_PP = fit.covariance_PP / (fit.dispersion if sample.family == "gaussian" else 1.0)
     gradients_GP = _gradients(sample, groups_N, fit.parameters_P, problem.has_site_intercepts)
     influences_GP = gradients_GP @ (inverse_hessian_PP @ to_own_units_PP.T) / np.where(plain_P, plain_P, 1.0)
@@ -60,7 +74,7 @@ def clustered_errors(
             num_estimated += problem.num_sites * sample.num_outputs
         ratios_P *= num_clusters / max(1, num_clusters - 1)
         ratios_P *= (problem.num_rows - 1) / max(1, problem.num_rows - num_estimated)
-    freedom = max(1.0, num_clusters - 1.0) if sample.family == "gaussian" else fit.degrees_of_freedom
+    freedom = max(1.0, num_clusters - 1.0) if sample.family == "gaussian" else math.inf
     return Errors(plain_P * np.sqrt(ratios_P.clip(_MIN_RATIO)), freedom, num_clusters)
 
 

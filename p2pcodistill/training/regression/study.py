@@ -135,7 +135,7 @@ def study(own: Columns, cohort: Cohort, question: Question) -> Summing[Study]:
             ) from None
     else:
         to_own_units_PP = np.kron(np.eye(question.num_outputs), design.to_own_units())
-        errors = independent_errors(fit, to_own_units_PP)
+        errors = independent_errors(question.family, fit, to_own_units_PP)
         if cohort.num_people < cohort.num_rows:
             errors = yield from clustered_errors(sample, own.groups_N, problem, fit, to_own_units_PP)
     if question.penalty != 0:

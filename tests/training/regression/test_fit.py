@@ -10,6 +10,7 @@ import pytest
 import statsmodels.api as sm
 from helpers.lockstep import columns_of, studies_of
 from helpers.wording import Naming
+from scipy.stats import chi2
 from sklearn.linear_model import LogisticRegression, Ridge
 
 from p2pcodistill.errors import DataError
@@ -60,9 +61,12 @@ def terms_of(frame: pd.DataFrame) -> pd.DataFrame:
 def pooled(frame: pd.DataFrame, family: str, terms: pd.DataFrame) -> Any:
     if family == "cox":
         return sm.PHReg(frame["time"], terms, status=frame["y"], strata=frame["site"], ties="efron").fit()
-    model = {"gaussian": sm.OLS, "poisson": sm.Poisson, "binomial": sm.Logit, "multinomial": sm.MNLogit}[
-        family
-    ]
+    if family == "poisson":
+        counts = sm.GLM(frame["y"], terms, sm.families.Poisson())
+        plain = counts.fit(tol=1e-12)
+        is_overdispersed = chi2.sf(plain.pearson_chi2, plain.df_resid) < 0.05
+        return counts.fit(tol=1e-12, scale="X2", use_t=True) if is_overdispersed else plain
+    model = {"gaussian": sm.OLS, "binomial": sm.Logit, "multinomial": sm.MNLogit}[family]
     return model(frame["y"], terms).fit(**({} if family == "gaussian" else {"disp": 0}))
 
 
@@ -191,13 +195,26 @@ def test_complete_separation_needs_a_penalty() -> None:
     assert [*cautions_of(found)] == [Naming("no estimates", "separate")]
 
 
-def test_counts_with_a_far_outlier_converge_and_are_called_overdispersed() -> None:
+def test_counts_with_a_far_outlier_converge() -> None:
     frame = patients("poisson")
     frame.loc[0, ["age", "y"]] = 900, 20_000
     terms = terms_of(frame).assign(**{"(Intercept)": 1.0})
     found = first(studies_of(frame, "poisson", penalty=0.0, min_rows=1, **REFERENCES))
-    assert_like(found, sm.GLM(frame["y"], terms, sm.families.Poisson()).fit(tol=1e-12), [*terms], [*terms])
-    assert "overdispersion" in next(cautions_of(found))
+    assert_like(found, pooled(frame, "poisson", terms), [*terms], [*terms])
+
+
+@pytest.mark.parametrize("is_adjusted", [False, True])
+def test_overdispersed_counts_get_wider_intervals_from_the_same_sums(is_adjusted: bool) -> None:
+    frame, log = patients("poisson", shift=0), list[Part]()
+    frame["y"] = np.random.default_rng(0).negative_binomial(1, 1 / (1 + np.exp(0.02 * frame["age"])))
+    sites = pd.get_dummies(frame["site"] * is_adjusted, prefix="site", dtype=float)
+    terms = terms_of(frame).join(sites)
+    found = first(studies_of(frame, "poisson", has_site_intercepts=is_adjusted, log=log, **REFERENCES))
+    expected = pooled(frame, "poisson", terms)
+
+    assert expected.scale > 3 and not [*cautions_of(found)]
+    assert_like(found, expected, [*terms], TERMS)
+    assert "clusters" not in {part.name for part in log}
 
 
 def test_a_model_that_would_give_its_rows_away_is_refused() -> None:
@@ -249,7 +266,6 @@ def test_the_own_model_beats_training_alone_and_follows_unlike_sites(
     *own, common, lone = np.mean(losses, axis=0)
     # The sites' risks rise with their ages, so the pooled slope misleads unless it is adjusted for the site.
     assert bool(num_advised) == (shift > 0 and not is_adjusted)
-    is_warned = any("site_intercepts" in caution for caution in cautions_of(found))
-    assert is_warned == (family == "poisson" and shift > 0 and not is_adjusted)
+    is_warned = family == "poisson" and num_advised
     assert max(own) < (1.03 if is_warned else 1.0 if shift and family == "binomial" else 0.98) * lone
     assert max(own) < (0.98 if shift else 1.01) * common

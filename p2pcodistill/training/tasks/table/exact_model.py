@@ -79,6 +79,8 @@ def summary_of(study: Study, cohort: Cohort, config: TableConfig, gaps: str) -> 
     phrase += "; maximum likelihood" if study.unpenalised else ""
     if num_clusters := study.errors and study.errors.num_clusters:
         phrase += f", with robust standard errors for {num_clusters:,} clusters"
+    if dispersion := study.errors and study.errors.overdispersion:
+        phrase += f", with quasi-Poisson standard errors for a dispersion of {dispersion:.3g}"
     if fit.penalty:
         phrase += f"; ridge penalty {fit.penalty:g} for predictions only"
     return f"{phrase}; {gaps}"
