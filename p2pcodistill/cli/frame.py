@@ -32,6 +32,7 @@ from p2pcodistill.core.checkpoint.manifest import Manifest, Part, Version, diges
 from p2pcodistill.core.checkpoint.position import POSITION_BYTES
 from p2pcodistill.core.checkpoint.snapshot import METADATA, dtype_name
 from p2pcodistill.core.checkpoint.store.frame_files import read_manifest
+from p2pcodistill.core.files.atomic import replacing
 from p2pcodistill.core.files.private import make_private
 from p2pcodistill.core.series.teachers import SeriesReader
 from p2pcodistill.core.words import aligned_lines
@@ -223,17 +224,16 @@ def decode(
 
 
 def _save(tensors: dict[str, Tensor], metadata: dict[str, str], out: Path) -> None:
-    staged = out.with_name(out.name + ".part")
     try:
-        save_file(tensors, staged, metadata=metadata)
-        make_private(staged)
-        staged.replace(out)
+        with replacing(out) as staged:
+            save_file(tensors, staged, metadata=metadata)
+            make_private(staged)
     except KeyError as error:
         raise UserError(f"cannot write {out}: a safetensors file has no dtype for {error}") from None
     except SafetensorError as error:
         raise UserError(f"cannot write {out}: {error}") from None
-    finally:
-        staged.unlink(missing_ok=True)
+    except OSError as error:
+        raise UserError(f"cannot write {out}: {error.strerror}") from None
 
 
 def _in_order(paths: Sequence[Path]) -> list[Path]:

@@ -17,6 +17,7 @@ from transformers.trainer import TRAINER_STATE_NAME
 
 from p2pcodistill.assembly.config import RUN_FOLDER_VARIABLE
 from p2pcodistill.core.diagnostics import note, warn
+from p2pcodistill.core.files.atomic import replacing
 from p2pcodistill.errors import ConfigError
 
 STATE_FILE = "codistiller.pt"
@@ -99,9 +100,9 @@ def load_state(checkpoint: Path, rank: int = 0) -> dict[str, Any]:
 def save_state(checkpoint: Path, state: dict[str, Any], rank: int = 0) -> None:
     """Write a new file, because the state that training has resumed from may be mapped from the old one."""
     checkpoint.mkdir(parents=True, exist_ok=True)  # a sharded model is saved later
-    partial = checkpoint / f"{_file_of(rank)}.part"
-    torch.save(state, partial)
-    partial.replace(checkpoint / _file_of(rank))
+    path = checkpoint / _file_of(rank)
+    with replacing(path, path.with_name(f"{path.name}.part"), mode=0o666) as staged:  # as the trainer's files
+        torch.save(state, staged)
 
 
 def _is_complete(checkpoint: Path) -> bool:

@@ -3,9 +3,11 @@ otherwise, only the owner can read the new one."""
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import shutil
+from collections.abc import Iterator
 from pathlib import Path
 
 from p2pcodistill.core.files.limits import open_patiently
@@ -21,15 +23,43 @@ def sync(path: Path) -> None:
         os.close(descriptor)
 
 
+@contextlib.contextmanager
+def replacing(
+    path: Path, staged: Path | None = None, *, is_synced: bool = False, mode: int = FILE_MODE
+) -> Iterator[Path]:
+    """Yield an empty file, which replaces `path` once the block has written it, and is removed if the block fails.
+
+    By default, each writer has a file of its own, so of several at once, the last one wins. The only writer of a large file
+    names the `staged` one, so that what a kill has left is written over. `is_synced` puts the content on the disk first.
+    """
+    staged = staged or path.with_name(f"{path.name}.{os.urandom(4).hex()}.tmp")
+    try:
+        staged.unlink(missing_ok=True)
+        os.close(open_patiently(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode))
+        yield staged
+        if is_synced:
+            sync(staged)
+        staged.replace(path)
+    except BaseException:
+        with contextlib.suppress(OSError):
+            staged.unlink()
+        raise
+
+
 def write_whole(path: Path, data: bytes) -> None:
     """Replace `path` with `data`, all or nothing unless the machine crashes. To survive that too, `sync` the file and its
     folder."""
-    _replace(path, data, is_durable=False)
+    with replacing(path) as staged, open(staged, "wb", opener=open_patiently) as file:
+        file.write(data)
 
 
 def write_durably(path: Path, data: bytes, *, mode: int = FILE_MODE) -> None:
     """Replace `path` with `data`, all or nothing, even if the machine crashes."""
-    _replace(path, data, is_durable=True, mode=mode)
+    with (
+        replacing(path, is_synced=True, mode=mode) as staged,
+        open(staged, "wb", opener=open_patiently) as file,
+    ):
+        file.write(data)
     sync(path.parent)
 
 
@@ -43,18 +73,3 @@ def move(source: Path, target: Path) -> None:
         target.touch(FILE_MODE)
         shutil.copyfile(source, target)
         source.unlink()
-
-
-def _replace(path: Path, data: bytes, *, is_durable: bool, mode: int = FILE_MODE) -> None:
-    """Each writer stages a file of its own, so of several at once, the last one wins."""
-    staged = path.with_name(f"{path.name}.{os.urandom(4).hex()}.tmp")
-    try:
-        with os.fdopen(open_patiently(staged, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
-            file.write(data)
-            if is_durable:
-                file.flush()
-                os.fsync(file.fileno())
-        staged.replace(path)
-    except BaseException:
-        staged.unlink(missing_ok=True)
-        raise

@@ -14,7 +14,7 @@ from typing import BinaryIO, Protocol, TypeVar, cast
 
 from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.distributed.devices import thread_initializer
-from p2pcodistill.core.files.private import private
+from p2pcodistill.core.files.atomic import replacing
 from p2pcodistill.core.files.writeback import EarlyWriteback
 
 T = TypeVar("T")
@@ -86,15 +86,8 @@ class _DaemonThread:
 
 @contextlib.contextmanager
 def _create(path: Path) -> Iterator[BinaryIO]:
-    partial = path.with_name(path.name + ".part")
-    try:
-        with open(partial, "wb", opener=private) as file:
-            yield cast(BinaryIO, EarlyWriteback(file))  # the node flushes it before it announces it
-        partial.replace(path)
-    except BaseException:
-        with contextlib.suppress(OSError):
-            partial.unlink(missing_ok=True)
-        raise
+    with replacing(path, path.with_name(f"{path.name}.part")) as staged, staged.open("wb") as file:
+        yield cast(BinaryIO, EarlyWriteback(file))  # the node flushes it before it announces it
 
 
 @dataclass(frozen=True, slots=True)

@@ -24,7 +24,8 @@ from typing import IO, TextIO
 
 from pydantic_core import from_json
 
-from p2pcodistill.core.files.private import FILE_MODE, private
+from p2pcodistill.core.files.atomic import replacing
+from p2pcodistill.core.files.private import private
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.records import Record, to_record
 
@@ -142,15 +143,14 @@ def _pack_all(path: Path) -> None:
     for file in _earlier_files(path).values():
         if file.suffix != ".gz":
             packed, staged = file.with_name(f"{file.name}.gz"), file.with_name(f"{file.name}.new")
-            try:
-                staged.touch(FILE_MODE)
-                with file.open("rb") as source, gzip.open(staged, "wb", compresslevel=6) as target:
+            with contextlib.suppress(OSError):
+                with (
+                    replacing(packed, staged),
+                    file.open("rb") as source,
+                    gzip.open(staged, "wb", compresslevel=6) as target,
+                ):
                     shutil.copyfileobj(source, target, _BLOCK_BYTES)
-                staged.rename(packed)
                 file.unlink()
-            except OSError:
-                with contextlib.suppress(OSError):
-                    staged.unlink(missing_ok=True)
 
 
 class EventTail:

@@ -15,8 +15,8 @@ from typing import Any, Protocol
 import torch
 
 from p2pcodistill.core.diagnostics import Warner, note
-from p2pcodistill.core.files.atomic import sync
-from p2pcodistill.core.files.private import FILE_MODE, make_folder
+from p2pcodistill.core.files.atomic import replacing
+from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.models.copying import copy_into, on_host
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.divergence import has_diverged
@@ -221,14 +221,11 @@ class _Progress:
         return bool(self._ranks.min_max(time.monotonic() >= self._due_s)[1])
 
     def save(self, step: int, *, is_last: bool = False) -> None:
-        start_s, partial = time.monotonic(), self._path.with_suffix(".part")
+        start_s = time.monotonic()
         state = None if is_last else self._loop.state_dict()
-        make_folder(partial.parent)
-        partial.touch(FILE_MODE)
-        torch.save(
-            {"key": self._key, "step": step, "weights": on_host(self._part.state()), "loop": state}, partial
-        )
-        sync(partial)
-        partial.replace(self._path)
+        saved = {"key": self._key, "step": step, "weights": on_host(self._part.state()), "loop": state}
+        make_folder(self._path.parent)
+        with replacing(self._path, self._path.with_suffix(".part"), is_synced=True) as staged:
+            torch.save(saved, staged)
         now_s = time.monotonic()
         self._due_s = now_s + max(SAVING_INTERVAL_S, (now_s - start_s) / _MAX_SAVING_RATIO)

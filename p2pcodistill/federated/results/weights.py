@@ -25,7 +25,7 @@ from p2pcodistill.core.checkpoint.snapshot import Schema, dtype_name
 from p2pcodistill.core.config.strict import StrictModel
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.whole import Whole, bytes_of, spread, stored
-from p2pcodistill.core.files.atomic import sync
+from p2pcodistill.core.files.atomic import replacing, sync
 from p2pcodistill.core.files.private import FOLDER_MODE
 from p2pcodistill.core.models.copying import in_training_mode
 from p2pcodistill.core.models.part import ModelPart
@@ -159,8 +159,7 @@ def save(
     shutil.rmtree(staged.parent, ignore_errors=True)  # whatever a kill has left
     try:
         staged.parent.mkdir(FOLDER_MODE)
-        staged.touch(0o600)
-        with staged.open("r+b") as file:
+        with replacing(path, staged), staged.open("r+b") as file:
             hashed = blake3()
             for name, whole in wholes.items():
                 file.seek(offset + listed[name]["data_offsets"][0])
@@ -170,9 +169,9 @@ def save(
                 header = header.model_copy(update={"digest": hashed.hexdigest()[:DIGEST_CHARS]})
             file.seek(0)
             file.write(_head(listed, header))
-        with safe_open(staged, "np"):  # an older library lacks some types
-            sync(staged)
-        staged.replace(path)
+            file.flush()
+            with safe_open(staged, "np"):  # an older library lacks some types
+                sync(staged)
     except SafetensorError as error:
         raise OSError(f"cannot write {path}: {error}") from None
     finally:

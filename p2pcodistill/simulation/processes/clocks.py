@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from p2pcodistill.assembly.simulation_events import FaultInjected
+from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.core.telemetry.records import Record
 
 _OFFSET_FILE = "offset_s"
@@ -45,9 +46,7 @@ class WrongClock:
 
     def set(self, offset_s: float) -> None:
         """Shift the clock by `offset_s` from now on, also in running processes."""
-        staged = self._folder / f"{_OFFSET_FILE}.new"
-        staged.write_text(repr(offset_s))
-        staged.replace(self._folder / _OFFSET_FILE)
+        write_whole(self._folder / _OFFSET_FILE, repr(offset_s).encode())
 
 
 def put_right(records: Iterable[Record], told: Iterable[Record]) -> list[Record]:

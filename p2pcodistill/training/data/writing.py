@@ -6,7 +6,6 @@ from __future__ import annotations
 import csv
 import json
 import math
-import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
@@ -14,7 +13,7 @@ from pathlib import Path
 from typing import Any, TypeAlias
 
 from p2pcodistill.assembly.config.tasks.table_format import simplified
-from p2pcodistill.core.files.private import FILE_MODE
+from p2pcodistill.core.files.atomic import replacing
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.training.data.columns import listed
 from p2pcodistill.training.data.formats.base import needs_library
@@ -51,13 +50,8 @@ def write_table(path: Path, parts: Iterable[Part]) -> None:
 
     Raises DataError if the format cannot hold them.
     """
-    partial = path.with_name(f".{path.name}.{os.getpid()}.part")
-    try:
-        partial.touch(FILE_MODE)
+    with replacing(path) as partial:
         _WRITERS[path.suffix.lower()](partial, iter(parts), path)
-        partial.replace(path)
-    finally:
-        partial.unlink(missing_ok=True)
 
 
 def _alike(parts: Iterator[Part], path: Path) -> Iterator[Part]:

@@ -11,7 +11,7 @@ from torch import nn
 
 from p2pcodistill.core.checkpoint.snapshot import Schema, take_snapshot
 from p2pcodistill.core.diagnostics import warn
-from p2pcodistill.core.files.atomic import sync
+from p2pcodistill.core.files.atomic import replacing, sync
 from p2pcodistill.core.files.private import FOLDER_MODE, make_private
 from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE, RunPaths
 from p2pcodistill.errors import GroupError
@@ -75,9 +75,7 @@ def save_model_file(model: nn.Module, path: Path) -> None:
 
     A snapshot is written, because safetensors refuses tensors that share one storage, as the weights of an LSTM do on a GPU.
     """
-    partial = path.with_name(f"{path.name}.part")
     snapshot = take_snapshot(model, 0)
-    save_file(snapshot.tensors, partial, metadata=snapshot.aliases)
-    make_private(partial)
-    sync(partial)
-    partial.replace(path)
+    with replacing(path, path.with_name(f"{path.name}.part"), is_synced=True) as staged:
+        save_file(snapshot.tensors, staged, metadata=snapshot.aliases)
+        make_private(staged)

@@ -11,7 +11,6 @@ from __future__ import annotations
 import fcntl
 import hashlib
 import math
-import os
 import re
 import shutil
 import struct
@@ -25,6 +24,7 @@ from typing import Any, BinaryIO, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pcodistill.core.files.atomic import replacing
 from p2pcodistill.core.files.encoding import packed_as
 from p2pcodistill.core.files.private import FOLDER_MODE, private
 from p2pcodistill.errors import DataError, MachineError
@@ -347,10 +347,7 @@ class ColumnShard:
                 f"the ids of {self.path} need {num_bytes / 1e9:.2g} GB in {copy.parent}: make room, or choose another "
                 "run_folder"
             )
-        partial = copy.with_name("unpacking.part")
-        with open(partial, "wb", opener=private) as file:
+        staged = copy.with_name("unpacking.part")
+        with replacing(copy, staged, is_synced=True), staged.open("wb") as file:
             for ids_N in self._pieces():
                 file.write(ids_N.astype(dtype).tobytes())
-            file.flush()
-            os.fsync(file.fileno())
-        partial.replace(copy)
