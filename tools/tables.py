@@ -20,10 +20,10 @@ from typing import Any, Literal, NamedTuple, get_args, get_origin
 import p2pcodistill
 from p2pcodistill.assembly import config
 from p2pcodistill.assembly.config import tasks as task_configs
-from p2pcodistill.assembly.config.cards import CardsConfig
-from p2pcodistill.assembly.config.study import StudyConfig
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat
+from p2pcodistill.cards.config import CardsConfig
 from p2pcodistill.cli import commands as cli
+from p2pcodistill.consortium.study.config import StudyConfig
 from p2pcodistill.core.config.strict import StrictModel
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.privacy.config import PrivacyConfig

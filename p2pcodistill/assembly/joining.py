@@ -46,7 +46,6 @@ from p2pcodistill.core.teachers.generation import Write
 from p2pcodistill.core.telemetry.training_events import RowsCounted
 from p2pcodistill.core.validation.judge import Validate, check_validate
 from p2pcodistill.federated.codistiller import Codistiller
-from p2pcodistill.federated.cross_site.testing import Test, Testing, check_test
 from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.history import Roster
@@ -55,6 +54,7 @@ from p2pcodistill.federated.global_model.training.local_training import LocalTra
 from p2pcodistill.federated.privacy.config import PrivacySpec
 from p2pcodistill.federated.privacy.selection import private_global_model
 from p2pcodistill.federated.privacy.training import PrivateTraining
+from p2pcodistill.federated.results.testing import Test, Testing, check_test
 from p2pcodistill.federated.sums.link import connect_sums
 from p2pcodistill.federated.sums.summing import SumSetup, counted_rows
 

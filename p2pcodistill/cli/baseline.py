@@ -14,6 +14,7 @@ from p2pcodistill.assembly.config import CodistillationConfig, NodeConfig, Place
 from p2pcodistill.assembly.mirror.folders import own_folder, project_paths
 from p2pcodistill.assembly.mirror.originals import Originals, entries, mirrored
 from p2pcodistill.assembly.mirror.start_files import StartFiles
+from p2pcodistill.assembly.node import FEATURES
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.assembly.script_events import ScriptCompared
 from p2pcodistill.cli.mirror import environment, hidden_folder, originals_of, run_guarded
@@ -36,7 +37,6 @@ from p2pcodistill.report.site_baseline import (
 from p2pcodistill.report.site_result import site_warnings
 from p2pcodistill.report.terminal.last_screen import LastScreen
 from p2pcodistill.report.terminal.view import make_view
-from p2pcodistill.services.features import FEATURES
 
 
 class ScriptBaseline:

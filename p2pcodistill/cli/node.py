@@ -195,6 +195,7 @@ def _node(options: argparse.Namespace) -> int:
         import asyncio
 
         from p2pcodistill.assembly.config import run_folder_of
+        from p2pcodistill.assembly.node import FEATURES
         from p2pcodistill.cli.describe import describing, print_table_one, require_describable
         from p2pcodistill.cli.models.evaluate_together import evaluating, print_evaluation, require_evaluable
         from p2pcodistill.core.node import Node
@@ -204,7 +205,6 @@ def _node(options: argparse.Namespace) -> int:
         from p2pcodistill.report.terminal.progress import gain_in_words
         from p2pcodistill.report.terminal.tee import echoing
         from p2pcodistill.report.terminal.view import make_view
-        from p2pcodistill.services.features import FEATURES
         from p2pcodistill.training.tasks.data_summary import overview_of
         from p2pcodistill.training.tasks.preflight import require_own_data
 

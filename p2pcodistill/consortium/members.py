@@ -10,7 +10,7 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 
 from p2pcodistill.assembly.config import NodeConfig, PeerConfig
-from p2pcodistill.assembly.config.consortium import Address, Digest
+from p2pcodistill.consortium.config import Address, Digest
 from p2pcodistill.consortium.handover import MAX_HANDOVERS, Handover, check_chain
 from p2pcodistill.core.config.roster import Departures
 from p2pcodistill.core.config.site import PublicIdentityText

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.config import NodeConfig, identity_file_of, run_folder_of
-from p2pcodistill.assembly.config.consortium import ConsortiumConfig
+from p2pcodistill.consortium.config import ConsortiumConfig
 from p2pcodistill.consortium.members import MemberList, fingerprint, with_members
 from p2pcodistill.consortium.revocations import Revocations
 from p2pcodistill.consortium.run_file import RunFile

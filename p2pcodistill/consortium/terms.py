@@ -8,10 +8,10 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.config.cards import FIELDS, FIGURES
 from p2pcodistill.assembly.config.sums import is_exact
 from p2pcodistill.assembly.config.tasks.common_keys import pretrained_of
 from p2pcodistill.assembly.script import ignored_keys
+from p2pcodistill.cards.config import FIELDS, FIGURES
 from p2pcodistill.consortium.members import fingerprint
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.consortium.sum_terms import what_is_defended, what_is_summed

@@ -28,13 +28,12 @@ from p2pcodistill.core.strategies.optimizers import GivenOptimizers
 from p2pcodistill.core.teachers.generation import Write
 from p2pcodistill.core.validation.judge import Validate
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.cross_site.conclusion import WriteAndTest
-from p2pcodistill.federated.cross_site.events import ModelTested
-from p2pcodistill.federated.cross_site.testing import Testing
 from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
-from p2pcodistill.federated.results.events import ResultSpec
+from p2pcodistill.federated.results.conclusion import WriteAndTest
+from p2pcodistill.federated.results.events import ModelTested, ResultSpec
 from p2pcodistill.federated.results.kept import KeptModel
+from p2pcodistill.federated.results.testing import Testing
 from p2pcodistill.federated.sums.summing import Sums, SumSetup
 
 

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from statistics import fmean, stdev
 from typing import Any, TypeAlias
 
-from p2pcodistill.consortium.cards.overview import metric_in_words
+from p2pcodistill.cards.overview import metric_in_words
 from p2pcodistill.core.telemetry.state.scores import ROWS_METRIC
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.columns import Column, FittedTable

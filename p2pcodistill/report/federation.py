@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import TextIO
 
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.consortium.cards.card import TOPIC_NAME, read_cards
-from p2pcodistill.consortium.cards.overview import Overview
+from p2pcodistill.cards.card import TOPIC_NAME, read_cards
+from p2pcodistill.cards.overview import Overview
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, CONFIG_FILE, EVENTS_FILE, RunPaths
 from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.core.words import printable

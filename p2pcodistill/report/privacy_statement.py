@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator, Sequence
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.config.cards import FIELDS
+from p2pcodistill.cards.config import FIELDS
 from p2pcodistill.core.words import run_named
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.privacy.accounting import epsilon_of_change

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from statistics import mean
 
-from p2pcodistill.consortium.cards.overview import metric_in_words
+from p2pcodistill.cards.overview import metric_in_words
 from p2pcodistill.core.words import counted
 from p2pcodistill.report.against_alone import sites_in_words, verdict, verdict_lines
 from p2pcodistill.report.arms import KINDS, Kind

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from statistics import fmean
 
-from p2pcodistill.consortium.cards.overview import UNTESTED, verdict_of
+from p2pcodistill.cards.overview import UNTESTED, verdict_of
 from p2pcodistill.core.telemetry.state.scores import MAIN_METRICS
 from p2pcodistill.core.words import counted
 from p2pcodistill.federated.cross_site.status import figure_in_words

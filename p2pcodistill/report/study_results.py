@@ -8,17 +8,17 @@ from dataclasses import dataclass
 from statistics import fmean
 from typing import Any
 
-from p2pcodistill.assembly.config.study import Value, as_argument
 from p2pcodistill.assembly.state import read_state
-from p2pcodistill.consortium.cards.card import Card, full_card, rounded
-from p2pcodistill.consortium.cards.model_table import ModelTable
-from p2pcodistill.consortium.cards.notices import failure_in_words
-from p2pcodistill.consortium.cards.overview import cut_off, verdict_in_json, verdict_of
+from p2pcodistill.cards.card import Card, full_card, rounded
+from p2pcodistill.cards.model_table import ModelTable
+from p2pcodistill.cards.notices import failure_in_words
+from p2pcodistill.cards.overview import cut_off, verdict_in_json, verdict_of
+from p2pcodistill.consortium.study.config import Value, as_argument
 from p2pcodistill.consortium.study.documents import ERRORS
 from p2pcodistill.consortium.study.runs import Study, StudyRun
 from p2pcodistill.core.runfolder import EVENTS_FILE
 from p2pcodistill.core.words import printable
-from p2pcodistill.federated.cross_site.events import CONSENSUS, GLOBAL, LONE, OWN
+from p2pcodistill.federated.results.events import CONSENSUS, GLOBAL, LONE, OWN
 from p2pcodistill.report.model_tables import Cells, mean_table
 
 _PREFIXES = {OWN: "test", GLOBAL: "test", CONSENSUS: "consensus_test", LONE: "lone_test"}

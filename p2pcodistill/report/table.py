@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from p2pcodistill.consortium.cards.overview import metric_in_words
+from p2pcodistill.cards.overview import metric_in_words
 from p2pcodistill.metrics.scores import few_rows_caveat
 from p2pcodistill.report.against_alone import verdict_lines
 from p2pcodistill.report.arms import KINDS, Kind

@@ -15,13 +15,13 @@ from helpers.wording import Naming
 from integration.conftest import free_ports
 
 from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.node import FEATURES
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.cli.checking import check_peers
 from p2pcodistill.cli.checking.check_peers import PeerCheck, PeerFindings, Stage, try_peers
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.node import Node
-from p2pcodistill.services.features import FEATURES
 
 
 class Members:

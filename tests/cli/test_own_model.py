@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from consortium.cards.test_training import write_rows
+from cards.test_training import write_rows
 from federated.privacy.clinics import site_table
 from helpers.wording import Naming
 from training.trainer.test_at_home import run, site, weights

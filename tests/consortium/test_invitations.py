@@ -19,12 +19,12 @@ from p2pcodistill.consortium.members import MAX_MEMBERS, Member, MemberList, fin
 from p2pcodistill.consortium.membership import MembershipState
 from p2pcodistill.consortium.request import PREFIX, Request, parse_requests, terms_of
 from p2pcodistill.consortium.run_file import RunFile
+from p2pcodistill.consortium.service import MemberListService
 from p2pcodistill.consortium.terms import describe_terms
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.core.transport.base import Rejected, Stranger
 from p2pcodistill.errors import ConfigError, MalformedError
-from p2pcodistill.services.member_list import MemberListService
 
 pytestmark = pytest.mark.usefixtures("nobody_answers")
 

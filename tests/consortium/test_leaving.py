@@ -14,10 +14,12 @@ from consortium.conftest import TEXT_RUN
 from consortium.memberships import config_of, edit, gossip, membership_of
 from helpers.wording import Naming
 
+from p2pcodistill.assembly.node import FEATURES
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.consortium.last_day import is_over
 from p2pcodistill.consortium.members import NEWER, fingerprint
 from p2pcodistill.consortium.run_file import RunFile
+from p2pcodistill.consortium.service import MemberListService
 from p2pcodistill.core.checkpoint.manifest import (
     Manifest,
     SignedManifest,
@@ -32,8 +34,6 @@ from p2pcodistill.core.node.membership.former_keys import FormerKeys
 from p2pcodistill.core.node.membership.trust import Trust, declare_revoked
 from p2pcodistill.core.node.process import Node
 from p2pcodistill.errors import ConfigError, ReplayedError, SignatureError
-from p2pcodistill.services.features import FEATURES
-from p2pcodistill.services.member_list import MemberListService
 
 pytestmark = pytest.mark.usefixtures("nobody_answers")
 LEAD = f"{TEXT_RUN} --data notes.csv --address 127.0.0.1:1"

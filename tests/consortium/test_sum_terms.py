@@ -15,7 +15,7 @@ from p2pcodistill.consortium.terms import _what_leaves
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.errors import RunFolderError
-from p2pcodistill.services.sums import SumService
+from p2pcodistill.federated.sums.service import SumService
 
 TASK = {"name": "text-classification", "pretrained": "some/model", "classes": ["no", "yes"]}
 

@@ -19,7 +19,7 @@ MEMBERS = (DOCS / "how-to/manage-members.md").read_text()
 @pytest.fixture
 def reader(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Reader]:
     monkeypatch.setattr(
-        "p2pcodistill.services.member_list.DELIVERY_TIMEOUT_S", 0.1
+        "p2pcodistill.consortium.service.DELIVERY_TIMEOUT_S", 0.1
     )  # if no node runs, nobody can answer
     with contextlib.closing(Reader(PAGE + MEMBERS, tmp_path, run="trial", lead="berlin")) as reader:
         yield reader

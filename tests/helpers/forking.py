@@ -19,7 +19,7 @@ from helpers.monai_support import MONAI_LOADS
 
 FORKING = {
     "torch": [
-        "tests/consortium/cards/test_training.py",
+        "tests/cards/test_training.py",
         "tests/consortium/study/test_tutorial.py",
         "tests/consortium/test_tutorial.py",
         "tests/core/group/test_exchange.py::test_a_site_trains_one_model",

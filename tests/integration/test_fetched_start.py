@@ -1,6 +1,6 @@
 """A real node launches its workers only once it has fetched the checkpoint to start from."""
 
-from services.test_start import add_checkpoint
+from federated.global_model.test_start_service import add_checkpoint
 
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStore

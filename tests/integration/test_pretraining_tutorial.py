@@ -17,7 +17,7 @@ NUM_TOKENS, NUM_IDS = 150_000, 1024
 def test_from_shards_to_a_model_that_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr("p2pcodistill.services.member_list.DELIVERY_TIMEOUT_S", 0.1)  # no node runs yet
+    monkeypatch.setattr("p2pcodistill.consortium.service.DELIVERY_TIMEOUT_S", 0.1)  # no node runs yet
     page = PAGE.replace("1_500_000", str(NUM_TOKENS)).replace('"*.py"', '"[a-c]*.py"')
     with contextlib.closing(Reader(page, tmp_path, run="llama", lead="north")) as reader:
         new, invite = reader.commands("North begins the run")

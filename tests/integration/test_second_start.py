@@ -11,7 +11,7 @@ import pytest
 from helpers.patience import while_working
 from helpers.ports import free_ports
 
-from p2pcodistill.consortium.cards.card import rounded
+from p2pcodistill.cards.card import rounded
 from p2pcodistill.core.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE
 from p2pcodistill.core.group.job.key import JobKey
 from p2pcodistill.report.federation import read_overview

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from p2pcodistill.assembly.config.cards import FIELDS, CardsConfig
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.consortium.cards.card import Card, allowed_card, full_card
+from p2pcodistill.cards.card import Card, allowed_card, full_card
+from p2pcodistill.cards.config import FIELDS, CardsConfig
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import (
     FramePublished,

@@ -96,7 +96,7 @@ def test_nothing_but_logs_and_the_names_of_run_folders_depends_on_a_wall_clock()
             "core/node/http_server.py": 1,
             "consortium/last_day.py": 2,  # a date that people have agreed on
             "core/node/membership/trust.py": 1,  # only a floor for a serial number, which has to rise after a lost disk, too
-            "services/cards.py": 2,  # the age of a card is only shown
+            "cards/service.py": 2,  # the age of a card is only shown
             "report/federation.py": 1,
             "report/study_results.py": 1,  # the age of a card, as there
             "report/outgoing.py": 1,  # only shows the times of events

@@ -13,14 +13,14 @@ from typing import ClassVar, Self
 
 from pydantic import Field, PrivateAttr, model_validator
 
-from p2pcodistill.assembly.config.cards import FIGURES, CardsConfig
-from p2pcodistill.assembly.config.consortium import ConsortiumConfig
 from p2pcodistill.assembly.config.length import choose_passes
 from p2pcodistill.assembly.config.privacy import fit_to_privacy
-from p2pcodistill.assembly.config.study import PartOfStudy, StudyConfig
 from p2pcodistill.assembly.config.sums import check_sums, has_head
 from p2pcodistill.assembly.config.tasks import LanguageModelConfig, TaskConfig, take_suggestions
 from p2pcodistill.assembly.config.training import TrainingConfig as TrainingConfig
+from p2pcodistill.cards.config import FIGURES, CardsConfig
+from p2pcodistill.consortium.config import ConsortiumConfig
+from p2pcodistill.consortium.study.config import PartOfStudy, StudyConfig
 from p2pcodistill.core.config.codistillation import CodistillationConfig as CodistillationConfig
 from p2pcodistill.core.config.codistillation import FramesConfig as FramesConfig
 from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE as GROUP_SPEC_VARIABLE

@@ -11,10 +11,10 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.config import NodeConfig, identity_file_of, run_folder_of
-from p2pcodistill.assembly.config.cards import FIELDS, FIGURES, OF_SCRIPTS
-from p2pcodistill.assembly.config.consortium import ConsortiumConfig
 from p2pcodistill.assembly.config.tasks.base import DATA_FRAME
+from p2pcodistill.cards.config import FIELDS, FIGURES, OF_SCRIPTS
 from p2pcodistill.cli.output import tell
+from p2pcodistill.consortium.config import ConsortiumConfig
 from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.members import Member, MemberList, fingerprint
 from p2pcodistill.consortium.membership import (

@@ -14,7 +14,9 @@ from dataclasses import replace
 from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.node import FEATURES
 from p2pcodistill.assembly.state import SiteState, read_state
+from p2pcodistill.cards.card import TOPIC_NAME, Card, allowed_card, full_card
 from p2pcodistill.cli.baseline import ScriptBaseline
 from p2pcodistill.cli.consortium.study_run import (
     config_of_run,
@@ -26,11 +28,13 @@ from p2pcodistill.cli.consortium.study_run import (
 from p2pcodistill.cli.mirror import run_guarded
 from p2pcodistill.cli.node_result import show_result
 from p2pcodistill.cli.output import drop_output, tell
-from p2pcodistill.consortium.cards.card import TOPIC_NAME, Card, allowed_card, full_card
+from p2pcodistill.consortium.last_day_service import LastDayService
+from p2pcodistill.consortium.service import MemberListService
 from p2pcodistill.consortium.study.decisions import OVER, Step, outcome_in_words, pause_in_words
 from p2pcodistill.consortium.study.documents import Entry, Stage, run_name
 from p2pcodistill.consortium.study.folder import StudyFolder, cards_in
 from p2pcodistill.consortium.study.membership import StudyMembership
+from p2pcodistill.consortium.study.service import RunListService, StudyService
 from p2pcodistill.core.gossip.statements import sign_statement
 from p2pcodistill.core.node import Node
 from p2pcodistill.core.node.plan import upload_caps_of
@@ -54,10 +58,6 @@ from p2pcodistill.errors import (
 from p2pcodistill.report.terminal.plain import time_stamp
 from p2pcodistill.report.terminal.tee import echoing
 from p2pcodistill.report.terminal.view import make_view
-from p2pcodistill.services.features import FEATURES
-from p2pcodistill.services.last_day import LastDayService
-from p2pcodistill.services.member_list import MemberListService
-from p2pcodistill.services.study import RunListService, StudyService
 
 _PATIENCE_S = 10.0
 """Sites wait for each other for a moment before each run. That is only told if it lasts this long."""

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.config import NodeConfig, identity_file_of, run_folder_of
-from p2pcodistill.assembly.config.consortium import ConsortiumConfig
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.cli.output import tell
+from p2pcodistill.consortium.config import ConsortiumConfig
 from p2pcodistill.consortium.members import MemberList, fingerprint
 from p2pcodistill.consortium.membership import (
     MembershipState,
@@ -28,13 +28,13 @@ from p2pcodistill.consortium.membership import (
 )
 from p2pcodistill.consortium.revocations import Revocations
 from p2pcodistill.consortium.run_file import RunFile, is_run_file
+from p2pcodistill.consortium.service import deliver
 from p2pcodistill.consortium.settings import check_settings, merge_settings
 from p2pcodistill.consortium.site_file import node_command, set_key
 from p2pcodistill.core.config.strict import load_toml, parse_model
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.runfolder import is_locked
 from p2pcodistill.errors import ConfigError, RefusedError, UserError
-from p2pcodistill.services.member_list import deliver
 
 
 class Signing:

@@ -10,7 +10,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig, identity_file_of, run_folder_of
-from p2pcodistill.assembly.config.study import PartOfStudy
 from p2pcodistill.assembly.mirror.collisions import foreseen_collision
 from p2pcodistill.assembly.mirror.folders import own_folder
 from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.folds import REPLACED_FILE, STOPPED_FILE
@@ -18,6 +17,7 @@ from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.reads import INHERITE
 from p2pcodistill.assembly.mirror.originals import Originals, entries, mirrored
 from p2pcodistill.assembly.mirror.start_files import StartFiles
 from p2pcodistill.cli.mirror import environment, hidden_folder, originals_of
+from p2pcodistill.consortium.study.config import PartOfStudy
 from p2pcodistill.consortium.study.documents import Entry, run_name
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.errors import SeparationError, UserError

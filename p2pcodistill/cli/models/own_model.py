@@ -196,13 +196,13 @@ def _own_files(task: TaskConfig, model: Path) -> dict[str, str]:
 
 def _show(spec: GroupSpec, event: Event, *, is_run: bool) -> None:
     from p2pcodistill.assembly.events import from_record
-    from p2pcodistill.consortium.cards.advice import Advice
-    from p2pcodistill.consortium.cards.card import gain_of
-    from p2pcodistill.consortium.cards.overview import evidence_of, verdict_of
+    from p2pcodistill.cards.advice import Advice
+    from p2pcodistill.cards.card import gain_of
+    from p2pcodistill.cards.overview import evidence_of, verdict_of
     from p2pcodistill.core.runfolder import EVENTS_FILE
     from p2pcodistill.core.telemetry.log import EventLog
     from p2pcodistill.core.telemetry.records import to_record
-    from p2pcodistill.federated.global_model.events import ModelsCompared, OwnModelAdvanced
+    from p2pcodistill.federated.own_model.events import ModelsCompared, OwnModelAdvanced
 
     folder = spec.model_path.parent
     if isinstance(event, OwnModelAdvanced) and sys.stderr.isatty():

@@ -18,8 +18,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, NamedTuple, TypeAlias
 
-from p2pcodistill.assembly.config.study import StudyConfig
 from p2pcodistill.consortium.members import short_digest
+from p2pcodistill.consortium.study.config import StudyConfig
 from p2pcodistill.consortium.study.documents import (
     DOUBTS,
     ERRORS,

@@ -10,9 +10,9 @@ from typing import Annotated, Literal, Self, TypeAlias
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from p2pcodistill.assembly.config.consortium import Digest
-from p2pcodistill.assembly.config.study import MAX_PARAMETERS, Value, as_argument
+from p2pcodistill.consortium.config import Digest
 from p2pcodistill.consortium.members import MAX_MEMBERS, short_digest
+from p2pcodistill.consortium.study.config import MAX_PARAMETERS, Value, as_argument
 from p2pcodistill.core.config.strict import SiteName
 from p2pcodistill.errors import MalformedError
 

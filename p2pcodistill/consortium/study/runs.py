@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from p2pcodistill.assembly.config.study import Value
-from p2pcodistill.consortium.cards.card import Card, read_cards
+from p2pcodistill.cards.card import Card, read_cards
+from p2pcodistill.consortium.study.config import Value
 from p2pcodistill.consortium.study.decisions import Board, RunState
 from p2pcodistill.consortium.study.documents import run_name
 from p2pcodistill.consortium.study.folder import Description, cards_in

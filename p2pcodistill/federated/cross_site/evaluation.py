@@ -26,9 +26,9 @@ from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.words import some_of
 from p2pcodistill.errors import MalformedError, NonFiniteError, RefusedError, SchemaMismatchError
-from p2pcodistill.federated.cross_site import events
 from p2pcodistill.federated.cross_site.change import rebuild, save_with_change
 from p2pcodistill.federated.cross_site.consensus import save_consensus, with_common_start
+from p2pcodistill.federated.cross_site.events import ConsensusSaved, KeptWeightsAwaited
 from p2pcodistill.federated.cross_site.folder import (
     Arrivals,
     CrossSiteFolder,
@@ -39,9 +39,10 @@ from p2pcodistill.federated.cross_site.folder import (
     read_note,
     write_note,
 )
-from p2pcodistill.federated.cross_site.testing import Tester
 from p2pcodistill.federated.global_model.checkpoints.store import digest_of_file
 from p2pcodistill.federated.results import weights
+from p2pcodistill.federated.results.events import CONSENSUS, GLOBAL, MEMBER
+from p2pcodistill.federated.results.testing import Tester
 from p2pcodistill.federated.results.weights import Header, WeightsFile
 
 DIVERGED = "its weights are not finite, as its training has diverged"
@@ -209,7 +210,7 @@ class CrossSite:
             for member, hashes in arrivals.changes.items() if arrivals else ():
                 self._rebuild(member, *hashes)
             if arrivals and arrivals.awaited != told:
-                self._context.report(events.KeptWeightsAwaited([*(told := arrivals.awaited)]))
+                self._context.report(KeptWeightsAwaited([*(told := arrivals.awaited)]))
             if self._ranks.broadcast_object(arrivals is not None and not arrivals.awaited):
                 break
             yield
@@ -218,7 +219,7 @@ class CrossSite:
         if of_global := self._ranks.broadcast_object(
             [name for name in files if files[name].header.is_global]
         ):
-            self._score(events.GLOBAL, "", files.get(of_global[0]), self._part)
+            self._score(GLOBAL, "", files.get(of_global[0]), self._part)
             return
         link = self._context.link
         near = near_starts_of(self._part.read()) if link is None else link.start.near
@@ -231,13 +232,13 @@ class CrossSite:
         if self._ranks.broadcast_object(consensus is not None):
             if self.only_tests:
                 self._check_constants(consensus, files)
-            self._score(events.CONSENSUS, "", consensus, self._part)
+            self._score(CONSENSUS, "", consensus, self._part)
         for name in self._spec.members:
             if name != self._site and name in places:
                 yield  # the node hears a sign of life, and may ask to stop
-                self._score(events.MEMBER, name, files.get(name), self._architectures[places[name]])
+                self._score(MEMBER, name, files.get(name), self._architectures[places[name]])
             elif name != self._site:
-                self._tester.skip(events.MEMBER, name, reasons.get(name, _NOT_ARRIVED))
+                self._tester.skip(MEMBER, name, reasons.get(name, _NOT_ARRIVED))
 
     def _rebuild(self, member: str, file_hash: str, change_hash: str) -> None:
         """Once: make what can be made of a member's change. The node fetches the rest, which is all if anything fails."""
@@ -301,9 +302,7 @@ class CrossSite:
             )
         missing = [name for name in self._spec.members if name not in members]
         left_out = some_of({*changed} - {*consensus.names}, 8)
-        self._context.report(
-            events.ConsensusSaved(consensus.header.digest, members, missing, str(path), left_out)
-        )
+        self._context.report(ConsensusSaved(consensus.header.digest, members, missing, str(path), left_out))
         return consensus
 
     def _check_constants(self, consensus: WeightsFile | None, files: dict[str, WeightsFile]) -> None:

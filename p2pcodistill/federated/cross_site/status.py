@@ -11,17 +11,17 @@ from p2pcodistill.core.telemetry.node_events import GroupExited, GroupJoined, No
 from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.core.telemetry.training_events import TrainingRefused
 from p2pcodistill.core.words import counted, printable, whole
-from p2pcodistill.federated.cross_site.events import (
+from p2pcodistill.federated.cross_site.events import ConsensusSaved, KeptWeightsAwaited
+from p2pcodistill.federated.results.events import (
     GLOBAL,
     LONE,
     MEMBER,
     OWN,
-    ConsensusSaved,
-    KeptWeightsAwaited,
+    ModelNotSaved,
     ModelNotTested,
+    ModelSaved,
     ModelTested,
 )
-from p2pcodistill.federated.results.events import ModelNotSaved, ModelSaved
 
 
 @dataclass(frozen=True, slots=True)

@@ -159,35 +159,3 @@ class OwnModelCompared(Event):
     metrics: dict[str, float] = field(default_factory=dict)
     is_clear: bool = False
     num_rows: int | None = None
-
-
-@dataclass(frozen=True, slots=True)
-class OwnModelAdvanced(Event):
-    """After the global model is done, the site has made `step` of the `num_steps` updates of its own model."""
-
-    name: ClassVar[str] = "own-model-advanced"
-    step: int
-    num_steps: int
-
-
-@dataclass(frozen=True, slots=True)
-class ModelsCompared(Event):
-    """The `losses` of the site's models (`global`, `own`, `lone`) on `num_rows` of its rows, which were held out, or
-    cross-validated in `num_folds`. A loss is null if it is not finite, or if there are no such rows.
-
-    The `recommended` model is at `place`. `joint` is the better one of those that come from taking part, by which the gain
-    is judged. `differences["own-lone"]` has the first loss minus the second, and then the ends of its 95 % interval, if
-    there is one. `calibration` has each model's points: predicted, observed, and the ends of that interval.
-    """
-
-    name: ClassVar[str] = "models-compared"
-    loss_name: str
-    losses: dict[str, float]
-    recommended: str
-    joint: str
-    num_rows: int | None = None
-    num_folds: int = 0
-    differences: dict[str, list[float]] = field(default_factory=dict)
-    metrics: dict[str, dict[str, float]] = field(default_factory=dict)
-    calibration: dict[str, list[list[float]]] = field(default_factory=dict)
-    place: str = ""

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from p2pcodistill.federated.global_model.events import ModelsCompared
+from p2pcodistill.federated.own_model.events import ModelsCompared
 from p2pcodistill.metrics.auc import estimate_auc
 from p2pcodistill.metrics.calibration import calibration_curve, calibration_error
 from p2pcodistill.metrics.paired import Difference, paired_loss_difference

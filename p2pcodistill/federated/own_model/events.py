@@ -1,8 +1,8 @@
-"""The events by which a site's training is compared with training alone."""
+"""The events by which a site's training is compared with its own model, and with training alone."""
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import ClassVar
 
 from p2pcodistill.core.telemetry.event import Event
@@ -90,3 +90,35 @@ class ComparisonSpoilt(Event):
 
     name: ClassVar[str] = "comparison-spoilt"
     why: str
+
+
+@dataclass(frozen=True, slots=True)
+class OwnModelAdvanced(Event):
+    """After the global model is done, the site has made `step` of the `num_steps` updates of its own model."""
+
+    name: ClassVar[str] = "own-model-advanced"
+    step: int
+    num_steps: int
+
+
+@dataclass(frozen=True, slots=True)
+class ModelsCompared(Event):
+    """The `losses` of the site's models (`global`, `own`, `lone`) on `num_rows` of its rows, which were held out, or
+    cross-validated in `num_folds`. A loss is null if it is not finite, or if there are no such rows.
+
+    The `recommended` model is at `place`. `joint` is the better one of those that come from taking part, by which the gain
+    is judged. `differences["own-lone"]` has the first loss minus the second, and then the ends of its 95 % interval, if
+    there is one. `calibration` has each model's points: predicted, observed, and the ends of that interval.
+    """
+
+    name: ClassVar[str] = "models-compared"
+    loss_name: str
+    losses: dict[str, float]
+    recommended: str
+    joint: str
+    num_rows: int | None = None
+    num_folds: int = 0
+    differences: dict[str, list[float]] = field(default_factory=dict)
+    metrics: dict[str, dict[str, float]] = field(default_factory=dict)
+    calibration: dict[str, list[list[float]]] = field(default_factory=dict)
+    place: str = ""

@@ -22,8 +22,8 @@ from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.divergence import has_diverged
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.federated.codistiller import Codistiller
-from p2pcodistill.federated.global_model.events import OwnModelAdvanced
 from p2pcodistill.federated.own_model.choice import GLOBAL, OWN, RowLosses, compare_models
+from p2pcodistill.federated.own_model.events import OwnModelAdvanced
 from p2pcodistill.federated.own_model.own_model import OwnModel
 from p2pcodistill.federated.own_model.recommendation import recommend
 

@@ -8,8 +8,12 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.state.scores import ScoreState
 from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.core.telemetry.training_events import Evaluated
-from p2pcodistill.federated.global_model.events import ModelsCompared, OwnModelAdvanced
-from p2pcodistill.federated.own_model.events import BaselineAdvanced, BaselineCompared
+from p2pcodistill.federated.own_model.events import (
+    BaselineAdvanced,
+    BaselineCompared,
+    ModelsCompared,
+    OwnModelAdvanced,
+)
 
 
 @dataclass

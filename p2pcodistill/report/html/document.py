@@ -13,9 +13,9 @@ from typing import Any
 from markupsafe import Markup
 from matplotlib.figure import Figure
 
-from p2pcodistill.consortium.cards.model_table import ModelTable
-from p2pcodistill.consortium.cards.overview import Overview, metric_in_words
-from p2pcodistill.consortium.cards.page import render_sections
+from p2pcodistill.cards.model_table import ModelTable
+from p2pcodistill.cards.overview import Overview, metric_in_words
+from p2pcodistill.cards.page import render_sections
 from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.core.telemetry.state.scores import LOSS, MAIN_METRICS
 from p2pcodistill.core.telemetry.state.times import ACTIVITIES

@@ -8,7 +8,7 @@ from typing import Any
 
 import jinja2
 
-from p2pcodistill.consortium import cards
+from p2pcodistill import cards
 
 
 def render(template: Path, **values: Any) -> str:

@@ -14,7 +14,7 @@ from typing import Any
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
-from p2pcodistill.consortium.cards.model_table import ModelTable
+from p2pcodistill.cards.model_table import ModelTable
 from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.core.files.private import FOLDER_MODE
 from p2pcodistill.report.html.figures import FAINT_INK, SITE_COLOURS, new_figure, style, to_svg

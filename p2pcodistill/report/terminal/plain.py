@@ -62,17 +62,17 @@ from p2pcodistill.core.telemetry.training_events import (
     WorkerWarned,
 )
 from p2pcodistill.core.words import named, printable
-from p2pcodistill.federated.cross_site.events import (
-    ConsensusSaved,
-    KeptWeightsAwaited,
-    ModelNotTested,
-    ModelTested,
-)
+from p2pcodistill.federated.cross_site.events import ConsensusSaved, KeptWeightsAwaited
 from p2pcodistill.federated.cross_site.status import cross_site_news
-from p2pcodistill.federated.global_model.events import ModelsCompared, OwnModelAdvanced
 from p2pcodistill.federated.global_model.status import GLOBAL_MODEL_EVENTS, event_in_words
-from p2pcodistill.federated.own_model.events import BaselineAdvanced, BaselineCompared
+from p2pcodistill.federated.own_model.events import (
+    BaselineAdvanced,
+    BaselineCompared,
+    ModelsCompared,
+    OwnModelAdvanced,
+)
 from p2pcodistill.federated.privacy.events import PrivacySpent
+from p2pcodistill.federated.results.events import ModelNotTested, ModelTested
 from p2pcodistill.federated.sums.events import (
     LengthChosen,
     RegressionFitted,

@@ -9,9 +9,9 @@ from enum import IntEnum, auto
 
 from p2pcodistill.assembly.simulation_events import SyntheticMeasured
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.consortium.cards.advice import Advice
-from p2pcodistill.consortium.cards.card import full_card
-from p2pcodistill.consortium.cards.overview import Member, metric_in_words
+from p2pcodistill.cards.advice import Advice
+from p2pcodistill.cards.card import full_card
+from p2pcodistill.cards.overview import Member, metric_in_words
 from p2pcodistill.core.telemetry.node_events import ConfigReloaded, GroupStalled, Refused
 from p2pcodistill.core.telemetry.state.diagnosis import arriving_teachers, frame_ratio, waiting_share
 from p2pcodistill.core.telemetry.state.scores import LOSS

@@ -10,7 +10,7 @@ from typing import TypeAlias
 from rich.text import Text
 
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.consortium.cards.overview import metric_in_words
+from p2pcodistill.cards.overview import metric_in_words
 from p2pcodistill.core.telemetry.state.diagnosis import frame_ratio, quarantined_peers, waiting_share
 from p2pcodistill.core.telemetry.state.scores import LOSS, ScoreState
 from p2pcodistill.core.telemetry.state.site import ENDED, State

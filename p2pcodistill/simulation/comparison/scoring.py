@@ -21,7 +21,7 @@ from pathlib import Path
 import torch
 
 from p2pcodistill.assembly.config.sums import takes_head
-from p2pcodistill.consortium.cards.overview import metric_in_words
+from p2pcodistill.cards.overview import metric_in_words
 from p2pcodistill.core.runfolder import OWN_MODEL_FILE, RunPaths
 from p2pcodistill.core.words import aligned_lines
 from p2pcodistill.errors import DataError

@@ -11,7 +11,7 @@ from rich import box
 from rich.table import Table
 from rich.text import Text
 
-from p2pcodistill.consortium.cards.overview import metric_in_words
+from p2pcodistill.cards.overview import metric_in_words
 from p2pcodistill.errors import escaped
 from p2pcodistill.report.columns import Column, FittedTable, markdown_table
 from p2pcodistill.report.figure_words import ABSENT, byte_count, number

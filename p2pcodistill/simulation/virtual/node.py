@@ -46,11 +46,11 @@ from p2pcodistill.core.telemetry.node_events import (
 from p2pcodistill.core.telemetry.training_events import AttemptBegun, TeacherSwapped, TrainingRefused
 from p2pcodistill.core.transport.base import Closed, Opened, Rejected
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.sparse.service import SparseSumService
 from p2pcodistill.federated.sums.records import SumId
 from p2pcodistill.federated.sums.rules import Rules
+from p2pcodistill.federated.sums.service import SumService
 from p2pcodistill.federated.sums.store import StoredSum
-from p2pcodistill.services.sparse_sum import SparseSumService
-from p2pcodistill.services.sums import SumService
 from p2pcodistill.simulation.virtual.disk import empty_store
 from p2pcodistill.simulation.virtual.ranks import Ranks
 from p2pcodistill.simulation.virtual.surroundings import Surroundings

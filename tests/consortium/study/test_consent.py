@@ -10,7 +10,7 @@ from consortium.study.sites import Sites
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from p2pcodistill.assembly.config.study import Parameter, StudyConfig, as_argument, read_value
+from p2pcodistill.consortium.study.config import Parameter, StudyConfig, as_argument, read_value
 from p2pcodistill.consortium.study.documents import CARDS, QUEUE, Entry, LastCards, Queue, Standing
 from p2pcodistill.consortium.study.folder import StudyFolder
 from p2pcodistill.consortium.study.membership import StudyMembership

@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from p2pcodistill.assembly.config.study import Parameter, StudyConfig
 from p2pcodistill.consortium.run_file import RunFile
+from p2pcodistill.consortium.study.config import Parameter, StudyConfig
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.federated.privacy.ledger import charged_before
 

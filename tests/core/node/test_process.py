@@ -9,6 +9,7 @@ from core.node.worlds import IDENTITIES, KEYS
 from helpers.patience import GENEROUS_S
 
 from p2pcodistill.assembly.config import NodeConfig, PeerConfig
+from p2pcodistill.assembly.node import FEATURES
 from p2pcodistill.core.gossip import finished_run
 from p2pcodistill.core.gossip.provenance import Standing
 from p2pcodistill.core.group.link_messages import EventHappened
@@ -16,7 +17,6 @@ from p2pcodistill.core.node import Node, Outcome, process
 from p2pcodistill.core.telemetry.node_events import GroupExited, GroupStarted
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import AttemptBegun, TrainingEnded, TrainingStarted
-from p2pcodistill.services.features import FEATURES
 
 
 class Workers:

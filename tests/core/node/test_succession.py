@@ -11,13 +11,13 @@ import pytest
 from helpers.patience import GENEROUS_S
 
 from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.node import FEATURES
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.node.process import RESTARTING, Node, Outcome
 from p2pcodistill.core.node.workers import launched, supervise
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.errors import UserError
-from p2pcodistill.services.features import FEATURES
 
 STOPPED = Outcome("stopped", 128 + signal.SIGTERM)
 

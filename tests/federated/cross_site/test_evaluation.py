@@ -25,9 +25,8 @@ from p2pcodistill.core.distributed.whole import Whole
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError, RefusedError
-from p2pcodistill.federated.cross_site import restoring, testing
 from p2pcodistill.federated.cross_site.consensus import save_consensus
-from p2pcodistill.federated.cross_site.events import ConsensusSaved, ModelNotTested, ModelTested
+from p2pcodistill.federated.cross_site.events import ConsensusSaved
 from p2pcodistill.federated.cross_site.folder import (
     Arrivals,
     CrossSiteFolder,
@@ -37,8 +36,8 @@ from p2pcodistill.federated.cross_site.folder import (
     read_note,
     write_note,
 )
-from p2pcodistill.federated.results import weights
-from p2pcodistill.federated.results.events import ResultSpec
+from p2pcodistill.federated.results import restoring, testing, weights
+from p2pcodistill.federated.results.events import ModelNotTested, ModelTested, ResultSpec
 
 AVERAGING = EACH_STEP.model_copy(update={"averaging_share": "auto", "final_average_wait_s": 0.0})
 ROWS = torch.linspace(-1, 1, 24).reshape(8, 3)

@@ -19,8 +19,7 @@ from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.distributed import meeting
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.part import ModelPart
-from p2pcodistill.federated.cross_site import restoring
-from p2pcodistill.federated.results import weights
+from p2pcodistill.federated.results import restoring, weights
 from p2pcodistill.federated.results.changes import Changes, checksum_of
 from p2pcodistill.federated.results.events import ResultSpec
 

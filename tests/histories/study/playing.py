@@ -11,8 +11,8 @@ import random
 from collections import Counter, deque
 from dataclasses import dataclass, field
 
-from p2pcodistill.assembly.config.study import Parameter, StudyConfig
 from p2pcodistill.consortium.members import Member, MemberList
+from p2pcodistill.consortium.study.config import Parameter, StudyConfig
 from p2pcodistill.consortium.study.decisions import OVER, Terms
 from p2pcodistill.consortium.study.documents import QUEUE, Entry, Queue
 from p2pcodistill.consortium.study.follower import Follower

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 import torch
-from consortium.cards.test_training import task_of, write_rows
+from cards.test_training import task_of, write_rows
 from core.codistill.scripted import ScriptedExchange
 from helpers.lone_sites import spec_of
 from torch import nn
@@ -26,8 +26,7 @@ from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.events import ModelsCompared, OwnModelAdvanced
-from p2pcodistill.federated.own_model.events import BaselineAdvanced
+from p2pcodistill.federated.own_model.events import BaselineAdvanced, ModelsCompared, OwnModelAdvanced
 from p2pcodistill.federated.own_model.own_training import Measured
 from p2pcodistill.federated.own_model.recommendation import find_recommended
 from p2pcodistill.training.trainer.home import baseline

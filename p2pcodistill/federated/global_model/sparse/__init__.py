@@ -8,6 +8,6 @@ site that lacks such steps fetches the checkpoint of a neighbour.
 
 Begin with `steps`, which a `Member` calls. `optimizer` makes a step, `coding` turns it into bytes, and `entries`
 into frames. `logs` reads these, and `total` adds them up. `gaps` decides who needs a `checkpoint`, and
-`storing` has the node keep or fetch it (`services.sparse_sum`).
+`storing` has the node keep or fetch it (`service`).
 FORMAT.md in core/checkpoint specifies the bytes.
 """

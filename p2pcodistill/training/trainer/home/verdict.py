@@ -18,8 +18,8 @@ from p2pcodistill.core.runfolder import (
     RunPaths,
 )
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.federated.global_model.events import ModelsCompared
 from p2pcodistill.federated.own_model.choice import GLOBAL, LONE, OWN, RowLosses, compare_models
+from p2pcodistill.federated.own_model.events import ModelsCompared
 from p2pcodistill.federated.own_model.own_training import Measured
 from p2pcodistill.federated.own_model.recommendation import forget, forget_unless_for, recommend
 from p2pcodistill.training.data.examples import spread_evenly

@@ -12,16 +12,16 @@ from typing import Annotated, Any, TypeAlias
 
 from pydantic import BaseModel, ConfigDict, Field, ValidationError
 
-from p2pcodistill.assembly.config.cards import FIELDS, FIGURES, CardsConfig
 from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.cards.config import FIELDS, FIGURES, CardsConfig
 from p2pcodistill.core.gossip.messages import Statement
 from p2pcodistill.core.gossip.statements import Topic
 from p2pcodistill.core.telemetry.state.scores import LOSS, MAX_CURVE_POINTS, figures_of
 from p2pcodistill.errors import MalformedError
-from p2pcodistill.federated.cross_site.events import LONE, MAX_FIGURES, MEMBER
 from p2pcodistill.federated.cross_site.status import Cell
-from p2pcodistill.federated.global_model.events import ModelsCompared
+from p2pcodistill.federated.own_model.events import ModelsCompared
 from p2pcodistill.federated.own_model.status import ComparedScores
+from p2pcodistill.federated.results.events import LONE, MAX_FIGURES, MEMBER
 from p2pcodistill.metrics.scores import paired_difference
 
 TOPIC_NAME = "card"

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from p2pcodistill.assembly.config.cards import CardsConfig
 from p2pcodistill.assembly.script_events import CardNoticed
-from p2pcodistill.consortium.cards.card import Card
+from p2pcodistill.cards.card import Card
+from p2pcodistill.cards.config import CardsConfig
 from p2pcodistill.core.words import printable
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import jinja2
 from markupsafe import Markup
 
-from p2pcodistill.consortium.cards import drawing
-from p2pcodistill.consortium.cards.overview import Overview
+from p2pcodistill.cards import drawing
+from p2pcodistill.cards.overview import Overview
 from p2pcodistill.metrics.scores import show
 
 REFRESH_S = 5

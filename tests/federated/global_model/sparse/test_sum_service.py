@@ -8,8 +8,8 @@ from unittest.mock import Mock
 import msgpack
 import pytest
 from core.node.worlds import BERLIN, IDENTITIES, KEYS, Recorder
-from services.test_start import Lab as StartLab
-from services.test_start import run
+from federated.global_model.test_start_service import Lab as StartLab
+from federated.global_model.test_start_service import run
 
 from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED, Index
 from p2pcodistill.core.checkpoint.manifest import Part, codec_words
@@ -23,8 +23,8 @@ from p2pcodistill.core.gossip.sessions import MAX_REFUSALS
 from p2pcodistill.core.group.link_messages import ChainBroken, CheckpointWanted, FrameReady
 from p2pcodistill.core.node.site import Site
 from p2pcodistill.core.transport.base import Closed, Received
+from p2pcodistill.federated.global_model.sparse.service import MARK, SILENCE_S, SparseSumService, _body_id
 from p2pcodistill.report.outgoing import Kind, items_of
-from p2pcodistill.services.sparse_sum import MARK, SILENCE_S, SparseSumService, _body_id
 
 NAMES = ("berlin", "tokyo", "oslo")
 TAIL = 3

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.words import counted, printable
-from p2pcodistill.federated.global_model.events import ModelsCompared
+from p2pcodistill.federated.own_model.events import ModelsCompared
 from p2pcodistill.metrics.scores import few_rows_caveat, show
 
 _ORDER = ("own", "global", "lone")

@@ -3,15 +3,15 @@
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.cards.service import CardService
+from p2pcodistill.consortium.last_day_service import LastDayService
+from p2pcodistill.consortium.service import MemberListService
 from p2pcodistill.core.node.process import Features
 from p2pcodistill.core.node.service import ServiceFactory
-from p2pcodistill.services.cards import CardService
-from p2pcodistill.services.cross_site import CrossSiteService
-from p2pcodistill.services.last_day import LastDayService
-from p2pcodistill.services.member_list import MemberListService
-from p2pcodistill.services.sparse_sum import SparseSumService
-from p2pcodistill.services.start import StartService
-from p2pcodistill.services.sums import SumService
+from p2pcodistill.federated.cross_site.service import CrossSiteService
+from p2pcodistill.federated.global_model.checkpoints.service import StartService
+from p2pcodistill.federated.global_model.sparse.service import SparseSumService
+from p2pcodistill.federated.sums.service import SumService
 
 SERVICES: tuple[ServiceFactory[NodeConfig, SiteState], ...] = (
     LastDayService.of,

@@ -42,7 +42,7 @@ from p2pcodistill.federated.cross_site.folder import (
     write_note,
 )
 from p2pcodistill.federated.cross_site.standing import Standing, Standings
-from p2pcodistill.services.file_transfers import FileTransfers
+from p2pcodistill.federated.global_model.checkpoints.transfers import FileTransfers
 
 TOPIC_NAME = "cross-site"
 MARK = b"kept-weights-of:"

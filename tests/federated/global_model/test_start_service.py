@@ -16,6 +16,7 @@ from p2pcodistill.core.node.site import Site
 from p2pcodistill.core.transport.base import Closed, Opened, Received
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.global_model.checkpoints import download
+from p2pcodistill.federated.global_model.checkpoints.service import MARK, TOPIC_NAME, Holding, StartService
 from p2pcodistill.federated.global_model.checkpoints.store import (
     CheckpointStore,
     File,
@@ -24,10 +25,9 @@ from p2pcodistill.federated.global_model.checkpoints.store import (
     Position,
     digest_of_file,
 )
+from p2pcodistill.federated.global_model.checkpoints.transfers import REQUEST
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.report.outgoing import Kind, items_of
-from p2pcodistill.services.file_transfers import REQUEST
-from p2pcodistill.services.start import MARK, TOPIC_NAME, Holding, StartService
 
 LARGE, SMALL = "weights-0000.safetensors", "weights-0001.safetensors"
 SIZES = {"buffers.safetensors": 16, LARGE: 12 * PIECE_BYTES + 5, SMALL: 2 * PIECE_BYTES}

@@ -15,22 +15,22 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from consortium.cards.states import training_events
+from cards.states import training_events
 from core.node.worlds import IDENTITIES, KEYS
 from helpers.patience import GENEROUS_S
 from helpers.ports import free_ports
 
 from p2pcodistill.assembly.config import NodeConfig, PeerConfig
-from p2pcodistill.assembly.config.cards import FIELDS, CardsConfig
+from p2pcodistill.assembly.node import FEATURES
+from p2pcodistill.cards import service as cards
+from p2pcodistill.cards.card import TOPIC_NAME
+from p2pcodistill.cards.config import FIELDS, CardsConfig
 from p2pcodistill.cli.commands import main
-from p2pcodistill.consortium.cards.card import TOPIC_NAME
 from p2pcodistill.core.gossip.codec import decode_message
 from p2pcodistill.core.gossip.messages import Statement
 from p2pcodistill.core.node import Node, process
 from p2pcodistill.core.transport.zeromq import ZeroMQTransport
 from p2pcodistill.federated.global_model.events import MembersAwaited
-from p2pcodistill.services import cards
-from p2pcodistill.services.features import FEATURES
 
 NAMES = ("berlin", "tokyo", "lima")
 ALL = CardsConfig(fields=tuple(FIELDS))

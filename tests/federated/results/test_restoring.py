@@ -9,8 +9,8 @@ from federated.results.test_kept_model import Site
 
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.part import ModelPart
-from p2pcodistill.federated.cross_site import restoring
-from p2pcodistill.federated.cross_site.events import MEMBER, ModelNotTested, ModelTested
+from p2pcodistill.federated.results import restoring
+from p2pcodistill.federated.results.events import MEMBER, ModelNotTested, ModelTested
 
 
 def limit(monkeypatch, *, disk_bytes, memory_bytes):

@@ -8,10 +8,10 @@ from unittest.mock import Mock
 
 import pytest
 from core.node.worlds import BERLIN, IDENTITIES, Recorder
+from federated.global_model.test_start_service import run
 from hypothesis import given
 from hypothesis import strategies as st
 from services import test_start
-from services.test_start import run
 
 from p2pcodistill.assembly.config import GroupConfig, NodeConfig, PeerConfig
 from p2pcodistill.assembly.state import SiteState
@@ -35,11 +35,11 @@ from p2pcodistill.federated.cross_site.folder import (
     read_note,
     write_note,
 )
+from p2pcodistill.federated.cross_site.service import MARK, CrossSiteService
 from p2pcodistill.federated.cross_site.standing import Standing
 from p2pcodistill.federated.global_model.checkpoints.store import digest_of_file
+from p2pcodistill.federated.global_model.checkpoints.transfers import REQUEST
 from p2pcodistill.report.outgoing import Kind, items_of
-from p2pcodistill.services.cross_site import MARK, CrossSiteService
-from p2pcodistill.services.file_transfers import REQUEST
 
 NAMES = [*IDENTITIES]
 PATIENCE_S = 30

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 
-from p2pcodistill.consortium.cards.overview import Overview, metric_in_words
+from p2pcodistill.cards.overview import Overview, metric_in_words
 
 WIDTH, HEIGHT = 460, 300
 _COLOURS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9", "#7f3c8d", "#8c6d31")

@@ -16,10 +16,12 @@ from helpers.patience import GENEROUS_S
 from helpers.ports import free_ports
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.config.cards import FIELDS
+from p2pcodistill.assembly.node import FEATURES
 from p2pcodistill.assembly.script import ignored_keys
-from p2pcodistill.consortium.cards import notices
-from p2pcodistill.consortium.cards.card import Card
+from p2pcodistill.cards import notices
+from p2pcodistill.cards import service as cards
+from p2pcodistill.cards.card import Card
+from p2pcodistill.cards.config import FIELDS
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.group.program import digest_script
 from p2pcodistill.core.node import Node, process
@@ -28,11 +30,9 @@ from p2pcodistill.core.node.workers.traceback_type import exception_in
 from p2pcodistill.core.run_state import RunState
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingStarted
 from p2pcodistill.errors import CrashLoopError
-from p2pcodistill.federated.cross_site.events import ModelTested
+from p2pcodistill.federated.results.events import ModelTested
 from p2pcodistill.report.federation import read_overview
 from p2pcodistill.report.site_run import read_site_run
-from p2pcodistill.services import cards
-from p2pcodistill.services.features import FEATURES
 
 NAMES = ("berlin", "tokyo", "lima")
 FRAMES = 'Traceback (most recent call last):\n  File "t.py", line 1, in <module>\n    f()\n'

@@ -6,18 +6,17 @@ from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
-from consortium.cards.states import state_of, training_events
+from cards.states import state_of, training_events
 from helpers.wording import Naming
 
-from p2pcodistill.consortium.cards.advice import Advice, difference_in_words
-from p2pcodistill.consortium.cards.card import full_card
-from p2pcodistill.consortium.cards.overview import Overview
-from p2pcodistill.consortium.cards.page import render_page
+from p2pcodistill.cards.advice import Advice, difference_in_words
+from p2pcodistill.cards.card import full_card
+from p2pcodistill.cards.overview import Overview
+from p2pcodistill.cards.page import render_page
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import NodeStopped, NodeStopping
 from p2pcodistill.core.telemetry.training_events import TrainingEnded
-from p2pcodistill.federated.global_model.events import ModelsCompared, OwnModelAdvanced
-from p2pcodistill.federated.own_model.events import BaselineAdvanced
+from p2pcodistill.federated.own_model.events import BaselineAdvanced, ModelsCompared, OwnModelAdvanced
 
 COMPARED = ModelsCompared(
     "log loss",

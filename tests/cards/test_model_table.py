@@ -11,17 +11,17 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from consortium.cards.states import cross_site_events, state_of
+from cards.states import cross_site_events, state_of
 from pydantic import TypeAdapter, ValidationError
 
-from p2pcodistill.assembly.config.cards import FIELDS, CardsConfig
 from p2pcodistill.assembly.script_events import ScriptCompared
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.consortium.cards import notices
-from p2pcodistill.consortium.cards.card import Card, allowed_card, full_card
-from p2pcodistill.consortium.cards.model_table import LINE_CHARS, TABLE_FILE
-from p2pcodistill.consortium.cards.overview import Overview
-from p2pcodistill.consortium.cards.page import render_page
+from p2pcodistill.cards import notices
+from p2pcodistill.cards.card import Card, allowed_card, full_card
+from p2pcodistill.cards.config import FIELDS, CardsConfig
+from p2pcodistill.cards.model_table import LINE_CHARS, TABLE_FILE
+from p2pcodistill.cards.overview import Overview
+from p2pcodistill.cards.page import render_page
 from p2pcodistill.core.gossip.messages import Statement
 from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.core.telemetry.node_events import GroupExited, GroupJoined, NodeStarted, NodeStopped
@@ -33,7 +33,8 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingRefused,
     TrainingStarted,
 )
-from p2pcodistill.federated.cross_site.events import ConsensusSaved, ModelNotTested, ModelTested
+from p2pcodistill.federated.cross_site.events import ConsensusSaved
+from p2pcodistill.federated.results.events import ModelNotTested, ModelTested
 from p2pcodistill.report.against_alone import against_alone
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.federation import overview_lines, read_overview

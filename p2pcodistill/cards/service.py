@@ -9,11 +9,10 @@ from dataclasses import replace
 from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.config.cards import CardsConfig
 from p2pcodistill.assembly.script_events import CardNoticed, FiguresAwaited
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.consortium.cards import notices
-from p2pcodistill.consortium.cards.card import (
+from p2pcodistill.cards import notices
+from p2pcodistill.cards.card import (
     TOPIC,
     TOPIC_NAME,
     Card,
@@ -22,7 +21,8 @@ from p2pcodistill.consortium.cards.card import (
     read_card,
     read_cards,
 )
-from p2pcodistill.consortium.cards.overview import OLD_CARD_S, Overview
+from p2pcodistill.cards.config import CardsConfig
+from p2pcodistill.cards.overview import OLD_CARD_S, Overview
 from p2pcodistill.consortium.membership import MembershipState
 from p2pcodistill.core.gossip.events import Declared
 from p2pcodistill.core.gossip.statements import Topic
@@ -155,7 +155,7 @@ class CardService(Service[NodeConfig, SiteState]):
 
     def page(self, node: Node[NodeConfig, SiteState]) -> str:
         """The federation as this site sees it now."""
-        from p2pcodistill.consortium.cards.page import render_page  # late: most nodes are never asked for it
+        from p2pcodistill.cards.page import render_page  # late: most nodes are never asked for it
 
         cards = read_cards(self.site.gossip.statements.newest(TOPIC_NAME))
         members = tuple(self.site.role.members)

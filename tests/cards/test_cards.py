@@ -11,12 +11,11 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from consortium.cards.states import state_of, training_events
+from cards.states import state_of, training_events
 from core.node.worlds import IDENTITIES, KEYS
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.config.cards import FIELDS, FIGURES, CardsConfig
-from p2pcodistill.consortium.cards.card import (
+from p2pcodistill.cards.card import (
     MAX_CARD_BYTES,
     TOPIC,
     TOPIC_NAME,
@@ -29,8 +28,9 @@ from p2pcodistill.consortium.cards.card import (
     read_card,
     read_cards,
 )
-from p2pcodistill.consortium.cards.overview import Overview, verdict_of
-from p2pcodistill.consortium.cards.page import render_page
+from p2pcodistill.cards.config import FIELDS, FIGURES, CardsConfig
+from p2pcodistill.cards.overview import Overview, verdict_of
+from p2pcodistill.cards.page import render_page
 from p2pcodistill.consortium.settings import check_settings
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.gossip.events import Report
@@ -41,7 +41,7 @@ from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.state.scores import MAX_CURVE_POINTS
 from p2pcodistill.core.telemetry.training_events import Evaluated, TaskDescribed, TeacherSwapped
 from p2pcodistill.errors import ConfigError, RefusedError
-from p2pcodistill.federated.cross_site.events import ModelTested
+from p2pcodistill.federated.results.events import ModelTested
 from p2pcodistill.federated.sums.events import SumAwaited, SumTaken
 from p2pcodistill.metrics.scores import paired_difference
 from p2pcodistill.report.arms import ArmResult

@@ -11,6 +11,7 @@ from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.consortium.members import MemberList
+from p2pcodistill.consortium.service import MemberListService
 from p2pcodistill.consortium.study.decisions import Step, outcome_in_words
 from p2pcodistill.consortium.study.documents import CARDS
 from p2pcodistill.consortium.study.folder import StudyFolder
@@ -27,7 +28,6 @@ from p2pcodistill.core.telemetry.node_events import MembersChanged, RunAbandoned
 from p2pcodistill.core.transport.base import Cause, Rejected, Stranger
 from p2pcodistill.errors import UnknownPeerError
 from p2pcodistill.federated.cross_site.folder import Arrivals, CrossSiteFolder, read_note
-from p2pcodistill.services.member_list import MemberListService
 
 LOOK_INTERVAL_S = 0.25
 RENEWAL_S = 15.0

@@ -8,17 +8,18 @@ from dataclasses import asdict, dataclass
 from typing import Any
 
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.consortium.cards.advice import Advice, difference_in_words
-from p2pcodistill.consortium.cards.card import Card, Gain, Scores, full_card, rounded
-from p2pcodistill.consortium.cards.model_table import ModelTable
-from p2pcodistill.consortium.cards.notices import failure_in_words
+from p2pcodistill.cards.advice import Advice, difference_in_words
+from p2pcodistill.cards.card import Card, Gain, Scores, full_card, rounded
+from p2pcodistill.cards.model_table import ModelTable
+from p2pcodistill.cards.notices import failure_in_words
 from p2pcodistill.core.telemetry.state.ending import tell_endings
 from p2pcodistill.core.telemetry.state.scores import MAIN_METRICS
 from p2pcodistill.core.words import printable
-from p2pcodistill.federated.cross_site.events import LONE, ConsensusSaved
+from p2pcodistill.federated.cross_site.events import ConsensusSaved
 from p2pcodistill.federated.cross_site.status import cross_site_news
 from p2pcodistill.federated.global_model.status import wait_in_words
 from p2pcodistill.federated.own_model.events import BaselineAdvanced
+from p2pcodistill.federated.results.events import LONE
 from p2pcodistill.metrics.scores import Estimate, few_rows_caveat, proportion, show
 
 OLD_CARD_S = 180.0

@@ -20,12 +20,11 @@ from p2pcodistill.core.strategies.averaging.strategy import Averaging
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.strategies.divergence import has_diverged
 from p2pcodistill.core.telemetry.training_events import EvaluatingStarted
-from p2pcodistill.federated.cross_site import events
 from p2pcodistill.federated.cross_site.evaluation import DIVERGED, CrossSite
-from p2pcodistill.federated.cross_site.testing import Tester, Testing
 from p2pcodistill.federated.global_model.collaboration import GlobalModel
-from p2pcodistill.federated.results import weights
+from p2pcodistill.federated.results import events, weights
 from p2pcodistill.federated.results.kept import KeptModel
+from p2pcodistill.federated.results.testing import Tester, Testing
 
 
 class WriteAndTest(Conclusion):

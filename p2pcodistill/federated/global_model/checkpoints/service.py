@@ -31,8 +31,8 @@ from p2pcodistill.federated.global_model.checkpoints.store import (
     MAX_MANIFEST_BYTES,
     CheckpointStore,
 )
+from p2pcodistill.federated.global_model.checkpoints.transfers import FileTransfers
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.services.file_transfers import FileTransfers
 
 TOPIC_NAME = "start"
 MARK = b"checkpoint-file:"
