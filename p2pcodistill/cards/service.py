@@ -23,7 +23,6 @@ from p2pcodistill.cards.card import (
 )
 from p2pcodistill.cards.config import CardsConfig
 from p2pcodistill.cards.overview import OLD_CARD_S, Overview
-from p2pcodistill.consortium.membership import MembershipState
 from p2pcodistill.core.gossip.events import Declared
 from p2pcodistill.core.gossip.statements import Topic
 from p2pcodistill.core.node.process import Node
@@ -51,11 +50,9 @@ class CardService(Service[NodeConfig, SiteState]):
         """The card of each other member, after its serial number and the time at which this node first saw it."""
 
     @classmethod
-    def of(cls, config: NodeConfig, base_folder: Path) -> CardService:
-        """See `ServiceFactory`. A site without `[cards]` still passes on the cards of others."""
-        if config.consortium is None:
-            return cls(config)
-        return cls(config, MembershipState(config, base_folder).listed.lead_name)
+    def of(cls, config: NodeConfig, base_folder: Path) -> CardService | None:
+        """See `ServiceFactory`. In a run with a lead, the consortium makes this service, since it knows who leads."""
+        return cls(config) if config.consortium is None else None
 
     @property
     def topics(self) -> Mapping[str, Topic]:

@@ -14,6 +14,7 @@ from pathlib import Path
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.cards.service import CardService
 from p2pcodistill.consortium.members import MemberList
 from p2pcodistill.consortium.membership import MembershipState
 from p2pcodistill.consortium.run_file import RunFile
@@ -234,3 +235,10 @@ async def _take_turn(transport: ZeroMQTransport, protocol: Gossip) -> None:
     for action in protocol.handle(event, time.monotonic()):
         if isinstance(action, gossip.SendPayload):
             transport.send(action.peer, action.lane, action.payload)
+
+
+def cards_with_lead(config: NodeConfig, base_folder: Path) -> CardService | None:
+    """A `ServiceFactory` for the cards of a run with a lead."""
+    if config.consortium is None:
+        return None
+    return CardService(config, MembershipState(config, base_folder).listed.lead_name)

@@ -69,6 +69,9 @@ class NodeConfig(CoreConfig):
     sums: SumsConfig | None = None
     privacy: PrivacyConfig | None = None
 
+    passes_cards_on: ClassVar[bool] = True
+    """Even a site without `[cards]` passes on those of others, and shows them."""
+
     _part_of_study: PartOfStudy | None = PrivateAttr(None)
 
     _take_suggestions = model_validator(mode="after")(take_suggestions)

@@ -14,6 +14,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.features import Services
 from p2pcodistill.assembly.node import FEATURES
 from p2pcodistill.assembly.state import SiteState, read_state
 from p2pcodistill.cards.card import TOPIC_NAME, Card, allowed_card, full_card
@@ -130,7 +131,7 @@ class Following:
         node = Node(
             config := idle(self._config),
             base_folder=self._base_folder,
-            features=replace(FEATURES, services=services),
+            features=replace(FEATURES, services=lambda _: services),
             subscriber=self._tell_refusal,
             reload=lambda: idle(self._reload()),
             stop=self._stop,
@@ -175,10 +176,14 @@ class Following:
         config, is_new = of_run(self._config), not RunPaths(self._folder.run_folder(number)).events.exists()
         self._say(f"{'begins' if is_new else 'goes on with'} {config.run}: {entry}")
         service = StudyService(self._follower, self._folder, membership, self._stop, number)
-        others = (
-            (lambda *_: RunListService(membership, service)) if make == MemberListService.of else make
-            for make in FEATURES.services
-        )
+
+        def services(config: NodeConfig) -> Services:
+            others = (
+                (lambda *_: RunListService(membership, service)) if make == MemberListService.of else make
+                for make in FEATURES.services(config)
+            )
+            return (lambda *_: service, *others)
+
         log = RunPaths(self._folder.run_folder(number)).group_log.absolute()
         with (
             ScriptBaseline(config, self._base_folder).comparing()
@@ -191,7 +196,7 @@ class Following:
             node = Node(
                 mirrored_config(config, self._base_folder),
                 base_folder=self._base_folder,
-                features=replace(FEATURES, services=(lambda *_: service, *others)),
+                features=replace(FEATURES, services=services),
                 subscriber=lambda record: view.update(config.run, config.name, record),
                 reload=lambda: mirrored_config(of_run(self._reload()), self._base_folder),
                 has_trained=self._follower.own.marks[number].stage == "trained",

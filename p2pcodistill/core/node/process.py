@@ -99,8 +99,8 @@ class Features(Generic[ConfigT, StateT]):
 
     plan_type: type[CorePlan[ConfigT]]
     state_type: type[StateT]
-    services: Sequence[ServiceFactory[ConfigT, StateT]] = ()
-    """They make the node's services, in this order."""
+    services: Callable[[ConfigT], Sequence[ServiceFactory[ConfigT, StateT]]] = lambda config: ()
+    """For a site's configuration: what makes the node's services, in their order."""
 
 
 class Node(Generic[ConfigT, StateT]):
@@ -126,7 +126,7 @@ class Node(Generic[ConfigT, StateT]):
         self.served_step: int | None = None
         """If training ends at this step, its students have had their time: the node only lingers if a peer is there."""
         self._services: list[Service[ConfigT, StateT]] = []
-        for make_service in features.services:
+        for make_service in features.services(config):
             if (service := make_service(config, base_folder)) is not None:
                 self._services.append(service)
                 config = service.configure(config)

@@ -1,7 +1,7 @@
 """How a feature extends a node: as a `Service`, with topics of signed statements and hooks that the node calls.
 
 The node knows no service by name. Whoever starts a node passes it a list of `ServiceFactory`, and `assembly/node.py`
-has the list that the commands use.
+makes the list that the commands use.
 """
 
 from __future__ import annotations

@@ -40,9 +40,16 @@ class EventTypes:
     Args:
         of_training: Modules with events that the ranks of a job may report to their node.
         others: Modules with any other events.
+        find: Given the name of an event that is in none of these: the types that have it, or None.
     """
 
-    def __init__(self, of_training: Sequence[ModuleType], others: Sequence[ModuleType] = ()) -> None:
+    def __init__(
+        self,
+        of_training: Sequence[ModuleType],
+        others: Sequence[ModuleType] = (),
+        find: Callable[[str], EventTypes | None] = lambda name: None,
+    ) -> None:
+        self._find = find
         self._of_training = _events_in(of_training)
         self.by_name = _events_in(others) | self._of_training
         self._readers = {name: (cls, *_reader(cls)) for name, cls in self.by_name.items()}
@@ -56,8 +63,10 @@ class EventTypes:
 
         Raises ValueError when the record names no known event or lacks a field.
         """
-        reader = self._readers.get(str(record.get("event")))
+        reader = self._readers.get(name := str(record.get("event")))
         if reader is None:
+            if (found := self._find(name)) is not None:
+                return found.from_record(record)
             raise ValueError(f"unknown event {record.get('event')!r}")
         cls, required, optional = reader
         try:
@@ -73,10 +82,11 @@ class EventTypes:
 
         Any other record would stop a node, and from its log every later node.
         """
-        cls = self._of_training.get(str(record.get("event"))) if isinstance(record, dict) else None
-        if cls is None or record.get("time_unix_s") is None:
+        if not isinstance(record, dict) or record.get("time_unix_s") is None:
             return False
-        kinds = self._kinds[cls.name]
+        if (kinds := self._kinds.get(event := str(record.get("event")))) is None:
+            found = None if event in self.by_name else self._find(event)
+            return found is not None and found.is_training_record(record)
         return all(name in kinds and _fits(value, kinds[name]) for name, value in record.items())
 
 

@@ -6,7 +6,8 @@ from typing import get_args, get_origin, get_type_hints
 
 import pytest
 
-from p2pcodistill.assembly.events import EVENT_TYPES, from_record, is_training_record
+from p2pcodistill.assembly.events import EVENTS, from_record, is_training_record
+from p2pcodistill.assembly.features import each_feature
 from p2pcodistill.core.telemetry import training_events
 from p2pcodistill.core.telemetry.log import EventLog, EventTail
 from p2pcodistill.core.telemetry.node_events import PeerConnected
@@ -38,7 +39,7 @@ def example_of(kind):
 
 
 @pytest.mark.parametrize(
-    "cls", [cls for cls in EVENT_TYPES.values() if cls.__module__ == training_events.__name__]
+    "cls", [cls for cls in EVENTS.by_name.values() if cls.__module__ == training_events.__name__]
 )
 def test_a_node_takes_each_event_of_training_from_its_job(cls):
     kinds = get_type_hints(cls)
@@ -47,7 +48,11 @@ def test_a_node_takes_each_event_of_training_from_its_job(cls):
 
 
 def test_event_names_are_unique():
-    assert len({cls.name for cls in EVENT_TYPES.values()}) == len(EVENT_TYPES) > 15
+    names = [
+        *EVENTS.by_name,
+        *(name for each in each_feature() if each.events for name in each.events.by_name),
+    ]
+    assert len({*names}) == len(names) > len(EVENTS.by_name) > 15
 
 
 def test_a_diverged_loss_is_null_and_still_strict_json():

@@ -1,0 +1,72 @@
+"""The record of a feature, and the list of them. Nothing below the features reaches them in another way.
+
+A feature is a folder whose module `feature` has the record `FEATURE`. It is imported when a site's file switches it on, when
+a log has one of its events, or when the user calls one of its names. Nodes and ranks both import that module, so what only
+one of them needs is imported inside a function of the record.
+"""
+
+from __future__ import annotations
+
+import importlib
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, TypeAlias
+
+if TYPE_CHECKING:
+    from p2pcodistill.assembly.config import NodeConfig
+    from p2pcodistill.assembly.state import SiteState
+    from p2pcodistill.core.node.service import ServiceFactory
+    from p2pcodistill.core.telemetry.records import EventTypes
+
+Services: TypeAlias = "Sequence[ServiceFactory[NodeConfig, SiteState]]"
+
+
+@dataclass(frozen=True)
+class Feature:
+    """All that a feature adds to the product."""
+
+    events: EventTypes | None = None
+    services: Callable[[], Services] = tuple
+    """Its part of a node."""
+
+
+FOLDERS: dict[str, tuple[str, ...]] = {
+    "consortium": ("consortium", "study", "last_day"),
+    "cards": ("passes_cards_on",),
+    "federated.cross_site": ("has_cross_site",),
+    "federated.global_model": ("global_model",),
+    "federated.sums": ("sums",),
+    "federated.privacy": ("privacy",),
+    "training": ("uses_task",),
+}
+"""The folder of each feature, and the attributes of `NodeConfig` of which any switches it on.
+
+Services start in this order. Each gets the configuration as those before it have left it, so the lead's list of members
+comes first. The service for sums takes all messages that no other has taken, so none that hears peers follows it."""
+
+
+def feature(folder: str) -> Feature:
+    """The record of the feature in `folder`."""
+    record: Feature = importlib.import_module(_module_of(folder)).FEATURE
+    return record
+
+
+def used_by(config: NodeConfig) -> list[Feature]:
+    """The features that a site's file switches on."""
+    return [feature(folder) for folder, keys in FOLDERS.items() if any(getattr(config, key) for key in keys)]
+
+
+def each_feature() -> Iterator[Feature]:
+    """All features, each of which is imported when its turn comes."""
+    return map(feature, FOLDERS)
+
+
+def feature_of_event(name: str) -> Feature | None:
+    """The feature that has an event of this `name`. Those that are in use are asked first."""
+    records = map(feature, sorted(FOLDERS, key=lambda folder: _module_of(folder) not in sys.modules))
+    return next((each for each in records if each.events and name in each.events.by_name), None)
+
+
+def _module_of(folder: str) -> str:
+    return f"p2pcodistill.{folder}.feature"

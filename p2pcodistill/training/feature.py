@@ -1,0 +1,5 @@
+"""All that the built-in tasks add to the product."""
+
+from p2pcodistill.assembly.features import Feature
+
+FEATURE = Feature()
