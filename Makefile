@@ -72,7 +72,6 @@ check: $(READY) site ## format, lint, types, layers, and the manual's site
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	$(BIN)/mypy
-	$(BIN)/mypy tests/old_imports.py
 	$(BIN)/lint-imports
 
 docs: $(READY) ## write the tables of keys in docs/ from the docstrings, and the results from what simulations/ and benchmarks/ have stored

@@ -19,16 +19,13 @@ The source begins with `core`, which knows none of the other packages; docs/expl
 from __future__ import annotations
 
 import importlib
-import sys
 from typing import TYPE_CHECKING
 
-from p2pcodistill._moved import MOVED, MovedModules
-
 if TYPE_CHECKING:
-    from p2pcodistill.assembly.config import CodistillationConfig as CodistillationConfig
     from p2pcodistill.assembly.evaluating import evaluate_teachers as evaluate_teachers
     from p2pcodistill.assembly.joining import join as join
     from p2pcodistill.assembly.this_site import site as site
+    from p2pcodistill.core.config.codistillation import CodistillationConfig as CodistillationConfig
     from p2pcodistill.core.losses.head_logits import HeadLogits as HeadLogits
     from p2pcodistill.core.strategies.base import Strategy as Strategy
     from p2pcodistill.core.strategies.base import TeacherLoss as TeacherLoss
@@ -44,10 +41,8 @@ if TYPE_CHECKING:
 
 __version__ = "0.11.0"
 
-sys.meta_path.insert(0, MovedModules())
-
 _HOMES = {
-    "CodistillationConfig": "p2pcodistill.assembly.config",
+    "CodistillationConfig": "p2pcodistill.core.config.codistillation",
     "Codistiller": "p2pcodistill.federated.codistiller",
     "HeadLogits": "p2pcodistill.core.losses.head_logits",
     "OwnModel": "p2pcodistill.federated.own_model.own_model",
@@ -89,8 +84,6 @@ __all__ = [
 def __getattr__(name: str) -> object:
     if name in _HOMES:
         return getattr(importlib.import_module(_HOMES[name]), name)
-    if name in MOVED:
-        return importlib.import_module(f"{__name__}.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

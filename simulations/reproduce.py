@@ -22,11 +22,10 @@ from typing import Any
 import tomli_w
 
 from benchmarks.origin import current_commit, processor
-from p2pcodistill.core.config.strict import load_toml
 from p2pcodistill.report.results import RESULT_FILE, SUMMARY_FILE
 from p2pcodistill.simulation.run_record import is_run_of, read_run_record
 from p2pcodistill.simulation.scenario.file import load_scenario_table, scenario_digest
-from p2pcodistill.simulation.scenario.groups import OLD_NAMES, base_folder, listed_scenarios
+from p2pcodistill.simulation.scenario.groups import base_folder, listed_scenarios
 
 FOLDER = Path(__file__).parent
 RUNS = Path("runs", "reproduced")
@@ -48,10 +47,6 @@ CLAIMS = tuple(
     if load_scenario_table(file).get("claims") and name not in WITH_OWN_DATA
 )
 """The other scenarios with claims, in the order in which they run."""
-MERGED_INTO = {
-    file.stem: Path(load_toml(file)["extends"]).stem for file in (FOLDER / OLD_NAMES).glob("*.toml")
-}
-"""For each old name, the scenario that has its arms."""
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -67,7 +62,7 @@ def main(arguments: Sequence[str]) -> int:
     )
     options = parser.parse_args(arguments)
     on_the_page = [name for name in CLAIMS if (SUMMARIES / f"{name}.json").exists()]
-    names, arms = [MERGED_INTO.get(name, name) for name in options.names or on_the_page], options.arms
+    names, arms = options.names or on_the_page, options.arms
     for name in names:
         if name not in known:
             parser.error(f"no such scenario: {name}")

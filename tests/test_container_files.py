@@ -13,10 +13,10 @@ import pytest
 import yaml
 from helpers.patience import GENEROUS_S
 
-from p2pcodistill.assembly.config import JOB_KEY_VARIABLE, NODE_VARIABLE, RUN_FOLDER_VARIABLE
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.cli import commands
 from p2pcodistill.cli.node import _node_config
+from p2pcodistill.core.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE, RUN_FOLDER_VARIABLE
 
 ROOT = Path(__file__).parents[1]
 STAGES = dict(

@@ -25,9 +25,9 @@ from torch import nn
 from transformers import AutoModelForSequenceClassification
 
 import p2pcodistill
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.losses.balance import Meeting
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event

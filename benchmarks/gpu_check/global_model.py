@@ -9,7 +9,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.gpu_check.student import Finding, Scale, find_waits
-from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig

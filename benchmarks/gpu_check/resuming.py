@@ -25,9 +25,10 @@ from benchmarks.gpu_check.ranks import WAYS, Job, Model, at_any_rank
 from benchmarks.gpu_check.student import Finding
 from benchmarks.large_models.echo_exchange import EchoExchange, anonymous_bytes
 from benchmarks.sites.as_if_large import in_fragments
-from p2pcodistill.assembly.config import CodistillationConfig, ExchangeSpec, FramesConfig
+from p2pcodistill.assembly.config import ExchangeSpec
 from p2pcodistill.assembly.joining import capacity_of, make_codistiller
 from p2pcodistill.core.checkpoint.offer import ChainFile
+from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.federated.global_model.config import GlobalModelConfig

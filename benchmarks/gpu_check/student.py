@@ -15,11 +15,11 @@ from torch.distributed import ProcessGroup
 from torch.nn import functional
 from torch.profiler import record_function
 
-from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
 from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.codistill.exchange import Exchange, Inbox
+from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.group.link_messages import EventHappened, FrameReady, FrameTaken
 from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.group.sending import FrameSender

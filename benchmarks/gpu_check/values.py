@@ -19,14 +19,17 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
 from benchmarks.gpu_check.student import MAX_FRAME_BYTES, Finding, Scale, Student, find_waits, half_precision
-from p2pcodistill.assembly.config import FramesConfig, GroupConfig, NodeConfig, TrainingConfig
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.core.checkpoint.codec.scan import scan_tensor
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
+from p2pcodistill.core.config.codistillation import FramesConfig
+from p2pcodistill.core.config.site import GroupConfig
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.models.copying import in_eval_mode
 from p2pcodistill.core.models.precision import Precision

@@ -17,11 +17,11 @@ import torch
 from torch import Tensor, nn
 
 from benchmarks.large_models.large_model import change_weights
-from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
+from p2pcodistill.core.config.codistillation import FramesConfig
 
 NUM_FRAMES = 7  # the first is a keyframe, the second warms up
 MAX_BYTES = 1 << 34

@@ -8,9 +8,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.manifest import Part
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.group.exchange import RankExchange
 from p2pcodistill.core.group.link_messages import FrameOffered, FrameReady, FrameTaken
 from p2pcodistill.core.group.receiving import FrameReceiver

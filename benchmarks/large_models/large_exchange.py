@@ -37,8 +37,8 @@ from torch import Tensor, nn
 
 from benchmarks.figure import print_figure
 from benchmarks.large_models.echo_exchange import EchoExchange
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.federated.global_model.config import MAX_MEMBERS, GlobalModelConfig
 
 WIDTH = 2000

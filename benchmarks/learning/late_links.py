@@ -6,8 +6,8 @@ import itertools
 from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
-from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
 from p2pcodistill.assembly.joining import Join
+from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.copies import Copies, Student

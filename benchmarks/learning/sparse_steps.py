@@ -33,8 +33,8 @@ from benchmarks.learning.pretraining_job import (
     Transformer,
     write_pieces,
 )
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import Join
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import FramePublished
 from p2pcodistill.core.topology.build import build_topology

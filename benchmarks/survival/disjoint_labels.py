@@ -13,8 +13,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.figure import print_figure
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import Join
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.copies import Copies

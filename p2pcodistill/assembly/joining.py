@@ -12,16 +12,12 @@ from typing import Any, TypeAlias, cast
 import torch
 from torch import nn
 
-from p2pcodistill.assembly.config import (
-    CodistillationConfig,
-    ExchangeSpec,
-    FormerMembers,
-    GroupSpec,
-)
+from p2pcodistill.assembly.config import ExchangeSpec, FormerMembers, GroupSpec
 from p2pcodistill.assembly.simulated import SimulatedCodistiller
 from p2pcodistill.assembly.this_site import read_simulation
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.config.site import CoreSpec
 from p2pcodistill.core.diagnostics import note, warn
 from p2pcodistill.core.distributed.devices import on_gpu_of

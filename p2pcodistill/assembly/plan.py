@@ -8,26 +8,17 @@ import json
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.assembly.config import (
-    CodistillationConfig,
-    ExchangeSpec,
-    FormerMembers,
-    FramesConfig,
-    GroupSpec,
-    NodeConfig,
-    PeerConfig,
-    Place,
-    TrainingConfig,
-    identity_file_of,
-    run_folder_of,
-)
+from p2pcodistill.assembly.config import ExchangeSpec, FormerMembers, GroupSpec, NodeConfig, Place
 from p2pcodistill.assembly.config.privacy import privacy_spec_of
 from p2pcodistill.assembly.config.sums import has_head
 from p2pcodistill.assembly.config.tasks import TaskConfig
 from p2pcodistill.assembly.config.tasks.language_model import KEYS_OF_THE_TEXT
+from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.assembly.model_digest import digest_model
 from p2pcodistill.assembly.script import ignored_in_words
+from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.config.site import PeerConfig, identity_file_of, run_folder_of
 from p2pcodistill.core.config.strict import StrictModel, defaults_of, parse_model
 from p2pcodistill.core.files.private import FOLDER_MODE
 from p2pcodistill.core.gossip.handshake import MismatchAdvice

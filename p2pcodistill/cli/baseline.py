@@ -10,7 +10,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from p2pcodistill.assembly import this_site
-from p2pcodistill.assembly.config import CodistillationConfig, NodeConfig, Place, identity_file_of
+from p2pcodistill.assembly.config import NodeConfig, Place
 from p2pcodistill.assembly.mirror.folders import own_folder, project_paths
 from p2pcodistill.assembly.mirror.originals import Originals, entries, mirrored
 from p2pcodistill.assembly.mirror.start_files import StartFiles
@@ -18,6 +18,8 @@ from p2pcodistill.assembly.node import FEATURES
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.assembly.script_events import ScriptCompared
 from p2pcodistill.cli.mirror import environment, hidden_folder, originals_of, run_guarded
+from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.config.site import identity_file_of
 from p2pcodistill.core.node import Node
 from p2pcodistill.core.node.workers.supervise import StopSwitch
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, RunPaths, is_locked, lock_folder

@@ -41,8 +41,9 @@ def add_job(commands: Commands) -> None:
 
 
 def _job(options: argparse.Namespace) -> int:
-    from p2pcodistill.assembly.config import RUN_FOLDER_VARIABLE, NodeConfig, run_folder_of
+    from p2pcodistill.assembly.config import NodeConfig
     from p2pcodistill.consortium.membership import among_members, with_run_file
+    from p2pcodistill.core.config.site import RUN_FOLDER_VARIABLE, run_folder_of
     from p2pcodistill.core.config.strict import load_toml, parse_model
     from p2pcodistill.training.trainer.job import prepare_job
     from p2pcodistill.training.trainer.main import run_and_exit, train

@@ -8,9 +8,10 @@ import os
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
-from p2pcodistill.assembly.config import NodeConfig, run_folder_of
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.mirror.originals import Originals
 from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.core.config.site import run_folder_of
 from p2pcodistill.core.node.process import Node, Outcome
 
 _LEASES_INTERVAL_S = 0.2

@@ -194,10 +194,10 @@ def _node(options: argparse.Namespace) -> int:
     with _importing_quickly():
         import asyncio
 
-        from p2pcodistill.assembly.config import run_folder_of
         from p2pcodistill.assembly.node import FEATURES
         from p2pcodistill.cli.describe import describing, print_table_one, require_describable
         from p2pcodistill.cli.models.evaluate_together import evaluating, print_evaluation, require_evaluable
+        from p2pcodistill.core.config.site import run_folder_of
         from p2pcodistill.core.node import Node
         from p2pcodistill.core.node.process import RESTARTING
         from p2pcodistill.core.node.workers.program import require_program
@@ -322,8 +322,8 @@ def _status_of_result(config: NodeConfig, run_folder: Path) -> int:
 
 
 def _show_result(options: argparse.Namespace, config: NodeConfig, base_folder: Path) -> None:
-    from p2pcodistill.assembly.config import run_folder_of
     from p2pcodistill.cli.node_result import show_result
+    from p2pcodistill.core.config.site import run_folder_of
 
     show_result(
         config,
@@ -352,7 +352,7 @@ def _importing_quickly() -> Iterator[None]:
 
 
 def _write_job_key(config: NodeConfig, base_folder: Path, path: Path) -> int:
-    from p2pcodistill.assembly.config import JOB_KEY_VARIABLE, NODE_VARIABLE, identity_file_of
+    from p2pcodistill.core.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE, identity_file_of
     from p2pcodistill.core.group.job.key import JobKey
     from p2pcodistill.core.identity import Identity
     from p2pcodistill.core.transport.base import split_address
@@ -437,10 +437,10 @@ def _flags_of(options: argparse.Namespace) -> Flags:
 
 def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]:
     """All settings of a site, the folder from which their paths start, and what to call them in messages."""
-    from p2pcodistill.assembly.config import parse_peer
     from p2pcodistill.assembly.config.tasks import entry_in
     from p2pcodistill.consortium.membership import with_run_file
     from p2pcodistill.core.config.codistillation import CHOSEN_PACE, USUAL_MIN_EXCHANGES
+    from p2pcodistill.core.config.site import parse_peer
     from p2pcodistill.core.config.strict import load_toml, override
     from p2pcodistill.core.topology.build import map_files
 

@@ -9,11 +9,11 @@ from typing import Annotated, Any, Literal, Self
 
 from pydantic import Field, SerializerFunctionWrapHandler, model_serializer, model_validator
 
-from p2pcodistill.assembly.config import NodeConfig, PeerConfig
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.consortium.config import Address, Digest
 from p2pcodistill.consortium.handover import MAX_HANDOVERS, Handover, check_chain
 from p2pcodistill.core.config.roster import Departures
-from p2pcodistill.core.config.site import PublicIdentityText
+from p2pcodistill.core.config.site import PeerConfig, PublicIdentityText
 from p2pcodistill.core.config.strict import SiteName, StrictModel, parse_model
 from p2pcodistill.core.identity import PublicIdentity
 from p2pcodistill.core.transport.base import check_address

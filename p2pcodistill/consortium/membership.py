@@ -13,13 +13,14 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.assembly.config import NodeConfig, identity_file_of, run_folder_of
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.consortium.config import ConsortiumConfig
 from p2pcodistill.consortium.members import MemberList, fingerprint, with_members
 from p2pcodistill.consortium.revocations import Revocations
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.consortium.settings import merge_settings
 from p2pcodistill.consortium.signed_list import LATER_TOPIC, TOPIC, SignedList
+from p2pcodistill.core.config.site import identity_file_of, run_folder_of
 from p2pcodistill.core.config.strict import load_toml, parse_model
 from p2pcodistill.core.gossip.messages import Statement
 from p2pcodistill.core.gossip.statements import Topic, verify_statement

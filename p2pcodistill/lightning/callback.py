@@ -14,13 +14,13 @@ from lightning.pytorch.utilities import CombinedLoader
 from torch import Tensor
 from torch.utils.data import SubsetRandomSampler
 
-from p2pcodistill.assembly.config import GROUP_SPEC_VARIABLE
 from p2pcodistill.assembly.exports import forget_exports
 from p2pcodistill.assembly.joining import WEIGHT_FOLLOWS, check_options, join, record_rows
 from p2pcodistill.assembly.simulated import check_trial, held_out_of
 from p2pcodistill.assembly.this_site import read_simulation
 from p2pcodistill.assembly.updates import Updates, describe_site
 from p2pcodistill.core.checks.replicas import sample_of
+from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.models.part import Published

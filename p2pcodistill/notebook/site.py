@@ -7,8 +7,9 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any, Literal, Self
 
-from p2pcodistill.assembly.config import NodeConfig, run_folder_of
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.consortium.membership import with_run_file
+from p2pcodistill.core.config.site import run_folder_of
 from p2pcodistill.core.config.strict import flags_of, load_toml, override, parse_model
 from p2pcodistill.core.runfolder import (
     BASELINE_FOLDER,

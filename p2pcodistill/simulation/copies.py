@@ -32,9 +32,10 @@ import numpy as np
 import torch
 from torch import nn
 
-from p2pcodistill.assembly.config import CodistillationConfig, FormerMembers, FramesConfig
+from p2pcodistill.assembly.config import FormerMembers
 from p2pcodistill.assembly.joining import Join, make_codistiller
 from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.group.link_messages import NodeOrder, StopRequested
 from p2pcodistill.core.topology.flooded import FloodedTopology
 from p2pcodistill.core.topology.graph import Topology

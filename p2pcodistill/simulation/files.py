@@ -34,8 +34,10 @@ from typing import Any, TypeAlias
 
 import tomli_w
 
-from p2pcodistill.assembly.config import NodeConfig, PeerConfig, TrainingConfig
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.config.codistillation import CHOSEN_PACE
+from p2pcodistill.core.config.site import PeerConfig
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.runfolder import SCENARIO_FILE as SCENARIO_FILE

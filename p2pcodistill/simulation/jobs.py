@@ -12,7 +12,7 @@ import heapq
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
-from p2pcodistill.assembly.config import TrainingConfig
+from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.simulation.arms.kinds import POOLED_SITE
 from p2pcodistill.simulation.scenario.arms import ArmConfig

@@ -15,7 +15,7 @@ import torch
 from safetensors import SafetensorError, safe_open
 from transformers.trainer import TRAINER_STATE_NAME
 
-from p2pcodistill.assembly.config import RUN_FOLDER_VARIABLE
+from p2pcodistill.core.config.site import RUN_FOLDER_VARIABLE
 from p2pcodistill.core.diagnostics import note, warn
 from p2pcodistill.core.files.atomic import replacing
 from p2pcodistill.errors import ConfigError

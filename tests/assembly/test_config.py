@@ -4,7 +4,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pcodistill.assembly.config import NodeConfig, TrainingConfig, parse_peer
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.config.training import TrainingConfig
+from p2pcodistill.core.config.site import parse_peer
 from p2pcodistill.core.config.strict import MAX_CONFIG_FILE_BYTES, load_toml, override, parse_model
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.errors import ConfigError, UserError

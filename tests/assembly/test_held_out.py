@@ -17,9 +17,9 @@ from torch.nn.functional import cross_entropy
 from torch.utils.data import DataLoader, TensorDataset
 
 from p2pcodistill.assembly import joining
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.simulated import SimulatedCodistiller
 from p2pcodistill.assembly.this_site import Simulation
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.federated.own_model.events import HeldOutCounted
 from p2pcodistill.simulation.board import MemoryBoard
 

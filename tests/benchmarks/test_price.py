@@ -11,7 +11,7 @@ import torch
 
 from benchmarks.cost import price
 from benchmarks.cost.price_site import PARTS, PriceSite
-from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.errors import UserError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard

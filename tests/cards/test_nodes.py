@@ -20,12 +20,13 @@ from core.node.worlds import IDENTITIES, KEYS
 from helpers.patience import GENEROUS_S
 from helpers.ports import free_ports
 
-from p2pcodistill.assembly.config import NodeConfig, PeerConfig
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.node import FEATURES
 from p2pcodistill.cards import service as cards
 from p2pcodistill.cards.card import TOPIC_NAME
 from p2pcodistill.cards.config import FIELDS, CardsConfig
 from p2pcodistill.cli.commands import main
+from p2pcodistill.core.config.site import PeerConfig
 from p2pcodistill.core.gossip.codec import decode_message
 from p2pcodistill.core.gossip.messages import Statement
 from p2pcodistill.core.node import Node, process

@@ -21,10 +21,10 @@ from helpers.patience import GENEROUS_S
 from helpers.ports import free_ports
 from torch import nn
 
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.cli.commands import main
 from p2pcodistill.cli.frame import _decode_store
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.gossip.codec import decode_message
 from p2pcodistill.core.gossip.messages import Statement
 from p2pcodistill.core.telemetry.log import EventTail

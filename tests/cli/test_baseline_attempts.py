@@ -6,10 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from p2pcodistill.assembly.config import NodeConfig, parse_peer
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.state import read_state
 from p2pcodistill.cli import main
 from p2pcodistill.cli.baseline import ScriptBaseline
+from p2pcodistill.core.config.site import parse_peer
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.node.process import Node, Outcome

@@ -16,10 +16,11 @@ from cli.measuring import measure_briefly
 from helpers.ports import free_ports
 from helpers.wording import Naming
 
-from p2pcodistill.assembly.config import NodeConfig, PeerConfig
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.cli.checking import check_peers as peer_check
 from p2pcodistill.cli.checking.check_peers import PeerCheck, Stage, try_peers
+from p2pcodistill.core.config.site import PeerConfig
 from p2pcodistill.core.gossip.codec import encode_message
 from p2pcodistill.core.gossip.handshake import Handshake
 from p2pcodistill.core.gossip.messages import Ballast, Lane

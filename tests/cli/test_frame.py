@@ -14,7 +14,6 @@ from safetensors import safe_open
 from safetensors.torch import load_file, load_model
 from torch import nn
 
-from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.cli.commands import main
 from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncoder
 from p2pcodistill.core.checkpoint.manifest import (
@@ -26,6 +25,7 @@ from p2pcodistill.core.checkpoint.manifest import (
 )
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.core.checkpoint.store.store import FrameStore
+from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.federated.global_model.sparse.entries import sealed
 

@@ -86,15 +86,6 @@ def test_dashes_may_still_end_a_list_before_the_file(line: str) -> None:
     assert (group.module, group.script_arguments) == ("lab.old", ("--old",))
 
 
-def test_every_abbreviation_of_earlier_releases_means_the_same() -> None:
-    parser = _parser()
-    for flag, value in FLAGS_OF_0_9_0.items():
-        whole = parser.parse_args(["node", f"--{flag}", *value])
-        for short in (flag[:length] for length in range(1, len(flag))):
-            if sum(other.startswith(short) for other in FLAGS_OF_0_9_0) == 1:
-                assert parser.parse_args(["node", f"--{short}", *value]) == whole, short
-
-
 @pytest.mark.parametrize(
     ("line", "told"),
     [

@@ -4,8 +4,9 @@ import asyncio
 
 import pytest
 
-from p2pcodistill.assembly.config import NodeConfig, Place, parse_peer
+from p2pcodistill.assembly.config import NodeConfig, Place
 from p2pcodistill.cli.baseline import ScriptBaseline
+from p2pcodistill.core.config.site import parse_peer
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.node.process import RESTARTING, Node, Outcome

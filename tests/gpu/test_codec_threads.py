@@ -4,10 +4,10 @@ import io
 
 import torch
 
-from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.codec import threads
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.group.machine import THIS_MACHINE, submit
 from p2pcodistill.federated.global_model.background import Background
 

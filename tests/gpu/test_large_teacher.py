@@ -8,7 +8,7 @@ from helpers.echo import EchoExchange, take_echo
 from torch import nn
 
 from benchmarks.sites.as_if_large import in_fragments
-from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
+from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.federated.codistiller import Codistiller
 
 

@@ -6,9 +6,9 @@ import threading
 import time
 from pathlib import Path
 
-from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.manifest import Part
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.group.exchange import RankExchange
 from p2pcodistill.core.group.link_messages import FragmentArrived, FrameOffered, FrameReady, FrameTaken
 from p2pcodistill.core.group.receiving import FrameReceiver

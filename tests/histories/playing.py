@@ -18,7 +18,7 @@ from histories.drawing import Fault, History
 from histories.injecting import Injector, without_needless_work
 
 from benchmarks.sites.as_if_large import in_fragments
-from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
+from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.events import GlobalModelFinished, GlobalModelJoined

@@ -10,12 +10,12 @@ from unittest import mock
 
 import torch
 
-from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.core.checkpoint.codec import encoder
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.manifest import Manifest, SignedManifest, Version, digest_chunks
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
+from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.gossip.codec import decode_message, encode_message, lane_of
 from p2pcodistill.core.gossip.handshake import members_digest
 from p2pcodistill.core.gossip.messages import HELLO_VERSION, Announce, CatchUp, Chunk, Hello, Message, Want

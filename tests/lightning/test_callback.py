@@ -18,9 +18,9 @@ from torch.nn import functional
 from torch.utils.data import DataLoader
 from torchmetrics import SumMetric
 
-from p2pcodistill.assembly.config import GROUP_SPEC_VARIABLE
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE
 from p2pcodistill.core.group import joining
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.records import to_record

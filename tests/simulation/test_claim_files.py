@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from p2pcodistill.simulation.run_record import write_run_record
-from p2pcodistill.simulation.scenario.file import load_scenario_table, scenario_digest
+from p2pcodistill.simulation.scenario.file import scenario_digest
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from simulations import reproduce
 
@@ -40,30 +40,6 @@ VARIANTS = {
     "versus_averaging_unlike",
 }
 """Scenarios that run on a GPU as they are."""
-
-
-@pytest.mark.parametrize(
-    ("old", "merged"),
-    [
-        ("private_data_fitted", "private_data"),
-        ("versus_averaging_fitted", "versus_averaging"),
-        ("large_batch_fitted", "large_batch"),
-        ("fig2a_fitted", "fig2a_baselines"),
-        ("fig3_images_fitted", "fig3_images"),
-        ("shared_predictions_fitted", "shared_predictions_unlike"),
-    ],
-)
-def test_an_old_name_reproduces_the_scenario_that_has_its_arms(
-    old: str, merged: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    calls: list[list[str]] = []
-    monkeypatch.setattr(reproduce, "RUNS", tmp_path)
-    monkeypatch.setattr(subprocess, "call", lambda command: calls.append(command) or 130)
-    assert reproduce.main([old]) == 130
-    ran = load_scenario(Path(calls[0][4]))
-    assert ran.name == merged
-    wanted = load_scenario_table(SIMULATIONS / f"{old}.toml")["arms"]
-    assert {arm["name"] for arm in wanted} <= {arm.name for arm in ran.arms}
 
 
 @pytest.mark.parametrize("name", reproduce.CLAIMS)

@@ -13,8 +13,8 @@ import pytest
 import torch
 from torch import nn
 
-from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
 from p2pcodistill.core.checkpoint.manifest import MIN_CHUNK_BYTES
+from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.topology.build import build_topology

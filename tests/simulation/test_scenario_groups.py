@@ -1,4 +1,4 @@
-"""Scenarios are sorted into folders, and the names and paths that they had up to 0.4.0 keep working."""
+"""Scenarios are sorted into folders, and are found without naming the folder."""
 
 from __future__ import annotations
 
@@ -9,13 +9,11 @@ import pytest
 
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.scenario.file import load_scenario_table
-from p2pcodistill.simulation.scenario.groups import GROUPS, OLD_NAMES
+from p2pcodistill.simulation.scenario.groups import GROUPS, listed_scenarios
 from p2pcodistill.simulation.scenario.loading import find_scenario, load_scenario
 
 ROOT = Path(__file__).parents[2]
-OLD_FILES = Path(__file__).with_name("scenarios-0.4.0.txt").read_text().split()
-"""They include those of all earlier releases."""
-NAMES = [Path(file).stem for file in OLD_FILES if "/" not in file]
+NAMES = [*listed_scenarios(ROOT / "simulations")]
 
 
 @pytest.fixture
@@ -26,16 +24,17 @@ def simulations(tmp_path: Path) -> Path:
     return tmp_path / "simulations"
 
 
-def test_old_names_are_found_outside_a_clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_names_are_found_outside_a_clone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    for file in OLD_FILES:
-        for given in (file.removesuffix(".toml"), file, f"simulations/{file}"):
+    for name in NAMES:
+        for given in (name, f"{name}.toml", f"simulations/{name}.toml"):
             found = find_scenario(Path(given))
-            assert found.is_file() and found.match(file)
-            assert found.match("gpu/*") == file.startswith("gpu/")
+            assert found.is_file() and found.stem == name
 
 
-def test_old_paths_lead_into_their_own_clone(simulations: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_paths_without_the_group_lead_into_their_own_clone(
+    simulations: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(simulations)
     for name in NAMES:
         for folder in (simulations, Path(), Path("../simulations")):
@@ -44,7 +43,7 @@ def test_old_paths_lead_into_their_own_clone(simulations: Path, monkeypatch: pyt
         assert load_scenario_table(simulations / f"{name}.toml")["name"] == name
 
 
-def test_a_user_s_file_extends_old_paths(simulations: Path) -> None:
+def test_a_user_s_file_extends_a_path_without_the_group(simulations: Path) -> None:
     mine = simulations / "mine.toml"
     for name in NAMES:
         mine.write_text(f'extends = "{name}.toml"')
@@ -73,6 +72,6 @@ def test_a_user_s_folder_with_the_name_of_a_group_is_no_group(tmp_path: Path) ->
 
 
 def test_no_two_scenarios_have_the_same_name() -> None:
-    folders = (ROOT / "simulations" / group for group in ("", *GROUPS, OLD_NAMES))
+    folders = (ROOT / "simulations" / group for group in ("", *GROUPS))
     names = [file.name for folder in folders for file in folder.glob("*.toml")]
     assert len(names) == len(set(names))

@@ -5,7 +5,7 @@ import copy
 import pytest
 import torch
 
-from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import SecondTrainingError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import FramePublished
 from p2pcodistill.core.telemetry.records import to_record

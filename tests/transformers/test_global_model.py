@@ -16,8 +16,8 @@ from torch.nn import functional
 from torch.utils.data import DataLoader, SubsetRandomSampler
 from transformers import BertForSequenceClassification, Trainer, TrainerCallback
 
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller

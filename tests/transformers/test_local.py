@@ -14,8 +14,8 @@ from torch.nn import functional
 from torch.utils.data import DataLoader
 from transformers import BertForSequenceClassification, Trainer
 
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.lightning import callback
 from p2pcodistill.simulation.board import MemoryBoard

@@ -38,11 +38,11 @@ from transformers import (
     default_data_collator,
 )
 
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.snapshot import START
 from p2pcodistill.core.codistill.exchange import Exchange
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.shared_examples import Shared
 from p2pcodistill.core.telemetry.event import Event

@@ -13,7 +13,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.assembly.config import NodeConfig, PeerConfig, identity_file_of, run_folder_of
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.config.sums import fits_exactly
 from p2pcodistill.assembly.config.tasks.common_keys import pretrained_of, trains_adapters
 from p2pcodistill.assembly.plan import SitePlan
@@ -23,6 +23,7 @@ from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.membership import MembershipState, among_members
 from p2pcodistill.consortium.study.membership import require_placed
 from p2pcodistill.consortium.sum_terms import how_long, what_is_missed, what_is_summed
+from p2pcodistill.core.config.site import PeerConfig, identity_file_of, run_folder_of
 from p2pcodistill.core.config.strict import Flags, parse_or_list
 from p2pcodistill.core.group.host_memory import require_memory
 from p2pcodistill.core.identity import Identity

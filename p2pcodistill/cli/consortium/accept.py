@@ -10,7 +10,7 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.assembly.config import NodeConfig, identity_file_of, run_folder_of
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.config.tasks.base import DATA_FRAME
 from p2pcodistill.cards.config import FIELDS, FIGURES, OF_SCRIPTS
 from p2pcodistill.cli.output import tell
@@ -31,6 +31,7 @@ from p2pcodistill.consortium.settings import merge_settings
 from p2pcodistill.consortium.site_file import full_address, listen_for, node_command, set_key, write_site_file
 from p2pcodistill.consortium.study.membership import why_unplaced
 from p2pcodistill.consortium.terms import changed_settings, describe_terms
+from p2pcodistill.core.config.site import identity_file_of, run_folder_of
 from p2pcodistill.core.config.strict import load_toml, override, parse_model
 from p2pcodistill.core.identity import Identity, check_site_name
 from p2pcodistill.core.runfolder import is_locked

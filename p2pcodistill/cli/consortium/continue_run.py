@@ -7,7 +7,7 @@ import shlex
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.assembly.config import NodeConfig, run_folder_of
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import recorded_rollback
 from p2pcodistill.cli.consortium.list_warnings import warn_of_older_releases
 from p2pcodistill.cli.consortium.rollback import INITIAL, WayBack
@@ -16,6 +16,7 @@ from p2pcodistill.cli.output import tell
 from p2pcodistill.consortium.run_file import is_run_file
 from p2pcodistill.consortium.settings import check_settings
 from p2pcodistill.consortium.site_file import set_key
+from p2pcodistill.core.config.site import run_folder_of
 from p2pcodistill.core.config.strict import load_toml, parse_model
 from p2pcodistill.core.runfolder import stage_of
 from p2pcodistill.errors import ConfigError

@@ -5,10 +5,10 @@ from __future__ import annotations
 import argparse
 import contextlib
 
-from p2pcodistill.assembly.config import run_folder_of
 from p2pcodistill.cli.consortium.signed_commit import sign_new_commit
 from p2pcodistill.cli.consortium.signing import signing
 from p2pcodistill.cli.output import tell
+from p2pcodistill.core.config.site import run_folder_of
 from p2pcodistill.errors import RefusedError
 
 

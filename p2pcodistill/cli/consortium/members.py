@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from p2pcodistill.assembly.config import run_folder_of
 from p2pcodistill.cli.output import tell
 from p2pcodistill.consortium.members import fingerprint
 from p2pcodistill.consortium.membership import (
@@ -13,6 +12,7 @@ from p2pcodistill.consortium.membership import (
 )
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.consortium.site_file import set_key
+from p2pcodistill.core.config.site import run_folder_of
 from p2pcodistill.core.config.strict import load_toml
 from p2pcodistill.core.runfolder import is_locked
 from p2pcodistill.errors import ConfigError

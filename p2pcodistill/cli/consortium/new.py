@@ -12,7 +12,7 @@ from typing import Any
 
 import tomli_w
 
-from p2pcodistill.assembly.config import NodeConfig, identity_file_of
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.config.sums import fits_exactly, is_of_use, is_regression
 from p2pcodistill.assembly.config.tasks import TASKS
 from p2pcodistill.assembly.config.tasks.table import TableConfig
@@ -34,6 +34,7 @@ from p2pcodistill.consortium.settings import check_settings, split_settings
 from p2pcodistill.consortium.site_file import write_site_file
 from p2pcodistill.consortium.study.config import read_choice, read_value
 from p2pcodistill.consortium.sum_terms import among_whom
+from p2pcodistill.core.config.site import identity_file_of
 from p2pcodistill.core.config.strict import override, parse_model
 from p2pcodistill.core.identity import Identity, check_site_name, is_site_name
 from p2pcodistill.core.topology.build import default_members

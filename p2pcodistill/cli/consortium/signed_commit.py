@@ -6,10 +6,10 @@ import contextlib
 from collections.abc import Mapping
 from typing import Any
 
-from p2pcodistill.assembly.config import run_folder_of
 from p2pcodistill.cli.consortium.signing import Signing
 from p2pcodistill.cli.output import tell
 from p2pcodistill.consortium.site_file import set_key
+from p2pcodistill.core.config.site import run_folder_of
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.errors import ConfigError, UserError
 

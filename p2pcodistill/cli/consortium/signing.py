@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.assembly.config import NodeConfig, identity_file_of, run_folder_of
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.cli.output import tell
 from p2pcodistill.consortium.config import ConsortiumConfig
@@ -31,6 +31,7 @@ from p2pcodistill.consortium.run_file import RunFile, is_run_file
 from p2pcodistill.consortium.service import deliver
 from p2pcodistill.consortium.settings import check_settings, merge_settings
 from p2pcodistill.consortium.site_file import node_command, set_key
+from p2pcodistill.core.config.site import identity_file_of, run_folder_of
 from p2pcodistill.core.config.strict import load_toml, parse_model
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.runfolder import is_locked

@@ -18,12 +18,13 @@ from pathlib import Path
 
 from pydantic import Field
 
-from p2pcodistill.assembly.config import NodeConfig, identity_file_of, run_folder_of
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.cards.card import TOPIC_NAME, read_card
 from p2pcodistill.consortium.members import MemberList
 from p2pcodistill.consortium.study.config import StudyConfig
 from p2pcodistill.consortium.study.documents import CARDS, QUEUE, Document, LastCards, Names, run_name
 from p2pcodistill.consortium.study.follower import Follower
+from p2pcodistill.core.config.site import identity_file_of, run_folder_of
 from p2pcodistill.core.config.strict import RunName, SiteName
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.gossip.messages import Statement

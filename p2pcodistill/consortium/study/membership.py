@@ -5,11 +5,12 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
-from p2pcodistill.assembly.config import NodeConfig, run_folder_of
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.consortium.members import MAX_RELAYS, MemberList, short_digest, with_members
 from p2pcodistill.consortium.membership import MembershipState, require_place, topology_of
 from p2pcodistill.consortium.study.decisions import Terms
 from p2pcodistill.consortium.study.documents import Entry
+from p2pcodistill.core.config.site import run_folder_of
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.errors import ConfigError

@@ -679,7 +679,7 @@ class CoreCodistiller:
         site's final model in the model. Under a node, it is also written to the run folder, for `load_weights`.
 
         A member of a global model waits for the others, and calls `eval` of a schedule-free optimizer. A site that averages
-        does `try_final_mean` and publishes the result, or says why it cannot. After a stop, nothing waits, and only a site
+        tries the final mean and publishes the result, or says why it cannot. After a stop, nothing waits, and only a site
         that has made all of its steps writes its model.
 
         A site that calls this without any update only teaches: it offers its model as it is, and learns from nobody.
@@ -811,28 +811,8 @@ class CoreCodistiller:
 
     @property
     def may_take_final_mean(self) -> bool:
-        """Whether `try_final_mean` may still change the student."""
+        """Whether the final mean may still change the student."""
         return self.ending.may_combine
-
-    def try_final_mean(self, evaluate: Callable[[], float]) -> bool | None:
-        """After the last update and `publish`, on every rank: give the student the mean of its own and its teachers' last
-        weights, if it is better on held-out data.
-
-        Does nothing without an `averaging_share` or a strategy with an ending, or if training was stopped early.
-
-        Args:
-            evaluate: Returns the held-out loss of the model as it is then; the value on rank 0 counts.
-
-        Returns:
-            None while the teachers' last weights may still come: then call it again a moment later. Otherwise, whether the
-            student has changed: it has the mean, a harmful mean of the last steps was undone, or a strategy of your own has
-            changed it.
-        """
-        checked = self.ending.checked(evaluate) if self.may_take_final_mean else evaluate
-        has_changed = self.ending.combine(checked, self._num_steps)
-        if has_changed and self.is_connected:
-            self.ending.record_by(evaluate, self._num_steps)
-        return has_changed
 
     def hears_stop(self) -> bool:
         """Once training is over: look for the node's request to stop. This also counts as a sign of life.

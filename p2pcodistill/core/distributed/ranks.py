@@ -20,8 +20,6 @@ _HEAD = struct.Struct("<Q504s")
 class Ranks:
     """The ranks of a site. Each method waits for all of them, and takes tensors on the CPU.
 
-    The earlier names `place`, `repeat`, `add_up` and `range_of` still work.
-
     Args:
         group: A gloo group of all ranks; None for a single rank.
     """
@@ -92,14 +90,6 @@ class Ranks:
     def barrier(self) -> None:
         """Return once all ranks have called this."""
         self.min_max(0)
-
-    @property
-    def place(self) -> tuple[int, int]:
-        return self.rank, self.world_size
-
-    repeat = broadcast
-    add_up = all_reduce
-    range_of = min_max
 
 
 def new_gloo_group(timeout: timedelta = COLLECTIVE_TIMEOUT) -> dist.ProcessGroup | None:

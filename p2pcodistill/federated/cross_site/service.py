@@ -11,9 +11,10 @@ import math
 from collections.abc import Mapping
 from pathlib import Path
 
-from p2pcodistill.assembly.config import NodeConfig, run_folder_of
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.config.site import run_folder_of
 from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip import withholding

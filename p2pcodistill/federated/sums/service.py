@@ -6,9 +6,10 @@ from collections.abc import Callable
 from dataclasses import astuple
 from pathlib import Path
 
-from p2pcodistill.assembly.config import NodeConfig, run_folder_of
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.config.site import run_folder_of
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip.codec import encode_message, lane_of
 from p2pcodistill.core.gossip.messages import ServiceMessage, ServicePiece

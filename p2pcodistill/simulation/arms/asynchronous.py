@@ -13,7 +13,7 @@ from typing import Any
 
 from torch import Tensor
 
-from p2pcodistill.assembly.config import TrainingConfig
+from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import StepMeasured
 from p2pcodistill.simulation.arms.learner import Tell

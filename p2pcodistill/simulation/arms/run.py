@@ -15,7 +15,8 @@ from typing import Any, Protocol
 
 import networkx as nx
 
-from p2pcodistill.assembly.config import CodistillationConfig, TrainingConfig
+from p2pcodistill.assembly.config.training import TrainingConfig
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.topology.graph import Topology

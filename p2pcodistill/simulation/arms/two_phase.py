@@ -6,8 +6,8 @@ it once. In the log, its steps continue from `teacher_steps`, so that they count
 
 from __future__ import annotations
 
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import FramePublished
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted

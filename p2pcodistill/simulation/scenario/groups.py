@@ -6,8 +6,6 @@ from contextlib import suppress
 from pathlib import Path
 
 GROUPS = ("paper", "little_data", "averaging", "fine_tuning", "teachers", "topologies", "faults")
-OLD_NAMES = "old_names"
-"""The folder of scenarios that have become arms of others. They still run, but are not listed."""
 
 
 def listed_scenarios(folder: Path) -> dict[str, Path]:
@@ -19,7 +17,7 @@ def in_its_group(path: Path) -> Path:
     """`simulations/faults/kills.toml` for `simulations/kills.toml`, unless that exists. Other paths stay as they are."""
     with suppress(OSError):  # whoever reads the file says what is wrong with it
         if not path.exists() and _has_groups(path.parent):
-            files = (path.parent / group / path.name for group in (*GROUPS, OLD_NAMES))
+            files = (path.parent / group / path.name for group in GROUPS)
             return next(filter(Path.is_file, files), path)
     return path
 
@@ -27,7 +25,7 @@ def in_its_group(path: Path) -> Path:
 def base_folder(path: Path) -> Path:
     """Where a scenario's paths of data and graphs start: in its file's folder, or above that if it is a group."""
     folder = path.parent.absolute()
-    if folder.name in (*GROUPS, OLD_NAMES) and _has_groups(folder.parent):
+    if folder.name in GROUPS and _has_groups(folder.parent):
         return folder.parent
     return folder
 

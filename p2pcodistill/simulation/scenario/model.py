@@ -12,9 +12,11 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
-from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig, GroupConfig, TrainingConfig
 from p2pcodistill.assembly.config.length import choose_passes
 from p2pcodistill.assembly.config.tasks import LanguageModelConfig, TaskConfig, take_suggestions
+from p2pcodistill.assembly.config.training import TrainingConfig
+from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
+from p2pcodistill.core.config.site import GroupConfig
 from p2pcodistill.core.config.strict import NonNegativeInt, StrictModel, parse_model
 from p2pcodistill.core.topology.build import map_files
 from p2pcodistill.errors import ConfigError

@@ -6,8 +6,8 @@ import re
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from p2pcodistill.assembly.config import GroupConfig
 from p2pcodistill.assembly.mirror.originals import mirrored
+from p2pcodistill.core.config.site import GroupConfig
 from p2pcodistill.errors import ConfigError
 
 if TYPE_CHECKING:

@@ -11,10 +11,10 @@ from typing import BinaryIO
 
 import torch
 
-from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.assembly.events import from_record
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.group.exchange import RankExchange
 from p2pcodistill.core.group.link_messages import (
     ChainBroken,

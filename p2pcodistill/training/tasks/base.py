@@ -5,7 +5,7 @@ The group's specification names a task, whose folder is found by that name; see 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Protocol, TypeAlias
@@ -143,14 +143,6 @@ class Task(Protocol):
         Args:
             state_dict: What the method `state_dict` has returned there.
         """
-
-
-@dataclass(frozen=True, slots=True)
-class FineTuning:
-    """A task written for version 0.1.0 offers its `description_lines` and `save_folder` as one such `fine_tuning`."""
-
-    description: Sequence[str]
-    save: SaveFolder
 
 
 def pinned(spec: GroupSpec, *, may_write: bool = False) -> GroupSpec:

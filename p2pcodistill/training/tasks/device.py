@@ -7,7 +7,7 @@ from typing import Any
 
 import torch
 
-from p2pcodistill.assembly.config import TrainingConfig
+from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.config.site import GroupConfig
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.models.copying import to_device as to_device

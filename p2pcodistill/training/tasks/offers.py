@@ -14,7 +14,7 @@ from torch import Tensor, nn
 from p2pcodistill.core.models.part import Published
 from p2pcodistill.core.strategies.shared_examples import Shared
 from p2pcodistill.metrics.paired import RowLosses
-from p2pcodistill.training.tasks.base import FineTuning, SaveFolder, Task
+from p2pcodistill.training.tasks.base import SaveFolder, Task
 
 
 class IndexedTask(Task, Protocol):
@@ -90,7 +90,6 @@ class Offers:
         def function(name: str) -> Any:
             return value if callable(value := offered(name, object)) else None
 
-        both = offered("fine_tuning", FineTuning)
         num_held_out = offered("num_held_out", numbers.Integral)
         num_examples = offered("num_examples", numbers.Real)
         return cls(
@@ -98,8 +97,8 @@ class Offers:
             shared=offered("shared", Shared),
             outputs=offered("outputs", str),
             class_axis=getattr(task, "class_axis", -1),
-            description_lines=both.description if both else offered("description_lines", Sequence) or (),
-            save_folder=both.save if both else function("save_folder"),
+            description_lines=offered("description_lines", Sequence) or (),
+            save_folder=function("save_folder"),
             load_folder=function("load_folder"),
             num_held_out=None if num_held_out is None else int(num_held_out),
             read_held_out=function("read_held_out"),

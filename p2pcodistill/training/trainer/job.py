@@ -6,7 +6,8 @@ import json
 import os
 from pathlib import Path
 
-from p2pcodistill.assembly.config import JOB_KEY_VARIABLE, NODE_VARIABLE, GroupSpec, NodeConfig, Place
+from p2pcodistill.assembly.config import GroupSpec, NodeConfig, Place
+from p2pcodistill.core.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE
 from p2pcodistill.core.config.strict import defaults_of
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.files.private import FOLDER_MODE

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2pcodistill.assembly.config import TrainingConfig
+from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.losses.criterion import are_classes
 from p2pcodistill.errors import ConfigError
 

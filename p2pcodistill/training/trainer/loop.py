@@ -21,10 +21,11 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from p2pcodistill.assembly.config import GroupSpec, TrainingConfig
+from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.length import budget_of, of_length
 from p2pcodistill.assembly.config.sums import takes_head
 from p2pcodistill.assembly.config.tasks import CustomTaskConfig
+from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.assembly.joining import Join as Join
 from p2pcodistill.assembly.joining import join
 from p2pcodistill.core.codistill.ema import MovingAverage

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import nn
 
-from p2pcodistill.assembly.config import TrainingConfig
+from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.training.trainer.muon import MuonWithAdamW
 
 _IS_DECAYED = "is_decayed"

@@ -8,7 +8,6 @@ import pytest
 import torch
 from torch import nn
 
-from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.codec import encoder as encoder_module
 from p2pcodistill.core.checkpoint.codec import quantize
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
@@ -17,6 +16,7 @@ from p2pcodistill.core.checkpoint.codec.frames import read_header
 from p2pcodistill.core.checkpoint.codec.quantize import Quantizer
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
+from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.errors import ChecksumError, NonFiniteError
 
 MAX_BYTES = 1 << 30

@@ -12,7 +12,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 from torch import Tensor
 
-from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame, read_codes
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.entries import (
@@ -28,6 +27,7 @@ from p2pcodistill.core.checkpoint.codec.frames import read_header
 from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS, SEGMENT_ELEMENTS
 from p2pcodistill.core.checkpoint.codec.reference import raw_bytes
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.errors import MalformedError
 
 MAX_BYTES = 1 << 26

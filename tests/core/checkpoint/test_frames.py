@@ -18,7 +18,6 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
-from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.entries import EXACT, LOSSLESS, SAME
@@ -33,6 +32,7 @@ from p2pcodistill.core.checkpoint.codec.frames import (
 from p2pcodistill.core.checkpoint.codec.quantize import SEGMENT_ELEMENTS
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.errors import MalformedError, OversizedError, RefusedError
 
 MAX_BYTES = 1_000_000

@@ -7,11 +7,11 @@ import pytest
 import torch
 from torch import nn
 
-from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.snapshot import DRAFT_ROUNDING, take_snapshot
+from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.errors import NonFiniteError
 
 

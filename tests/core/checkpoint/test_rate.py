@@ -5,11 +5,11 @@ import io
 import pytest
 import torch
 
-from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS, Quantizer
 from p2pcodistill.core.checkpoint.codec.rate import MAX_LEFT_SHARE, LinkBudget, RateControl, sample_difference
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.config.codistillation import FramesConfig
 
 NUM_ELEMENTS = 300_000
 

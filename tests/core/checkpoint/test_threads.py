@@ -11,7 +11,6 @@ import pytest
 import torch
 from helpers.patience import GENEROUS_S
 
-from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint import cores, manifest
 from p2pcodistill.core.checkpoint.codec import scan, threads
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
@@ -20,6 +19,7 @@ from p2pcodistill.core.checkpoint.codec.frames import read_header
 from p2pcodistill.core.checkpoint.codec.quantize import SEGMENT_ELEMENTS
 from p2pcodistill.core.checkpoint.codec.threads import Pace, Threads, choose_num_threads
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.files import writeback
 from p2pcodistill.core.group.machine import THIS_MACHINE
 from p2pcodistill.errors import NonFiniteError

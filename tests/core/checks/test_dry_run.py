@@ -11,8 +11,8 @@ import torch
 from core.codistill.scripted import linear, reference_of
 from torch import Tensor, nn
 
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.checks.dry_run import _is_sigmoid_of
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.models.forward import Forward
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.errors import ConfigError

@@ -14,8 +14,9 @@ from helpers.ranks import fork_ranks, run_ranks
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from p2pcodistill.assembly.config import CodistillationConfig, ExchangeSpec, FramesConfig
+from p2pcodistill.assembly.config import ExchangeSpec
 from p2pcodistill.assembly.joining import capacity_of, make_codistiller
+from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.group import host_memory
 from p2pcodistill.core.models.part import ModelPart

@@ -10,9 +10,9 @@ import torch
 from core.codistill.scripted import EACH_STEP, ScriptedExchange, descend, joined, linear, reference_of
 from torch import Tensor, nn
 
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.codistill.saved_state import unpack
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
     SnapshotSkipped,

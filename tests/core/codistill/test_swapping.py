@@ -19,10 +19,10 @@ from helpers.ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.codistill.saved_state import unpack
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.training_events import (
     StartTaken,
     TeacherRefused,

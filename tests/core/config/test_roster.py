@@ -1,7 +1,8 @@
 """The roster joins a site's file with what a lead's list says of former members."""
 
-from p2pcodistill.assembly.config import NodeConfig, PeerConfig
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.core.config.roster import Departures, Status
+from p2pcodistill.core.config.site import PeerConfig
 from p2pcodistill.core.identity import Identity
 
 

@@ -15,17 +15,13 @@ import pytest
 import torch
 from helpers.patience import GENEROUS_S
 
-from p2pcodistill.assembly.config import (
-    GROUP_SPEC_VARIABLE,
-    CodistillationConfig,
-    FramesConfig,
-    GroupConfig,
-    GroupSpec,
-    TrainingConfig,
-)
+from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.assembly.events import EVENTS, from_record
 from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
+from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, GroupConfig
 from p2pcodistill.core.group import joining
 from p2pcodistill.core.group.link import NodeLink
 from p2pcodistill.core.group.link_messages import (

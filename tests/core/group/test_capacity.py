@@ -15,10 +15,11 @@ from helpers.wording import Naming
 from torch import nn
 
 from p2pcodistill.assembly import joining
-from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig, GroupSpec
+from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.joining import capacity_of, join
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.group import capacity, host_memory
 from p2pcodistill.core.models import device_memory

@@ -13,11 +13,13 @@ from helpers.patience import GENEROUS_S
 from torch import Tensor, nn
 
 import p2pcodistill
-from p2pcodistill.assembly.config import GROUP_SPEC_VARIABLE, FramesConfig, GroupSpec
+from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
+from p2pcodistill.core.config.codistillation import FramesConfig
+from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE
 from p2pcodistill.core.group.link_messages import (
     FrameOffered,
     StopRequested,

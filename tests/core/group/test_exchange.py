@@ -16,13 +16,15 @@ from helpers.patience import GENEROUS_S
 from torch import nn
 
 import p2pcodistill
-from p2pcodistill.assembly.config import GROUP_SPEC_VARIABLE, FramesConfig, GroupSpec
+from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.joining import join, read_group_spec
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.manifest import MAX_CREDIBLE_INCARNATION, Version
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.codistill.exchange import NO_VERSION
+from p2pcodistill.core.config.codistillation import FramesConfig
+from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE
 from p2pcodistill.core.group import exchange as exchange_module
 from p2pcodistill.core.group.exchange import GroupExchange
 from p2pcodistill.core.group.joining import _max_frame_bytes

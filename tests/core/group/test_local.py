@@ -9,7 +9,8 @@ import pytest
 from torch import nn
 
 import p2pcodistill
-from p2pcodistill.assembly.config import CodistillationConfig, GroupSpec
+from p2pcodistill.assembly.config import GroupSpec
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.group import joining
 from p2pcodistill.core.group.job.attach import Attachment
 from p2pcodistill.errors import ConfigError

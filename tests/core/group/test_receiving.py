@@ -12,13 +12,13 @@ import torch
 from helpers.patience import GENEROUS_S
 from torch import Tensor, nn
 
-from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint import follower
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import Schema, schema_of, take_snapshot
+from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.group.link_messages import ChainBroken, ReferenceReady
 from p2pcodistill.core.group.machine import submit
 from p2pcodistill.core.group.receiving import FrameReceiver, StoredFrames

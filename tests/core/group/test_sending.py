@@ -15,13 +15,13 @@ import torch
 from helpers.patience import GENEROUS_S
 from torch import nn
 
-from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.assembly.events import from_record
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncoder
 from p2pcodistill.core.checkpoint.codec.frames import read_header
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
+from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.group import sending
 from p2pcodistill.core.group.link_messages import (
     EventHappened,

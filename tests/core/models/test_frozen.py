@@ -9,12 +9,12 @@ import pytest
 import torch
 from torch import nn
 
-from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.snapshot import START
+from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.models.part import ModelPart, Published
 from p2pcodistill.errors import SchemaMismatchError
 

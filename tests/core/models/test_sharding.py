@@ -24,11 +24,11 @@ from helpers.ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.shards import full_tensor, to_local
 from p2pcodistill.core.losses.head_logits import HeadLogits
 from p2pcodistill.core.models.hollow import HollowCopy

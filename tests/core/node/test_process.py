@@ -8,8 +8,9 @@ import pytest
 from core.node.worlds import IDENTITIES, KEYS
 from helpers.patience import GENEROUS_S
 
-from p2pcodistill.assembly.config import NodeConfig, PeerConfig
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.node import FEATURES
+from p2pcodistill.core.config.site import PeerConfig
 from p2pcodistill.core.gossip import finished_run
 from p2pcodistill.core.gossip.provenance import Standing
 from p2pcodistill.core.group.link_messages import EventHappened

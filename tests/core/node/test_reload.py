@@ -2,8 +2,9 @@
 
 import pytest
 
-from p2pcodistill.assembly.config import NodeConfig, PeerConfig
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.config.site import PeerConfig
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.node.membership.reload import compare
 from p2pcodistill.errors import AddressError, ConfigError

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 import pytest
 import torch
+from helpers.final_mean import try_final_mean
 from torch import Tensor, nn
 from torch.nn import functional
 
@@ -549,5 +550,5 @@ def test_a_site_that_has_ruined_its_own_weights_ends_with_those_of_the_neighbour
     train(20, other, site)
     trials = site.codistiller._strategies[1]._trials
     trials.refused.add("b"), trials.suspected.add("b")
-    assert site.codistiller.try_final_mean(lambda: float(site.validate()))
+    assert try_final_mean(site.codistiller, lambda: float(site.validate()))
     assert site.told(WeightsAdopted)[-1].teacher == "b" and site.validate() < 0.8

@@ -9,13 +9,14 @@ from typing import Any
 import pytest
 import torch
 from core.codistill.scripted import ScriptedExchange, reference_of
+from helpers.final_mean import try_final_mean
 from torch import Tensor, nn
 
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import START, Snapshot
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.losses.criterion import Criterion
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.averaging.moves import Move, Origin, floats_of
@@ -341,11 +342,11 @@ def test_the_last_mean_is_kept_only_if_it_is_better(exchange: ScriptedExchange) 
         codistiller = joined(model, exchange)
         run(codistiller, model)
         own = model.weight.detach().clone()
-        assert codistiller.try_final_mean(lambda: 1.0) is None, "the teacher has yet to finish"
+        assert try_final_mean(codistiller, lambda: 1.0) is None, "the teacher has yet to finish"
         exchange.ready = marked(peer, 3, last(exchange.published))
         exchange.offer(3)
         losses = iter([1.0, 0.5 if is_better else 1.5])
-        results = [codistiller.try_final_mean(lambda losses=losses: next(losses)) for _ in range(2)]
+        results = [try_final_mean(codistiller, lambda losses=losses: next(losses)) for _ in range(2)]
         assert results == [None, is_better]
         expected = (own + peer.weight) / 2 if is_better else own
         assert torch.allclose(model.weight, expected, atol=1e-3)
@@ -361,13 +362,13 @@ def test_a_site_says_whom_it_waits_for_and_does_not_wait_for_one_that_has_finish
     model = classifier(0)
     codistiller = joined(model, exchange)
     run(codistiller, model)
-    assert codistiller.try_final_mean(lambda: 1.0) is None
+    assert try_final_mean(codistiller, lambda: 1.0) is None
     exchange.finished, exchange.announced = frozenset({"tokyo"}), {"tokyo": Version(0, 1)}
-    assert codistiller.try_final_mean(lambda: 1.0) is None, "its last checkpoint is on its way"
+    assert try_final_mean(codistiller, lambda: 1.0) is None, "its last checkpoint is on its way"
     exchange.ready = marked(classifier(1), 1, started(exchange.published))
     exchange.offer(1)
     assert codistiller.num_steps > 1
-    assert [codistiller.try_final_mean(lambda: 1.0) for _ in range(2)] == [None, False]
+    assert [try_final_mean(codistiller, lambda: 1.0) for _ in range(2)] == [None, False]
     assert events_of(exchange, FinalMeanAwaited) == [FinalMeanAwaited(["tokyo"], 60.0)]
 
 
@@ -376,7 +377,7 @@ def test_a_site_without_teachers_ends_with_its_own_weights(exchange: ScriptedExc
     codistiller = Codistiller(nn.Linear(3, 4), config, exchange=exchange, teachers=[{}])
     codistiller.step()
     codistiller.publish()
-    assert not codistiller.may_take_final_mean and codistiller.try_final_mean(lambda: 1.0) is False
+    assert not codistiller.may_take_final_mean and try_final_mean(codistiller, lambda: 1.0) is False
 
 
 # --- schedules, turns and statistics -------------------------------------------------------------------------------
@@ -446,7 +447,7 @@ def pair_on_a_board(
 
 def final_mean(codistiller: Codistiller, evaluate: Callable[[], float] = lambda: 1.0) -> bool | None:
     """The result, if there is one once all that has arrived is loaded."""
-    results = (codistiller.try_final_mean(evaluate) for _ in range(4))
+    results = (try_final_mean(codistiller, evaluate) for _ in range(4))
     return next((result for result in results if result is not None), None)
 
 

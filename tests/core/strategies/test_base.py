@@ -13,6 +13,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from core.codistill.scripted import EACH_STEP, ScriptedExchange, descend, linear, reference_of
+from helpers.final_mean import try_final_mean
 from helpers.ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
@@ -91,7 +92,7 @@ def test_a_strategy_finishes_once_also_without_a_node() -> None:
     counting = Counting()
     codistiller = joined(linear(0), None, counting)
     codistiller.step()
-    assert [codistiller.try_final_mean(lambda: 0.5) for _ in range(3)] == [None, True, False]
+    assert [try_final_mean(codistiller, lambda: 0.5) for _ in range(3)] == [None, True, False]
     assert counting.calls == [("finish", 0.5, 1)] * 2
 
 

@@ -17,6 +17,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from core.codistill.scripted import EACH_STEP, ScriptedExchange
+from helpers.final_mean import try_final_mean
 from helpers.ranks import fork_ranks, run_ranks
 from helpers.wording import Naming
 from schedulefree import SGDScheduleFree
@@ -113,7 +114,7 @@ class Site:
     @torch.no_grad()
     def finish(self, evaluate: Callable[[nn.Module], Tensor] = validate) -> Site:
         self.exchange.finished = frozenset({"tokyo"})
-        while self.codistiller.try_final_mean(lambda: float(evaluate(self.model))) is None:
+        while try_final_mean(self.codistiller, lambda: float(evaluate(self.model))) is None:
             pass
         return self
 
@@ -263,7 +264,7 @@ def train_own_rows(
     gc.collect()
     exchange.finished = frozenset({"tokyo"})
     with torch.no_grad():
-        while codistiller.try_final_mean(lambda: float(cross_entropy(model(users), users % 5))) is None:
+        while try_final_mean(codistiller, lambda: float(cross_entropy(model(users), users % 5))) is None:
             pass
     assert_own_rows_alone_have_moved()
     codistiller.close()

@@ -19,8 +19,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.checkpoint.snapshot import schema_of
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.strategies.shared_examples.predictions import (
     PredictionTable,
     Shared,

@@ -13,10 +13,10 @@ from helpers.ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.config.tasks import LanguageModelConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.models.forward import forward_stateless
 from p2pcodistill.core.teachers.generation import TEMPERATURE, TextRunner

@@ -15,12 +15,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot, unwrap
+from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.models.copying import in_training_mode
 from p2pcodistill.core.models.forward import forward_stateless, map_tensors
 from p2pcodistill.core.models.precision import Precision

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.teachers.schedule import (
     agreement_is_due,
     averaging_is_due,

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 from helpers.wording import Naming
 
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.checkpoint.ages import MAX_HEARD_VERSIONS, AgeClock
 from p2pcodistill.core.checkpoint.manifest import MAX_CREDIBLE_INCARNATION, Version
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.teachers.staleness import (
     Freshness,
     Limits,

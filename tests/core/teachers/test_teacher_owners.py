@@ -18,8 +18,8 @@ from helpers.ranks import fork_ranks, run_ranks
 from torch import nn
 
 from benchmarks.sites.as_if_large import in_fragments
-from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
 from p2pcodistill.core.codistill import kept_start
+from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.distributed import transfers
 from p2pcodistill.core.distributed.shards import cut_like, full_tensor, to_local
 from p2pcodistill.core.models.part import ModelPart

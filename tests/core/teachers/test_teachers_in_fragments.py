@@ -18,13 +18,13 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from benchmarks.sites.as_if_large import in_fragments
-from p2pcodistill.assembly.config import CodistillationConfig, FramesConfig
 from p2pcodistill.core.checkpoint.codec import threads
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.fragments import cut_teacher, max_whole_bytes
 from p2pcodistill.core.checkpoint.manifest import Part, Version
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, schema_of
+from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.core.group.link_messages import ChainBroken, FrameReady
 from p2pcodistill.core.group.receiving import FrameReceiver

@@ -21,11 +21,11 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import MAX_CREDIBLE_INCARNATION, Version
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.codistill.exchange import NO_VERSION, Inbox
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.losses.distillation import distillation_loss
 from p2pcodistill.core.teachers.gate import MIN_PREDICTIONS, PROBE_INTERVAL_ROUNDS
 from p2pcodistill.core.telemetry.event import Event

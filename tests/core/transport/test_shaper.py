@@ -7,7 +7,8 @@ from collections import Counter
 
 import pytest
 
-from p2pcodistill.assembly.config import NodeConfig, PeerConfig
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.core.config.site import PeerConfig
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.node.plan import upload_caps_of
 from p2pcodistill.core.transport.shaper import ByteBucket, Shaper, UploadCaps

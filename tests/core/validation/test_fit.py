@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill import TeacherLoss
-from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.losses.head_logits import HeadLogits
 from p2pcodistill.core.losses.outputs import Outputs

@@ -75,8 +75,7 @@ def test_an_error_rate_that_begins_above_chance_is_trusted_once_the_model_has_le
 
 @pytest.mark.parametrize("name", ["r squared", "accuracy"])
 @pytest.mark.parametrize("sign", [1, -1])
-@pytest.mark.parametrize("method", ["finish", "try_final_mean"])
-def test_an_ending_gets_no_score(name: str, sign: int, method: str) -> None:
+def test_an_ending_gets_no_score(name: str, sign: int) -> None:
     given = []
 
     class Ending(Strategy):
@@ -87,7 +86,7 @@ def test_an_ending_gets_no_score(name: str, sign: int, method: str) -> None:
             return False
 
     site = Site(model(1), {"a": model(3)}, weight=1.0, strategies=[Ending()]).train(3, validates=False)
-    getattr(site.codistiller, method)(lambda: sign * float(SCORES[name][1](site.student).detach()))
+    site.codistiller.finish(lambda: sign * float(SCORES[name][1](site.student).detach()))
     assert ({*given} <= {unmeasured}) == (sign > 0) == bool(site.all(WorkerWarned))
 
 

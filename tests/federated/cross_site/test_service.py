@@ -13,8 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from services import test_start
 
-from p2pcodistill.assembly.config import GroupConfig, NodeConfig, PeerConfig
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.core.config.site import GroupConfig, PeerConfig
 from p2pcodistill.core.gossip import withholding
 from p2pcodistill.core.gossip.codec import encode_message
 from p2pcodistill.core.gossip.events import Declared, RanksReported

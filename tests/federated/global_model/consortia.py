@@ -19,7 +19,7 @@ from federated.global_model.hospitals import late_links
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import UserError

@@ -18,8 +18,8 @@ from torch.distributed.fsdp import fully_shard
 from torch.nn import functional
 
 from benchmarks.sites.as_if_large import as_if_large, in_fragments
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.federated.global_model import rebalancing
 from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStore

@@ -17,8 +17,9 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.nn import functional
 
-from p2pcodistill.assembly.config import CodistillationConfig, NodeConfig
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.joining import make_codistiller, roster_of
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, WorkerWarned
 from p2pcodistill.errors import ConfigError

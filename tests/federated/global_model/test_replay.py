@@ -18,10 +18,10 @@ from helpers.ranks import fork_ranks, run_ranks
 from torch import Tensor
 
 from benchmarks.sites.as_if_large import in_fragments
-from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.follower import ChainFollower
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.core.group.exchange import RankExchange
 from p2pcodistill.core.group.link_messages import FrameReady, FrameTaken, KeyframeWanted

@@ -9,10 +9,10 @@ import pytest
 import torch
 from federated.global_model.hospitals import INTERVAL_STEPS, NUM_STEPS, Site, Student
 
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.assembly.updates import Updates
 from p2pcodistill.core.codistill.exchange import NO_VERSION
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ChecksumError, ConfigError

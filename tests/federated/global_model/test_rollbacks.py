@@ -17,8 +17,8 @@ from federated.privacy.clinics import PLAN, Alone, make_ledger
 from helpers.patience import GENEROUS_S
 from torch.optim import lr_scheduler
 
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.codistill.schedule import advance
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, WorkerWarned
 from p2pcodistill.core.topology.build import build_topology

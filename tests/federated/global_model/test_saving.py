@@ -21,9 +21,9 @@ from torch import nn
 from torch.distributed.checkpoint.format_utils import dcp_to_torch_save
 
 from benchmarks.sites.as_if_large import in_fragments
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import join, make_codistiller
 from p2pcodistill.core.codistill.saved_state import unpack
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed import meeting
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.errors import GroupError

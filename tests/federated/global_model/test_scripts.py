@@ -19,7 +19,7 @@ from torch import Tensor, nn
 from torch.optim import lr_scheduler
 
 import p2pcodistill
-from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller

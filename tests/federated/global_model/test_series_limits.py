@@ -5,10 +5,10 @@ import io
 import pytest
 import torch
 
-from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import METADATA, Snapshot
+from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.series.base import CHECKSUMS
 from p2pcodistill.errors import OversizedError, SchemaMismatchError
 from p2pcodistill.federated.global_model.contribution import Layout, Metadata

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from federated.global_model.hospitals import Run, Site, Student, accuracy, late_links
 
-from p2pcodistill.assembly.config import CodistillationConfig
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.node_events import FramePublished
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.core.topology.build import build_topology

@@ -13,8 +13,9 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.sites.private_sites import prepare
-from p2pcodistill.assembly.config import CodistillationConfig, NodeConfig
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.topology.build import build_topology

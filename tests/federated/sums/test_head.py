@@ -22,7 +22,8 @@ from sklearn.discriminant_analysis import LinearDiscriminantAnalysis
 from torch import nn
 from torch.nn import functional
 
-from p2pcodistill.assembly.config import CodistillationConfig, FormerMembers
+from p2pcodistill.assembly.config import FormerMembers
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.telemetry.node_events import FramePublished
 from p2pcodistill.core.telemetry.training_events import TaskDescribed, WorkerWarned

@@ -20,9 +20,9 @@ import torch.nn.functional as F
 from histories.averaging.drawing import ROUND_S, Abort, Again, History
 from histories.injecting import Injector, without_needless_work
 
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.core.checkpoint.position import Pace
 from p2pcodistill.core.codistill.kept_start import MIN_WEIGHTS
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.gossip.messages import PACING_VERSION, Terms
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import SecondTrainingError, UserError

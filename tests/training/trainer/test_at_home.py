@@ -19,9 +19,10 @@ from torch import nn
 from torch.nn import functional
 
 import p2pcodistill
-from p2pcodistill.assembly.config import CodistillationConfig, GroupSpec
+from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.events import is_training_record
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller

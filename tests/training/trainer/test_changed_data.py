@@ -14,8 +14,8 @@ from core.codistill.scripted import ScriptedExchange
 from helpers.lone_sites import spec_of
 from training.trainer.test_annealing import train
 
-from p2pcodistill.assembly.config import CodistillationConfig
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.gossip.provenance import Provenance
 from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.errors import GroupError

@@ -6,7 +6,6 @@ import sys
 import tomllib
 from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 import torch
@@ -16,8 +15,7 @@ from p2pcodistill.assembly.config.tasks import CustomTaskConfig
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.training.tasks.base import FineTuning, load_task
-from p2pcodistill.training.tasks.offers import Offers
+from p2pcodistill.training.tasks.base import load_task
 from p2pcodistill.training.trainer.main import train
 
 CODE = (Path(__file__).parents[3] / "examples" / "rings.py").read_text()
@@ -114,9 +112,3 @@ def test_a_module_that_is_not_there_says_where_to_put_it(spec: GroupSpec) -> Non
 def test_a_name_that_names_no_class_is_refused_in_the_file(task: str) -> None:
     with pytest.raises(ConfigError, match=r"not .* a class.* package\.module:Class"):
         parse_model(CustomTaskConfig, {"name": "custom", "task": task}, source="site.toml")
-
-
-def test_a_task_of_the_first_version_still_offers_its_fine_tuning() -> None:
-    task = SimpleNamespace(fine_tuning=FineTuning(["a line"], print))
-    offers = Offers.of(task)
-    assert (offers.description_lines, offers.save_folder) == (["a line"], print)

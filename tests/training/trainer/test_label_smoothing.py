@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch.nn import functional
 
-from p2pcodistill.assembly.config import TrainingConfig
+from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.training.trainer.label_smoothing import LabelSmoothing
 

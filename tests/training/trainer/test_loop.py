@@ -19,17 +19,14 @@ from helpers.wording import Naming
 from safetensors.torch import load_file, load_model
 from torch import Tensor, nn
 
-from p2pcodistill.assembly.config import (
-    GROUP_SPEC_VARIABLE,
-    FramesConfig,
-    GroupConfig,
-    GroupSpec,
-    TrainingConfig,
-)
+from p2pcodistill.assembly.config import GroupSpec
+from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
+from p2pcodistill.core.config.codistillation import FramesConfig
+from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, GroupConfig
 from p2pcodistill.core.group import exchange as exchange_module
 from p2pcodistill.core.group.link import RankLink
 from p2pcodistill.core.group.link_messages import Left, StopRequested, VersionKnown

@@ -11,7 +11,8 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.assembly.config import NodeConfig, TrainingConfig
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.training.trainer.optimizer import learning_rate, make_optimizer, set_step, weight_decay

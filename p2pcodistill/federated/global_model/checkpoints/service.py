@@ -12,8 +12,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
 
-from p2pcodistill.assembly.config import NodeConfig, run_folder_of
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.core.config.site import run_folder_of
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip.messages import ServiceMessage, ServicePiece, Statement
 from p2pcodistill.core.gossip.protocol import DEFAULT_STALL_TIMEOUT_S

@@ -14,9 +14,10 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pcodistill.assembly.config import GroupSpec, TrainingConfig
+from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.length import steps_in_words
 from p2pcodistill.assembly.config.tasks import ImagesConfig
+from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.strategies.shared_examples import Shared
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.training.data.examples import spread_evenly

@@ -14,8 +14,9 @@ from safetensors import SafetensorError, safe_open
 from safetensors.numpy import save
 from torch import nn
 
-from p2pcodistill.assembly.config import CodistillationConfig, GroupSpec
+from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, CONFIG_FILE

@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from p2pcodistill.assembly.config import CodistillationConfig, GroupSpec
+from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.length import budget_of, of_length
 from p2pcodistill.assembly.config.tasks import CustomTaskConfig
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.runfolder import OWN_PROGRESS_FOLDER
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.federated.codistiller import Codistiller

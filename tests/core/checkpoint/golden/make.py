@@ -18,13 +18,13 @@ import torch
 from safetensors.torch import save_file
 from torch import Tensor
 
-from p2pcodistill.assembly.config import FramesConfig
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder, encode_reference_keyframe
 from p2pcodistill.core.checkpoint.codec.entries import SAME
 from p2pcodistill.core.checkpoint.codec.frames import RAW_CODES_VERSION, FrameWriter
 from p2pcodistill.core.checkpoint.codec.rate import RateControl
 from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, dtype_name
+from p2pcodistill.core.config.codistillation import FramesConfig
 
 FOLDER = Path(__file__).parent / f"v{sys.argv[1]}"
 MAX_KEPT_BYTES = 1 << 16

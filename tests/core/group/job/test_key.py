@@ -16,9 +16,9 @@ import torch.distributed as dist
 from helpers.patience import GENEROUS_S
 from helpers.wording import Naming
 
-from p2pcodistill.assembly.config import GROUP_SPEC_VARIABLE, JOB_KEY_VARIABLE, NODE_VARIABLE
 from p2pcodistill.assembly.joining import find_site, join
 from p2pcodistill.cli.commands import main
+from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, JOB_KEY_VARIABLE, NODE_VARIABLE
 from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.group.job import attach as attaching
 from p2pcodistill.core.group.job.key import JobKey, read_job

@@ -28,9 +28,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pcodistill import Codistiller, Shared, evaluate_teachers, join
-from p2pcodistill.assembly.config import GROUP_SPEC_VARIABLE, JOB_KEY_VARIABLE, NODE_VARIABLE, NodeConfig
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, JOB_KEY_VARIABLE, NODE_VARIABLE
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.group.job import messages as job_messages
 from p2pcodistill.core.group.job.connection import JobConnection, attach_message

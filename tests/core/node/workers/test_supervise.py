@@ -17,7 +17,8 @@ from unittest import mock
 import psutil
 import pytest
 
-from p2pcodistill.assembly.config import GroupConfig, GroupSpec
+from p2pcodistill.assembly.config import GroupSpec
+from p2pcodistill.core.config.site import GroupConfig
 from p2pcodistill.core.group import orphans
 from p2pcodistill.core.node.workers import group_process, supervise
 from p2pcodistill.core.node.workers.group_process import Group, command_of, restart_delay_s, shorten_log

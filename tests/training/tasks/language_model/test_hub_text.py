@@ -15,8 +15,8 @@ import pytest
 import torch
 from training.tasks.language_model.test_task import spec_of
 
-from p2pcodistill.assembly.config import TrainingConfig
 from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.hub import HubSource, rows_of
 from p2pcodistill.training.tasks.language_model import hub_text as hub_text_module

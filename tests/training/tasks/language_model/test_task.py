@@ -11,15 +11,12 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pcodistill.assembly.config import (
-    CodistillationConfig,
-    FramesConfig,
-    GroupConfig,
-    GroupSpec,
-    TrainingConfig,
-)
+from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.checkpoint.snapshot import schema_of
+from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
+from p2pcodistill.core.config.site import GroupConfig
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, DataError, SchemaMismatchError
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, load_task

@@ -1,1 +1,0 @@
-from p2pcodistill.core.losses.criterion import *

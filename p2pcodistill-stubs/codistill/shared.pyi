@@ -1,1 +1,0 @@
-from p2pcodistill.core.strategies.shared_examples import *

@@ -1,1 +1,0 @@
-from p2pcodistill.core.teachers.bank import *

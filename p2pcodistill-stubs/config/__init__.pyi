@@ -1,1 +1,0 @@
-from p2pcodistill.assembly.config import *

@@ -1,1 +1,0 @@
-from p2pcodistill.simulation.synthetic.run import *

@@ -1,1 +1,0 @@
-from p2pcodistill.training.tasks.saved import *
