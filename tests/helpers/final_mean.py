@@ -9,4 +9,8 @@ from p2pcodistill.core.codistill.codistiller import CoreCodistiller
 
 def try_final_mean(codistiller: CoreCodistiller, evaluate: Callable[[], float]) -> bool | None:
     """Whether the student has changed; None while the ending waits."""
-    return codistiller.ending.combine(codistiller.ending.checked(evaluate), codistiller.num_steps)
+    ending, step = codistiller.ending, codistiller.num_steps
+    has_changed = ending.combine(ending.checked(evaluate) if ending.may_combine else evaluate, step)
+    if has_changed and codistiller.is_connected:
+        ending.record_by(evaluate, step)
+    return has_changed
