@@ -106,22 +106,6 @@ def test_a_site_that_has_joined_the_losing_side_says_that_it_drops_its_open_inte
 
 
 @pytest.mark.parametrize(
-    ("steps", "cut_off", "words"),
-    [("dense", "a", "discards"), ("unserved", "a", "discards"), ("dense", "c", "take their mean")],
-)
-def test_beside_an_earlier_release_only_a_small_side_gives_way(
-    steps: str, cut_off: str, words: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    trained_on = forks.trained_on
-    monkeypatch.setattr(forks, "trained_on", lambda *told: trained_on(*told).with_history(heard_tokens={}))
-    play = Play(History(SITES, (Fault("cut", cut_off, 3, 6),), steps, 14))
-
-    said = " ".join(text for name, text in play.record.said if name == cut_off)
-    assert play.has_agreed and words in said and "update all sites" in said
-    assert ("once" in broken(play)) == (cut_off == "c")
-
-
-@pytest.mark.parametrize(
     "seed",
     [
         *range(40),

@@ -19,7 +19,6 @@ from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.forks import Versions
 from p2pcodistill.federated.global_model.history import Apart
-from p2pcodistill.federated.global_model.latecomers import without_time_apart
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.vectors import Amounts, empty_halves, pieces
 
@@ -114,9 +113,7 @@ class Partitions:
         is_guess = 0 < num_parallel < own.metadata.num_exchanges and name not in self.before
         if weights and is_guess and own.metadata.is_final and self.needs_amounts:
             return None  # no training would follow to mend a guess, so the site stays `unsettled`
-        tokens_apart = dict(history.tokens_apart)
         if weights and num_parallel < known.num_open:
-            tokens_apart.pop(name, None)
             known = known._replace(num_open=num_parallel)
             self.before[name] = self._nearest(own, own.metadata.num_exchanges - num_parallel, 0)
         followed = history.followed
@@ -140,19 +137,8 @@ class Partitions:
             known = known._replace(num_met=num_met)
         known = known._replace(num_settled=known.num_settled + num_new)
         metadata = own.metadata.with_history(
-            apart=dict(sorted((history.apart | {name: known}).items())),
-            followed=followed,
-            tokens_apart=tokens_apart,
+            apart=dict(sorted((history.apart | {name: known}).items())), followed=followed
         )
-        return replace(own, metadata=metadata, amounts=amounts)
-
-    def discard(self, own: Contribution, name: str) -> Contribution:
-        """`own` without all that it has learnt apart from the member `name`; see `latecomers`."""
-        amounts = self._scaled_back(own, name, own.metadata.history.apart[name].num_open, 0.0)
-        metadata = without_time_apart(own.metadata, name)
-        still_apart = {each for each, known in metadata.history.apart.items() if known.num_open}
-        self.before = {each: mark for each, mark in self.before.items() if each in still_apart}
-        self._shared.clear()
         return replace(own, metadata=metadata, amounts=amounts)
 
     def has_copy(self, own: Contribution, num_exchanges: int) -> bool:
@@ -216,7 +202,7 @@ def has_rejoined(site: str, own: Metadata, name: str, told: Metadata) -> bool:
 
 def _num_parallel(ours: Apart, theirs: Apart, num_followed: int) -> int:
     """How many of the site's last exchanges a member lacked when it trained by itself. Its counts show that, too, while
-    it is in its first time apart, which is all that earlier releases tell."""
+    it is in its first time apart."""
     if not theirs.num_met and theirs.num_own - theirs.num_open == ours.num_settled:
         num_followed = max(num_followed, theirs.num_settled)
     return ours.num_open if ours.num_met else max(0, min(ours.num_open, ours.num_own - num_followed))

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.codec.frames import FORMAT_VERSION, RAW_CODES_VERSION
+from p2pcodistill.core.checkpoint.codec.frames import RAW_CODES_VERSION
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model import rebalancing
 from p2pcodistill.federated.global_model.absence import Mark, Partitions
@@ -103,10 +103,8 @@ class DenseSteps(OuterSteps):
     def is_copying(self) -> bool:
         return self._series is not None and self._series.is_copying
 
-    def continue_chain(self, published: Metadata, aliases: Collection[str]) -> None:
-        """A member that has joined since may run a release that lacks the faster `_frames_version`."""
-        are_known = all(alias in (published.history.heard or {}) for alias in aliases)
-        self._exchange.continue_chain(self._site, allows_raw_codes=are_known or self._series is not None)
+    def continue_chain(self) -> None:
+        self._exchange.continue_chain(self._site)
 
     def publish(
         self,
@@ -121,16 +119,13 @@ class DenseSteps(OuterSteps):
         if self._outer is not None:
             for of_rank in self._owners.each(self._outer.tolerances, is_last=own.metadata.is_final):
                 tolerances |= of_rank
-        version = self._frames_version(readers)
         if self._series is None:
             snapshot = self._layout.to_snapshot(
                 own, step=number, start=self._start, is_exact=is_exact, tolerances=tolerances
             )
-            self._exchange.publish(replace(snapshot, format_version=version, fits_links=fits_links))
+            self._exchange.publish(replace(snapshot, format_version=RAW_CODES_VERSION, fits_links=fits_links))
         else:
-            series = Publication(
-                self._series, number, own, self._start, is_exact, tolerances, version, fits_links
-            )
+            series = Publication(self._series, number, own, self._start, is_exact, tolerances, fits_links)
             self._exchange.publish(series)
 
     def take_encoded(self, number: int, adopt: Callable[[Amounts], None]) -> bool:
@@ -144,11 +139,6 @@ class DenseSteps(OuterSteps):
         adopt(amounts)
         amounts.copy_parts()  # into the memory of those that they replace
         return True
-
-    def _frames_version(self, readers: Collection[Metadata | None]) -> int:
-        """The faster one if all `readers` have said that they read it."""
-        are_able = all(each and each.history.frames_version >= RAW_CODES_VERSION for each in readers)
-        return RAW_CODES_VERSION if are_able else FORMAT_VERSION
 
     # --- apply ---------------------------------------------------------------------------------------------------------
 

@@ -6,7 +6,6 @@ frames, and goes on from there. The run ends at all sites when the tokens of all
 
 from __future__ import annotations
 
-import itertools
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -111,12 +110,9 @@ class BudgetPace(Pace):
 
     def defers(self, offer: Offer, metadata: Metadata) -> bool:
         """The backlog of a member that has trained apart counts all at once, unless it stops coming.
-        Only its end shows whether it has forked. What a latecomer is going to discard does not count at all."""
+        Only its end shows whether it has forked."""
         member = self._member
         name = offer.teacher
-        is_latecomer = member.sides.is_latecomer(name, metadata, member.roster.site, member.own.metadata)
-        if is_latecomer and not self._is_needed(name):
-            return True
         if not self._may_have_forked(name, metadata):
             return False
         patience_s = max(_UNNAMED_SILENCE_S, self.silent_rounds_s)
@@ -145,21 +141,6 @@ class BudgetPace(Pace):
             _lacks(metadata, other, told) and _lacks(told, name, metadata)
             for other, told in member.others.items()
         )
-
-    def _is_needed(self, name: str) -> bool:
-        """Whether training that will stay in the model rests on frames of `name` that do not count yet. Unless that is this
-        site's own, the member has until it falls silent to give way."""
-        member = self._member
-        witnesses = member.vetting.lost().get(name, ())
-        if member.roster.site in witnesses:
-            return True
-        patience_s = self.silent_rounds_s
-        settled = [member.others[each].history.apart.get(name, Apart()).num_settled for each in witnesses]
-        if max(settled, default=0) <= self._apart(name).num_settled:  # none of them has taken the mean
-            patience_s = max(_UNNAMED_SILENCE_S, patience_s)
-        if name not in member.deferred or member.clock() - self._heard_s[name] <= patience_s:
-            return False
-        return any(member.others[each].is_final or not self._apart(each).num_open for each in witnesses)
 
     @property
     def silent_rounds_s(self) -> float:
@@ -223,8 +204,7 @@ class BudgetPace(Pace):
                 needed = max(self._needed_rounds.setdefault(name, announced), announced - rounds.max_missed)
                 if taken < needed:
                     unheard.add(name)
-        pairs = itertools.permutations(self._member.others.items(), 2)
-        return unheard | {one[0] for one, other in pairs if self._member.sides.is_latecomer(*one, *other)}
+        return unheard
 
     @property
     def is_far_behind(self) -> bool:

@@ -229,5 +229,4 @@ def reverted(site: str, told: Mapping[str, Metadata], winner: str, kept: int, nu
         heard_tokens=theirs.heard_tokens and theirs.heard_tokens | {winner: told[winner].work.num_tokens},
         reverts={name: each[-1:] for name, each in theirs.reverts.items()} | {site: reverts},
         apart=apart,
-        tokens_apart={},
     )

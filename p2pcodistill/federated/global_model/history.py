@@ -14,7 +14,6 @@ from typing import Annotated, NamedTuple
 
 from pydantic import Field, TypeAdapter, ValidationError
 
-from p2pcodistill.core.checkpoint.codec.frames import FORMAT_VERSION
 from p2pcodistill.core.checkpoint.fragments import MAX_TURNS
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.global_model.config import MAX_STAGE
@@ -64,14 +63,6 @@ class Apart(NamedTuple):
     """Those of the other's for which it has scaled back since they last trained together."""
 
 
-class TokensApart(NamedTuple):
-    """With a budget: what a member's model has learnt since it last trained together with another member."""
-
-    num_own: _Tokens = 0
-    num_of_side: _Tokens = 0
-    """With those of the members that it has reached meanwhile."""
-
-
 class Revert(NamedTuple):
     """The exchange with this `number` has set a contribution back to the version that is `kept`; see `forks`."""
 
@@ -91,7 +82,7 @@ _Reverts = Annotated[tuple[Revert, ...], Field(max_length=MAX_REVERTS)]
 
 @dataclass(frozen=True, slots=True)
 class History:
-    """Later versions may add fields, which this one ignores."""
+    """Fields that this version does not know are ignored."""
 
     stage: _Stage = 1
     """Of the run. A contribution goes on growing from stage to stage, and its steps are counted anew."""
@@ -106,20 +97,14 @@ class History:
     """A digest of the versions that went into the model with which the member has ended."""
     branches: Annotated[tuple[Branch, ...], Field(max_length=MAX_BRANCHES)] = ()
     lineage: Annotated[tuple[PastStage, ...], Field(max_length=MAX_LINEAGE)] = ()
-    frames_version: _Count = FORMAT_VERSION
-    """The newest version of frames that the member reads."""
     rollback: _Count = 0
     """How often the run has been rolled back. Each time, all contributions begin empty."""
     checkpoint: Annotated[str, Field(pattern="^([0-9a-f]{32})?$")] = ""
     """The digest of the checkpoint to which it was last rolled back; empty for the initial weights."""
     rebalanced: Annotated[dict[_Word, _Rates], Field(max_length=_MAX_NAMES)] = field(default_factory=dict)
     """How far it has moved towards each other contribution, by turn; see `rebalancing`."""
-    tokens_apart: Annotated[dict[_Word, TokensApart], Field(max_length=_MAX_NAMES)] = field(
-        default_factory=dict
-    )
-    """For the members from which it is `apart` now, any of which may be of an earlier release; see `latecomers`."""
     heard_tokens: Annotated[dict[_Word, _Tokens], Field(max_length=_MAX_NAMES)] = field(default_factory=dict)
-    """With a budget: the tokens of this stage in what it has `heard`, by name. Releases before 0.6.0 do not tell."""
+    """With a budget: the tokens of this stage in what it has `heard`, by name."""
     reverts: Annotated[dict[_Word, _Reverts], Field(max_length=_MAX_NAMES)] = field(default_factory=dict)
     """Its own, and the last one of each contribution that it has `heard`."""
     followed: Annotated[dict[_Word, _Count], Field(max_length=_MAX_NAMES)] = field(default_factory=dict)
@@ -129,7 +114,7 @@ class History:
 
     def encode(self) -> bytes:
         """As JSON."""
-        optional = "tokens_apart", "heard_tokens", "reverts", "followed", "scales_rate"
+        optional = "heard_tokens", "reverts", "followed", "scales_rate"
         return _ADAPTER.dump_json(self, exclude={key for key in optional if not getattr(self, key)})
 
     @classmethod

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NoReturn
 
-from p2pcodistill.core.checkpoint.codec.frames import RAW_CODES_VERSION
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.codistill.attempt import Attempt
@@ -25,7 +24,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingRefused,
 )
 from p2pcodistill.errors import AbortedAttemptError, BeginAgainError, ConfigError, RefusedError
-from p2pcodistill.federated.global_model import forks, latecomers, resuming
+from p2pcodistill.federated.global_model import forks, resuming
 from p2pcodistill.federated.global_model.absence import unsettled
 from p2pcodistill.federated.global_model.arrivals import (
     RETRY_S,
@@ -395,8 +394,7 @@ class Member:
                 self._resume_outer(saved)
                 self.partitions.resume(saved.own, self.own)
             if published is not None:
-                aliases = [self.roster.alias(name) for name in self.trusted]
-                self.steps.continue_chain(published.metadata, aliases)
+                self.steps.continue_chain()
             # Amounts that only a training checkpoint holds travel as their lost frame would have.
             self.publish(is_exact=published is None or own.amounts is published.amounts)
         elif own.metadata.history.heard is None and origin.num_spent:
@@ -525,13 +523,6 @@ class Member:
             self._compare_settings(name, arrived.metadata.work)
         self.pace.on_counted(name)
         self.report(TeacherSwapped(step, name, *version))
-        if self.sides.is_latecomer(self.roster.site, self.own.metadata, name, arrived.metadata):
-            history = self.own.metadata.history
-            self.sides.warn_of_discarding(
-                name, history.apart[name].num_open, history.tokens_apart[name].num_own
-            )
-            self._go_on_from(self.partitions.discard(self.own, name))
-            changed.add(self.roster.site)
         weights = self.known.weights if self.sides.takes_mean else None
         if (own := self.partitions.meet(self.own, name, arrived.metadata, weights)) is not None:
             self.own = own
@@ -679,7 +670,7 @@ class Member:
             self._count(interval)
             judgement = self._judge(gradient, is_final=is_final)
             if judgement.factor:
-                self._step(gradient, judgement, level, interval)
+                self._step(gradient, judgement, level)
             else:
                 self._drop(judgement)
             work = self.guard.close(gradient.turns, judgement.verdict, work)
@@ -731,9 +722,7 @@ class Member:
         self.report(ContributionLeftOut(self.own.metadata.step, self.roster.site, judgement.verdict.why))
         self.tell(discarded_progress=judgement.size if math.isfinite(judgement.size) else 0.0)
 
-    def _step(
-        self, gradient: PseudoGradient, judgement: Judgement, level: Sequence[str], interval: Interval
-    ) -> None:
+    def _step(self, gradient: PseudoGradient, judgement: Judgement, level: Sequence[str]) -> None:
         """The members that are `level` with this site hold its contribution as it is before the step."""
         absent = self.absent
         counted = {name: self.known.counted[name] for name in self.others}
@@ -748,10 +737,7 @@ class Member:
                 "and its data. If you want this change, restart the site with global_model.guards_spikes = false"
             )
             self.warn(warning)
-        metadata = self.partitions.count(self.own, absent, level)
-        if metadata.work.budget_tokens and self.config.max_share is None:
-            metadata = latecomers.count_tokens(metadata, self.others, absent, interval.num_tokens)
-        own = replace(self.own, metadata=metadata)
+        own = replace(self.own, metadata=self.partitions.count(self.own, absent, level))
         self.own = self._stepper.step(own, gradient, judgement, Peers(counted, present, gone))
         if self.known.is_separable and (advice := age_warning(self.own, self.owners)):
             self.warn(advice)
@@ -808,7 +794,7 @@ class Member:
         metadata = replace(self.own.metadata, serial=self.own.metadata.serial + 1)
         if metadata.work.budget_tokens and metadata.work.slow is None:
             metadata = replace(metadata, work=replace(metadata.work, slow=()))
-        self.own = replace(self.own, metadata=metadata.with_history(frames_version=RAW_CODES_VERSION))
+        self.own = replace(self.own, metadata=metadata)
         self.last_number = max(self.last_number + 1, self.pace.least_number)
         readers = [*map(self.others.get, self.trusted)]
         self.steps.publish(

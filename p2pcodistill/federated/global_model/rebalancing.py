@@ -6,8 +6,8 @@ contribution. So at each exchange, members i and j move their contributions towa
     contribution[i] += rate * (contribution[j] - contribution[i])
 
 A contribution then holds at most the pulls of `HORIZON_INTERVALS`. The two need not act at the same time. Each tells the
-sum of its rates so far, and is never more than one rate ahead of the other. So a member that is slow, offline or of an
-earlier release leaves an error of at most one outer step, once.
+sum of its rates so far, and is never more than one rate ahead of the other. So a member that is slow or offline
+leaves an error of at most one outer step, once.
 """
 
 from __future__ import annotations

@@ -16,7 +16,7 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
-from p2pcodistill.core.checkpoint.codec.frames import FrameHeader
+from p2pcodistill.core.checkpoint.codec.frames import RAW_CODES_VERSION, FrameHeader
 from p2pcodistill.core.checkpoint.codec.quantize import Quantizers
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.follower import EarlierChain
@@ -87,7 +87,6 @@ class Publication(Series):
     start: Tensor
     is_exact: bool
     tolerances: Mapping[str, float]
-    format_version: int
     fits_links: bool
 
 
@@ -163,12 +162,7 @@ class SeriesEncoder(FragmentEncoder[Publication]):
         )
         # The link's budget is for the fragments of one turn.
         bytes_per_weight = series.fits_links * (limit_bytes or 0) * owners.num_turns / owners.num_weights
-        options = (
-            series.is_exact,
-            series.tolerances,
-            series.format_version,
-            bytes_per_weight,
-        )
+        options = series.is_exact, series.tolerances, bytes_per_weight
         first_step = series.number * chain.stride
         yield from chain.fragments(
             {
@@ -223,11 +217,10 @@ class _FragmentEncoders:
         importance_N: Tensor | Joined | None,
         is_exact: bool,
         tolerances: Mapping[str, float],
-        format_version: int,
         bytes_per_weight: float,
     ) -> Encoded:
         tensors, place = self._tensors(index, amounts, importance_N), self._places[index]
-        snapshot = Snapshot(step, tensors, {}, frozenset(tensors), format_version=format_version)
+        snapshot = Snapshot(step, tensors, {}, frozenset(tensors), format_version=RAW_CODES_VERSION)
         if not is_exact:
             weights = {name: tensors[name] for name in self._held.fragments[index]}
             told = {name: tolerances[name] for name in weights if name in tolerances}

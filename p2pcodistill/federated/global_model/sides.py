@@ -12,7 +12,7 @@ from dataclasses import replace
 
 from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.federated.global_model import forks, latecomers
+from p2pcodistill.federated.global_model import forks
 from p2pcodistill.federated.global_model.arrivals import Arrivals
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Metadata
@@ -48,12 +48,11 @@ class Sides:
         self.max_late = forks.LATE_INTERVALS * num_turns
         self.verdict = forks.Verdict()
         self.takes_mean = True
-        """Whether sides merge: without a budget, under a cap, and beside a member whose release knows no other way."""
+        """Whether sides merge: without a budget, and under a cap."""
         self.unreachable: set[str] = set()
         """The members whose model this site has awaited in vain, until one of them is heard from."""
         self.awaited: list[str] = []
         self._reason = ""
-        self._has_earlier = False
         self._told: dict[str, Metadata] = {}
         self._kept: set[str] = set()  # losers whose steps stay, since they are not there to revert them
         self._heard_s: dict[str, float] = {}
@@ -69,12 +68,6 @@ class Sides:
 
     def hear(self, name: str, metadata: Metadata) -> None:
         """A version of the member `name` has arrived."""
-        has_trained = metadata.num_exchanges > self._vetting.told.get(name, metadata).num_exchanges
-        if has_trained and metadata.work.budget_tokens and _is_earlier(metadata):
-            self._warn(
-                f"{name} has trained with a release before 0.6.0, with which queues and cut links can undo training: "
-                "update all sites"
-            )
         if metadata.serial != self._vetting.told.get(name, Metadata()).serial:
             self._heard_s[name] = self._clock()
             self._kept.discard(name)
@@ -92,10 +85,7 @@ class Sides:
                 # A fetched sum may be ahead of the logs.
                 newest = max(metadata, counted.get(name, metadata), key=lambda each: each.num_exchanges)
                 told[name] = told_in_stage(newest, own.history.stage)
-        self._has_earlier = any(_is_earlier(told[name]) for name in told.keys() & {self._site, *trusted})
-        self.takes_mean = (
-            self._has_earlier or not own.work.budget_tokens or self._config.max_share is not None
-        )
+        self.takes_mean = not own.work.budget_tokens or self._config.max_share is not None
         former = told.keys() - {self._site, *trusted}
         self.verdict = forks.decide(
             told if max_merged < math.inf or not self.takes_mean else {self._site: own},
@@ -209,22 +199,14 @@ class Sides:
             )
             num_tokens = witness.history.heard_tokens.get(self._site, 0)
         num_steps = self.verdict.versions.num_beyond(self._site, own.num_exchanges, kept)
-        self.warn_of_discarding(
+        self._warn_of_discarding(
             winners[0], num_steps, own.work.budget_tokens and own.work.num_tokens - num_tokens
         )
         return forks.reverted(self._site, self._told | {self._site: own}, winners[0], kept, num_tokens)
 
-    def is_latecomer(self, name: str, own: Metadata, other: str, told: Metadata) -> bool:
-        """Like `latecomers.gives_way`, in a run in which that rule holds."""
-        return (
-            self._has_earlier
-            and self._config.max_share is None
-            and latecomers.gives_way(name, own, other, told)
-        )
-
     # --- what the user is told -----------------------------------------------------------------------------------------
 
-    def warn_of_discarding(self, winner: str, num_steps: int, num_tokens: int) -> None:
+    def _warn_of_discarding(self, winner: str, num_steps: int, num_tokens: int) -> None:
         """The site gives up so many outer steps, and returns so many tokens to the budget."""
         warning = (
             f"this site was cut off from {winner}, whose side has the model of the run. It takes that model, and "
@@ -246,10 +228,9 @@ class Sides:
         """The site has scaled back for the member `name`. With a budget, nobody makes up for that."""
         apart = own.history.apart[name]
         if own.work.budget_tokens and max(apart.num_open, apart.num_met) > self.max_late:
-            why = "beside a release before 0.6.0" if self._config.max_share is None else "under max_share"
             self._warn(
-                f"this site has trained apart from {name}, and {why}, the sides take their mean. The tokens of both "
-                "count, so the run may end before its learning rate has decayed: watch the loss"
+                f"this site has trained apart from {name}, and under max_share, the sides take their mean. The tokens "
+                "of both count, so the run may end before its learning rate has decayed: watch the loss"
             )
 
     # --- waiting -------------------------------------------------------------------------------------------------------
@@ -297,8 +278,3 @@ class Sides:
                 "again, or watch the loss",
                 topic=f"kept {name}",
             )
-
-
-def _is_earlier(told: Metadata) -> bool:
-    """Whether a member has last trained without telling its `heard_tokens`, as releases before 0.6.0 do."""
-    return told.num_exchanges > 0 and not told.history.heard_tokens

@@ -92,8 +92,8 @@ class OuterSteps(ABC):
     def skip(self, num_intervals: float) -> None:
         """The run has made so many intervals without this site, which makes its outer state as much older."""
 
-    def continue_chain(self, published: Metadata, aliases: Collection[str]) -> None:  # noqa: B027
-        """Build on the frames of the site's `published` version, if the members with these `aliases` can read them."""
+    def continue_chain(self) -> None:  # noqa: B027
+        """Build on the frames that an earlier launch has published."""
 
     @property
     def is_copying(self) -> bool:

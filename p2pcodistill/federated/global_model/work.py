@@ -17,7 +17,6 @@ MAX_TOKENS = 1 << 60
 _Count = Annotated[int, Field(ge=0, lt=MAX_TOKENS)]
 _Speeds = Annotated[tuple[Annotated[float, Field(ge=0, le=1e30)], ...], Field(max_length=MAX_TURNS)]
 _Floors = Annotated[tuple[Annotated[str, Field(pattern="^[0-9a]{0,100}$")], ...], Field(max_length=MAX_TURNS)]
-_BASE64 = r"^([A-Za-z0-9+/]{4})*([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?$"
 
 
 class Interval(NamedTuple):
@@ -38,8 +37,6 @@ class FirstUpdates:
     num_steps: _Count = 0
     direction: Annotated[str, Field(pattern=r"^([0-9a-f]{62})?$")] = ""
     """Of its progress in those steps: 31 sums over the weights, of a byte each."""
-    token_levels: Annotated[str, Field(max_length=172, pattern=_BASE64)] = ""
-    """Only releases before 0.9.0 tell this, and nothing reads it."""
     batch_tokens: _Count = 0
     """The predictions of an update, as a power of two. A member only tells this with `tells_batch_size`."""
 
@@ -70,7 +67,7 @@ class Work:
     cosine_floors: _Floors = ()
     """How fast its weights move in each turn, and how far against themselves; see `guards.spikes`."""
     slow: Annotated[tuple[str, ...], Field(max_length=MAX_MEMBERS)] | None = None
-    """With a budget: the members whose links it finds too slow, maybe itself. None: its release never sits out."""
+    """With a budget: the members whose links it finds too slow, maybe itself. None: it has no budget, and never sits out."""
     density: Annotated[float, Field(gt=0, le=1)] | None = None
     """Of its outer steps, if these are sparse."""
     serves_checkpoints: bool = False

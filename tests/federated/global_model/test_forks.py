@@ -108,7 +108,7 @@ def test_versions_count_steps_like_sets(exchanges: list[int | None], data: st.Da
 
 
 def test_stored_histories_open() -> None:
-    assert History.decode(b'{"tokens_apart":{"b":[5,20]}}').tokens_apart == {"b": (5, 20)}
+    assert History.decode(b'{"tokens_apart":{"b":[5,20]}}') == History()
     history = History.decode(b'{"heard_tokens":{"b":20},"reverts":{"b":[[9,2]]},"followed":{"b":4}}')
     assert (history.heard_tokens, history.reverts, history.followed) == (
         {"b": 20},

@@ -119,12 +119,9 @@ def test_batches_are_only_compared_if_both_sites_tell_their_size(telling: str, s
     assert not sites[telling].warnings and not sites[silent].warnings
 
 
-@pytest.mark.parametrize(
-    "first", [FirstUpdates(4, "7f"), FirstUpdates(token_levels="A"), FirstUpdates(token_levels="AAAA" * 44)]
-)
-def test_first_updates_that_cannot_be_read_are_refused(first: FirstUpdates) -> None:
+def test_first_updates_that_cannot_be_read_are_refused() -> None:
     with pytest.raises(MalformedError):
-        Work.decode(Work(first=first).encode())
+        Work.decode(Work(first=FirstUpdates(4, "7f")).encode())
 
 
 def test_first_updates_read_as_they_were_first_stored() -> None:
@@ -133,4 +130,4 @@ def test_first_updates_read_as_they_were_first_stored() -> None:
         + b"7f" * 31
         + b'","token_levels":"GxsA","batch_tokens":256}}'
     )
-    assert Work.decode(stored) == Work(first=FirstUpdates(4, "7f" * 31, "GxsA", 256))
+    assert Work.decode(stored) == Work(first=FirstUpdates(4, "7f" * 31, 256))

@@ -17,7 +17,6 @@ from p2pcodistill.core.telemetry.node_events import ContributionSought, FramePub
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, TeacherSwapped
 from p2pcodistill.errors import ChecksumError
 from p2pcodistill.federated.global_model import series as contribution_series
-from p2pcodistill.federated.global_model.dense import DenseSteps
 from p2pcodistill.simulation.virtual.node import VirtualNode
 
 THREE = {"a": 400, "b": 200, "c": 300}
@@ -197,18 +196,3 @@ def test_a_node_that_turns_the_delta_down_gets_the_same_version_as_a_keyframe(
     digest = consortium.agreed("ab").finished.digest
     assert consortium.run("ab").agreed("ab").finished.digest == digest
     assert first_kinds(consortium, "a") == ["keyframe"] * 2
-
-
-@pytest.mark.parametrize("max_weights", [10**6], indirect=True)
-@pytest.mark.parametrize(("version", "second_kind"), [(3, "delta"), (4, "keyframe")])
-def test_a_chain_of_format_4_is_only_continued_once_all_members_have_said_what_they_read(
-    version: int, second_kind: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The first chain has format 4 if c is not yet a member then."""
-    monkeypatch.setattr(DenseSteps, "_frames_version", lambda *_: version)
-    consortium = Consortium(THREE, wait_s=1.0)
-    for names in ("ab", "abc", "abc"):
-        consortium.kill("a")
-        consortium.start(names)
-        consortium.wait(7.0)
-    assert first_kinds(consortium, "a") == ["keyframe", second_kind, "delta"]

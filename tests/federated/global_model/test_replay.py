@@ -93,7 +93,7 @@ class Site:
         self.exchange.publish(
             layout.to_snapshot(own, step=self._number, start=START, is_exact=is_exact)
             if self._series is None
-            else Publication(self._series, self._number, own, START, is_exact, {}, 3, fits_links=False)
+            else Publication(self._series, self._number, own, START, is_exact, {}, fits_links=False)
         )
         self.store_version()
         received = self.exchange.prepare(replace(self.offer(), teacher="b")).result(GENEROUS_S)

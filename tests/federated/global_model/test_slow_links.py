@@ -72,7 +72,7 @@ def rounds_with(
 def test_the_interval_only_grows_for_a_slow_member_that_will_not_sit_out() -> None:
     assert rounds_with([9] * 6, ("c",), ()).interval_steps == 10
     assert rounds_with([9] * 6, (), ()).interval_steps == 27, "nobody else finds it slow"
-    assert rounds_with([9] * 6, ("c",), Work.decode(b"{}").slow).interval_steps == 27, "an earlier release"
+    assert rounds_with([9] * 6, ("c",), Work.decode(b"{}").slow).interval_steps == 27, "it has no budget"
 
 
 def test_one_late_frame_does_not_make_a_member_slow_and_one_timely_frame_clears_it() -> None:

@@ -145,10 +145,6 @@ class Vetting:
             return False
         self.refused.pop(name, None)
         self.replaced.discard(name)
-        if metadata.history.heard is None and name not in self._roster.retired:
-            self.refused[name] = (
-                "its release cannot train again without a revoked member: update it, and run it again"
-            )
         return True
 
     def judge(
