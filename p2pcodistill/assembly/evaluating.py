@@ -103,7 +103,7 @@ def evaluate_teachers(
             newest = codistiller.teacher_versions
             newest = {name: newest[name] for name in codistiller.teacher_weights}
             if newest in ({}, evaluated):
-                if teachers and codistiller.finished_teachers.issuperset(teachers):
+                if teachers and (link := codistiller.context.link) and link.finished.issuperset(teachers):
                     break
                 time.sleep(POLL_INTERVAL_S)
                 continue

@@ -3,30 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from types import MappingProxyType
+from collections.abc import Iterator, Mapping
 from typing import Any
 
-import torch.distributed as dist
 from torch import Tensor, nn
 
 from p2pcodistill.core.codistill.codistiller import CoreCodistiller
-from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.ending import Conclusion
-from p2pcodistill.core.codistill.exchange import Exchange
-from p2pcodistill.core.codistill.progress import Progress
-from p2pcodistill.core.codistill.selection import Predictions
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.core.losses.criterion import Criterion
-from p2pcodistill.core.losses.outputs import OutputKind
-from p2pcodistill.core.models.forward import Forward
-from p2pcodistill.core.models.part import ModelPart, Published
+from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.averaging.strategy import Averaging
-from p2pcodistill.core.strategies.base import Strategy
-from p2pcodistill.core.strategies.optimizers import GivenOptimizers
-from p2pcodistill.core.teachers.generation import Write
-from p2pcodistill.core.validation.judge import Validate
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
@@ -52,94 +38,27 @@ class Codistiller(CoreCodistiller):
         model: nn.Module | ModelPart,
         config: CodistillationConfig,
         *,
-        exchange: Exchange | None,
-        teachers: Sequence[Mapping[str, float]],
-        num_students: int = 1,
-        forward: Forward | None = None,
-        criterion: Criterion | None = None,
-        validate: Validate | None = None,
-        outputs: OutputKind | None = None,
-        class_axis: int = -1,
-        clock: Callable[[], float] = time.monotonic,
-        process_group: dist.ProcessGroup | None = None,
-        snapshots_on_device: bool = False,
-        run: str = "",
-        published: Published = "all",
-        shared: Predictions | None = None,
-        teacher_models: Mapping[str, nn.Module | ModelPart] = MappingProxyType({}),
-        make_teacher: Callable[[], nn.Module] | None = None,
-        write: Write | None = None,
-        strategies: Sequence[Strategy] = (),
-        sleep: Callable[[float], None] | None = time.sleep,
-        collaboration: Collaboration | None = None,
-        progress: Progress | None = None,
-        optimizer: GivenOptimizers | None = None,
         own_model_share: float = 0.0,
         sums: SumSetup | None = None,
         testing: Testing | None = None,
         result: ResultSpec | None = None,
+        **options: Any,
     ) -> None:
         """For `join` and simulations, and not for scripts.
 
         Args:
             model: The student, or the part of it that travels.
             config: When and how it learns from its teachers.
-            exchange: The connection to the node; None for a student on its own.
-            teachers: A table for each exchange interval, used in turn, that maps each neighbour that teaches then to its
-                positive weight. There is a single table if the graph never changes, and none without teachers.
-            num_students: The neighbours that learn from this student. If there are none, it publishes nothing.
-            forward: As for `join`.
-            criterion: As for `join`.
-            validate: As for `join`.
-            outputs: As for `join`.
-            class_axis: As for `join`.
-            clock: Monotonic seconds, for the age of teachers and the time of steps.
-            process_group: A gloo group of all ranks. By default, one is created if there is more than one rank.
-            snapshots_on_device: Whether what is published stays on the model's device, as with `frames.device`.
-            run: The name of the run that the teachers' versions belong to.
-            published: As for `join`.
-            shared: The predictions on shared examples, if these travel in place of weights.
-            teacher_models: As for `join`.
-            make_teacher: As for `join`.
-            write: As for `join`.
-            strategies: Called after those that `config` and `shared` select.
-            sleep: None if nothing here may wait, as in virtual time: the caller has to `poll` while the student `is_held`.
-            collaboration: How the site works with the others; by default, it learns from `teachers`.
-            progress: Knows the length of the site's own training; by default, none is known.
-            optimizer: As for `join`.
             own_model_share: That key of `[global_model]`.
             sums: What masked sums need; None without the table `[sums]`.
             testing: What is done with the kept model; None without `test` and `cross_site`.
             result: Where the kept model is written; None for nowhere.
+            options: Those of `core.codistill.wiring.Options`.
         """
         self._testing, self._result_spec = testing, result
+        collaboration = options.get("collaboration")
         self._global = collaboration if isinstance(collaboration, GlobalModel) else None
-        super().__init__(
-            model,
-            config,
-            exchange=exchange,
-            teachers=teachers,
-            num_students=num_students,
-            forward=forward,
-            criterion=criterion,
-            validate=validate,
-            outputs=outputs,
-            class_axis=class_axis,
-            clock=clock,
-            process_group=process_group,
-            snapshots_on_device=snapshots_on_device,
-            run=run,
-            published=published,
-            shared=shared,
-            teacher_models=teacher_models,
-            make_teacher=make_teacher,
-            write=write,
-            strategies=strategies,
-            sleep=sleep,
-            collaboration=collaboration,
-            progress=progress,
-            optimizer=optimizer,
-        )
+        super().__init__(model, config, **options)
         self._has_global_weights = False
         self._resumed_step = 0
         self.sums = Sums(sums, self._ranks, self._stop_vote if self.is_connected else None, self._sleep)
@@ -151,7 +70,7 @@ class Codistiller(CoreCodistiller):
 
     def _make_conclusion(self) -> Conclusion:
         testing = self._testing or Testing("", None)
-        testing.check(self._ranks, self.context.warn, has_shared=not self._exchanges_weights)
+        testing.check(self._ranks, self.context.warn, has_shared=not self._parts.exchanges_weights)
         self.kept = KeptModel(
             self.context,
             self._result_spec,

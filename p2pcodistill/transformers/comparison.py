@@ -132,7 +132,7 @@ class Comparison:
         is_first, self.is_settled = not self.is_settled, True
         if self._is_shared:
             if is_first and self._outputs.kind is None:
-                codistiller.set_outputs(self._kind_of_problem(step))  # which refuses all but classes
+                codistiller.batches.set_outputs(self._kind_of_problem(step))  # which refuses all but classes
             return codistiller.loss(step.loss, None), num_labels
         if self._forward is not None:
             logits, _ = self._forward(self._model, dict(step.batch), None)
@@ -180,7 +180,9 @@ class Comparison:
             warn(f"{why}, so this site only averages weights. To distil as well, {advice}")
             self._outputs = Outputs("none")
         criterion = (lambda losses, _: losses.mean()) if self.uses_own_loss else None
-        codistiller.set_outputs(self._outputs.kind, class_axis=self._outputs.class_axis, criterion=criterion)
+        codistiller.batches.set_outputs(
+            self._outputs.kind, class_axis=self._outputs.class_axis, criterion=criterion
+        )
 
     def _ask_model(self, step: Step, observe: _Observe) -> Outputs:
         """What the model knows of its outputs, or what the type and shape of the labels make certain."""

@@ -540,7 +540,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
             return not self._comparison.is_idle
         return (codistiller.has_teachers or codistiller.distils) and (
             not self._comparison.is_settled
-            or codistiller.wants_batch
+            or codistiller.batches.are_wanted(codistiller.num_steps)
             or codistiller.last_distillation_loss is not None
         )
 

@@ -12,253 +12,82 @@ decoded checkpoints are swapped in, by every rank of the group at the same step.
 from __future__ import annotations
 
 import atexit
-import contextlib
-import functools
-import math
 import os
 import sys
 import time
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
-from dataclasses import replace
-from types import MappingProxyType
-from typing import Any, Self, TypeVar, cast
+from collections.abc import Iterator, Mapping
+from typing import Any, Self
 
-import torch
-import torch.distributed as dist
 from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.manifest import Version
-from p2pcodistill.core.checks.base import Checks
-from p2pcodistill.core.checks.registry import checks_of_training, checks_of_weights
-from p2pcodistill.core.codistill.calling import needs_targets
-from p2pcodistill.core.codistill.collaboration import Collaboration
+from p2pcodistill.core.checks.registry import checks_of_training
 from p2pcodistill.core.codistill.ending import Conclusion, Ending
-from p2pcodistill.core.codistill.exchange import Exchange
-from p2pcodistill.core.codistill.late_weights import StartWatch
-from p2pcodistill.core.codistill.progress import Progress
-from p2pcodistill.core.codistill.saved_state import pack, unpack
-from p2pcodistill.core.codistill.schedule import PeakRates, Schedule, follower_of
-from p2pcodistill.core.codistill.selection import Predictions, with_added
-from p2pcodistill.core.codistill.training_log import Number, TimeLog, TrainingLog, to_float
-from p2pcodistill.core.codistill.validations import Validations
-from p2pcodistill.core.codistill.with_teachers import WithTeachers
+from p2pcodistill.core.codistill.reporter import Reporter
+from p2pcodistill.core.codistill.resuming import Resuming
+from p2pcodistill.core.codistill.schedule import Schedule, follower_of
+from p2pcodistill.core.codistill.training_log import Number, TimeLog, to_float
+from p2pcodistill.core.codistill.wiring import Options, Parts
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.distributed import preemption
-from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
-from p2pcodistill.core.distributed.stopping import StopVote
-from p2pcodistill.core.losses.criterion import Criterion
-from p2pcodistill.core.losses.head_logits import HeadLogits, gather_logits
-from p2pcodistill.core.losses.outputs import OutputKind, Outputs
-from p2pcodistill.core.models.changed_tensors import TENSOR_ERRORS, TensorWatch
+from p2pcodistill.core.losses.head_logits import HeadLogits
 from p2pcodistill.core.models.device_memory import note_update
-from p2pcodistill.core.models.forward import Forward, forward_stateless
-from p2pcodistill.core.models.part import ModelPart, Published
-from p2pcodistill.core.models.sharding import has_shards
-from p2pcodistill.core.models.stopwatch import Stopwatch
-from p2pcodistill.core.models.subclasses import call_plainly, plain
-from p2pcodistill.core.strategies.base import Batch, Context, Evaluate, Strategy, Teaching, unmeasured
-from p2pcodistill.core.strategies.offers import TakesShare
-from p2pcodistill.core.strategies.optimizers import GivenOptimizers, Optimizers
-from p2pcodistill.core.teachers.bank import TeacherBank
-from p2pcodistill.core.teachers.gate import Gate
-from p2pcodistill.core.teachers.generation import Write
+from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.strategies.base import Evaluate, unmeasured
 from p2pcodistill.core.teachers.schedule import agreement_is_due
-from p2pcodistill.core.teachers.staleness import Limits
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.training_events import Evaluated, StateKept, StepsCounted
-from p2pcodistill.core.validation.judge import Judge, Validate, check_validate
-from p2pcodistill.errors import ConfigError, GroupError
+from p2pcodistill.core.telemetry.training_events import Evaluated, StepsCounted
+from p2pcodistill.errors import ConfigError
 
 POLL_S = 0.01
 """How often a site that waits for other members looks for their contributions, at first."""
 _POLL_GROWTH = 1.05
 """A wait then ends a twentieth late at most, and leaves the interpreter to the threads that it waits for."""
 _MAX_POLL_S = 0.1
-_Method = TypeVar("_Method", bound=Callable[..., Any])
-
-
-def _explained(method: _Method) -> _Method:
-    """For the methods that fail if the script has changed the model's tensors."""
-
-    @functools.wraps(method)
-    def explained(self: CoreCodistiller, *args: Any, **kwargs: Any) -> Any:
-        try:
-            return method(self, *args, **kwargs)
-        except TENSOR_ERRORS as error:
-            self._tensors.explain(error)
-            raise
-
-    return cast("_Method", explained)
 
 
 class CoreCodistiller:
     """One student's side of codistillation. `p2pcodistill.Codistiller` adds the methods of the features.
 
-    That class also describes the arguments.
+    It counts the updates, and calls its `Parts` in the right order. The `options` are those of `Options`.
     """
 
     _is_compared = False
 
-    def __init__(
-        self,
-        model: nn.Module | ModelPart,
-        config: CodistillationConfig,
-        *,
-        exchange: Exchange | None,
-        teachers: Sequence[Mapping[str, float]],
-        num_students: int = 1,
-        forward: Forward | None = None,
-        criterion: Criterion | None = None,
-        validate: Validate | None = None,
-        outputs: OutputKind | None = None,
-        class_axis: int = -1,
-        clock: Callable[[], float] = time.monotonic,
-        process_group: dist.ProcessGroup | None = None,
-        snapshots_on_device: bool = False,
-        run: str = "",
-        published: Published = "all",
-        shared: Predictions | None = None,
-        teacher_models: Mapping[str, nn.Module | ModelPart] = MappingProxyType({}),
-        make_teacher: Callable[[], nn.Module] | None = None,
-        write: Write | None = None,
-        strategies: Sequence[Strategy] = (),
-        sleep: Callable[[float], None] | None = time.sleep,
-        collaboration: Collaboration | None = None,
-        progress: Progress | None = None,
-        optimizer: GivenOptimizers | None = None,
-    ) -> None:
-        check_validate(validate)
-        self._finished_in: int | None = None  # the process that has called `finish`
-        self._exchange = exchange
-        self._run = run
-        self._sleep = sleep
-        self._progress = progress or Progress()
-        self._optimizers = Optimizers.of(optimizer)
-        self._peak_rates = PeakRates(self._optimizers)
-        if process_group is None and (exchange is not None or self._progress.budget_tokens):
-            process_group = new_gloo_group()
-        self._ranks = Ranks(process_group)
-        if collaboration is None and exchange is not None:
-            collaboration = WithTeachers(
-                exchange,
-                teachers,
-                teacher_models,
-                published=published,
-                has_students=num_students > 0,
-                on_host=config.keeps_neighbours_on_host and not strategies,
-                snapshots_on_device=snapshots_on_device,
-                progress=self._progress,
-                optimizers=self._optimizers,
-            )
-        self._collaboration = collaboration = collaboration or Collaboration()
-
-        self._own_strategies = strategies
-        self._strategies = strategies = with_added(collaboration.strategies(config, shared), strategies)
-        self._teaching = next((each for each in strategies if isinstance(each, Teaching)), Teaching())
-        stand_in = next((each.stand_in for each in strategies if each.stand_in is not None), None)
-        self._exchanges_weights = stand_in is None
-        self._are_logits_left_as_given = stand_in is None and all(
-            each.gathers_logits or type(each).loss is Strategy.loss for each in strategies
-        )
-        self._passes_targets = None if forward is None and stand_in is None else False
-
-        part = ModelPart.of(model, published, config.local) if stand_in is None else stand_in.part
-        if stand_in is None and make_teacher is not None:
-            part = replace(part, make_copy=make_teacher)
-        # Ranks may join before DDP has given them all the same weights.
-        part = part.with_digest_of(self._ranks.broadcast_object)
-        student = part.module if stand_in is None else stand_in.student
-        if exchange is not None and has_shards(student):
-            _check_for_shards(config, has_predictions=stand_in is not None)
-        warn = Warner(self.report, is_muted=self._ranks.rank > 0)
-        self._checks = Checks()
-        if exchange is not None and stand_in is None:
-            takes_weights = collaboration.writes_weights or any(each.tries_weights for each in strategies)
-            self._checks.add(
-                *checks_of_weights(part, self._ranks, self._optimizers, warn, takes_weights=takes_weights)
-            )
-
-        self._tensors = TensorWatch(part if exchange is not None and stand_in is None else None)
+    def __init__(self, model: nn.Module | ModelPart, config: CodistillationConfig, **options: Any) -> None:
+        given = Options(**options)
+        self._exchange, self._run, self._sleep = given.exchange, given.run, given.sleep
         self._num_steps = 0
-        self._has_ended = self._has_told_state = False
-        self._stop_vote = StopVote(self._ranks, self.hears_stop, config.agreement_interval_steps, clock)
-        collaboration.stop_vote = self._stop_vote
-        self._log = TrainingLog(student, self.report, clock=clock)
-        self.tells_progress = False
-        """Whether `step` tells the node the step, the speed and the loss of `validate`. `join` switches that on, and a
-        loop that reports all of this itself switches it off."""
+        self._has_ended = False
+        self._finished_in: int | None = None  # the process that has called `finish`
         self.exchange_s = 0.0
         """Seconds that the training thread has spent on the exchange: averaging, copying snapshots, agreeing, swapping
         teachers."""
-        no_teachers = TeacherBank(part, (), forward_stateless)
-        no_gate = Gate((), config.gate_margin, no_teachers.device, criterion=criterion, loss=config.loss)
-        self._stopwatch = Stopwatch(clock, no_teachers.device)
-        self._time_log: TimeLog | None = None
-        forward = functools.partial(call_plainly, forward) if forward else forward_stateless
-        judge_of = functools.partial(
-            Judge,
-            ranks=self._ranks,
-            forward=forward,
-            validate=validate if stand_in is None else None,
-            stopwatch=self._stopwatch,
-            report=self.report,
-            warn=warn,
-            judges_weights=config.averaging_share == "auto",
-        )
-        alone = Context(
-            model=student,
-            config=config.model_copy(
-                update={"weight": config.fixed_weight}
-            ),  # strategies may compute with it
-            schedule=[],
-            teachers=no_teachers,
-            gate=no_gate,
-            judge=judge_of(no_teachers, no_gate),
-            limits=Limits(config),
-            ranks=self._ranks,
-            link=None,
-            clock=clock,
-            report=self.report,
-            warn=warn,
-            forward=forward,
-            write=write,
-            exchange=exchange,
-        )
-        context = collaboration.setup(alone, strategies)
-        self.context = replace(context, judge=judge_of(context.teachers, context.gate))
+        self._parts = parts = Parts(model, config, given, self.report, self.hears_stop)
+        self._collaboration, self._strategies = parts.collaboration, parts.strategies
+        self._teaching = parts.teaching
+        self._progress, self._stop_vote, self._ranks = parts.progress, parts.stop_vote, parts.context.ranks
+        self._checks, self._start, self._stopwatch = parts.checks, parts.start, parts.stopwatch
+        self.context = context = parts.context
         """What the strategies work with."""
-        if exchange is not None:
-            _check_teacher_models(
-                teacher_models, self.context.teachers.teachers, has_predictions=stand_in is not None
-            )
-        self.set_outputs(outputs, class_axis=class_axis, criterion=criterion)
-        for strategy in strategies:
-            strategy.setup(self.context)
-        self._start = StartWatch(
-            self.context, collaboration, part if exchange is not None and stand_in is None else None
-        )
-        self.context = replace(self.context, fit=self._teaching.fit)
-        self._needs_judge = (
-            self.has_teachers
-            and stand_in is None
-            and bool(
-                self._teaching.fit or self._own_strategies or any(each.tries_weights for each in strategies)
-            )
-        )
-
-        self.validations = Validations(self.context, collaboration, self._report_validation)
+        self.batches = parts.batches
+        """For trainers: what `loss` does with a batch."""
+        self.times = TimeLog(self._stopwatch, self.report, given.clock)
+        """For trainers: tells the node what the run's time goes into."""
+        self.reporter = Reporter(context, self._collaboration, self._progress, self._planned_steps)
+        """For trainers: what the node hears of the loop."""
+        self.validations = self.reporter.validations
         """For trainers: the record of the site's validations."""
         has_budget = bool(self._progress.budget_tokens)
         self._checks.add(
             *checks_of_training(
-                self.context, self._teaching, self.validations, distils=self.distils, has_budget=has_budget
+                context, self._teaching, self.validations, distils=self.distils, has_budget=has_budget
             )
         )
         self.ending = Ending(
-            self.context,
-            collaboration,
-            strategies,
+            context,
+            self._collaboration,
+            self._strategies,
             self.validations,
             self._publish,
             self._make_conclusion(),
@@ -266,6 +95,9 @@ class CoreCodistiller:
             is_compared=self._is_compared,
         )
         """For trainers: what `finish` goes through."""
+        self._resuming = Resuming(
+            given.run, self._ranks, self._collaboration, self.ending, self._strategies, given.strategies
+        )
         self._note_progress()
 
     def _note_progress(self, *, is_last: bool = False) -> None:
@@ -274,55 +106,12 @@ class CoreCodistiller:
             self._progress.known_share(self._num_steps) if of_all is None else of_all, is_last=is_last
         )
 
-    def tell_times(self) -> None:
-        """For a site whose clock is real: tell the node, until `stop_timing`, what the run's time goes into."""
-        self._time_log = TimeLog(self._stopwatch, self.report, self.context.clock)
-
-    def stop_timing(self) -> None:
-        """The run is over: tell the node of the rest of its time."""
-        self._stopwatch.switch(None)
-        time_log, self._time_log = self._time_log, None
-        if time_log is not None:
-            time_log.tell(self._num_steps, is_last=True)
-
     def _make_conclusion(self) -> Conclusion:
         return Conclusion()
 
     def __deepcopy__(self, memo: Any) -> Self:
         """A module may hold its codistiller and be copied: a copy is not trained, and an exchange cannot be copied."""
         return self
-
-    def set_outputs(
-        self, outputs: OutputKind | None, *, class_axis: int = -1, criterion: Criterion | None = None
-    ) -> None:
-        """Say what `join` takes under these names, if that is only known at the first batch. Call it before `loss`.
-
-        Args:
-            outputs: What the model predicts.
-            class_axis: The axis of the logits that has the classes.
-            criterion: The gate's loss; None keeps the present one.
-
-        Raises:
-            ConfigError: No way of learning is left with such outputs.
-        """
-        said = Outputs.of(outputs, class_axis)
-        if not self._exchanges_weights:
-            if not said.are_classes or class_axis not in (-1, 1):
-                raise ConfigError(
-                    "shared= is for classifiers, with one class for each example: exchange weights instead"
-                )
-            said = Outputs("classes")
-        only_distils = (
-            self.has_teachers and self.context.config.fixed_weight > 0 and len(self._strategies) == 1
-        )
-        if said.kind == "none" and only_distils:
-            raise ConfigError(
-                'with outputs="none", no predictions are compared, so this site would learn nothing from its teachers: set '
-                "averaging_share under [codistillation], or add the table [global_model]"
-            )
-        gate = self.context.gate
-        gate.outputs = said
-        gate.criterion = functools.partial(call_plainly, criterion) if criterion else gate.criterion
 
     @property
     def distils(self) -> bool:
@@ -380,11 +169,6 @@ class CoreCodistiller:
         return self.context.teachers.versions
 
     @property
-    def finished_teachers(self) -> frozenset[str]:
-        """On rank 0: the teachers that have finished, and whose last checkpoint has been loaded or refused."""
-        return frozenset() if self.context.link is None else self.context.link.finished
-
-    @property
     def teacher_staleness_steps(self) -> dict[str, int]:
         """How many steps each teacher in use is behind the newest version that it has announced; the same on every rank."""
         return dict(self.context.limits.staleness_steps)
@@ -395,7 +179,7 @@ class CoreCodistiller:
 
         With shared examples, there are none: only their predictions are here. A neighbour that is only averaged gets its
         memory on the device when you first ask. If its model travels in fragments, ask on every rank."""
-        if not self._exchanges_weights:
+        if not self._parts.exchanges_weights:
             return {}
         return self.context.teachers.models(self.context.teachers.versions)
 
@@ -410,16 +194,7 @@ class CoreCodistiller:
     @property
     def num_running_teachers(self) -> int:
         """How many teachers' forward passes the next update computes; hardly any during burn-in. The same on every rank."""
-        return sum(
-            len(each.running(self._num_steps)) for each in self._strategies if isinstance(each, Teaching)
-        )
-
-    @property
-    def wants_batch(self) -> bool:
-        """For trainers: whether `loss` has any use for the next batch; the same on every rank."""
-        return self.num_running_teachers > 0 or any(
-            each.wants_batch(self._num_steps) for each in self._strategies
-        )
+        return self.batches.num_running_teachers(self._num_steps)
 
     @property
     def num_tokens(self) -> int:
@@ -436,7 +211,6 @@ class CoreCodistiller:
         """The distillation loss of the last batch, unweighted and detached; None during burn-in and without teachers."""
         return self._teaching.last_loss
 
-    @_explained
     def loss(
         self,
         logits: Tensor | HeadLogits | None,
@@ -472,51 +246,9 @@ class CoreCodistiller:
             ConfigError: `logits` is no tensor, or a teacher cannot be run on the batch or compared with the student.
             ValueError: The mask has the wrong shape.
         """
-        needs_logits = self.has_teachers or bool(self._own_strategies)
-        if logits is None and needs_logits:
-            raise ConfigError(
-                "loss got None instead of logits, but this site learns from the predictions of others: let the model "
-                "return its logits, or add the table [global_model] to the files of all sites"
-            )
-        if not isinstance(logits, Tensor | HeadLogits | None):
-            raise ConfigError(
-                f"loss got a {type(logits).__name__} instead of logits: pass the tensor alone, such as output.logits"
-            )
-        logits = cast("Tensor | None", plain(logits))  # from here on, `HeadLogits` pass for a tensor
-        labels = targets if self.context.gate.criterion else plain(targets)
-        terms: list[Tensor | None] = []
-        if torch.is_grad_enabled():
-            self._progress.note_batch(logits, plain(targets), self.context.gate.outputs.class_axis)
-            is_compared = needs_logits or self.distils
-            if logits is not None and (needs_logits or self._collaboration.takes_batches):
-                if self._passes_targets is None:
-                    self._passes_targets = is_compared and needs_targets(
-                        self.context.model, logits, inputs, targets
-                    )
-                if self._passes_targets:
-                    inputs = (inputs, targets)
-                given = logits if self._are_logits_left_as_given else gather_logits(logits, keeps_head=False)
-                terms = self._terms(Batch(given, inputs, labels, plain(mask)))
-        elif self._needs_judge and logits is not None:
-            inputs = (inputs, targets) if self._passes_targets else inputs
-            batch = Batch(logits, inputs, labels, plain(mask))
-            self.context.judge.show(batch, self._num_steps, is_trainers=isinstance(inputs, TakesShare))
-        if found := [term for term in terms if term is not None]:
-            return sum(found[1:], found[0])
-        return torch.zeros(
-            (), dtype=torch.float32, device=self.context.teachers.device if logits is None else logits.device
-        )
+        with self._parts.tensors:
+            return self.batches.loss(logits, inputs, targets, mask, self._num_steps)
 
-    def _terms(self, batch: Batch) -> list[Tensor | None]:
-        self.context.judge.shown.note_training()
-        self.context.judge.time.note_batch(math.prod(batch.logits.shape))
-        checked = self._checks.before_loss(batch)
-        with self._stopwatch.teaching() if self.num_running_teachers else contextlib.nullcontext():
-            terms = {each.name: each.loss(checked, self._num_steps) for each in self._strategies}
-        self._checks.after_loss(batch, terms.get(self._teaching.name))
-        return [*terms.values()]
-
-    @_explained
     def step(self, *, is_last: bool = False, num_tokens: int | None = None) -> None:
         """Call this after every update, on every rank. When it is time, it publishes a snapshot and swaps teachers. With a
         global model, it takes the outer step instead. It may change the weights in place, and may wait for other sites.
@@ -532,9 +264,13 @@ class CoreCodistiller:
             ConfigError: The model has been wrapped with Opacus, or the run has a budget of tokens that cannot be counted.
         """
         self._check_call("step")
+        with self._parts.tensors:
+            self._step(num_tokens, is_last=is_last)
+
+    def _step(self, num_tokens: int | None, *, is_last: bool) -> None:
         note_update(self.context.teachers.device, self._num_steps + 1)
         self._stopwatch.switch("training")
-        self._begin_log()
+        self.reporter.begin()
         self._num_steps += 1
         self.ending.note_update()
         num_tokens = self._progress.end_update(num_tokens, self._ranks)
@@ -542,7 +278,7 @@ class CoreCodistiller:
         self._start.after_update()
         may_agree = self._ranks.world_size == 1 or agreement_is_due(self.context.config, self._num_steps)
         self.context.teachers.follow_local()
-        self.context.judge.after_update(self._num_steps, may_agree=self._needs_judge and may_agree)
+        self.context.judge.after_update(self._num_steps, may_agree=self.batches.needs_judge and may_agree)
         for strategy in self._strategies:
             strategy.after_update(self._num_steps)
         if self.is_connected:
@@ -557,38 +293,25 @@ class CoreCodistiller:
         if self.context.fit is not None and not (is_last or self.stop_requested):
             self.context.fit.after_step(self._num_steps)
         self._note_progress(is_last=is_last)
-        if self.tells_progress:
-            self._tell_progress(is_last=is_last)
+        judge = self.context.judge
+        # If the model is sharded, a function that fails ends the job, so it must be one that runs anyway.
+        may_validate = judge.is_scripts and (self.ending.needs_validate or not judge.bank.student.is_sharded)
+        self.reporter.after_update(
+            self._num_steps,
+            self.exchange_s,
+            is_last=is_last,
+            may_validate=may_validate and not self.stop_requested,
+        )
         self._stop_vote.before_script()
         self._checks.before_update()
 
     def _note_state(self) -> None:
         """Whatever a script does once the training has ended is not the run's time."""
         self._stopwatch.switch("waiting" if self.is_held else None if self._has_ended else "training")
-        if self._time_log is not None:
-            self._time_log.tell(self._num_steps)
+        self.times.tell(self._num_steps)
 
-    @property
     def _planned_steps(self) -> int:
         return 0 if self.has_budget else self._progress.planned_steps
-
-    def _begin_log(self) -> None:
-        if self.tells_progress:
-            self._log.begin(self._planned_steps, is_counted=True)
-
-    def _tell_progress(self, *, is_last: bool) -> None:
-        step, judge = self._num_steps, self.context.judge
-        self._log.count(step, self.exchange_s, is_last=is_last or step == self._planned_steps)
-        if is_last or self.stop_requested:
-            return
-        # If the model is sharded, a function that fails ends the job, so it must be one that runs anyway.
-        if judge.is_scripts and (self.ending.needs_validate or not judge.bank.student.is_sharded):
-            self.validations.extend_curve(step, self._planned_steps)
-
-    def _report_validation(self, event: Evaluated) -> None:
-        self._begin_log()
-        self._log.begin()
-        self.report(event)
 
     def updates(
         self, schedule: Schedule | None = None, *, schedule_steps: int | None = None
@@ -621,8 +344,8 @@ class CoreCodistiller:
             ```
         """
         length_steps = self._progress.planned_steps if schedule_steps is None else schedule_steps
-        follow = follower_of(schedule, self._optimizers, length_steps)
-        if callable(schedule) and (why := self._peak_rates.recover()):
+        follow = follower_of(schedule, self._parts.optimizers, length_steps)
+        if callable(schedule) and (why := self._parts.peak_rates.recover()):
             self.context.warn(why)
         while True:
             step = self.skip_published_steps()
@@ -634,21 +357,21 @@ class CoreCodistiller:
     def _check_call(self, method: str) -> None:
         """A subclass raises ConfigError here if `method`, which reads or changes the weights, must not be called now."""
 
-    @_explained
     def poll(self) -> None:
         """While the site `is_held`, on every rank: look for what it waits for, once."""
-        if self.ending.is_running:
-            with self._stopwatch.doing("exchanges"):
-                self.ending.poll()
-        elif self._collaboration.is_held:
-            self._start.before_poll()
-            self._checks.before_poll()
-            self._collaboration.poll()
-            self._checks.before_update()
-            if not self.is_held:
-                self._start.after_wait()
-        else:
-            return
+        with self._parts.tensors:
+            if self.ending.is_running:
+                with self._stopwatch.doing("exchanges"):
+                    self.ending.poll()
+            elif self._collaboration.is_held:
+                self._start.before_poll()
+                self._checks.before_poll()
+                self._collaboration.poll()
+                self._checks.before_update()
+                if not self.is_held:
+                    self._start.after_wait()
+            else:
+                return
         self._note_state()
 
     def wait(self) -> None:
@@ -738,7 +461,7 @@ class CoreCodistiller:
         Raises:
             ConfigError: The sites exchange predictions on shared examples, and no weights.
         """
-        if not self._exchanges_weights:
+        if not self._parts.exchanges_weights:
             raise ConfigError(
                 "a student with shared examples has no neighbour's weights to start from: train it from its own"
             )
@@ -756,20 +479,13 @@ class CoreCodistiller:
             num_steps: The updates that the site will make; None if they are unknown.
         """
         self._progress.plan(num_steps)
-        self._collaboration.plan_steps(self._planned_steps)
+        self._collaboration.plan_steps(self._planned_steps())
         self._note_progress()
 
     def _count_from(self, step: int) -> None:
         self._num_steps = step
         self._note_progress()
-        self._log = TrainingLog(
-            self.context.model,
-            self.report,
-            step,
-            self.exchange_s,
-            num_tokens=self._progress.num_tokens,
-            clock=self.context.clock,
-        )
+        self.reporter.count_from(step, self.exchange_s)
 
     def note_held_out_loss(self, loss: Number) -> None:
         """Tell the gate how good the student is on data that it does not train on, in the unit of the gate's criterion.
@@ -864,14 +580,7 @@ class CoreCodistiller:
         if self.context.judge.is_asking:
             return
         if self._exchange is not None and self._ranks.rank == 0:
-            self._begin_log()
-            self._log.add(
-                self._num_steps,
-                loss=loss,
-                distillation_loss=self._teaching.last_loss,
-                exchange_s=self.exchange_s,
-                num_tokens=self.num_tokens if self.counts_tokens else None,
-            )
+            self.reporter.add_losses(self._num_steps, self.exchange_s, loss, self._teaching.last_loss)
         if val_loss is not None and self.is_connected:
             named = {name: to_float(value) for name, value in metrics.items() if self._ranks.rank == 0}
             self.validations.add(Evaluated(self._num_steps, to_float(val_loss), 0.0, named))
@@ -890,18 +599,9 @@ class CoreCodistiller:
             has them.
         """
         self._check_call("state_dict")
-        self._tell_of_state()
-        entries = {
-            "run": self._run,
-            "num_steps": self._num_steps,
-            "num_tokens": self._progress.num_tokens,
-            "exchange_s": self.exchange_s,
-            **self._collaboration.state_dict(sharded=sharded),
-            **self._further_entries(),
-            **self.ending.state_dict(),
-            **{each.name: state for each in self._strategies if (state := each.state_dict()) is not None},
-        }
-        return pack(entries, self._ranks.rank, [each.name for each in self._own_strategies])
+        self.reporter.note_state_kept()
+        counts = {"num_steps": self._num_steps, "num_tokens": self.num_tokens, "exchange_s": self.exchange_s}
+        return self._resuming.save(counts | self._further_entries(), sharded=sharded)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Continue from `state`. Call it on every rank at the same time; it waits until the checkpoints that the node holds
@@ -914,32 +614,14 @@ class CoreCodistiller:
             GroupError: The ranks' states are from different steps: at the end, some would wait for the others for ever.
             ValueError: A later step has already been published: students accept nothing older than what they have.
         """
-        state = unpack(state)
-        is_same_run = state.get("run", self._run) == self._run
-        sys.audit("p2pcodistill.resume", state, not is_same_run)  # a study's run may only resume itself
-        published_step = self._collaboration.earliest_resumed_step
-        _check_resumed_steps(*self._ranks.min_max(state["num_steps"]), published_step=published_step)
-        self.exchange_s = state["exchange_s"]
-        self._progress.num_tokens = state.get("num_tokens", 0)
-        self._count_from(state["num_steps"])
-        self._tell_of_state()
-        self.ending.load_state_dict(state if is_same_run else {})
-        self._load_further_entries(state if is_same_run else {})
-        for strategy in self._strategies:
-            if (saved := state.get(strategy.name)) is not None and (
-                is_same_run or not strategy.is_tied_to_run
-            ):
-                strategy.load_state_dict(saved)
-        self._collaboration.load_state_dict(state, is_same_run=is_same_run)
+        entries, is_same_run = self._resuming.open(state)
+        self.exchange_s, self._progress.num_tokens = entries["exchange_s"], entries.get("num_tokens", 0)
+        self._count_from(entries["num_steps"])
+        self.reporter.note_state_kept()
+        self._load_further_entries(entries if is_same_run else {})
+        self._resuming.load(entries, is_same_run=is_same_run)
         if self._collaboration.has_start:
             self._start.stop_watching()
-        for strategy in self._strategies:
-            strategy.restart(self._num_steps, teacher=None)
-
-    def _tell_of_state(self) -> None:
-        if self.tells_progress and not self._has_told_state:
-            self._has_told_state = True
-            self.report(StateKept())
 
     def _further_entries(self) -> dict[str, Any]:
         """What a subclass adds to `state_dict`."""
@@ -965,55 +647,9 @@ class CoreCodistiller:
                 self._checks.before_close(self._num_steps)
         self.validations.is_closed = True
         self._collaboration.close()
-        self.stop_timing()
+        self.times.stop(self._num_steps)
         if self._exchange is not None:
             is_finished = self.ending.is_finished or (self.ending.is_over and not has_failed)
-            self._log.end(self._num_steps, is_finished=is_finished, exchange_s=self.exchange_s)
+            self.reporter.end(self._num_steps, self.exchange_s, is_finished=is_finished)
             self._exchange.close()
             preemption.stop_listening()
-
-
-# --- what is refused, because the keywords of `join`, the site's file and a saved state do not go together ---------------
-
-
-def _check_resumed_steps(lowest: int, highest: int, *, published_step: int) -> None:
-    """Raise GroupError unless all ranks resume from one step, and ValueError if a later one has been published."""
-    if lowest != highest:
-        raise GroupError(
-            f"the ranks resume from different steps, {lowest} and {highest}: let all load states of the same step, from "
-            "a folder that all their machines see"
-        )
-    if published_step > highest:
-        raise ValueError(
-            f"step {published_step} has been published, and students accept nothing older: to go back to step "
-            f"{highest}, end the script with an error; the node restarts it, and it can load that step"
-        )
-
-
-def _check_for_shards(config: CodistillationConfig, *, has_predictions: bool) -> None:
-    """Raise ConfigError for what only works if every rank has the whole model."""
-    if has_predictions:
-        raise ConfigError(
-            "shared= needs the whole model on every rank: use DistributedDataParallel, or exchange weights"
-        )
-    if config.published_average_decay > 0:
-        raise ConfigError(
-            "codistillation.published_average_decay needs the whole model on every rank: remove the key"
-        )
-
-
-def _check_teacher_models(
-    models: Collection[str], teachers: Collection[str], *, has_predictions: bool
-) -> None:
-    """Raise ConfigError if there are models for others than the `teachers`, or for neighbours that only send predictions."""
-    if models and has_predictions:
-        raise ConfigError(
-            "teacher_models= is for checkpoints, but with shared examples, neighbours only send predictions: leave it out, "
-            "as models may differ anyway"
-        )
-    for name in models:
-        if name not in teachers:
-            listed = ", ".join(teachers) or "it has none"
-            raise ConfigError(
-                f"teacher_models= names {name!r}, who does not teach this site ({listed}): correct it"
-            )

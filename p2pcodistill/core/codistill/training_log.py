@@ -42,18 +42,28 @@ def tokens_per_s(before: int | None, now: int | None, duration_s: float) -> floa
 
 
 class TimeLog:
-    """Now and then, passes on to `report` what the time on `stopwatch` has gone into."""
+    """From `start` to `stop`, now and then passes on to `report` what the time on `stopwatch` has gone into."""
 
     def __init__(
         self, stopwatch: Stopwatch, report: Callable[[Event], None], clock: Callable[[], float]
     ) -> None:
         self._stopwatch, self._report, self._clock = stopwatch, report, clock
         self._told = dict.fromkeys(ACTIVITIES, 0.0)
-        self._due_s = clock() + MIN_TIME_INTERVAL_S
+        self._due_s: float | None = None
+
+    def start(self) -> None:
+        """For a site whose clock is real."""
+        self._due_s = self._clock() + MIN_TIME_INTERVAL_S
+
+    def stop(self, step: int) -> None:
+        """The run is over: tell of the rest of its time."""
+        self._stopwatch.switch(None)
+        self.tell(step, is_last=True)
+        self._due_s = None
 
     def tell(self, step: int, *, is_last: bool = False) -> None:
-        """Call this after each update, while the site waits, and at the end."""
-        if not is_last and self._clock() < self._due_s:
+        """Call this after each update, and while the site waits."""
+        if self._due_s is None or (not is_last and self._clock() < self._due_s):
             return
         # A GPU reports its teachers late, which takes some of the training back.
         now = {each: max(told, self._stopwatch.seconds(each)) for each, told in self._told.items()}

@@ -178,8 +178,8 @@ def join(
         **options,
     )
     codistiller.report(FramesDescribed(has_predictions=predictions is not None))
-    codistiller.tells_progress = True
-    codistiller.tell_times()
+    codistiller.reporter.tells_progress = True
+    codistiller.times.start()
     if launch is None or launch.group.program is not None:  # the reference loop loses nothing by a restart
         codistiller.ending.tell_states(functools.partial(_tell_state, launch, exchange, ranks))
     preemption.listen()

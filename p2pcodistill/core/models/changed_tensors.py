@@ -16,15 +16,18 @@ TENSOR_ERRORS = (RuntimeError, ValueError, LookupError)
 
 
 class TensorWatch:
-    """Explains the errors that the library meets once the tensors of `part` have changed. As long as it meets none, such a
-    site trains on, and only ceases to publish."""
+    """A context that explains the errors which the library meets once the tensors of `part` have changed. As long as it
+    meets none, such a site trains on, and only ceases to publish."""
 
     def __init__(self, part: ModelPart | None) -> None:
         self._joined = None if part is None else (part, part.schema())
 
-    def explain(self, error: Exception) -> None:
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         """Raise ConfigError if such a change explains the `error`, so that the node restarts nothing."""
-        if self._joined is None or may_pass(error):
+        if self._joined is None or not isinstance(error, TENSOR_ERRORS) or may_pass(error):
             return
         part, before = self._joined
         with contextlib.suppress(*TENSOR_ERRORS), in_training_mode(part.module):

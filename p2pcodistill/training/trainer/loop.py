@@ -118,7 +118,7 @@ class Training:
             None if spec.privacy is None else make_private(self._task, spec.task, self._model, spec.privacy)
         )
         self._codistiller = self._join(join)
-        self._codistiller.tells_progress = False
+        self._codistiller.reporter.tells_progress = False
         serve_validation(self.learner, self._codistiller)
         seed_random_states(spec.training.seed, reader)
         exchanging = self._codistiller.exchanging
@@ -354,7 +354,7 @@ class Training:
             self.ending.save_results(self.kept_model, has_steps=False)
         if finished and self.saves_model:
             self.final_mean.conclude()
-        self._codistiller.stop_timing()
+        self._codistiller.times.stop(self._codistiller.num_steps)
         self.report(TrainingEnded(self._step, finished, self._codistiller.exchange_s, self._duration_s))
 
     # --- for phases, and for the arms of simulations ---------------------------------------------------------------------

@@ -1,0 +1,146 @@
+"""Where the batches go that a script passes to `loss`: in training to the strategies, and otherwise to the judge."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import math
+from collections.abc import Sequence
+from typing import Any, cast
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.checks.base import Checks
+from p2pcodistill.core.codistill.calling import needs_targets
+from p2pcodistill.core.codistill.collaboration import Collaboration
+from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.losses.criterion import Criterion
+from p2pcodistill.core.losses.head_logits import HeadLogits, gather_logits
+from p2pcodistill.core.losses.outputs import OutputKind, Outputs
+from p2pcodistill.core.models.stopwatch import Stopwatch
+from p2pcodistill.core.models.subclasses import call_plainly, plain
+from p2pcodistill.core.strategies.base import Batch, Context, Strategy, Teaching
+from p2pcodistill.core.strategies.offers import TakesShare
+from p2pcodistill.errors import ConfigError
+
+
+class Batches:
+    """Those of one rank. Every `step` is the number of completed updates."""
+
+    def __init__(
+        self,
+        context: Context,
+        strategies: Sequence[Strategy],
+        teaching: Teaching,
+        collaboration: Collaboration,
+        checks: Checks,
+        progress: Progress,
+        stopwatch: Stopwatch,
+        *,
+        has_own_strategies: bool,
+        has_forward: bool,
+    ) -> None:
+        self._context, self._strategies, self._teaching = context, strategies, teaching
+        self._collaboration, self._checks = collaboration, checks
+        self._progress, self._stopwatch = progress, stopwatch
+        self._has_teachers, self._has_own_strategies = bool(context.teachers.teachers), has_own_strategies
+        self._exchanges_weights = all(each.stand_in is None for each in strategies)
+        self._are_logits_left_as_given = self._exchanges_weights and all(
+            each.gathers_logits or type(each).loss is Strategy.loss for each in strategies
+        )
+        self._passes_targets = None if self._exchanges_weights and not has_forward else False
+
+    def set_outputs(
+        self, outputs: OutputKind | None, *, class_axis: int = -1, criterion: Criterion | None = None
+    ) -> None:
+        """Say what `join` takes under these names, if that is only known at the first batch. Call it before `loss`.
+
+        Args:
+            outputs: What the model predicts.
+            class_axis: The axis of the logits that has the classes.
+            criterion: The gate's loss; None keeps the present one.
+
+        Raises:
+            ConfigError: No way of learning is left with such outputs.
+        """
+        said = Outputs.of(outputs, class_axis)
+        if not self._exchanges_weights:
+            if not said.are_classes or class_axis not in (-1, 1):
+                raise ConfigError(
+                    "shared= is for classifiers, with one class for each example: exchange weights instead"
+                )
+            said = Outputs("classes")
+        only_distils = (
+            self._has_teachers and self._context.config.fixed_weight > 0 and len(self._strategies) == 1
+        )
+        if said.kind == "none" and only_distils:
+            raise ConfigError(
+                'with outputs="none", no predictions are compared, so this site would learn nothing from its teachers: set '
+                "averaging_share under [codistillation], or add the table [global_model]"
+            )
+        gate = self._context.gate
+        gate.outputs = said
+        gate.criterion = functools.partial(call_plainly, criterion) if criterion else gate.criterion
+
+    @functools.cached_property
+    def needs_judge(self) -> bool:
+        """Once the strategies are set up: whether any of them asks the site's validation."""
+        asks = self._teaching.fit or any(each.tries_weights for each in self._strategies)
+        return self._has_teachers and self._exchanges_weights and bool(asks or self._has_own_strategies)
+
+    def num_running_teachers(self, step: int) -> int:
+        """How many teachers' forward passes the next update computes; the same on every rank."""
+        return sum(len(each.running(step)) for each in self._strategies if isinstance(each, Teaching))
+
+    def are_wanted(self, step: int) -> bool:
+        """Whether `loss` has any use for the next batch; the same on every rank."""
+        return self.num_running_teachers(step) > 0 or any(each.wants_batch(step) for each in self._strategies)
+
+    def loss(
+        self, logits: Tensor | HeadLogits | None, inputs: Any, targets: Any, mask: Tensor | None, step: int
+    ) -> Tensor:
+        """See `Codistiller.loss`."""
+        needs_logits = self._has_teachers or self._has_own_strategies
+        if logits is None and needs_logits:
+            raise ConfigError(
+                "loss got None instead of logits, but this site learns from the predictions of others: let the model "
+                "return its logits, or add the table [global_model] to the files of all sites"
+            )
+        if not isinstance(logits, Tensor | HeadLogits | None):
+            raise ConfigError(
+                f"loss got a {type(logits).__name__} instead of logits: pass the tensor alone, such as output.logits"
+            )
+        logits = cast("Tensor | None", plain(logits))  # from here on, `HeadLogits` pass for a tensor
+        labels = targets if self._context.gate.criterion else plain(targets)
+        terms: list[Tensor | None] = []
+        if torch.is_grad_enabled():
+            self._progress.note_batch(logits, plain(targets), self._context.gate.outputs.class_axis)
+            is_compared = needs_logits or self._collaboration.distils
+            if logits is not None and (needs_logits or self._collaboration.takes_batches):
+                if self._passes_targets is None:
+                    self._passes_targets = is_compared and needs_targets(
+                        self._context.model, logits, inputs, targets
+                    )
+                if self._passes_targets:
+                    inputs = (inputs, targets)
+                given = logits if self._are_logits_left_as_given else gather_logits(logits, keeps_head=False)
+                terms = self._terms(Batch(given, inputs, labels, plain(mask)), step)
+        elif self.needs_judge and logits is not None:
+            inputs = (inputs, targets) if self._passes_targets else inputs
+            batch = Batch(logits, inputs, labels, plain(mask))
+            self._context.judge.show(batch, step, is_trainers=isinstance(inputs, TakesShare))
+        if found := [term for term in terms if term is not None]:
+            return sum(found[1:], found[0])
+        return torch.zeros(
+            (), dtype=torch.float32, device=self._context.teachers.device if logits is None else logits.device
+        )
+
+    def _terms(self, batch: Batch, step: int) -> list[Tensor | None]:
+        self._context.judge.shown.note_training()
+        self._context.judge.time.note_batch(math.prod(batch.logits.shape))
+        checked = self._checks.before_loss(batch)
+        with self._stopwatch.teaching() if self.num_running_teachers(step) else contextlib.nullcontext():
+            terms = {each.name: each.loss(checked, step) for each in self._strategies}
+        self._checks.after_loss(batch, terms.get(self._teaching.name))
+        return [*terms.values()]

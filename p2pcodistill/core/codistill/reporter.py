@@ -1,0 +1,76 @@
+"""What a script's loop tells the node: its steps and speed, and its losses."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from p2pcodistill.core.codistill.collaboration import Collaboration
+from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.codistill.training_log import Number, TrainingLog
+from p2pcodistill.core.codistill.validations import Validations
+from p2pcodistill.core.strategies.base import Context
+from p2pcodistill.core.telemetry.training_events import Evaluated, StateKept
+
+
+class Reporter:
+    """That of one rank. Every `step` is the number of completed updates, and `exchange_s` the time that exchanges have
+    taken in all. `planned_steps` returns the length of the run, or 0."""
+
+    def __init__(
+        self,
+        context: Context,
+        collaboration: Collaboration,
+        progress: Progress,
+        planned_steps: Callable[[], int],
+    ) -> None:
+        self._context, self._report, self._progress = context, context.report, progress
+        self._planned_steps = planned_steps
+        self._log = TrainingLog(context.model, context.report, clock=context.clock)
+        self._has_told_state = False
+        self.validations = Validations(context, collaboration, self._report_validation)
+        self.tells_progress = False
+        """Whether the node hears of the step, the speed and the loss of `validate`. `join` switches that on, and a loop
+        that reports all of this itself switches it off."""
+
+    def count_from(self, step: int, exchange_s: float) -> None:
+        """The training goes on from here."""
+        model, clock, num_tokens = self._context.model, self._context.clock, self._progress.num_tokens
+        self._log = TrainingLog(model, self._report, step, exchange_s, num_tokens=num_tokens, clock=clock)
+
+    def begin(self) -> None:
+        """Tell that training has begun, or that its length has changed."""
+        if self.tells_progress:
+            self._log.begin(self._planned_steps(), is_counted=True)
+
+    def after_update(self, step: int, exchange_s: float, *, is_last: bool, may_validate: bool) -> None:
+        """On every rank: count the update, and extend the learning curve if the site `may_validate`."""
+        if self.tells_progress:
+            planned_steps = self._planned_steps()
+            self._log.count(step, exchange_s, is_last=is_last or step == planned_steps)
+            if may_validate and not is_last:
+                self.validations.extend_curve(step, planned_steps)
+
+    def add_losses(
+        self, step: int, exchange_s: float, loss: Number | None, distillation_loss: Number | None
+    ) -> None:
+        """On rank 0: the script has logged its training `loss`."""
+        self.begin()
+        num_tokens = self._progress.num_tokens if self._progress.counts_sequences else None
+        self._log.add(
+            step, loss=loss, distillation_loss=distillation_loss, exchange_s=exchange_s, num_tokens=num_tokens
+        )
+
+    def _report_validation(self, event: Evaluated) -> None:
+        self.begin()
+        self._log.begin()
+        self._report(event)
+
+    def note_state_kept(self) -> None:
+        """The script saves or loads the codistiller's state."""
+        if self.tells_progress and not self._has_told_state:
+            self._has_told_state = True
+            self._report(StateKept())
+
+    def end(self, step: int, exchange_s: float, *, is_finished: bool) -> None:
+        """Tell that training has ended, unless nothing has been told before."""
+        self._log.end(step, is_finished=is_finished, exchange_s=exchange_s)

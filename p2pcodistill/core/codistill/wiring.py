@@ -1,0 +1,238 @@
+"""Puts a student together from the keywords of `join`: its collaboration, strategies, context and checks."""
+
+from __future__ import annotations
+
+import functools
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+
+import torch.distributed as dist
+from torch import nn
+
+from p2pcodistill.core.checks.base import Checks
+from p2pcodistill.core.checks.registry import checks_of_weights
+from p2pcodistill.core.codistill.batches import Batches
+from p2pcodistill.core.codistill.collaboration import Collaboration
+from p2pcodistill.core.codistill.exchange import Exchange
+from p2pcodistill.core.codistill.late_weights import StartWatch
+from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.codistill.schedule import PeakRates
+from p2pcodistill.core.codistill.selection import Predictions, with_added
+from p2pcodistill.core.codistill.with_teachers import WithTeachers
+from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.diagnostics import Warner
+from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
+from p2pcodistill.core.distributed.stopping import StopVote
+from p2pcodistill.core.losses.criterion import Criterion
+from p2pcodistill.core.losses.outputs import OutputKind
+from p2pcodistill.core.models.changed_tensors import TensorWatch
+from p2pcodistill.core.models.forward import Forward, forward_stateless
+from p2pcodistill.core.models.part import ModelPart, Published
+from p2pcodistill.core.models.sharding import has_shards
+from p2pcodistill.core.models.stopwatch import Stopwatch
+from p2pcodistill.core.models.subclasses import call_plainly
+from p2pcodistill.core.strategies.base import Context, Strategy, Teaching
+from p2pcodistill.core.strategies.optimizers import GivenOptimizers, Optimizers
+from p2pcodistill.core.teachers.bank import TeacherBank
+from p2pcodistill.core.teachers.gate import Gate
+from p2pcodistill.core.teachers.generation import Write
+from p2pcodistill.core.teachers.staleness import Limits
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.validation.judge import Judge, Validate, check_validate
+from p2pcodistill.errors import ConfigError
+
+
+@dataclass(frozen=True, kw_only=True)
+class Options:
+    """The keywords of a codistiller. `p2pcodistill.join` describes those that it takes, too."""
+
+    exchange: Exchange | None
+    """The connection to the node; None for a student on its own."""
+    teachers: Sequence[Mapping[str, float]]
+    """A table for each exchange interval, used in turn, that maps each neighbour that teaches then to its positive
+    weight. There is a single table if the graph never changes, and none without teachers."""
+    num_students: int = 1
+    """The neighbours that learn from this student. If there are none, it publishes nothing."""
+    clock: Callable[[], float] = time.monotonic
+    """Monotonic seconds, for the age of teachers and the time of steps."""
+    sleep: Callable[[float], None] | None = time.sleep
+    """None if nothing may wait, as in virtual time: the caller has to `poll` while the student `is_held`."""
+    process_group: dist.ProcessGroup | None = None
+    """A gloo group of all ranks. By default, one is created if there is more than one rank."""
+    snapshots_on_device: bool = False
+    """Whether what is published stays on the model's device, as with `frames.device`."""
+    run: str = ""
+    """The name of the run that the teachers' versions belong to."""
+    shared: Predictions | None = None
+    """The predictions on shared examples, if these travel in place of weights."""
+    collaboration: Collaboration | None = None
+    """How the site works with the others; by default, it learns from `teachers`."""
+    progress: Progress | None = None
+    """Knows the length of the site's own training; by default, none is known."""
+    forward: Forward | None = None
+    criterion: Criterion | None = None
+    validate: Validate | None = None
+    outputs: OutputKind | None = None
+    class_axis: int = -1
+    published: Published = "all"
+    teacher_models: Mapping[str, nn.Module | ModelPart] = field(default_factory=dict)
+    make_teacher: Callable[[], nn.Module] | None = None
+    write: Write | None = None
+    strategies: Sequence[Strategy] = ()
+    optimizer: GivenOptimizers | None = None
+
+
+class Parts:
+    """What a codistiller works with. All ranks make them at the same time. Raises ConfigError."""
+
+    def __init__(
+        self,
+        model: nn.Module | ModelPart,
+        config: CodistillationConfig,
+        given: Options,
+        report: Callable[[Event], None],
+        hears_stop: Callable[[], bool],
+    ) -> None:
+        check_validate(given.validate)
+        self._config, self._given, self._report = config, given, report
+        self.progress = given.progress or Progress()
+        self.optimizers = Optimizers.of(given.optimizer)
+        self.peak_rates = PeakRates(self.optimizers)
+        group = given.process_group
+        if group is None and (given.exchange is not None or self.progress.budget_tokens):
+            group = new_gloo_group()
+        ranks = Ranks(group)
+        self.collaboration = given.collaboration or self._with_teachers(config, given)
+        self.strategies = with_added(self.collaboration.strategies(config, given.shared), given.strategies)
+        self.teaching = next((each for each in self.strategies if isinstance(each, Teaching)), Teaching())
+        stand_in = next((each.stand_in for each in self.strategies if each.stand_in is not None), None)
+        self.exchanges_weights = stand_in is None
+        """False if predictions travel in their place."""
+
+        part = ModelPart.of(model, given.published, config.local) if stand_in is None else stand_in.part
+        if stand_in is None and given.make_teacher is not None:
+            part = replace(part, make_copy=given.make_teacher)
+        # Ranks may join before DDP has given them all the same weights.
+        part = part.with_digest_of(ranks.broadcast_object)
+        student = part.module if stand_in is None else stand_in.student
+        if given.exchange is not None and has_shards(student):
+            _check_for_shards(config, has_predictions=stand_in is not None)
+        warn = Warner(report, is_muted=ranks.rank > 0)
+        travelling = part if given.exchange is not None and stand_in is None else None
+        self.checks = Checks()
+        if travelling is not None:
+            takes_weights = self.collaboration.writes_weights or any(
+                each.tries_weights for each in self.strategies
+            )
+            self.checks.add(
+                *checks_of_weights(part, ranks, self.optimizers, warn, takes_weights=takes_weights)
+            )
+        self.tensors = TensorWatch(travelling)
+        self.stop_vote = StopVote(ranks, hears_stop, config.agreement_interval_steps, given.clock)
+        self.collaboration.stop_vote = self.stop_vote
+        no_teachers = TeacherBank(part, (), forward_stateless)
+        self.stopwatch = Stopwatch(given.clock, no_teachers.device)
+
+        context = self._context(student, no_teachers, ranks, warn)
+        if given.exchange is not None:
+            _check_teacher_models(
+                given.teacher_models, context.teachers.teachers, has_predictions=stand_in is not None
+            )
+        self.batches = Batches(
+            context,
+            self.strategies,
+            self.teaching,
+            self.collaboration,
+            self.checks,
+            self.progress,
+            self.stopwatch,
+            has_own_strategies=bool(given.strategies),
+            has_forward=given.forward is not None,
+        )
+        self.batches.set_outputs(given.outputs, class_axis=given.class_axis, criterion=given.criterion)
+        for strategy in self.strategies:
+            strategy.setup(context)
+        self.start = StartWatch(context, self.collaboration, travelling)
+        self.context = replace(context, fit=self.teaching.fit)
+
+    def _with_teachers(self, config: CodistillationConfig, given: Options) -> Collaboration:
+        if given.exchange is None:
+            return Collaboration()
+        return WithTeachers(
+            given.exchange,
+            given.teachers,
+            given.teacher_models,
+            published=given.published,
+            has_students=given.num_students > 0,
+            on_host=config.keeps_neighbours_on_host and not given.strategies,
+            snapshots_on_device=given.snapshots_on_device,
+            progress=self.progress,
+            optimizers=self.optimizers,
+        )
+
+    def _context(self, student: nn.Module, no_teachers: TeacherBank, ranks: Ranks, warn: Warner) -> Context:
+        """That of a student on its own, as the collaboration completes it."""
+        config, given, report = self._config, self._given, self._report
+        no_gate = Gate(
+            (), config.gate_margin, no_teachers.device, criterion=given.criterion, loss=config.loss
+        )
+        forward = functools.partial(call_plainly, given.forward) if given.forward else forward_stateless
+        judge_of = functools.partial(
+            Judge,
+            ranks=ranks,
+            forward=forward,
+            validate=given.validate if self.exchanges_weights else None,
+            stopwatch=self.stopwatch,
+            report=report,
+            warn=warn,
+            judges_weights=config.averaging_share == "auto",
+        )
+        alone = Context(
+            model=student,
+            config=config.model_copy(update={"weight": config.fixed_weight}),  # strategies compute with it
+            schedule=[],
+            teachers=no_teachers,
+            gate=no_gate,
+            judge=judge_of(no_teachers, no_gate),
+            limits=Limits(config),
+            ranks=ranks,
+            link=None,
+            clock=given.clock,
+            report=report,
+            warn=warn,
+            forward=forward,
+            write=given.write,
+            exchange=given.exchange,
+        )
+        context = self.collaboration.setup(alone, self.strategies)
+        return replace(context, judge=judge_of(context.teachers, context.gate))
+
+
+def _check_for_shards(config: CodistillationConfig, *, has_predictions: bool) -> None:
+    """Raise ConfigError for what only works if every rank has the whole model."""
+    if has_predictions:
+        raise ConfigError(
+            "shared= needs the whole model on every rank: use DistributedDataParallel, or exchange weights"
+        )
+    if config.published_average_decay > 0:
+        raise ConfigError(
+            "codistillation.published_average_decay needs the whole model on every rank: remove the key"
+        )
+
+
+def _check_teacher_models(
+    models: Collection[str], teachers: Collection[str], *, has_predictions: bool
+) -> None:
+    """Raise ConfigError if there are models for others than the `teachers`, or for neighbours that only send predictions."""
+    if models and has_predictions:
+        raise ConfigError(
+            "teacher_models= is for checkpoints, but with shared examples, neighbours only send predictions: leave it out, "
+            "as models may differ anyway"
+        )
+    for name in models:
+        if name not in teachers:
+            listed = ", ".join(teachers) or "it has none"
+            raise ConfigError(
+                f"teacher_models= names {name!r}, who does not teach this site ({listed}): correct it"
+            )
