@@ -24,6 +24,8 @@ from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.cards.config import CardsConfig
 from p2pcodistill.cli import commands as cli
 from p2pcodistill.consortium.study.config import StudyConfig
+from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
+from p2pcodistill.core.config.site import JobConfig, PeerConfig
 from p2pcodistill.core.config.strict import StrictModel
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.privacy.config import PrivacyConfig
@@ -43,21 +45,21 @@ COMMANDS = "docs/reference/commands.md"
 TABLES: dict[str, dict[str, type[StrictModel]]] = {
     CONFIGURATION: {
         "The site": config.NodeConfig,
-        "`[[peers]]`": config.PeerConfig,
+        "`[[peers]]`": PeerConfig,
         "`[consortium]`": config.ConsortiumConfig,
         "`[study]`": StudyConfig,
         "`[group]`": config.GroupConfig,
-        "`[job]`": config.JobConfig,
+        "`[job]`": JobConfig,
         "`[task]`": task_configs.DataSource,
         "`[task.format]`": TableFormat,
         "`[task.shared]`": task_configs.SharedExamplesConfig,
         "`[training]`": config.TrainingConfig,
-        "`[codistillation]`": config.CodistillationConfig,
+        "`[codistillation]`": CodistillationConfig,
         "`[global_model]`": GlobalModelConfig,
         "`[sums]`": SumsConfig,
         "`[cards]`": CardsConfig,
         "`[privacy]`": PrivacyConfig,
-        "`[frames]`": config.FramesConfig,
+        "`[frames]`": FramesConfig,
     },
     "docs/reference/scenarios.md": {
         "Top level": scenario.ScenarioConfig,

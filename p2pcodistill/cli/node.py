@@ -179,9 +179,6 @@ def add_node(commands: Commands) -> None:
         type=Path,
         help="start nothing: write to this file the key with which a job that you launch attaches to the node (job.listen)",
     )
-    # Abbreviations that --script and --device would make ambiguous.
-    node.add_argument("--s", dest="set", action="append", help=argparse.SUPPRESS)
-    node.add_argument("--de", dest="describe", action="store_true", help=argparse.SUPPRESS)
     node.add_argument("--die-with-parent", metavar="PID", type=int, help=argparse.SUPPRESS)
     node.set_defaults(call=_node, arguments=None, if_unknown=" (put a script's own arguments after --)")
 

@@ -17,23 +17,11 @@ from p2pcodistill.assembly.config.length import choose_passes
 from p2pcodistill.assembly.config.privacy import fit_to_privacy
 from p2pcodistill.assembly.config.sums import check_sums, has_head
 from p2pcodistill.assembly.config.tasks import LanguageModelConfig, TaskConfig, take_suggestions
-from p2pcodistill.assembly.config.training import TrainingConfig as TrainingConfig
+from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.cards.config import FIGURES, CardsConfig
 from p2pcodistill.consortium.config import ConsortiumConfig
 from p2pcodistill.consortium.study.config import PartOfStudy, StudyConfig
-from p2pcodistill.core.config.codistillation import CodistillationConfig as CodistillationConfig
-from p2pcodistill.core.config.codistillation import FramesConfig as FramesConfig
-from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE as GROUP_SPEC_VARIABLE
-from p2pcodistill.core.config.site import JOB_KEY_VARIABLE as JOB_KEY_VARIABLE
-from p2pcodistill.core.config.site import NODE_VARIABLE as NODE_VARIABLE
-from p2pcodistill.core.config.site import RUN_FOLDER_VARIABLE as RUN_FOLDER_VARIABLE
-from p2pcodistill.core.config.site import CoreConfig, CoreSpec, LaunchSpec
-from p2pcodistill.core.config.site import GroupConfig as GroupConfig
-from p2pcodistill.core.config.site import JobConfig as JobConfig
-from p2pcodistill.core.config.site import PeerConfig as PeerConfig
-from p2pcodistill.core.config.site import identity_file_of as identity_file_of
-from p2pcodistill.core.config.site import parse_peer as parse_peer
-from p2pcodistill.core.config.site import run_folder_of as run_folder_of
+from p2pcodistill.core.config.site import CoreConfig, CoreSpec, GroupConfig, LaunchSpec
 from p2pcodistill.core.config.strict import (
     NonNegativeInt,
     PositiveInt,
