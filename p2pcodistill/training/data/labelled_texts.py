@@ -17,7 +17,7 @@ from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.docstrings import read_docstrings
 from p2pcodistill.training.data.labels import ClassFinder
 from p2pcodistill.training.data.left_out import LeftOutRows
-from p2pcodistill.training.data.overlap import copied_texts, rows_without, shared
+from p2pcodistill.training.data.overlap import copied_texts, keep_apart, shared
 from p2pcodistill.training.data.tables import open_table, table_files
 from p2pcodistill.training.data.validation import group_key, key_of
 
@@ -51,15 +51,19 @@ class RowKeys:
     texts: array[int] = field(default_factory=lambda: array("Q"))
     groups: array[int] = field(default_factory=lambda: array("Q"))
 
-    def rows_without(
+    def apart_from(
         self, held_out: RowKeys, config: TextClassificationConfig, *, is_private: bool = False
-    ) -> NDArray[np.int64]:
-        """The indices of these rows, without those whose text or group is `held_out`. Raises DataError if none is left."""
+    ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+        """`keep_apart` these rows and those that are `held_out`, by their groups and texts. Raises DataError."""
         rows = np.arange(len(self.texts))
         if self.groups:
-            rows = rows_without(shared(self.groups, held_out.groups), config.held_out, by=config.group_column)
-        is_copy_N = copied_texts(np.asarray(self.texts)[rows], held_out.texts)
-        return rows[rows_without(is_copy_N, config.held_out, is_private=is_private)]
+            rows, _ = keep_apart(
+                shared, self.groups, held_out.groups, config.held_out, by=config.group_column
+            )
+        staying, held = keep_apart(
+            copied_texts, np.asarray(self.texts)[rows], held_out.texts, config.held_out, is_private=is_private
+        )
+        return rows[staying], held
 
 
 def read_labelled_texts(

@@ -5,7 +5,7 @@ Rows are known by their `validation.key_of`. Axes of arrays: N training rows, H 
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import numpy as np
@@ -60,29 +60,39 @@ def copied_texts(keys_N: ArrayLike, held_out_keys_H: ArrayLike) -> Mask:
     return is_copy_N
 
 
-def rows_without(
-    is_copy_N: Mask, held_out: Sequence[Path], *, by: str | None = None, is_private: bool = False
-) -> NDArray[np.int64]:
-    """The indices of the rows that stay for training. The user is told of the others, which are in `held_out`, or whose
-    group in the column `by` is. Raises DataError if none stays.
+def keep_apart(
+    find: Callable[[ArrayLike, ArrayLike], Mask],
+    keys_N: ArrayLike,
+    held_out_keys_H: ArrayLike,
+    held_out: Sequence[Path],
+    *,
+    by: str | None = None,
+    is_private: bool = False,
+) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    """The indices of the training rows that stay, and those of the rows in `held_out`. The user is told of the copies that
+    `find` finds, whose keys may be those of the column `by`. Raises DataError if a side has nothing else.
 
-    If the site `is_private`, copies stay: other rows decide what is a copy, so one unit could add or remove many. A group
-    is the unit of such a site, and leaving it out changes no other.
+    Copies leave training. If the site `is_private`, they leave the held-out side, on which nothing that it sends depends:
+    other rows decide what is a copy, so one unit could add or remove many. A group is the unit of such a site, and leaving
+    it out changes no other.
     """
-    source, num_copies = ", ".join(map(str, held_out)), np.count_nonzero(is_copy_N)
+    keys_N, keys_H = np.asarray(keys_N, np.uint64), np.asarray(held_out_keys_H, np.uint64)
+    is_copy_N, rows_H = find(keys_N, keys_H), np.arange(len(keys_H))
+    if not (num_copies := np.count_nonzero(is_copy_N)):
+        return np.arange(len(keys_N)), rows_H
+    source = ", ".join(map(str, held_out))
     what = "are held out there" if by is None else f"have a {by!r} that is held out there"
-    if num_copies and is_private and by is None:
-        warn(
-            f"{escaped(source)}: {num_copies} of the {len(is_copy_N)} rows of task.data {what}. With [privacy] they are "
-            "still trained on, so held-out figures are too good: hold out other rows"
-        )
-        return np.arange(len(is_copy_N))
-    if num_copies and num_copies == len(is_copy_N):
+    if num_copies == len(keys_N):
         raise DataError(
             f"{source}: all rows of task.data {what}: hold out other rows, or remove task.held_out"
         )
-    if num_copies:
-        warn(
-            f"{escaped(source)}: {num_copies} of the {len(is_copy_N)} rows of task.data {what}, and are not trained on"
-        )
-    return np.flatnonzero(~is_copy_N)
+    if is_private and by is None:
+        rows_H = rows_H[~shared(keys_H, keys_N[is_copy_N])]
+        if not len(rows_H):
+            raise DataError(f"{source}: all its rows are also in task.data: remove them there")
+        is_copy_N[:] = False
+    warn(
+        f"{escaped(source)}: {num_copies} of the {len(keys_N)} rows of task.data {what}, and are not trained on"
+        + ("" if by else " (with [privacy]: not evaluated on)")
+    )
+    return np.flatnonzero(~is_copy_N), rows_H

@@ -24,6 +24,7 @@ from torch.nn import functional
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.gossip import provenance
+from p2pcodistill.errors import DataError
 from p2pcodistill.federated.privacy import chance, gradients, training
 from p2pcodistill.federated.privacy.accounting import noise_multiplier_for
 from p2pcodistill.federated.privacy.chance import Units
@@ -33,6 +34,7 @@ from p2pcodistill.federated.privacy.training import PrivateTraining
 from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.simulation.virtual.transport import VirtualTransport
 from p2pcodistill.training.tasks.base import load_task
+from p2pcodistill.training.tasks.offers import Offers
 from p2pcodistill.training.tasks.table import task as table_task
 from p2pcodistill.training.trainer.private import make_private
 
@@ -127,6 +129,24 @@ def test_a_held_out_unit_does_not_decide_whether_others_are_trained_on(
         for held_out in ([], [visits[0] | {"patient": "new"}])
     )
     assert (having_2N - without_2N)[0].norm() < 1e-6
+
+
+@pytest.mark.parametrize("name", NAMES)
+def test_a_row_that_is_trained_on_is_not_evaluated_on(tmp_path: Path, name: str) -> None:
+    visits = [visit(f"p{row}", row, num_words=3) | {"prompt": f"how {row}"} for row in range(8)]
+
+    def sizes(held_out: list[Any]) -> tuple[float | None, int | None]:
+        files = {"data": write_visits(tmp_path / "visits.jsonl", visits[:5])}
+        files["held_out"] = write_visits(tmp_path / "held-out.jsonl", held_out)
+        table = {"name": "north", "task": task_named(name, tmp_path) | files, "global_model": {}}
+        table |= {"training": {"batch_size": 1}, "privacy": {"epsilon": 3.0, "num_units": 10, "unit": "row"}}
+        spec = spec_of(parse_model(NodeConfig, table, source="north.toml"))
+        offers = Offers.of(load_task(spec, rank=0, num_ranks=1, device=torch.device("cpu")))
+        return offers.num_examples, offers.num_held_out
+
+    assert sizes(visits[3:]) == sizes(visits[5:])
+    with pytest.raises(DataError, match=r"all its rows are also in task\.data"):
+        sizes(visits[3:5])
 
 
 def test_many_small_entries_beside_large_ones_count_towards_the_norm() -> None:

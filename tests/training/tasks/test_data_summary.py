@@ -28,9 +28,9 @@ def test_text(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_images(tmp_path: Path) -> None:
-    for name in ("cat/a", "cat/b", "cat/c", "dog/a", "dog/b"):
+    for shade, name in enumerate(("cat/a", "cat/b", "cat/c", "dog/a", "dog/b")):
         (tmp_path / name).parent.mkdir(exist_ok=True)
-        Image.new("L", (8, 8)).save(tmp_path / f"{name}.png")
+        Image.new("L", (8, 8), shade).save(tmp_path / f"{name}.png")
     task = ImagesConfig(name="images", data=(tmp_path,))
     (summary,) = summarise_data(task, batch_size=4, num_ranks=1)
     assert summary == Naming("4 images", "cat: 3, dog: 1", 1, "evaluate", "2 classes")

@@ -12,11 +12,7 @@ from p2pcodistill.assembly.config.tasks.fine_tuning import SequenceTaskConfig
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.examples import half_of, split_examples, spread_evenly
 from p2pcodistill.training.data.kept_split import NEW_SPLIT, KeptSplit
-from p2pcodistill.training.data.overlap import (
-    copied_texts,
-    rows_without,
-    shared,
-)
+from p2pcodistill.training.data.overlap import copied_texts, keep_apart, shared
 from p2pcodistill.training.data.validation import split_validation
 
 
@@ -41,9 +37,11 @@ def split_site(
     held_out = list(read(config.held_out)) if config.held_out else []
     keys = np.array([each.key for each in train], np.uint64)
     if held_out:
-        is_copy_N = (shared if config.group_column else copied_texts)(keys, [each.key for each in held_out])
-        rows = rows_without(is_copy_N, config.held_out, by=config.group_column, is_private=split.is_private)
-        train = [train[index] for index in rows]
+        find, held_keys = shared if config.group_column else copied_texts, [each.key for each in held_out]
+        rows, held = keep_apart(
+            find, keys, held_keys, config.held_out, by=config.group_column, is_private=split.is_private
+        )
+        train, held_out = [train[index] for index in rows], [held_out[index] for index in held]
     try:
         if not held_out:
             apart = split.held_out(keys, split_validation(keys, max_rows=config.max_held_out_examples)[1])
@@ -63,5 +61,5 @@ def split_site(
     train = [train[index] for index in own.train]
     chosen = spread_evenly(config.max_held_out_examples or len(held_out), len(held_out))
     held_out = [held_out[index] for index in chosen.tolist()]
-    held = [each.key for each in held_out]
-    return train, [held_out[index] for index in half_of(len(held_out), config.held_out_half, held)]
+    held_keys = [each.key for each in held_out]
+    return train, [held_out[index] for index in half_of(len(held_out), config.held_out_half, held_keys)]

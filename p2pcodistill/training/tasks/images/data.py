@@ -31,7 +31,7 @@ from p2pcodistill.training.data.examples import (
 from p2pcodistill.training.data.folders import portable_name
 from p2pcodistill.training.data.hub import HubSource, load_hub_dataset
 from p2pcodistill.training.data.kept_split import NEW_SPLIT, KeptSplit
-from p2pcodistill.training.data.overlap import rows_without
+from p2pcodistill.training.data.overlap import copied_texts, keep_apart
 from p2pcodistill.training.data.overlap import shared as shared_keys
 from p2pcodistill.training.data.tables import is_table
 from p2pcodistill.training.data.validation import key_of, split_validation
@@ -57,6 +57,8 @@ _PICTURES_AT_ONCE = 8
 """Decoded per task of a thread: handing out small pictures one by one would take longer than decoding them."""
 _NUM_CHECKED_IMAGES = 16
 _MAX_SHOWN_CLASSES = 10
+_COMPARED_BYTES = 0, 4096, MAX_PICTURE_FILE_BYTES
+"""Pictures are compared by their sizes, then by a part, and only then as a whole, so that few have to be read."""
 _HELD_OUT_SHARE = 4
 """One image in this many is held out, unless held-out files are given."""
 _Example: TypeAlias = tuple[PictureSource, int, int]
@@ -204,28 +206,32 @@ def _choose_images(
             f"{where}: all images belong to one class: add others, or list the classes of all sites in task.classes"
         )
     given = _examples(held_out_sources, class_names) if held_out_sources else []
-    if held_keys := _identities(given):
-        is_copy_N = shared_keys(_keys_of(examples), held_keys)
-        rows = rows_without(is_copy_N, task.held_out, by=task.group_column, is_private=kept.is_private)
+    if task.group_column and (groups := _identities(given)):
+        rows, _ = keep_apart(shared_keys, _keys_of(examples), groups, task.held_out, by=task.group_column)
         examples = [examples[index] for index in rows]
     split = _split(task, examples, None if held_out_sources else kept)
     train, held_out, shared = (
         [examples[index] for index in part] for part in (split.train, split.held_out, split.shared)
     )
+    held_out = given or held_out
+    keys = _content_keys(train, held_out)
+    if given or not shared_keys(*keys).all():  # else the same few pictures recur, as coarse rows do
+        rows, held = keep_apart(copied_texts, *keys, task.held_out or task.data, is_private=kept.is_private)
+        train, held_out = [train[index] for index in rows], [held_out[index] for index in held]
     if task.shared is not None and task.shared.data:
         known = [open_source(entry, task) for entry in distinct_entries(task.shared.data)]
         pictures = [(source, index, 0) for source in known for index in range(len(source.labels))]
         shared = pictures[: task.shared.max_examples]
     if held_out_sources:
         chosen = split_examples(
-            len(given),
+            len(held_out),
             shards=(),
             num_shards=1,
             max_shard_examples=task.max_held_out_examples,
             max_held_out_examples=None,
             keeps_held_out=False,
         )
-        held_out = [given[index] for index in chosen.train]
+        held_out = [held_out[index] for index in chosen.train]
     groups = _identities(held_out) if task.group_column else []
     half = half_of(len(held_out), task.held_out_half, groups if len(groups) == len(held_out) else None)
     return train, [held_out[index] for index in half], shared
@@ -275,6 +281,22 @@ def _keys_of(examples: Sequence[_Example]) -> list[int]:
         else source.identities[index]
         for source, index, _ in examples
     ]
+
+
+def _content_keys(*sides: Sequence[_Example]) -> list[NDArray[np.uint64]]:
+    """For the pictures of two `sides`: `key_of` the content of those that may be on both, and a number of its own for each
+    other. Raises DataError."""
+    numbers = np.split(np.arange(sum(map(len, sides)), dtype=np.uint64), [len(sides[0])])
+    keys, is_alike = [each.copy() for each in numbers], [np.ones(len(side), bool) for side in sides]
+    for num_bytes in _COMPARED_BYTES:
+        for side, keys_N, is_alike_N in zip(sides, keys, is_alike, strict=True):
+            for row in np.flatnonzero(is_alike_N).tolist():
+                source, index, _ = side[row]
+                if source.sample is not None:
+                    keys_N[row] = key_of(source.sample(index, num_bytes))
+        is_alike = [shared_keys(*keys), shared_keys(*keys[::-1])]
+        keys = [*map(np.where, is_alike, keys, numbers)]
+    return keys
 
 
 def _identities(examples: Sequence[_Example]) -> list[int]:

@@ -70,6 +70,8 @@ class PictureSource:
     """All classes of each picture, if the source can have several; `labels` then has the first."""
     identities: Sequence[int] | None = None
     """Of a table: `data.validation.key_of` each picture's group, or else of its file."""
+    sample: Callable[[int, int], bytes] | None = None
+    """Given an index and a number of bytes: what is the same for copies of that picture, from a look at about so many."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -241,6 +243,7 @@ def table_source(path: Path, task: ImagesConfig) -> PictureSource:
         keys=files,
         is_grey=False,
         open_picture=lambda index: open_file(files[index]),
+        sample=lambda index, num_bytes: _sample_of(files[index], num_bytes),
         label_sets=label_sets,
         identities=identities,
     )
@@ -261,6 +264,7 @@ def _source_of_arrays(place: str, images: Bytes, labels_N: Bytes) -> PictureSour
         keys=range(len(labels_N)),
         is_grey=images.ndim == 3,
         open_picture=lambda index: Image.fromarray(images[index]),
+        sample=lambda index, _: images[index].tobytes(),
     )
 
 
@@ -300,6 +304,7 @@ def folder_source(folder: Path) -> PictureSource:
         keys,
         is_grey=False,
         open_picture=lambda index: open_file(paths[index]),
+        sample=lambda index, num_bytes: _sample_of(paths[index], num_bytes),
     )
 
 
@@ -320,6 +325,20 @@ def is_picture(file: Path) -> bool:
 def open_file(path: str | Path) -> Image.Image:
     """Open a picture file, without decoding it yet."""
     return Image.open(path, formats=_FORMATS)
+
+
+def _sample_of(file: str, num_bytes: int) -> bytes:
+    """The size of a file, and up to `num_bytes` from its middle. Raises DataError."""
+    path = Path(file)
+    try:
+        size = path.stat().st_size
+        if not num_bytes:
+            return b"%d" % size
+        with path.open("rb") as content:
+            content.seek(max(0, size - num_bytes) // 2)
+            return b"%d " % size + content.read(min(size, num_bytes))
+    except OSError as error:
+        raise unreadable(error, path) from None
 
 
 def _why_left_out(file: Path) -> str:

@@ -183,10 +183,10 @@ def load_site_text(task: LanguageModelConfig) -> SiteText:
     held_out = load_held_out(task) if task.held_out else _separated(split.held_out_documents, task)
     train = _separated(train, task)
     if task.held_out:
-        from p2pcodistill.training.data.overlap import copied_texts, rows_without  # late: it needs NumPy
+        from p2pcodistill.training.data.overlap import copied_texts, keep_apart  # late: it needs NumPy
 
-        is_copy_N = copied_texts([*map(key_of, train)], [*map(key_of, held_out)])
-        train = tuple(train[index] for index in rows_without(is_copy_N, task.held_out))
+        rows, _ = keep_apart(copied_texts, [*map(key_of, train)], [*map(key_of, held_out)], task.held_out)
+        train = tuple(train[index] for index in rows)
     return SiteText(train, held_out)
 
 

@@ -17,12 +17,7 @@ from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.examples import half_of, split_examples, spread_evenly
 from p2pcodistill.training.data.kept_split import NEW_SPLIT, KeptSplit
-from p2pcodistill.training.data.overlap import (
-    MIN_DISTINCT_SHARE,
-    copies_beyond_chance,
-    rows_without,
-    shared,
-)
+from p2pcodistill.training.data.overlap import MIN_DISTINCT_SHARE, copies_beyond_chance, keep_apart, shared
 from p2pcodistill.training.data.validation import VALIDATION_SHARE, split_validation
 from p2pcodistill.training.tasks.table.encoding import Encoder, Floats, LabelledRows
 from p2pcodistill.training.tasks.table.features import Features
@@ -92,16 +87,17 @@ def load_site_rows(
     is_trained_N = np.ones(len(rows), bool)
     if plain_keys_N is not None:
         given, given_keys_N = _read(config.held_out, config, features, encoder)
-        chosen = spread_evenly(config.max_held_out_examples, len(given)).numpy()
-        held_out, held_out_keys_N = given.take(chosen), given_keys_N[chosen]
-        is_copy_N = shared(plain_keys_N, given_keys_N)
-        if is_copy_N.any() and not (config.group_column or _are_unique(rows, plain_keys_N, tells_apart)):
-            is_copy_N = copies_beyond_chance(
-                _with_labels(plain_keys_N, rows), _with_labels(given_keys_N, given)
-            )
-        staying = rows_without(
-            is_copy_N, config.held_out, by=config.group_column, is_private=split.is_private
+        find, compared = shared, (plain_keys_N, given_keys_N)
+        if find(*compared).any() and not (
+            config.group_column or _are_unique(rows, plain_keys_N, tells_apart)
+        ):
+            find = copies_beyond_chance
+            compared = _with_labels(plain_keys_N, rows), _with_labels(given_keys_N, given)
+        staying, held = keep_apart(
+            find, *compared, config.held_out, by=config.group_column, is_private=split.is_private
         )
+        chosen = held[spread_evenly(config.max_held_out_examples, len(held)).numpy()]
+        held_out, held_out_keys_N = given.take(chosen), given_keys_N[chosen]
         is_trained_N[:] = False
         is_trained_N[staying] = True
     else:

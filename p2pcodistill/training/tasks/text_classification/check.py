@@ -14,7 +14,7 @@ def check_data(config: TextClassificationConfig, *, batch_size: int, num_ranks: 
             for _ in labelled_rows(paths, config, own_keys):
                 pass
     if held_out_keys.texts:
-        keys.rows_without(held_out_keys, config)
+        keys.apart_from(held_out_keys, config)
     if config.shared is not None and not any(map(is_hub_source, config.shared.data)):
         read_texts(config.shared.data, config)
         if config.shared.data and config.shared.num_labelled:

@@ -88,7 +88,11 @@ def split_texts(
     hashes = np.asarray(keys.texts) if keys.texts else _hashes_of(known.texts)
     if config.held_out:
         held_out = read_labelled_texts(config.held_out, config, keys=held_out_keys)
-        rows = keys.rows_without(held_out_keys, config, is_private=kept.is_private) if keys.texts else rows
+        if len(held_out_keys.groups) == len(held_out.texts):
+            held_out = replace(held_out, groups=held_out_keys.groups)
+        if keys.texts:
+            rows, held = keys.apart_from(held_out_keys, config, is_private=kept.is_private)
+            held_out = held_out.take(held)
     try:
         split = _split(known, hashes, rows, config, kept)
     except DataError as error:
@@ -96,8 +100,6 @@ def split_texts(
     shared = _shared_texts(config, known.take(split.shared))
     if not config.held_out:
         return known.take(split.train), known.take(split.held_out), shared
-    if len(held_out_keys.groups) == len(held_out.texts):
-        held_out = replace(held_out, groups=held_out_keys.groups)
     chosen = held_out.take(_held_out_rows(held_out.first_labels, config.max_held_out_examples))
     return known.take(split.train), chosen, shared
 
