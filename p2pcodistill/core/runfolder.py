@@ -48,8 +48,9 @@ from p2pcodistill.core.files.atomic import sync, write_durably
 from p2pcodistill.core.files.foreign import require_room
 from p2pcodistill.core.files.private import FOLDER_MODE, make_folder, private
 from p2pcodistill.core.run_state import is_new
-from p2pcodistill.core.telemetry.log import EventTail
+from p2pcodistill.core.telemetry.log import read_events
 from p2pcodistill.errors import DataError, DeviceError, FolderInUseError, MachineError, RunFolderError
+from p2pcodistill.migrations.run_folder import upgraded_description
 
 START_FILE = "initial-weights.frame"
 ASIDE_FOLDER = "set-aside"
@@ -90,8 +91,6 @@ _WRITTEN = (
 """What a run replaces, moves or deletes in its folder."""
 _FIRST_EVENT = re.compile(rb'{"event":"[\w-]+","time_unix_s":')
 _OF_A_LONGER_RUN = ("members", "stage", "task.data", "task.held_out", "training.num_steps")
-_FORMER_DEFAULTS = {"task.max_tokens": 256}
-"""Of keys that are now left open by default. A run that has begun with such a value keeps it without the key."""
 _GLANCE_S = 0.05
 FULL_DISK = "the disk with the run folder is full, or the quota on it"
 _NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
@@ -169,7 +168,7 @@ def is_bound(path: Path) -> bool:
     if not events.exists() or any(any(path.glob(pattern)) for pattern in _OF_A_BEGUN_RUN):
         return True
     try:
-        return not is_new(EventTail(events).read())
+        return not is_new(read_events(events))
     except (OSError, EOFError, zlib.error):
         return True
 
@@ -356,12 +355,7 @@ def require_same_run(
         ) from None
     if not {"run", "name"} & theirs.keys() and {"run", "name"} <= ours.keys():
         require_room(path, [CONFIG_FILE])
-    before = theirs | {key: value for key, value in flatten(defaults).items() if key not in theirs}
-    before |= {
-        key: None
-        for key, value in _FORMER_DEFAULTS.items()
-        if before.get(key) == value and ours.get(key) is None
-    }
+    before = upgraded_description(flatten(defaults) | theirs, ours)
     for key in [*theirs, *ours]:
         if before.get(key) != ours.get(key) and not {
             key,

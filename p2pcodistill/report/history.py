@@ -20,7 +20,7 @@ from typing import NamedTuple, TypeAlias, TypeVar
 
 from p2pcodistill.assembly.simulation_events import FaultInjected
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.core.telemetry.log import EventTail
+from p2pcodistill.core.telemetry.log import read_events
 from p2pcodistill.core.telemetry.node_events import (
     FrameFetched,
     FramePublished,
@@ -55,7 +55,6 @@ from p2pcodistill.core.telemetry.training_events import (
 )
 from p2pcodistill.core.words import printable
 from p2pcodistill.federated.own_model.events import ComparisonSpoilt, HeldOutCounted, StartFingerprinted
-from p2pcodistill.report.earlier_logs import migrated
 from p2pcodistill.report.peers import PeerHistory, note_peers
 
 Curve: TypeAlias = list[tuple[int, float]]
@@ -164,7 +163,7 @@ class SiteHistory:
 
         Torn lines and events of other versions are skipped.
         """
-        history = cls._of(EventTail(path).read(), counts_pauses=False)
+        history = cls._of(read_events(path), counts_pauses=False)
         history.state.locate_in(path.parent)
         return history
 
@@ -183,7 +182,7 @@ class SiteHistory:
         awaited_s: float | None = None  # when the wait for the teachers' last weights began
         start: StartFingerprinted | None = None  # of this launch, like `counted`
         counted: dict[bool, HeldOutCounted] = {}
-        for record in _without_refused_launches(migrated(records)):
+        for record in _without_refused_launches(records):
             event = state.update(record)
             if event is None:
                 continue

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from p2pcodistill.assembly.events import from_record
 from p2pcodistill.core.files.foreign import require_room
-from p2pcodistill.core.telemetry.log import EventTail
+from p2pcodistill.core.telemetry.log import read_events
 from p2pcodistill.core.telemetry.node_events import (
     FramePublished,
     KeptWeightsServed,
@@ -101,7 +101,7 @@ class Outgoing:
     @classmethod
     def read(cls, path: Path, examples: str = "rows") -> Outgoing:
         """From the log of events at `path`."""
-        return cls([*items_of(EventTail(path).read())], examples)
+        return cls([*items_of(read_events(path))], examples)
 
     @property
     def has_sums(self) -> bool:

@@ -18,7 +18,7 @@ from typing import Any
 
 from p2pcodistill.core.files.atomic import sync, write_durably
 from p2pcodistill.core.runfolder import PREDICTIONS_FILE
-from p2pcodistill.core.telemetry.log import EventTail
+from p2pcodistill.core.telemetry.log import read_events
 from p2pcodistill.core.telemetry.training_events import TrainingEnded, TrainingStarted
 from p2pcodistill.errors import GroupError, RunFolderError
 from p2pcodistill.simulation.files import (
@@ -130,7 +130,7 @@ def _check_entry(entry: Any) -> None:
 
 def _has_finished(place: NodeFiles) -> bool:
     finished = False
-    for record in EventTail(place.events).read():
+    for record in read_events(place.events):
         if record.get("event") == TrainingStarted.name:
             finished = False
         elif record.get("event") == TrainingEnded.name:

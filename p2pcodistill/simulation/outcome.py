@@ -11,7 +11,7 @@ from rich.console import RenderableType
 
 from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.core.runfolder import KEPT_MODEL_FILE
-from p2pcodistill.core.telemetry.log import EventTail
+from p2pcodistill.core.telemetry.log import read_events
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import GroupError, RunFolderError
@@ -406,7 +406,7 @@ def evaluated(scenario: ScenarioConfig, results: Sequence[ArmResult], folder: Pa
 
 def _read_records(job: Job, place: NodeFiles, folder: Path) -> list[Record]:
     """The site's own events, then those that the simulator logged about it and its links."""
-    simulator = list(EventTail(simulator_events(job, folder)).read())
+    simulator = list(read_events(simulator_events(job, folder)))
     told = [record for record in simulator if record.get("site") == place.site]
     of_links = [record for record in simulator if place.site in record.get("sites", ())]
-    return [*put_right(EventTail(place.events).read(), told), *told, *of_links]
+    return [*put_right(read_events(place.events), told), *told, *of_links]

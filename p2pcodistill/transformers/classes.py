@@ -7,7 +7,7 @@ from typing import Any
 
 from p2pcodistill.assembly.joining import read_group_spec
 from p2pcodistill.core.runfolder import RunPaths
-from p2pcodistill.core.telemetry.log import EventTail
+from p2pcodistill.core.telemetry.log import read_events
 from p2pcodistill.core.telemetry.node_events import FramePublished
 
 _MARK_FILE = "classes-from-label2id"
@@ -44,8 +44,7 @@ def _has_begun_without() -> bool:
     if (spec := read_group_spec()) is None or (mark := spec.model_path.with_name(_MARK_FILE)).exists():
         return False
     if any(
-        record.get("event") == FramePublished.name
-        for record in EventTail(RunPaths(mark.parent).events).read()
+        record.get("event") == FramePublished.name for record in read_events(RunPaths(mark.parent).events)
     ):
         return True
     mark.touch()

@@ -18,7 +18,7 @@ import sys
 class OnlyTheCore:
     def find_spec(self, name, path=None, target=None):
         package, _, rest = name.partition(".")
-        if package == "p2pcodistill" and rest.partition(".")[0] not in ("", "core", "errors"):
+        if package == "p2pcodistill" and rest.partition(".")[0] not in ("", "core", "errors", "migrations"):
             raise ImportError(f"{name} is no part of the core")
 
 

@@ -56,7 +56,7 @@ from p2pcodistill.report.terminal.screen import screen
 from p2pcodistill.report.terminal.status import Disk, SiteStatus
 
 RING = ["lagos", "tokyo"]
-NODE = NodeStarted("berlin", "run", "", 1, RING, 1, RING, RING, distant_members=["lima"])
+NODE = NodeStarted("berlin", "run", "", 1, RING, 1, RING, RING)
 STARTED = TrainingStarted(0, 1000, 9, 1, "cpu", "float32", is_counted=True)
 LAUNCH = [NODE, GroupStarted(0, 1, 1), GroupJoined(), STARTED, FramePublished(1, 1, "keyframe", 9000, 9000)]
 MET = [PeerConnected(name) for name in RING]

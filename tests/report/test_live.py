@@ -319,7 +319,7 @@ def test_teachers_that_are_kept_from_teaching_are_on_the_screen_while_it_lasts(g
 @pytest.mark.parametrize("is_waiting", [False, True])
 def test_a_teacher_that_only_rests_is_no_trouble(groups, is_waiting):
     groups["codistilled"]["berlin"].update(
-        to_record(TeachersWeighed(1200, {"tokyo": 0.0}, "validation", False, is_waiting))
+        to_record(TeachersWeighed(1200, {"tokyo": 0.0}, "validation", is_waiting))
     )
     lines = plain(screen("title", groups, 100, 30))
     assert not any(line.startswith("!") for line in lines)

@@ -46,7 +46,7 @@ def test_what_was_taken_of_the_weights_and_that_no_validation_chose_it() -> None
     state = taught_with(0.0)
     assert cautions_of(state) == []
     state.learning.update(WeightsAdopted(30, "tokyo", 1, 25, None, None))
-    state.learning.update(WeightsAveraged(55, "tokyo", 1, 50, None, None, 0.5, True, "gate"))
+    state.learning.update(WeightsAveraged(55, "tokyo", 1, 50, None, None, 0.5, "gate"))
     (row,), (caution,) = rows_of(state), cautions_of(state)
     assert (row["copied at"], row["means"]) == ("step 30", "1 of 1")
     assert "validate=" in caution and not is_as_if_alone(state)
@@ -54,7 +54,7 @@ def test_what_was_taken_of_the_weights_and_that_no_validation_chose_it() -> None
 
 def test_means_that_the_validation_has_refused_are_counted_and_no_cause_for_alarm() -> None:
     state = taught_with(0.0)
-    state.learning.update(WeightsAveraged(25, "tokyo", 1, 25, 1.0, 1.1, 0.3, True, "validation"))  # of 0.6.0
+    state.learning.update(WeightsAveraged(25, "tokyo", 1, 25, 1.0, 1.1, 0.3, "validation"))
     for step in (50, 75):
         state.learning.update(WeightsKept(step, "tokyo", 1, step, "it did harm"))
     assert rows_of(state)[0]["means"] == "1 of 3" and cautions_of(state) == never_averaged(state) == []

@@ -20,7 +20,7 @@ from p2pcodistill.assembly.mirror.originals import MAX_COPIED_FILE_BYTES, mirror
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.runfolder import RunPaths
-from p2pcodistill.core.telemetry.log import EventTail
+from p2pcodistill.core.telemetry.log import read_events
 from p2pcodistill.core.telemetry.node_events import GroupExited, GroupJoined, GroupStarted, NodeStarted
 
 Way: TypeAlias = Literal["folder", "file", "link", "outside"]
@@ -98,7 +98,7 @@ def _launches(events: Path) -> list[tuple[float, float]]:
     """A launch counts from the event before it, as its process exists before the log says so."""
     launches: list[tuple[float, float]] = []
     last_s, has_joined, is_running = 0.0, False, False
-    for record in EventTail(events).read():
+    for record in read_events(events):
         name, now_s = record.get("event"), record.get("time_unix_s", last_s)
         if is_running and name in (GroupExited.name, NodeStarted.name):
             launches[-1], is_running = (launches[-1][0], now_s), False

@@ -154,8 +154,6 @@ def _spec_of(options: argparse.Namespace, task: TaskConfig, model: Path, *, is_e
     keys = task.model_dump(mode="json", exclude_none=True, exclude={"held_out", "shards", "num_shards"})
     site: dict[str, Any] = {"name": "site", "global_model": {}, "group": {"device": options.device}}
     site["task"] = keys | _own_files(task, model) | {"data": [*map(str, data_of(options))]}
-    if site["task"].get("pooling") == "auto":  # earlier releases wrote no pooling, and had no other
-        site["task"]["pooling"] = "model"
     site |= {"sums": {}} if is_exact else {}
     tell_of_local_base(task, model, options.set)
     config = parse_model(NodeConfig, override(site, options.set), source="--set")

@@ -163,9 +163,11 @@ class Start:
         """Take over the start of the run that is resumed."""
         if saved["samples"].keys() == self._samples.keys():
             self._samples = {name: saved["samples"][name].cpu() for name in self._samples}
-            self._adopted = saved.get("adopted")
-            self._joined = saved.get("joined")
-            self.has_moved = saved.get("has_moved", False)
+            self._adopted, self._joined, self.has_moved = (
+                saved["adopted"],
+                saved["joined"],
+                saved["has_moved"],
+            )
 
 
 def is_same_start(own: Tensor, told: Tensor) -> bool:

@@ -8,14 +8,15 @@ item. So whatever grows during training is wrapped in a tuple, and no key depend
     `_RANK_ZERO`          (entries,) on rank 0 alone, with those that only it has
     fragments, ...        of the global model's vectors; see `federated/global_model/training/saving.py`
 
-Before 0.4.0, all entries were at the top. DCP refuses a checkpoint that lacks a key, so the two tuples have the names of
-entries that every such state has.
+DCP refuses a checkpoint that lacks a key, so the two tuples have the names of entries that the states of all releases have.
 """
 
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 from typing import Any
+
+from p2pcodistill.migrations import training_state
 
 _ANY_RANK = "held_out_loss"
 _RANK_ZERO = "noted_held_out_loss"
@@ -44,7 +45,8 @@ def pack(entries: Mapping[str, Any], rank: int, own_strategies: Collection[str])
 
 def unpack(state: Mapping[str, Any]) -> dict[str, Any]:
     """The entries of a state that any version has saved."""
-    if not isinstance(state.get(_ANY_RANK), tuple):
-        return dict(state)
+    state = training_state.laid_out(state)
     (entries,) = state.get(_RANK_ZERO) or state[_ANY_RANK]
-    return {**entries, **state} | {key: entries.get(key) for key in (_ANY_RANK, _RANK_ZERO)}
+    return training_state.upgraded(
+        {**entries, **state} | {key: entries.get(key) for key in (_ANY_RANK, _RANK_ZERO)}
+    )

@@ -464,11 +464,11 @@ class WithTeachers(Collaboration):
         self._bank.note_counters(state.get("counters", ()))
         self._ages.load_state_dict(state.get("ages", {}) if is_same_run else {})
         self._gate.load_state_dict(state.get("gate", {}))
-        self._gate.held_out_loss = state.get("held_out_loss")
-        self.rounds.held_out_loss = state.get("noted_held_out_loss", self._gate.held_out_loss)
+        self._gate.held_out_loss = state["held_out_loss"]
+        self.rounds.held_out_loss = state["noted_held_out_loss"]
         if self._publisher is not None:
             self._publisher.load_state_dict(state.get("average"))
-        if (start := state.get("start")) is not None and (told := state.get("told_start", {})) is not None:
+        if (start := state.get("start")) is not None and (told := state.get("told_start")) is not None:
             self.start.load_state_dict(start | told)
             self.has_start = True
             self._kept_start.settle(is_resumed=True)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import itertools
 import os
 import re
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, Literal, Self, TypeVar
 
@@ -30,6 +31,7 @@ from p2pcodistill.core.config.strict import (
 )
 from p2pcodistill.core.identity import PublicIdentity, check_site_name, tidy_address
 from p2pcodistill.errors import ConfigError, IdentityError
+from p2pcodistill.migrations import site_file
 
 GROUP_SPEC_VARIABLE = "P2PCODISTILL_GROUP"
 RUN_FOLDER_VARIABLE = "P2PCODISTILL_RUN_FOLDER"
@@ -170,8 +172,6 @@ class CoreConfig(StrictModel):
     only_tests: bool = False
     """Train nothing and send no weights: the script only tests the models of the sites with `cross_site`. All others set
     the same key in their `[[peers]]` table of it."""
-    relays_may_read: bool = False
-    """Has no effect: a member with `only_relays` reads neither checkpoints nor cards."""
     proxy: Annotated[str, read_by(check_proxy)] | None = None
     """Dial peers through this proxy: `http://HOST:PORT`, `https://HOST:PORT` or `socks5://HOST:PORT`, with `USER@` before
     the host if it needs a login; or `environment`, for what the variables `https_proxy` and `no_proxy` say; none: dial
@@ -213,6 +213,11 @@ class CoreConfig(StrictModel):
     frames: FramesConfig = FramesConfig()
 
     _departures: Departures = PrivateAttr(Departures())
+
+    @classmethod
+    def upgraded(cls, table: Mapping[str, Any]) -> Mapping[str, Any]:
+        """See `StrictModel`."""
+        return site_file.upgraded(table)
 
     @model_validator(mode="after")
     def _check_job(self) -> Self:

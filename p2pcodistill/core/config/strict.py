@@ -50,6 +50,11 @@ class StrictModel(BaseModel):
     is_typed: ClassVar[bool] = True
     """Whether people write it. A run's own records may name paths of another machine."""
 
+    @classmethod
+    def upgraded(cls, table: Mapping[str, Any]) -> Mapping[str, Any]:
+        """A `table` that was written for any release, with today's keys."""
+        return table
+
 
 Model = TypeVar("Model", bound=StrictModel)
 
@@ -202,7 +207,7 @@ def parse_or_list(
 ) -> Model | list[Mistake]:
     """The `model` that `table` describes, or the mistakes in its single keys. Raises ConfigError for any other one."""
     try:
-        document = json.dumps(table, default=str, ensure_ascii=False).encode()
+        document = json.dumps(model.upgraded(table), default=str, ensure_ascii=False).encode()
     except (RecursionError, ValueError) as error:
         raise _excessive(source, error) from None
     try:

@@ -308,7 +308,7 @@ class Distillation(Teaching):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         if self.fit is not None:
             self.fit.load_state_dict(state)
-            if "loop" in state and self.own_loss is None:
+            if self.own_loss is None:
                 self.loop.load_state_dict(state["loop"])
                 self._balance.load_state_dict(state["balance"])
         else:

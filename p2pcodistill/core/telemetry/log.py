@@ -28,6 +28,7 @@ from p2pcodistill.core.files.atomic import replacing
 from p2pcodistill.core.files.private import private
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.records import Record, to_record
+from p2pcodistill.migrations import events as migrations
 
 MAX_FILE_BYTES = 32 << 20
 RECAP_INTERVAL_BYTES = 1 << 20
@@ -189,6 +190,11 @@ class EventTail:
             self._offset_bytes += len(line)
             if (record := _parse(line)) is not None:
                 yield record
+
+
+def read_events(path: Path) -> Iterator[Record]:
+    """All records of a log that any release has written, in today's form."""
+    return migrations.upgraded(EventTail(path).read())
 
 
 def _open_earlier(path: Path, number: int) -> IO[bytes]:

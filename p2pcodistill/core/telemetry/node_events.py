@@ -27,8 +27,6 @@ class NodeStarted(Event):
     burn_in_steps: int = 0
     only_relays: bool = False
     has_global_model: bool = False
-    distant_members: list[str] = field(default_factory=list)
-    """Only releases before 0.9.0 log this, and nothing reads it."""
     script_digest: str | None = None
     testing_members: list[str] = field(default_factory=list)
     only_tests: bool = False

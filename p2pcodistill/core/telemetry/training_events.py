@@ -236,8 +236,6 @@ class TeachersWeighed(Event):
     step: int
     weights: dict[str, float]
     batches: str
-    is_first_pass: bool = False
-    """Only the ranks of earlier releases set this, and nothing reads it."""
     is_waiting: bool = False
     """Whether the weights are only 0 because all teachers wait."""
     is_needless: bool = False
@@ -324,8 +322,6 @@ class WeightsAveraged(Event):
     loss: float | None
     student_loss: float | None
     share: float | None = None
-    keeps_last_layer: bool = False
-    """Only in logs of 0.6.0."""
     chosen_by: str = ""
     """`rule` for a mean that nobody had to judge, `validation` or `gate`; empty if the site's file fixes the share."""
 

@@ -421,13 +421,10 @@ class TeacherFit:
         self._is_from_validation, self._has_repeated = state["is_from_validation"], state["has_repeated"]
         self._judge.classes.counts_C = torch.tensor(state["class_counts"], dtype=torch.int64, device="cpu")
         self._judge.has_been_served |= self._is_from_validation
-        self.is_waiting = state.get("is_waiting", False)
-        if "need" in state:
-            self.need.load_state_dict(state["need"])
-            self.first_step, self._passed_over = state["first_step"], {*state["passed_over"]}
-        self._last = state.get("last_fit", self._last)
-        if "budget" in state:
-            self._judge.time.load_state_dict(state["budget"])
+        self.is_waiting, self._last = state["is_waiting"], state["last_fit"]
+        self.first_step, self._passed_over = state["first_step"], {*state["passed_over"]}
+        self.need.load_state_dict(state["need"])
+        self._judge.time.load_state_dict(state["budget"])
         self.repeats.load_state_dict(state["repeats"])
         self._schedule.load_state_dict(state)
         self._probe = None

@@ -46,7 +46,6 @@ class FitSchedule:
         return {"due_step": self.due_step, "fit_step": self.fit_step, "measured": [*self._measured.items()]}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from `state`. Up to 0.5.0, it did not say which versions were measured."""
-        self.due_step = state["due_step"]
-        self.fit_step = state.get("fit_step") or max(0, self.due_step - INTERVAL_STEPS)
-        self._measured = dict(state.get("measured", [(name, 0) for name, _ in state["weights"]]))
+        """Continue from `state`."""
+        self.due_step, self.fit_step = state["due_step"], state["fit_step"]
+        self._measured = dict(state["measured"])

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from p2pcodistill.core.runfolder import CONFIG_FILE, STUDY_FILE, RunPaths
-from p2pcodistill.core.telemetry.log import EventTail
+from p2pcodistill.core.telemetry.log import read_events
 from p2pcodistill.core.telemetry.records import EventTypes
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.federated.privacy import events
@@ -32,7 +32,7 @@ def logged_spending(run_folder: Path) -> PrivacySpent | None:
     try:
         told = [
             _EVENTS.from_record(record)
-            for record in EventTail(path).read()
+            for record in read_events(path)
             if record.get("event") == PrivacySpent.name and _EVENTS.is_training_record(record)
         ]
     except (OSError, EOFError, zlib.error) as error:

@@ -15,6 +15,7 @@ from p2pcodistill.assembly.config.tasks import TASKS, DataSource, TaskConfig
 from p2pcodistill.core.config.strict import StrictModel, override, parse_model
 from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.migrations.run_folder import upgraded_model_task
 from p2pcodistill.training.tasks.confinement import refuse_links
 from p2pcodistill.training.tasks.folder import saved_module
 
@@ -46,7 +47,7 @@ def find_model(path: Path, assignments: Sequence[str] = ()) -> tuple[TaskConfig,
     model = _model_in(path)
     if model.is_dir():
         refuse_links(model)
-    task = _task_of(model)
+    task = upgraded_model_task(_task_of(model))
     trained = parse_model(_Described, {"task": task}, source=str(model)).task
     # Earlier releases wrote `unlabelled`, which only training reads.
     paths = [key for key, value in trained if _has_path(value) and key != "unlabelled"]
@@ -69,7 +70,7 @@ def as_trained(config: TaskConfig, model: Path) -> TaskConfig:
     """`config`, with what the training of this `model` has chosen for the keys that it leaves open. Raises ConfigError."""
     if not (model / TASK_FILE).is_file():
         return config
-    trained = parse_model(_Described, {"task": _task_of(model)}, source=str(model)).task
+    trained = parse_model(_Described, {"task": upgraded_model_task(_task_of(model))}, source=str(model)).task
     left_open = {key for key, value in config if value in (None, "auto")} & trained.model_fields_set
     return config.model_copy(update={key: getattr(trained, key) for key in left_open})
 

@@ -28,6 +28,7 @@ from p2pcodistill.core.validation.predictions import Predictions
 from p2pcodistill.core.validation.repeats import Repeats
 from p2pcodistill.core.validation.weighing import MAX_WEIGHT
 from p2pcodistill.federated.codistiller import Codistiller
+from p2pcodistill.migrations import training_state
 from p2pcodistill.simulation.board import MemoryBoard
 
 pytestmark = pytest.mark.usefixtures("any_confidence")
@@ -424,7 +425,10 @@ def test_the_weights_survive_a_restart() -> None:
 @pytest.mark.parametrize("name", ["stored-fit.json", "stored-fit-0.5.0.json"])
 def test_a_stored_fit_opens(name: str) -> None:
     site = Site(model(1), {"better": model(3), "weak": model(0)}).train(3)
-    site.codistiller.context.fit.load_state_dict(json.loads(Path(__file__).with_name(name).read_text()))
+    stored = json.loads(Path(__file__).with_name(name).read_text())
+    site.codistiller.context.fit.load_state_dict(
+        training_state.upgraded({"distillation": stored})["distillation"]
+    )
     assert site.codistiller.teacher_weights == {"better": 1.0}
     assert [event.step for event in site.train(40).all(TeachersWeighed)][1:] == [31], (
         "the next fit was due at 31"

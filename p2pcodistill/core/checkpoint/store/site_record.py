@@ -11,6 +11,7 @@ from p2pcodistill.core.checkpoint.manifest import DIGEST_BYTES
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.identity import PublicIdentity
 from p2pcodistill.errors import RunFolderError
+from p2pcodistill.migrations.run_folder import upgraded_site_record
 
 _FORMAT_VERSION = 1
 
@@ -118,16 +119,12 @@ def _read(
     int, dict[str, bytes], dict[str, str], dict[str, list[str]], tuple[str, ...] | None, dict[str, Any]
 ]:
     try:
-        record = json.loads(path.read_bytes())
+        record = upgraded_site_record(json.loads(path.read_bytes()))
         incarnation = record["incarnation"]
         pins = {origin: bytes.fromhex(text) for origin, text in record["pinned_schemas"].items()}
-        # Older releases did not save these.
-        keys = dict(record.get("public_identities", {}))
-        former_keys = dict(record.get("former_public_identities", {}))
+        keys, former_keys = dict(record["public_identities"]), dict(record["former_public_identities"])
         attempts = dict(record.get("attempts", {}))
-        finished_with = (
-            None if record.get("finished_with") is None else tuple(map(str, record["finished_with"]))
-        )
+        finished_with = None if record["finished_with"] is None else tuple(map(str, record["finished_with"]))
         if (
             record["format_version"] != _FORMAT_VERSION
             or type(incarnation) is not int

@@ -9,7 +9,7 @@ from typing import Any
 
 from pydantic import TypeAdapter
 
-from p2pcodistill.core.telemetry.log import EventTail, read_since
+from p2pcodistill.core.telemetry.log import read_events, read_since
 from p2pcodistill.core.telemetry.node_events import StateSaved
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.state.site import CoreState, StateT
@@ -41,7 +41,7 @@ def read_state_of(path: Path, state_type: type[StateT]) -> StateT:
             raise ValueError("another version wrote it")
         state = _adapter(state_type).validate_python(first.state)
     except (IndexError, ValueError):
-        records = EventTail(path).read()
+        records = read_events(path)
     for record in records:
         state.update(record)
     return state

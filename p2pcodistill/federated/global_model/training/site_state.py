@@ -99,12 +99,12 @@ class SiteState:
         self.start = replace(
             self.start,
             weights_N=self._owners.make(kept, self._owners, saved["start"]),
-            fitted_to=saved.get("head_members", []) if saved.get("is_start_pooled") else None,
+            fitted_to=saved["head_members"] if saved["is_start_pooled"] else None,
             is_resumed=True,
         )
         self.start.samples.load_state_dict(saved["samples"])
         self.own = saved["own"]
-        self.gone = saved.get("gone", [])
+        self.gone = saved["gone"]
 
     def read_resumed(self) -> tuple[Mapping[str, Tensor], Unpublished | None]:
         """The buffers of the training checkpoint, and the pseudo-gradient that it holds. On every rank, while the model has

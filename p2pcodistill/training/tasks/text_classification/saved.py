@@ -36,6 +36,7 @@ from p2pcodistill.training.tasks.text_classification.network import (
     PooledClassifier,
     TextClassifier,
 )
+from p2pcodistill.training.tasks.text_classification.reading import pooling_of
 from p2pcodistill.training.tasks.text_classification.task import classify
 from p2pcodistill.training.tasks.tokenized import TokenizedTexts
 
@@ -48,8 +49,7 @@ class SavedTextClassifier:
     def __init__(self, config: TextClassificationConfig, folder: Path, device: torch.device) -> None:
         """Raises ConfigError, or MachineError if the pretrained model of adapters cannot be fetched."""
         self._config, self._device, self.classes = config, device, config.classes
-        # Earlier releases wrote no pooling, and had no other.
-        pooling = "model" if config.pooling == "auto" else config.pooling
+        pooling = pooling_of(config)
         if (pooling == "model") == (folder / HEAD_FILE).exists():
             raise ConfigError(
                 f"{folder} does not fit task.pooling = {pooling!r}, by its {HEAD_FILE}: copy the whole folder again, "

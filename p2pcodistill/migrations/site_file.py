@@ -1,0 +1,9 @@
+"""The keys of a site's file."""
+
+from collections.abc import Mapping
+from typing import Any
+
+
+def upgraded(table: Mapping[str, Any]) -> dict[str, Any]:
+    """From 0.2.0 to 0.11.0, `new` and `accept` wrote `relays_may_read`. Today no relay reads."""
+    return {key: value for key, value in table.items() if key != "relays_may_read"}

@@ -1,0 +1,57 @@
+"""The codistiller's state, as `state_dict` returns it."""
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+_OF_THE_START = {
+    "adopted": None,  # the first 0.1.0
+    "joined": None,  # up to 0.3.0
+    "has_moved": False,  # up to 0.11.0
+}
+_OF_THE_FIT = {
+    # Up to 0.8.0.
+    "is_waiting": False,
+    "last_fit": ("", math.inf),
+    # Up to 0.10.0.
+    "budget": {"account": {}, "unsettled": [], "size": 0},
+    # Up to 0.11.0.
+    "need": {"is_for_all": False, "leaders": [], "gap": None, "recent": []},
+    "first_step": None,
+    "passed_over": [],
+    "loop": {"has_hook": False, "gives_copies": False, "has_given_up": False},
+    "balance": {"num_heads": 0, "measured": [None, None]},
+}
+
+
+def laid_out(state: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Up to 0.3.0, all entries were at the top. Today's two tuples have taken the names of two of them."""
+    if isinstance(loss := state.get("held_out_loss"), tuple):
+        return state
+    entries = {"noted_held_out_loss": loss, "told_start": {}, **state}
+    return {**state, "held_out_loss": (entries,), "noted_held_out_loss": (entries,)}
+
+
+def upgraded(entries: Mapping[str, Any]) -> dict[str, Any]:
+    """The unpacked `entries` of any release, with what that has not saved."""
+    entries = {**entries}
+    if (start := entries.get("start")) is not None:
+        entries["start"] = _OF_THE_START | start
+    # Where nothing is distilled, a script's own strategy may have this name.
+    if isinstance(fit := entries.get("distillation"), dict) and "due_step" in fit:
+        entries["distillation"] = _OF_THE_FIT | _with_schedule(fit)
+    if member := entries.get("global_model"):
+        entries["global_model"] = _of_member(member)
+    return entries
+
+
+def _with_schedule(fit: dict[str, Any]) -> dict[str, Any]:
+    """Up to 0.5.0, a fit did not say which versions it had measured, and up to 0.4.0 not when."""
+    step = fit.get("fit_step") or max(0, fit["due_step"] - 20)
+    return {"measured": [(name, 0) for name, _ in fit["weights"]]} | fit | {"fit_step": step}
+
+
+def _of_member(member: dict[str, Any]) -> dict[str, Any]:
+    """Up to 0.2.0, a member of a global model saved less of its start."""
+    lacking = {"gone": [], "is_start_pooled": False, "head_members": []}
+    return lacking | member | {"samples": _OF_THE_START | member["samples"]}
