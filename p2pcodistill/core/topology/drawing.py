@@ -8,15 +8,18 @@ first few graphs are drawn side by side.
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import matplotlib
+import numpy as np
 from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import FigureCanvasAgg
+from matplotlib.collections import PathCollection, PolyCollection
 from matplotlib.figure import Figure
-from matplotlib.patches import FancyArrowPatch
+from matplotlib.path import Path as Curve
+from matplotlib.transforms import IdentityTransform
 
 from p2pcodistill.core.topology.graph import LinkAttributes, Topology
 from p2pcodistill.core.topology.layout import Layout, Point
@@ -27,6 +30,7 @@ MAX_NAMED_SITES = 64
 SITE_COLOUR = "#56B4E9"
 _INK = "#222222"
 _EDGE_COLOUR = "#7A7A7A"
+_TO_THE_RIGHT = np.array([[0, -1], [1, 0]])
 _STYLE: dict[Any, Any] = {"font.family": "sans-serif", "text.color": _INK, "svg.fonttype": "none"}
 
 
@@ -78,21 +82,9 @@ def draw_topology(
     places = layout.places
     count = len(topology.members)
     radius = _radius_points(axes, places)
-    for line in _lines(topology, exchange_index):
-        axes.add_artist(  # `add_patch` would work out each curve once more, for limits that are set already
-            FancyArrowPatch(
-                places[line.start],
-                places[line.end],
-                arrowstyle="-|>" if line.is_directed else "-",
-                mutation_scale=max(7.0, min(14.0, radius)),
-                connectionstyle=f"arc3,rad={layout.bend(line.start, line.end)}",
-                shrinkA=radius,
-                shrinkB=radius + (1 if line.is_directed else 0),
-                color=_EDGE_COLOUR,
-                linewidth=line.width if count <= MAX_NAMED_SITES else 0.5,
-                zorder=1,
-            )
-        )
+    lines = _lines(topology, exchange_index)
+    _draw_lines(axes, lines, layout, radius)
+    for line in lines:
         if line.label:
             _label_line(axes, line, places, layout.bend(line.start, line.end))
     axes.scatter(
@@ -167,6 +159,40 @@ def _name_sites(axes: Axes, layout: Layout, radius: float) -> None:
 
 
 # --- edges -------------------------------------------------------------------------------------------------------------
+
+
+def _draw_lines(axes: Axes, lines: Sequence[_Line], layout: Layout, radius: float) -> None:
+    """All curves are one artist, and all arrowheads another: matplotlib takes a millisecond or more for each artist. The
+    curves end under the discs."""
+    if not lines:
+        return
+    starts = np.array([layout.places[line.start] for line in lines])
+    ends = np.array([layout.places[line.end] for line in lines])
+    bends = np.array([[layout.bend(line.start, line.end)] for line in lines])
+    controls = (starts + ends) / 2 + bends * ((ends - starts) @ _TO_THE_RIGHT)
+    codes = [Curve.MOVETO, Curve.CURVE3, Curve.CURVE3]
+    curves = PathCollection(
+        [Curve(points, codes) for points in np.stack([starts, controls, ends], axis=1)],
+        linewidths=[line.width for line in lines] if len(layout.places) <= MAX_NAMED_SITES else 0.5,
+        facecolors="none",
+        edgecolors=_EDGE_COLOUR,
+    )
+    is_directed = np.array([line.is_directed for line in lines])
+    back = (controls - ends)[is_directed]
+    back /= np.linalg.norm(back, axis=1, keepdims=True)
+    length = max(3.0, min(7.0, radius / 2))
+    base, side = (radius + length) * back, length / 2 * back @ _TO_THE_RIGHT
+    heads = PolyCollection(
+        list(np.stack([radius * back, base + side, base - side], axis=1)),
+        sizes=[1],  # which makes the corners count in points, from the centre of the student's disc
+        offsets=ends[is_directed],
+        offset_transform=axes.transData,
+        transform=IdentityTransform(),
+        color=_EDGE_COLOUR,
+    )
+    for each in (curves, heads):
+        each.set(zorder=1, in_layout=False)
+        axes.add_collection(each, autolim=False)
 
 
 def _lines(topology: Topology, exchange_index: int | None) -> list[_Line]:

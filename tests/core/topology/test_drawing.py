@@ -8,7 +8,6 @@ import matplotlib.image
 import pytest
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
-from matplotlib.patches import FancyArrowPatch
 
 from p2pcodistill.core.topology.build import build_topology, default_members
 from p2pcodistill.core.topology.drawing import SITE_COLOUR, draw_topology, save_picture
@@ -31,6 +30,10 @@ def drawn(topology, **keywords):
     draw_topology(axes, topology, **keywords)
     figure.draw_without_rendering()
     return axes
+
+
+def num_lines(axes):
+    return len(axes.collections[0].get_paths())
 
 
 @pytest.mark.parametrize(
@@ -84,11 +87,13 @@ def test_labels_of_links_do_not_cover_each_other(spec):
 
 def test_arrows_are_for_edges_that_go_one_way():
     edges = [("a", "b", 1.0), ("b", "c", 1.0), ("c", "b", 1.0)]
-    axes = drawn(Topology(("a", "b", "c"), edges, source="x"))
-    styles = [
-        type(patch.get_arrowstyle()).__name__ for patch in axes.patches if isinstance(patch, FancyArrowPatch)
-    ]
-    assert sorted(styles) == ["Curve", "CurveFilledB"]
+    topology = Topology(("a", "b", "c"), edges, source="x")
+    axes, places = drawn(topology), Layout(topology).places
+    heads = axes.collections[1]
+    assert num_lines(axes) == 2 and heads.get_offsets().tolist() == [list(places["b"])]
+    tip = heads.get_paths()[0].vertices[0]
+    (a_x, a_y), (b_x, b_y) = places["a"], places["b"]
+    assert math.atan2(*tip) == pytest.approx(math.atan2(a_x - b_x, a_y - b_y))
 
 
 def test_what_differs_by_direction_is_told_by_direction():
@@ -107,13 +112,13 @@ def test_what_differs_by_direction_is_told_by_direction():
 
 def test_an_exchange_shows_its_edges_only_and_the_whole_all_of_them():
     schedule = named("one-peer-exponential:16")
-    assert len(drawn(schedule, exchange_index=0).patches) == 16
-    assert len(drawn(schedule, exchange_index=3).patches) == 8  # pairs that teach each other
-    assert len(drawn(schedule).patches) == 56
+    assert num_lines(drawn(schedule, exchange_index=0)) == 16
+    assert num_lines(drawn(schedule, exchange_index=3)) == 8  # pairs that teach each other
+    assert num_lines(drawn(schedule)) == 56
 
 
 def test_sites_can_have_colours():
-    discs = drawn(named("ring:4"), colours={"2": "#ff0000"}).collections[0].get_facecolors()
+    discs = drawn(named("ring:4"), colours={"2": "#ff0000"}).collections[-1].get_facecolors()
     assert [tuple(round(255 * part) for part in disc[:3]) for disc in discs] == [
         (255, 0, 0) if index == 2 else tuple(bytes.fromhex(SITE_COLOUR[1:])) for index in range(4)
     ]
@@ -122,7 +127,7 @@ def test_sites_can_have_colours():
 def test_many_sites_are_drawn_without_names(tmp_path):
     axes = drawn(named("random-regular:200,3"))
     assert len(axes.texts) == 0
-    assert len(axes.patches) == 300
+    assert num_lines(axes) == 300 and len(axes.collections) == 3 and not axes.patches
 
 
 @pytest.mark.parametrize(
