@@ -11,15 +11,43 @@ import importlib
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias
 
 if TYPE_CHECKING:
     from p2pcodistill.assembly.config import NodeConfig
     from p2pcodistill.assembly.state import SiteState
     from p2pcodistill.core.node.service import ServiceFactory
+    from p2pcodistill.core.telemetry.event import Event
     from p2pcodistill.core.telemetry.records import EventTypes
+    from p2pcodistill.core.telemetry.state.site import Shortfall
 
 Services: TypeAlias = "Sequence[ServiceFactory[NodeConfig, SiteState]]"
+
+
+@dataclass
+class StatePart:
+    """What a feature's events say of a site. It is made at the first of these events.
+
+    Where two parts answer, the one whose feature comes first in `FOLDERS` decides."""
+
+    def take(self, event: Event, state: SiteState) -> None:
+        """Take any but the most frequent events into account, after the rest of `state` has."""
+
+    def locate_in(self, run_folder: Path) -> None:
+        """Name the files in the folder whose log was read."""
+
+    def state_in_words(self, state: SiteState) -> str | None:
+        """What the site does, if the feature knows better than `CoreState`."""
+        return None
+
+    def exchange_shortfalls(self, state: SiteState) -> list[Shortfall] | None:
+        """See `CoreState`."""
+        return None
+
+    def other_shortfalls(self) -> list[Shortfall]:
+        """See `CoreState`."""
+        return []
 
 
 @dataclass(frozen=True)
@@ -27,6 +55,7 @@ class Feature:
     """All that a feature adds to the product."""
 
     events: EventTypes | None = None
+    state: type[StatePart] = StatePart
     services: Callable[[], Services] = tuple
     """Its part of a node."""
 
@@ -62,10 +91,12 @@ def each_feature() -> Iterator[Feature]:
     return map(feature, FOLDERS)
 
 
-def feature_of_event(name: str) -> Feature | None:
-    """The feature that has an event of this `name`. Those that are in use are asked first."""
-    records = map(feature, sorted(FOLDERS, key=lambda folder: _module_of(folder) not in sys.modules))
-    return next((each for each in records if each.events and name in each.events.by_name), None)
+def folder_of_event(name: str) -> str | None:
+    """The folder of the feature that has an event of this `name`. Those that are in use are asked first."""
+    for folder in sorted(FOLDERS, key=lambda folder: _module_of(folder) not in sys.modules):
+        if (events := feature(folder).events) is not None and name in events.by_name:
+            return folder
+    return None
 
 
 def _module_of(folder: str) -> str:

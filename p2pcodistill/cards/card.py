@@ -18,10 +18,10 @@ from p2pcodistill.core.gossip.messages import Statement
 from p2pcodistill.core.gossip.statements import Topic
 from p2pcodistill.core.telemetry.state.scores import LOSS, MAX_CURVE_POINTS, figures_of
 from p2pcodistill.errors import MalformedError
-from p2pcodistill.federated.cross_site.status import Cell
 from p2pcodistill.federated.own_model.events import ModelsCompared
 from p2pcodistill.federated.own_model.status import ComparedScores
 from p2pcodistill.federated.results.events import LONE, MAX_FIGURES, MEMBER
+from p2pcodistill.federated.results.status import Cell
 from p2pcodistill.metrics.scores import paired_difference
 
 TOPIC_NAME = "card"
@@ -185,10 +185,10 @@ def full_card(state: SiteState, now_unix_s: float, *, has_failed: bool = False) 
         waiting = {"members": tuple(state.wait.teachers[:MAX_NAMES]), "reason": state.wait.phase}
     elif state.mean_awaited is not None and state.mean_awaited.teachers:
         waiting = {"members": tuple(state.mean_awaited.teachers[:MAX_NAMES]), "reason": "end"}
-    elif state.kept_awaited is not None:
-        waiting = {"members": tuple(state.kept_awaited.members[:MAX_NAMES]), "reason": "end"}
-    elif state.awaited_sum is not None:
-        waiting = {"members": tuple(state.awaited_sum.members[:MAX_NAMES]), "reason": "sum"}
+    elif state.cross_site and state.cross_site.kept_awaited:
+        waiting = {"members": tuple(state.cross_site.kept_awaited.members[:MAX_NAMES]), "reason": "end"}
+    elif state.sums and state.sums.awaited_sum:
+        waiting = {"members": tuple(state.sums.awaited_sum.members[:MAX_NAMES]), "reason": "sum"}
     parts: dict[str, Any] = {
         "progress": {
             "state": "finished" if is_over else doing,

@@ -14,12 +14,12 @@ from p2pcodistill.cards.model_table import ModelTable
 from p2pcodistill.cards.notices import failure_in_words
 from p2pcodistill.core.telemetry.state.ending import tell_endings
 from p2pcodistill.core.telemetry.state.scores import MAIN_METRICS
+from p2pcodistill.core.telemetry.state.waits import wait_in_words
 from p2pcodistill.core.words import printable
 from p2pcodistill.federated.cross_site.events import ConsensusSaved
-from p2pcodistill.federated.cross_site.status import cross_site_news
-from p2pcodistill.federated.global_model.status import wait_in_words
 from p2pcodistill.federated.own_model.events import BaselineAdvanced
 from p2pcodistill.federated.results.events import LONE
+from p2pcodistill.federated.results.status import result_news
 from p2pcodistill.metrics.scores import Estimate, few_rows_caveat, proportion, show
 
 OLD_CARD_S = 180.0
@@ -258,7 +258,7 @@ class Overview:
             state.has_global_model,
             _lacks_baseline(state),
             state.is_exact,
-            state.lacking_in_words,
+            state.sums.lacking_in_words if state.sums else "",
             consensus=state.consensus,
             testing_members=state.testing_members,
             only_teaches=state.only_teaches,
@@ -442,7 +442,7 @@ def _problems(state: SiteState, members: Sequence[Member]) -> Iterable[str]:
     site = state.site
     yield from tell_endings(site, state)
     yield from (f"{site} warns: {warning}" for warning in state.warnings)
-    yield from (f"{site} {cross_site_news(event)}" for event in state.untested.values())
+    yield from (f"{site} {result_news(event)}" for event in state.untested.values())
     if withheld := state.notices.get(f"withheld {site}"):
         yield f"at {site}, {withheld}"
     has_compared = state.scores.compared or state.script_compared

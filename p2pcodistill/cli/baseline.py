@@ -166,13 +166,13 @@ class ScriptBaseline:
 
     def _variables(self, history: SiteHistory, originals: Originals, files: StartFiles) -> dict[str, str]:
         """The script keeps its `site()`. Of a budget that the members have shared, it gets what it has spent."""
-        place, spent = Place.of(self._config), history.state.budget.spent
+        place, budget = Place.of(self._config), history.state.budget
         site = {
             this_site.NUMBER_VARIABLE: place.index,
             this_site.NUM_SITES_VARIABLE: place.num_members,
             this_site.SEED_VARIABLE: place.seed,
         }
-        told = this_site.Simulation(num_tokens=None if spent is None else max(1, spent.own_tokens))
+        told = this_site.Simulation(num_tokens=None if budget is None else max(1, budget.spent.own_tokens))
         return {
             **{name: os.environ.get(name, str(value)) for name, value in site.items()},
             **originals.environment(self._folder, os.environ.get("PYTHONPATH"), files.launches),

@@ -288,7 +288,7 @@ def _node(options: argparse.Namespace) -> int:
                         baseline.follow(node.trust.config)
         if outcome.reason == "finished" and options.evaluate:
             print_evaluation(node.run_folder)
-            lacking = node.state.rows_lacking
+            lacking = node.state.sums and node.state.sums.rows_lacking
             for told in (*node.state.warnings, *([lacking.in_words] if lacking else ())):
                 print(f"p2pcodistill: {escaped(told)}", file=sys.stderr)
             return 0 if lacking is None else ConfigError.exit_status

@@ -50,10 +50,10 @@ def convergence_of_arms(arms: Sequence[ArmResult], *, is_simulated: bool = True)
         told: dict[str, str] = {}
         for site, history in arm.sites.items() if arm.kind == "codistilled" or not is_simulated else ():
             state, sentences = history.state, []
-            if state.convergence is not None:
-                sentences.append(convergence_in_words(state.convergence, is_simulated=is_simulated))
-            if state.steps_judged is not None:
-                sentences.append(state.steps_judged.in_words)
+            if state.sums and state.sums.convergence:
+                sentences.append(convergence_in_words(state.sums.convergence, is_simulated=is_simulated))
+            if state.sums and state.sums.steps_judged:
+                sentences.append(state.sums.steps_judged.in_words)
             if sentences:
                 told.setdefault("; ".join(sentences), site)
         name = f"{arm.name}, seed {arm.seed}" if has_seeds else arm.name

@@ -9,8 +9,8 @@ from statistics import fmean
 from typing import TypeAlias
 
 from p2pcodistill.cards.model_table import TABLE_FILE, ModelTable
-from p2pcodistill.federated.cross_site.status import Cell
 from p2pcodistill.federated.results.events import LONE
+from p2pcodistill.federated.results.status import Cell
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.training.data.writing import write_table
 

@@ -8,7 +8,6 @@ from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.state.diagnosis import kept_neighbour
 from p2pcodistill.core.telemetry.state.ending import has_declined_all, tell_endings
 from p2pcodistill.core.words import named, printable
-from p2pcodistill.federated.global_model.status import state_in_words
 from p2pcodistill.report.convergence import convergence_in_words
 from p2pcodistill.report.teaching import ONLY_TAUGHT, never_averaged
 from p2pcodistill.report.terminal import troubles
@@ -27,7 +26,7 @@ def figure_lines(state: SiteState, file: str) -> Iterator[str]:
     if state.regression is not None:
         yield _capitalised(printable(state.regression.summary, max_characters=1000))
     if state.global_model is not None:
-        yield from (f"{site} {told}." for told in state_in_words(state.global_model, site))
+        yield from (f"{site} {told}." for told in state.global_model.in_words(site))
     if has_declined_all(state):
         teachers, why = state.learning.teachers.values(), "no teacher has helped on its data"
         how = "as if"
@@ -46,10 +45,10 @@ def figure_lines(state: SiteState, file: str) -> Iterator[str]:
             why = f": here, they have a held-out loss of {kept.loss:.3f}, and its own had {kept.student_loss:.3f}"
         yield printable(f"{site} has kept the weights of {named(kept.teacher)} in place of its own{why}.")
     yield from (f"{site} {told}." for told in never_averaged(state))
-    if state.convergence is not None:
-        yield _capitalised(convergence_in_words(state.convergence, file))
-    if state.steps_judged is not None:
-        yield _capitalised(state.steps_judged.in_words)
+    if state.sums and state.sums.convergence:
+        yield _capitalised(convergence_in_words(state.sums.convergence, file))
+    if state.sums and state.sums.steps_judged:
+        yield _capitalised(state.sums.steps_judged.in_words)
 
 
 def gain_lines(state: SiteState) -> list[str]:

@@ -81,7 +81,7 @@ def read_site_run(folder: Path, name: str) -> RecordedRun:
         )
     is_exact = described.task.name == "table" and history.state.num_steps is None  # its steps are sums
     num_steps = history.num_steps if described.group.script or is_exact else described.training.num_steps
-    if history.state.budget.spent is not None:
+    if history.state.budget is not None:
         num_steps = history.num_steps
     elif described.training.num_passes or (history.state.counts_steps and not history.finished):
         num_steps = history.state.num_steps or num_steps

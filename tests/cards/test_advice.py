@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from unittest.mock import Mock
 
 import pytest
 from cards.states import state_of, training_events
@@ -17,6 +16,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import NodeStopped, NodeStopping
 from p2pcodistill.core.telemetry.training_events import TrainingEnded
 from p2pcodistill.federated.own_model.events import BaselineAdvanced, ModelsCompared, OwnModelAdvanced
+from p2pcodistill.federated.privacy.events import PrivacySpent
 
 COMPARED = ModelsCompared(
     "log loss",
@@ -93,7 +93,7 @@ def test_a_site_that_was_stopped_in_its_baseline_is_told_to_go_on() -> None:
 
 def test_a_private_site_is_not_advised_a_baseline_which_it_cannot_have() -> None:
     state = state_of("oslo", ENDED)
-    state.privacy = Mock()
+    state.take(PrivacySpent(1, 2, 1.0, 1e-6, "row"))
     assert Overview.of("trial", ["oslo"], state, {}, 0.0).gains == ""
 
 

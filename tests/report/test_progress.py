@@ -295,5 +295,5 @@ def test_a_node_that_is_stopped_while_it_closes_keeps_its_last_peers() -> None:
 @pytest.mark.parametrize("end", [NodeStopped("berlin", "stopped"), GroupExited(1, 2.0), NODE_STARTED])
 def test_a_sum_is_no_longer_awaited_once_its_workers_are_gone(end: Event) -> None:
     awaited = SumAwaited("length", ["lima"], 600.0, [])
-    assert progress_of(awaited).awaited_sum == awaited
-    assert progress_of(awaited, end).sum_wait_in_words is None
+    assert progress_of(awaited).sums.awaited_sum == awaited
+    assert progress_of(awaited, end).sums.awaited_sum is None

@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import ClassVar
 
 from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.words import printable
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,6 +22,14 @@ class ConsensusSaved(Event):
     left_out: str = ""
     """In words: the tensors that have changed at this site, and that it lacks. It is tested with the site's own."""
 
+    @property
+    def in_words(self) -> str:
+        """What follows the site's name."""
+        lacking = f", without {', '.join(self.missing)}" if self.missing else ""
+        told = f"the consensus model {self.digest} is in {self.path}: the mean of {', '.join(self.members)}{lacking}"
+        told += f"; it lacks {self.left_out}, and is tested with this site's own" if self.left_out else ""
+        return printable(told, max_characters=4000)
+
 
 @dataclass(frozen=True, slots=True)
 class KeptWeightsAwaited(Event):
@@ -28,3 +37,8 @@ class KeptWeightsAwaited(Event):
 
     name: ClassVar[str] = "kept-weights-awaited"
     members: list[str]
+
+    @property
+    def in_words(self) -> str:
+        """What follows the site's name."""
+        return printable(f"waits for the final weights of {', '.join(self.members)}", max_characters=4000)

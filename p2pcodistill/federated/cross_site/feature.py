@@ -3,6 +3,7 @@
 from p2pcodistill.assembly.features import Feature, Services
 from p2pcodistill.core.telemetry.records import EventTypes
 from p2pcodistill.federated.cross_site import events
+from p2pcodistill.federated.cross_site.status import CrossSiteStatus
 
 
 def _services() -> Services:
@@ -11,4 +12,4 @@ def _services() -> Services:
     return [CrossSiteService.of]
 
 
-FEATURE = Feature(events=EventTypes([events]), services=_services)
+FEATURE = Feature(events=EventTypes([events]), state=CrossSiteStatus, services=_services)

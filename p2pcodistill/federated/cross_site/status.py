@@ -1,140 +1,44 @@
-"""What a site's events say of the models that it has tested, and of the consensus model."""
+"""What a site's events say of the members' kept weights, and of the consensus model."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import TYPE_CHECKING
 
+from p2pcodistill.assembly.features import StatePart
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import GroupExited, GroupJoined, NodeStarted, NodeStopped
-from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.core.telemetry.training_events import TrainingRefused
-from p2pcodistill.core.words import counted, printable, whole
 from p2pcodistill.federated.cross_site.events import ConsensusSaved, KeptWeightsAwaited
-from p2pcodistill.federated.results.events import (
-    GLOBAL,
-    LONE,
-    MEMBER,
-    OWN,
-    ModelNotSaved,
-    ModelNotTested,
-    ModelSaved,
-    ModelTested,
-)
 
-
-@dataclass(frozen=True, slots=True)
-class Cell:
-    """The `figures` of one model at one site. The fields are those of `ModelTested`; None is an undefined figure."""
-
-    kind: str
-    owner: str
-    digest: str
-    num_rows: int
-    figures: dict[str, float | None]
+if TYPE_CHECKING:
+    from p2pcodistill.assembly.state import SiteState
 
 
 @dataclass
-class CrossSiteStatus(CoreState):
-    """The part of a site's state that concerns its result, `test=` and `cross_site`. Models go by `model_in_words`."""
+class CrossSiteStatus(StatePart):
+    """The part of a site's state that concerns `cross_site`."""
 
-    tested: dict[str, Cell] = field(default_factory=dict)
-    untested: dict[str, ModelNotTested] = field(default_factory=dict)
-    kept_model: ModelSaved | None = None
-    unsaved_model: ModelNotSaved | None = None
     consensus: ConsensusSaved | None = None
     kept_awaited: KeptWeightsAwaited | None = None
-    testing_members: tuple[str, ...] = ()
-    _of_last_launch: (
-        tuple[dict[str, Cell], ConsensusSaved | None, ModelSaved | None, ModelNotSaved | None] | None
-    ) = None
+    _of_last_launch: ConsensusSaved | None = None
 
-    def take(self, event: Event) -> None:
-        """See `CoreState`."""
-        super().take(event)
+    def take(self, event: Event, state: SiteState) -> None:
+        """See `StatePart`."""
         match event:
-            case GroupJoined():  # it will end with other models, or test them again
-                self._of_last_launch = self.tested, self.consensus, self.kept_model, self.unsaved_model
-                self.tested, self.untested, self.consensus = {}, {}, None
-                self.kept_model = self.unsaved_model = None
-            case TrainingRefused() if self._of_last_launch is not None:
-                self.tested, self.consensus, self.kept_model, self.unsaved_model = self._of_last_launch
-            case ModelTested(kind, owner):
-                self.untested.pop(model := model_in_words(kind, owner), None)
-                self.tested[model] = Cell(kind, owner, event.digest, event.num_rows, {**event.figures})
-            case ModelNotTested(kind, owner):
-                self.tested.pop(model := model_in_words(kind, owner), None)
-                self.untested[model] = event
-            case ModelSaved():
-                self.kept_model, self.unsaved_model = event, None
-            case ModelNotSaved():
-                self.kept_model, self.unsaved_model = None, event
+            case GroupJoined():
+                self._of_last_launch, self.consensus = self.consensus, None
+            case TrainingRefused():
+                self.consensus = self._of_last_launch
             case ConsensusSaved():
                 self.consensus = event
             case KeptWeightsAwaited():
                 self.kept_awaited = event if event.members else None
-            case NodeStarted():
-                self.testing_members, self.kept_awaited = tuple(event.testing_members), None
-            case GroupExited() | NodeStopped():
+            case NodeStarted() | GroupExited() | NodeStopped():
                 self.kept_awaited = None
 
     def locate_in(self, run_folder: Path) -> None:
-        """Name the files in the folder whose log was read. Events say where they were written, but the folder may have
-        been moved or copied since, and another run may have its place."""
-        folder, late = run_folder.resolve(), self.unsaved_model
-        if late and late.may_follow and (folder / Path(late.path).name).is_file():
-            self.kept_model, self.unsaved_model = ModelSaved(late.step, late.path, late.has_changed), None
-            self.warnings = [each for each in self.warnings if each != whole(late.why)]
-        if kept := self.kept_model:
-            self.kept_model = replace(kept, path=str(folder / Path(kept.path).name))
+        """See `StatePart`."""
         if consensus := self.consensus:
-            self.consensus = replace(consensus, path=str(folder / Path(consensus.path).name))
-
-    @property
-    def own_test(self) -> Cell | None:
-        """Of the model with which the script has ended."""
-        return self.tested.get(model_in_words(OWN, "")) or self.tested.get(model_in_words(GLOBAL, ""))
-
-    def tests_in_words(self) -> Iterator[str]:
-        """A line for each model but those of other members, which are left to the table."""
-        yield from (cross_site_news(cell) for cell in self.tested.values() if cell.kind != MEMBER)
-        yield from (cross_site_news(each) for each in (self.kept_model, self.consensus) if each is not None)
-
-
-def model_in_words(kind: str, owner: str) -> str:
-    """As the site that tests it calls it."""
-    if kind == MEMBER:
-        return f"the model of {owner}"
-    return {OWN: "its kept model", LONE: "its lone model"}.get(kind, f"the {kind} model")
-
-
-def figure_in_words(value: float | None) -> str:
-    """With the four digits that a card has, or with four decimals where that lines up shares and loses little."""
-    if value is None:
-        return "undefined"
-    is_share = abs(value) <= 1 and (abs(value) >= 0.01 or round(value, 4) == value)
-    return f"{value:.4f}" if is_share else f"{value:#.4g}".rstrip(".")
-
-
-def cross_site_news(
-    event: Cell | ModelSaved | ModelTested | ModelNotTested | ConsensusSaved | KeptWeightsAwaited,
-) -> str:
-    """What follows the site's name."""
-    match event:
-        case ModelNotTested():
-            told = f"could not test {model_in_words(event.kind, event.owner)}: {event.reason}"
-        case ConsensusSaved():
-            lacking = f", without {', '.join(event.missing)}" if event.missing else ""
-            told = f"the consensus model {event.digest} is in {event.path}: the mean of {', '.join(event.members)}{lacking}"
-            told += (
-                f"; it lacks {event.left_out}, and is tested with this site's own" if event.left_out else ""
-            )
-        case ModelSaved():
-            told = f"the kept model is in {event.path}"
-        case KeptWeightsAwaited():
-            told = f"waits for the final weights of {', '.join(event.members)}"
-        case _:
-            figures = ", ".join(f"{name} {figure_in_words(value)}" for name, value in event.figures.items())
-            told = f"{model_in_words(event.kind, event.owner)} has {figures} on {counted(event.num_rows, 'test row')}"
-    return printable(told, max_characters=4000)
+            self.consensus = replace(consensus, path=str(run_folder.resolve() / Path(consensus.path).name))

@@ -12,9 +12,9 @@ _NUM_RECENT = 10
 
 @dataclass(slots=True)
 class BudgetState:
-    """The budget in the workers' current launch. Nothing is known of it in a run without a budget."""
+    """The budget in the workers' current launch."""
 
-    spent: BudgetSpent | None = None
+    spent: BudgetSpent
     _recent: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=_NUM_RECENT))
 
     def update(self, event: BudgetSpent, time_s: float) -> None:
@@ -23,14 +23,9 @@ class BudgetState:
         self._recent.append((time_s, event.share))
 
     @property
-    def share(self) -> float | None:
-        """How much of the budget all members have spent, from 0 to 1."""
-        return None if self.spent is None else self.spent.share
-
-    @property
-    def in_words(self) -> str | None:
+    def in_words(self) -> str:
         """As in `34 % of the tokens`. It only says 100 % at the end."""
-        return None if self.share is None else f"{int(100 * self.share)} % of the tokens"
+        return f"{int(100 * self.spent.share)} % of the tokens"
 
     @property
     def time_left_s(self) -> float | None:

@@ -3,6 +3,7 @@
 from p2pcodistill.assembly.features import Feature, Services
 from p2pcodistill.core.telemetry.records import EventTypes
 from p2pcodistill.federated.global_model import events
+from p2pcodistill.federated.global_model.status import GlobalModelStatus
 
 
 def _services() -> Services:
@@ -12,4 +13,4 @@ def _services() -> Services:
     return StartService.of, SparseSumService.of
 
 
-FEATURE = Feature(events=EventTypes([events]), services=_services)
+FEATURE = Feature(events=EventTypes([events]), state=GlobalModelStatus, services=_services)

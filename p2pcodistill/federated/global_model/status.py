@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
+from p2pcodistill.assembly.features import StatePart
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.node_events import FramePublished, NodeStarted
-from p2pcodistill.core.telemetry.state.site import CoreState, Shortfall
-from p2pcodistill.core.telemetry.training_events import TrainingStarted
+from p2pcodistill.core.telemetry.state.site import Shortfall
+from p2pcodistill.core.telemetry.state.waits import WAITS, names_in_words, wait_in_words
 from p2pcodistill.core.words import named
 from p2pcodistill.federated.global_model.budget_status import BudgetState
 from p2pcodistill.federated.global_model.events import (
@@ -25,6 +25,9 @@ from p2pcodistill.federated.global_model.events import (
     TrainingBegunAgain,
     TroublesChanged,
 )
+
+if TYPE_CHECKING:
+    from p2pcodistill.assembly.state import SiteState
 
 GLOBAL_MODEL_EVENTS = (
     ContributionLeftOut,
@@ -43,19 +46,6 @@ _TROUBLES = {
     "silent": "{} is silent, and has stopped contributing",
     "slow-link": "{} mostly sits out, because its link is too slow",
     "spike": "{} has a spike, and drops or damps its intervals",
-}
-_WAITS = {
-    "start": "to start",
-    "keyframe": "to send a first, whole checkpoint over a slow link",
-    "present": "to send the present model",
-    "checkpoint": "to send a checkpoint in place of pruned steps",
-    "fork": "to settle whose model the run goes on from",
-    "revert": "to take back steps that were made apart",
-    "pace": "to catch up",
-    "link": "to complete an exchange over a slow link",
-    "host": "to complete an exchange, which keeps the processor busy",
-    "end": "to finish",
-    "sum": "to add to a sum",
 }
 
 
@@ -92,86 +82,46 @@ class GlobalModelState:
             case OwnModelCompared():
                 self.own_model = event
 
+    def in_words(self, site: str) -> list[str]:
+        """What holds for `site` now: whom it waits for or leaves out, and how it has ended."""
+        troubles = TroublesChanged(0, self.troubles, [])
+        events = self.awaited, troubles, *self.left_out.values(), self.setback, self.finished, self.own_model
+        return [told for event in events if event is not None and (told := event_in_words(event, site))]
+
 
 @dataclass
-class GlobalModelStatus(CoreState):
+class GlobalModelStatus(StatePart):
     """The part of a site's state that concerns the global model."""
 
-    global_model: GlobalModelState | None = None
-    """None unless the site's workers train a global model."""
-    expects_global_model: bool = False
-    """Whether the site's file asks for a global model, which is known before the workers have joined."""
-    budget: BudgetState = field(default_factory=BudgetState)
-    _num_trained: int = 0
+    launch: GlobalModelState | None = None
+    budget: BudgetState | None = None
 
-    def take(self, event: Event) -> None:
-        """See `CoreState`."""
-        super().take(event)
+    def take(self, event: Event, state: SiteState) -> None:
+        """See `StatePart`."""
         match event:
-            case NodeStarted():
-                self.expects_global_model = event.has_global_model
-            case TrainingStarted():
-                self._num_trained = event.num_parameters - event.num_frozen
             case BudgetSpent():
-                self.budget.update(event, self.time_s)
+                self.budget = self.budget or BudgetState(event)
+                self.budget.update(event, state.time_s)
             case GlobalModelJoined():
-                self.global_model, self.budget = GlobalModelState(event), BudgetState()
-                for name in self.learning.teachers.keys() - {*event.members}:  # they have been revoked
-                    del self.learning.teachers[name]
-            case _ if self.global_model is not None and isinstance(event, GLOBAL_MODEL_EVENTS):
-                self.global_model.update(event)
+                self.launch, self.budget = GlobalModelState(event), None
+                for name in state.learning.teachers.keys() - {*event.members}:  # they have been revoked
+                    del state.learning.teachers[name]
+            case _ if self.launch is not None and isinstance(event, GLOBAL_MODEL_EVENTS):
+                self.launch.update(event)
                 if isinstance(event, MembersAwaited):
-                    self.times.note_wait(event.reason if event.members else None, self.time_s)
+                    state.times.note_wait(event.reason if event.members else None, state.time_s)
                 if isinstance(event, GlobalModelFinished):  # frames that only confirm the model are no steps
-                    self.step = event.step
+                    state.step = event.step
 
-    def plain_bytes(self, published: FramePublished) -> int:
-        """The size of a contribution also counts a byte of importance for each weight."""
-        if self.global_model is None or not self._num_trained:
-            return super().plain_bytes(published)
-        return min(published.num_fp16_bytes, 2 * self._num_trained)
+    def state_in_words(self, state: SiteState) -> str | None:
+        """A script may tell of no step, but its tokens show that it trains."""
+        return state.state if self.budget and self.budget.spent.own_tokens else None
 
-    @property
-    def has_global_model(self) -> bool:
-        """Whether the site trains a global model, or is about to."""
-        return self.expects_global_model or self.global_model is not None
-
-    @property
-    def state_in_words(self) -> str:
-        """See `CoreState`. A script may tell of no step, but its tokens show that it trains."""
-        return self.state if self.budget.spent and self.budget.spent.own_tokens else super().state_in_words
-
-    @property
-    def numbers_frames_by_steps(self) -> bool:
-        """With a budget of tokens, rounds number the frames."""
-        return self.budget.spent is None
-
-    @property
-    def done_share(self) -> float | None:
-        """The share of the site's steps that is done, or else of the run's budget of tokens."""
-        return super().done_share if self.num_steps else self.budget.share
-
-    @property
-    def time_left_s(self) -> float | None:
-        """Without a number of steps, the seconds until the budget of tokens is spent."""
-        left_s = super().time_left_s
-        return self.budget.time_left_s if left_s is None and self.state == "training" else left_s
-
-    @property
-    def troubles(self) -> dict[str, str]:
-        """See `TroublesChanged`."""
-        return {} if self.global_model is None else self.global_model.troubles
-
-    def exchange_shortfalls(self) -> list[Shortfall] | None:
+    def exchange_shortfalls(self, state: SiteState) -> list[Shortfall] | None:
         """What is missing from the global model."""
-        if self.global_model is None:
-            return super().exchange_shortfalls()
-        return [Shortfall(*found) for found in shortfalls_of(self.global_model, self.site)]
-
-
-def wait_in_words(members: Sequence[str], reason: str) -> str:
-    """For whom a site waits and why, given the fields of `MembersAwaited` or of a card."""
-    return f"waits for {_listed(members)} {_WAITS.get(reason, '')}".rstrip()
+        if self.launch is None:
+            return None
+        return [Shortfall(*found) for found in shortfalls_of(self.launch, state.site)]
 
 
 def event_in_words(event: Event, site: str) -> str | None:
@@ -185,7 +135,8 @@ def event_in_words(event: Event, site: str) -> str | None:
             )
             return f"{wait_in_words(event.members, event.reason)}, for at most {event.wait_s:g} s{silence}"
         case MembersGivenUp():
-            return f"has waited {event.wait_s:g} s for {_listed(event.members)} {_WAITS.get(event.reason, '')}, and goes on"
+            whom = f"{names_in_words(event.members)} {WAITS.get(event.reason, '')}"
+            return f"has waited {event.wait_s:g} s for {whom}, and goes on"
         case ContributionLeftOut() if event.member == site:
             return f"has dropped its interval before step {event.step}, and gone on from the global model: {event.why}"
         case ContributionLeftOut():
@@ -214,8 +165,8 @@ def event_in_words(event: Event, site: str) -> str | None:
                 f"; {event.num_spent} of its steps are spent from its privacy budget, and are not made again"
             )
             return (
-                f"trains again from the start, without {_listed(event.without)}, so that the global model owes nothing to a "
-                f"revoked member{spent if event.num_spent else ''}"
+                f"trains again from the start, without {names_in_words(event.without)}, so that the global model owes "
+                f"nothing to a revoked member{spent if event.num_spent else ''}"
             )
         case GlobalModelFinished():
             num_others = len(event.steps.keys() - {site, *event.retired})
@@ -223,9 +174,9 @@ def event_in_words(event: Event, site: str) -> str | None:
             others = (
                 f"; {confirmed} of {num_others} other members have confirmed the same" if num_others else ""
             )
-            trained = _listed([name for name in event.steps if _has_trained(event, name)]) or "nobody"
+            trained = names_in_words([name for name in event.steps if _has_trained(event, name)]) or "nobody"
             stage = f" in stage {event.stage}" if event.stage > 1 else ""
-            without = f", anew without {_listed(event.without)}" if event.without else ""
+            without = f", anew without {names_in_words(event.without)}" if event.without else ""
             if event.has_unseen_data:  # said now, as the node may serve for minutes before it ends
                 others += ". It has not trained on its changed data: see `p2pcodistill continue --help`"
             return f"ends with the global model {event.digest}, trained{stage} by {trained}{without}{others}"
@@ -249,20 +200,6 @@ def _has_trained(end: GlobalModelFinished, name: str) -> bool:
     return not end.weights or (end.steps[name] > 0 and end.weights.get(name) != 0)
 
 
-def state_in_words(state: GlobalModelState, site: str) -> list[str]:
-    """What holds for `site` now: whom it waits for or leaves out, and how it has ended."""
-    troubles = TroublesChanged(0, state.troubles, [])
-    events = [
-        state.awaited,
-        troubles,
-        *state.left_out.values(),
-        state.setback,
-        state.finished,
-        state.own_model,
-    ]
-    return [told for event in events if event is not None and (told := event_in_words(event, site))]
-
-
 def shortfalls_of(state: GlobalModelState, site: str) -> list[tuple[str, bool]]:
     """What is missing from the model with which `site` has ended: a sentence each, and whether it has to be corrected."""
     end = state.finished
@@ -284,7 +221,7 @@ def shortfalls_of(state: GlobalModelState, site: str) -> list[tuple[str, bool]]:
                 "them under `retired`, or have the lead run `p2pcodistill revoke --keep`"
             )
         is_fault = len(end.steps) < 2 or end.lacks_majority
-        found.append((f"the global model lacks the training of {_listed(parts)}; {advice}", is_fault))
+        found.append((f"the global model lacks the training of {names_in_words(parts)}; {advice}", is_fault))
     elif end.lacks_majority and not end.weights:  # from sums, whose totals the same command would only repeat
         advice = (
             "to sum anew while all nodes run, see `p2pcodistill continue --help`. If the others have left for good, list "
@@ -336,17 +273,12 @@ def shortfalls_of(state: GlobalModelState, site: str) -> list[tuple[str, bool]]:
             "run the same command again there while this site's node runs, and then here. List a member that has left "
             "for good under `retired`"
         )
-        found.append((f"{_listed(end.differing)} ended with another global model; {advice}", True))
+        found.append((f"{names_in_words(end.differing)} ended with another global model; {advice}", True))
     for name, (loss, without) in end.harmful.items():
         advice = "if other members name it too, check its labels, or revoke it and run the same command again"
         evidence = f"the validation loss is {loss:.3f} with it, and {without:.3f} without"
         found.append((f"{name} makes the global model worse here: {evidence}; {advice}", False))
     return found
-
-
-def _listed(names: Sequence[str]) -> str:
-    names = [*map(named, names)]
-    return " and ".join(filter(None, [", ".join(names[:-1]), *names[-1:]]))
 
 
 def _against(loss: float, global_loss: float) -> str:

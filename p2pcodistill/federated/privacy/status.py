@@ -3,21 +3,24 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
+from p2pcodistill.assembly.features import StatePart
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.federated.privacy.events import PrivacySpent
+
+if TYPE_CHECKING:
+    from p2pcodistill.assembly.state import SiteState
 
 
 @dataclass
-class PrivacyStatus(CoreState):
+class PrivacyStatus(StatePart):
     """The part of a site's state that concerns differential privacy."""
 
-    privacy: PrivacySpent | None = None
-    """The last charge to the ledger; None at a site without `[privacy]`."""
+    spent: PrivacySpent | None = None
+    """The last charge to the ledger."""
 
-    def take(self, event: Event) -> None:
-        """See `CoreState`."""
-        super().take(event)
+    def take(self, event: Event, state: SiteState) -> None:
+        """See `StatePart`."""
         if isinstance(event, PrivacySpent):
-            self.privacy = event
+            self.spent = event

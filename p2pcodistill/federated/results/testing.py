@@ -20,7 +20,6 @@ from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.words import some_of
 from p2pcodistill.errors import ConfigError, MalformedError
 from p2pcodistill.federated.cross_site.folder import CrossSiteFolder, CrossSiteSpec
-from p2pcodistill.federated.cross_site.status import model_in_words
 from p2pcodistill.federated.results.dependence import scramble, watching
 from p2pcodistill.federated.results.events import (
     MAX_FIGURE_NAME_CHARS,
@@ -30,6 +29,7 @@ from p2pcodistill.federated.results.events import (
 )
 from p2pcodistill.federated.results.kept import KeptModel
 from p2pcodistill.federated.results.restoring import Backup
+from p2pcodistill.federated.results.status import model_in_words
 
 Test: TypeAlias = Callable[[Any], tuple[Mapping[str, Any], Any] | None]
 """`test(model)` returns named figures, and the number of rows that they were measured on."""

@@ -3,6 +3,7 @@
 from p2pcodistill.assembly.features import Feature, Services
 from p2pcodistill.core.telemetry.records import EventTypes
 from p2pcodistill.federated.sums import events
+from p2pcodistill.federated.sums.status import SumsStatus
 
 
 def _services() -> Services:
@@ -11,4 +12,4 @@ def _services() -> Services:
     return [SumService.of]
 
 
-FEATURE = Feature(events=EventTypes([], [events]), services=_services)
+FEATURE = Feature(events=EventTypes([], [events]), state=SumsStatus, services=_services)

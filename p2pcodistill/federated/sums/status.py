@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
+from p2pcodistill.assembly.features import StatePart
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import GroupExited, GroupStarted, NodeStarted, NodeStopped
-from p2pcodistill.core.telemetry.state.site import CoreState, Shortfall
+from p2pcodistill.core.telemetry.state.site import Shortfall
 from p2pcodistill.core.telemetry.training_events import TrainingStarted
 from p2pcodistill.core.words import printable
 from p2pcodistill.federated.sums.events import (
@@ -20,13 +22,15 @@ from p2pcodistill.federated.sums.events import (
     sum_in_words,
 )
 
+if TYPE_CHECKING:
+    from p2pcodistill.assembly.state import SiteState
+
 
 @dataclass
-class SumsStatus(CoreState):
+class SumsStatus(StatePart):
     """The part of a site's state that concerns sums."""
 
     has_summed: bool = False
-    is_exact: bool = False
     regression: RegressionFitted | None = None
     """The result of an exact fit since the workers last began."""
     convergence: ConvergenceJudged | None = None
@@ -36,16 +40,14 @@ class SumsStatus(CoreState):
     awaited_sum: SumAwaited | None = None
     """For whom a sum waits; None if none does."""
 
-    def take(self, event: Event) -> None:
-        """See `CoreState`."""
-        super().take(event)
+    def take(self, event: Event, state: SiteState) -> None:
+        """See `StatePart`."""
         match event:
             case NodeStarted() | NodeStopped() | GroupExited():
                 self.awaited_sum = None
             case GroupStarted():
                 self.awaited_sum = self.rows_lacking = None
             case TrainingStarted():
-                self.is_exact = event.is_exact
                 self.convergence = self.steps_judged = self.regression = None
             case ConvergenceJudged():
                 self.convergence = event if len(event.steps) == len(event.losses) > 1 else None
@@ -54,7 +56,7 @@ class SumsStatus(CoreState):
             case RegressionFitted():
                 self.regression = event
             case LengthChosen():
-                self.num_steps = event.num_steps
+                state.num_steps = event.num_steps
             case RowsLacking():
                 self.rows_lacking = event
             case SumAwaited():
@@ -62,22 +64,20 @@ class SumsStatus(CoreState):
             case SumTaken():
                 self.has_summed, self.awaited_sum = True, None
 
-    @property
-    def sum_wait_in_words(self) -> str | None:
+    def wait_in_words(self, state: SiteState) -> str | None:
         """`awaited_sum` in words."""
         if self.awaited_sum is None:
             return None
-        return printable(sum_in_words(self.awaited_sum, is_exact=self.is_exact) or "", max_characters=600)
+        return printable(sum_in_words(self.awaited_sum, is_exact=state.is_exact) or "", max_characters=600)
 
-    @property
-    def state_in_words(self) -> str:
-        """`state` for people."""
-        if self.state == "training" and self.is_exact:
-            return "fitting"
+    def state_in_words(self, state: SiteState) -> str | None:
+        """A script may only sum."""
         has_sums = self.has_summed or self.awaited_sum is not None
-        if self.state == "training" and has_sums and not (self.step or self.num_steps):
-            return "summing"
-        return super().state_in_words
+        return (
+            "summing"
+            if state.state == "training" and has_sums and not (state.step or state.num_steps)
+            else None
+        )
 
     @property
     def lacking_in_words(self) -> str:
@@ -87,18 +87,16 @@ class SumsStatus(CoreState):
         told = self.rows_lacking.in_words
         return printable(f"{told[0].upper()}{told[1:]}.", max_characters=600)
 
-    def exchange_shortfalls(self) -> list[Shortfall] | None:
+    def exchange_shortfalls(self, state: SiteState) -> list[Shortfall] | None:
         """A script that only sums was not meant to exchange frames."""
-        if self.has_summed and not (self.step or self.num_published):
-            return []
-        return super().exchange_shortfalls()
+        return [] if self.has_summed and not (state.step or state.num_published) else None
 
     def other_shortfalls(self) -> list[Shortfall]:
         """The members whose rows the result lacks."""
-        lacking, others = self.rows_lacking, super().other_shortfalls()
+        lacking = self.rows_lacking
         if lacking is None or not lacking.members:
-            return others
+            return []
         advice = (
             "Have them add, or list them under `retired`, or have the lead run `p2pcodistill revoke --keep`"
         )
-        return [Shortfall(f"{printable(lacking.in_words)}. {advice}", is_fault=True), *others]
+        return [Shortfall(f"{printable(lacking.in_words)}. {advice}", is_fault=True)]

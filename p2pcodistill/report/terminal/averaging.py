@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from p2pcodistill.core.telemetry.state import waits
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
 from p2pcodistill.core.telemetry.training_events import (
     FinalMeanAwaited,
@@ -12,7 +13,6 @@ from p2pcodistill.core.telemetry.training_events import (
     WeightsAdopted,
 )
 from p2pcodistill.core.words import counted, named, printable
-from p2pcodistill.federated.global_model import status
 
 
 def wait_in_words(awaited: FinalMeanAwaited) -> str:
@@ -25,7 +25,7 @@ def wait_in_words(awaited: FinalMeanAwaited) -> str:
 def awaited_in_words(wait: TeachersAwaited, *, is_brief: bool = False) -> str:
     """For whom a site with `wait_s` waits, and why."""
     limit = "" if is_brief else f", or until {wait.wait_s:g} s pass without progress"
-    return printable(status.wait_in_words(wait.teachers, wait.phase) + limit)
+    return printable(waits.wait_in_words(wait.teachers, wait.phase) + limit)
 
 
 def given_up_in_words(ended: WaitEnded) -> str | None:

@@ -63,7 +63,6 @@ from p2pcodistill.core.telemetry.training_events import (
 )
 from p2pcodistill.core.words import named, printable
 from p2pcodistill.federated.cross_site.events import ConsensusSaved, KeptWeightsAwaited
-from p2pcodistill.federated.cross_site.status import cross_site_news
 from p2pcodistill.federated.global_model.status import GLOBAL_MODEL_EVENTS, event_in_words
 from p2pcodistill.federated.own_model.events import (
     BaselineAdvanced,
@@ -73,6 +72,7 @@ from p2pcodistill.federated.own_model.events import (
 )
 from p2pcodistill.federated.privacy.events import PrivacySpent
 from p2pcodistill.federated.results.events import ModelNotTested, ModelTested
+from p2pcodistill.federated.results.status import result_news
 from p2pcodistill.federated.sums.events import (
     LengthChosen,
     RegressionFitted,
@@ -303,10 +303,12 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return f"privacy: {event.in_words}"
         case BaselineCompared() | ModelsCompared() | ScriptCompared(why=None):
             return gain_in_words(progress)
-        case ModelTested() | ConsensusSaved() | KeptWeightsAwaited(members=[_, *_]):
-            return cross_site_news(event)
+        case ConsensusSaved() | KeptWeightsAwaited(members=[_, *_]):
+            return event.in_words
+        case ModelTested():
+            return result_news(event)
         case ModelNotTested():
-            return f"warning: {cross_site_news(event)}"
+            return f"warning: {result_news(event)}"
         case CardNoticed() if event.words:
             return f"warning: {event.words}"
         case EvaluatingStarted() if not progress.teachers:
@@ -321,7 +323,7 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return event.in_words
         case SumAwaited() | SumTaken():
             return sum_in_words(event, is_exact=progress.is_exact)
-        case RowsLacking() if progress.lacking_in_words:
+        case RowsLacking() if event.members or event.retired:
             return f"warning: {event.in_words}"
         case WorkerWarned():
             return f"warning: {event.why}"

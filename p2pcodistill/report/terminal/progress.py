@@ -156,11 +156,11 @@ def _parts_of(progress: SiteState) -> Iterator[tuple[_Need, str]]:
         yield _Need.ALWAYS, "exact fit"
     elif progress.step:
         yield _Need.ALWAYS, f"step {progress.step}"
-    if (lacking := progress.rows_lacking) is not None and progress.lacking_in_words:
+    if progress.sums and (lacking := progress.sums.rows_lacking) and progress.sums.lacking_in_words:
         names = " and ".join([*lacking.members, *lacking.retired])
         yield _Need.ALWAYS, printable(f"without the rows of {names}")
-    if spent := progress.budget.in_words:
-        yield _Need.TROUBLE, spent
+    if progress.budget is not None:
+        yield _Need.TROUBLE, progress.budget.in_words
     if progress.wait is not None:
         yield _Need.TROUBLE, awaited_in_words(progress.wait, is_brief=True)
     if progress.loss is not None:

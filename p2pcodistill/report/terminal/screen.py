@@ -15,7 +15,6 @@ from p2pcodistill.core.telemetry.state.diagnosis import frame_ratio, quarantined
 from p2pcodistill.core.telemetry.state.scores import LOSS, ScoreState
 from p2pcodistill.core.telemetry.state.site import ENDED, State
 from p2pcodistill.core.words import counted, named, printable
-from p2pcodistill.federated.global_model.status import state_in_words
 from p2pcodistill.metrics.scores import FEW_ROWS, show
 from p2pcodistill.report.figure_words import ABSENT, byte_count, number, speed, times
 from p2pcodistill.report.link_words import link_sentence, rate_mbit
@@ -343,7 +342,7 @@ def _fact_lines(groups: Groups) -> list[Text]:
 
 def _lacking_lines(groups: Groups) -> list[Text]:
     """Whose rows the result lacks. This stands below the title, where nothing can push it off."""
-    told = {progress.lacking_in_words: None for _, progress in _named(groups)}
+    told = {progress.sums.lacking_in_words: None for _, progress in _named(groups) if progress.sums}
     return [Text(line, style="bold red") for line in told if line][:1]
 
 
@@ -361,7 +360,7 @@ def _result_lines(groups: Groups) -> list[Text]:
     lines = []
     for who, progress in _unfinished(groups):
         if (model := progress.global_model) is not None and model.finished is not None:
-            lines += [f"{who} {told}" for told in state_in_words(model, progress.site)]
+            lines += [f"{who} {told}" for told in model.in_words(progress.site)]
         outcome = gain_in_words(progress), advice_in_words(progress)
         lines += [f"{who}: {line}" for line in outcome if line]
     return [Text(printable(line, max_characters=600), style="bold") for line in lines[-MAX_WARNING_LINES:]]

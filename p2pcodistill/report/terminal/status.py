@@ -22,7 +22,6 @@ from p2pcodistill.core.telemetry.state.site import ENDED
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
 from p2pcodistill.core.words import aligned_lines, counted, printable
 from p2pcodistill.errors import RunFolderError, SchemaMismatchError
-from p2pcodistill.federated.global_model.status import state_in_words
 from p2pcodistill.report.convergence import convergence_in_words
 from p2pcodistill.report.figure_words import byte_count, number
 from p2pcodistill.report.link_words import bottleneck_sentence, link_sentence
@@ -170,8 +169,8 @@ class SiteStatus:
             "free_bytes": self.disk.free,
             "run_folder_bytes": self.disk.total,
             "bytes_by_part": dict(self.disk.parts),
-            "rows_lacking": [*state.rows_lacking.members, *state.rows_lacking.retired]
-            if state.rows_lacking
+            "rows_lacking": [*lacking.members, *lacking.retired]
+            if state.sums and (lacking := state.sums.rows_lacking)
             else [],
             "script_digest": state.script_digest,
             "exception": state.crash and state.crash.exception,
@@ -199,11 +198,11 @@ class SiteStatus:
             yield "", state.failure
         elif state.state == "failed" and state.crash is not None and state.crash.exception:
             yield "", f"its workers raised {state.crash.exception}: see group.log in the run folder"
-        if state.lacking_in_words:
-            yield "warning", state.lacking_in_words
+        if state.sums and state.sums.lacking_in_words:
+            yield "warning", state.sums.lacking_in_words
         of = "" if state.num_steps is None else f" of {state.num_steps}"
-        if spent := state.budget.in_words:
-            of = f", {spent}"
+        if state.budget is not None:
+            of = f", {state.budget.in_words}"
         pace = "".join(f", {part}" for part in speed_in_words(state))
         left = "" if state.time_left_s is None else f", {duration(state.time_left_s)} left"
         if not state.is_exact:
@@ -214,13 +213,15 @@ class SiteStatus:
             yield "time", f"{shares} (of {duration(state.times.total_s)} measured)"
         if metric := main_metric_in_words(state):
             yield "metric", metric
-        if state.convergence is not None:
-            yield "length", convergence_in_words(state.convergence)
-        if state.steps_judged is not None:
-            yield "steps", state.steps_judged.in_words
+        if state.sums and state.sums.convergence:
+            yield "length", convergence_in_words(state.sums.convergence)
+        if state.sums and state.sums.steps_judged:
+            yield "steps", state.sums.steps_judged.in_words
         if gain := gain_in_words(state):
             yield "gain", gain
         yield from (("result", told) for told in state.tests_in_words())
+        if state.consensus is not None:
+            yield "result", state.consensus.in_words
         if advice := advice_in_words(state):
             yield "use", advice.removeprefix("use ")
         elif state.script_compared is not None and (advice := lone_advice(asdict(state.script_compared))):
@@ -244,7 +245,7 @@ class SiteStatus:
         if state.privacy is not None:
             yield "privacy", printable(state.privacy.in_words)
         if state.global_model is not None:
-            for told in state_in_words(state.global_model, state.site):
+            for told in state.global_model.in_words(state.site):
                 yield "model", printable(told)
         if (state.students and not state.is_exact) or state.num_published:
             age_s = self.age_s(state.published_s)
@@ -280,7 +281,8 @@ class SiteStatus:
         end = self.state.global_model and self.state.global_model.finished
         if end and name in end.steps and not end.weights:  # an exact fit
             return "has added its rows to the sums"
-        if (lacking := self.state.rows_lacking) is not None and name in (*lacking.members, *lacking.retired):
+        lacking = self.state.sums and self.state.sums.rows_lacking
+        if lacking and name in (*lacking.members, *lacking.retired):
             return "its rows are not in the result"
         if self.state.is_exact:
             if not self.state.has_finished:

@@ -9,8 +9,7 @@ from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.state.diagnosis import resting_teachers
 from p2pcodistill.core.telemetry.state.ending import cautions_of
 from p2pcodistill.core.words import named, printable
-from p2pcodistill.federated.cross_site.status import cross_site_news
-from p2pcodistill.federated.global_model.status import state_in_words
+from p2pcodistill.federated.results.status import result_news
 from p2pcodistill.report.terminal.averaging import awaited_in_words, wait_in_words
 from p2pcodistill.report.terminal.progress import next_start_in_words, reload_in_words, stall_in_words
 
@@ -59,8 +58,8 @@ def troubles_of(state: SiteState) -> Iterator[Trouble]:
         )
     for warning in warnings_of(state):
         yield Trouble("warning", warning, " warns:")
-    if state.sum_wait_in_words:
-        yield Trouble("sum", state.sum_wait_in_words, " warns:")
+    if state.sums and (words := state.sums.wait_in_words(state)):
+        yield Trouble("sum", words, " warns:")
     if (crash := state.last_crash) is not None:
         yield Trouble("crash", f"its workers {crash.how}{crash.last_words}", ":")
     if state.state == "no job" and state.awaited is not None:
@@ -69,14 +68,14 @@ def troubles_of(state: SiteState) -> Iterator[Trouble]:
         yield Trouble("members", state.admission_awaited)
     if state.state == "averaging" and state.mean_awaited is not None:
         yield Trouble("weights", wait_in_words(state.mean_awaited))
-    if state.kept_awaited is not None:
-        yield Trouble("weights", cross_site_news(state.kept_awaited))
+    if state.cross_site and state.cross_site.kept_awaited:
+        yield Trouble("weights", state.cross_site.kept_awaited.in_words)
     if state.figures_awaited is not None:
         yield Trouble("waiting", state.figures_awaited.in_words)
     if state.wait is not None:
         yield Trouble("waiting", awaited_in_words(state.wait))
     if state.global_model is not None and state.global_model.finished is None:
-        for words in state_in_words(state.global_model, state.site):
+        for words in state.global_model.in_words(state.site):
             yield Trouble("model", words)
     if state.stalled is not None:
         yield Trouble("stall", stall_in_words(state.stalled), ":")
@@ -88,7 +87,7 @@ def troubles_of(state: SiteState) -> Iterator[Trouble]:
 
 def warnings_of(state: SiteState) -> list[str]:
     """What still matters once the site has ended. A short screen shows the last ones."""
-    untested = map(cross_site_news, state.untested.values())
+    untested = map(result_news, state.untested.values())
     return [*cautions_of(state), *state.notices.values(), *untested, *state.warnings]
 
 

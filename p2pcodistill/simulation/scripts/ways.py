@@ -59,11 +59,9 @@ def _on_best(
         )
     arm = next(arm for arm in scenario.arms if arm.name == name)
     flags, tables = _selection(scenario, arm)
-    budgets = [
-        history.state.budget.spent for run in arms if run.name == name for history in run.sites.values()
-    ]
-    if name in scenario.report.extra_arms and (spent := next(filter(None, budgets), None)):
-        tables["global_model"]["num_tokens"] = spent.budget_tokens  # it has pooled those of the script
+    budgets = [history.state.budget for run in arms if run.name == name for history in run.sites.values()]
+    if name in scenario.report.extra_arms and (budget := next(filter(None, budgets), None)):
+        tables["global_model"]["num_tokens"] = budget.spent.budget_tokens  # it has pooled those of the script
     if flags:
         line += f", which p2pcodistill node {' '.join(flags)} selects"
     if any(map(is_harmed, own)):

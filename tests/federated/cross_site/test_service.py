@@ -275,7 +275,7 @@ async def test_sites_are_told_once_of_another_consensus_also_without_cards(labs)
     await begin(labs, offering=[])
     for lab, digest in zip(labs, "aab", strict=False):
         assert not any(each.names("worker-warned") for each in labs)
-        lab.node.state.consensus = ConsensusSaved(16 * digest, [], [], "")
+        lab.node.state.take(ConsensusSaved(16 * digest, [], [], ""))
         await run(*labs, seconds=6)
     named = [[each["why"].split()[0] for each in lab.names("worker-warned")] for lab in labs]
     assert named == [["oslo"], ["oslo"], ["berlin"], []]

@@ -17,6 +17,7 @@ from federated.privacy.clinics import PLAN, Alone, make_ledger
 from helpers.patience import GENEROUS_S
 from torch.optim import lr_scheduler
 
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.codistill.schedule import advance
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.event import Event
@@ -42,10 +43,8 @@ from p2pcodistill.federated.global_model.events import (
 )
 from p2pcodistill.federated.global_model.status import (
     GlobalModelState,
-    GlobalModelStatus,
     event_in_words,
     shortfalls_of,
-    state_in_words,
 )
 from p2pcodistill.simulation.copies import Copies
 
@@ -205,7 +204,7 @@ def test_the_last_checkpoint_without_a_late_member_outlasts_any_cap(
     run.start("ab", 15.0, rollback=1, checkpoint=clean.digest)
     assert run.launches["a"][-1].progresses[0] > 0.2
     assert run.holds("b", run.newest().digest) and not run.newest().manifest.owed_to(["c"])
-    status = GlobalModelStatus("a")
+    status = SiteState("a")
     for event in run.of(Event, "a"):
         status.learning.update(event)
         status.take(event)
@@ -295,9 +294,9 @@ def test_a_site_says_when_its_advice_to_go_back_no_longer_holds(tmp_path: Path) 
     run.start("a", 1.0)
     state = GlobalModelState(run.of(GlobalModelJoined, "a")[0])
     state.update(SetbackFound("abc", 2.0, 3.0))
-    assert "--from abc" in " ".join(state_in_words(state, "a"))
+    assert "--from abc" in " ".join(state.in_words("a"))
     state.update(SetbackFound())
-    assert "back" not in " ".join(state_in_words(state, "a"))
+    assert "back" not in " ".join(state.in_words("a"))
     assert "no need to go back" in event_in_words(SetbackFound(), "a")
 
 

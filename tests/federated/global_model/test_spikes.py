@@ -19,6 +19,7 @@ from federated.global_model.language_sites import (
 )
 from schedulefree import AdamWScheduleFree
 
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.node.prometheus import metrics_of, render
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.errors import MalformedError
@@ -34,7 +35,7 @@ from p2pcodistill.federated.global_model.guards.intervals import Judgement
 from p2pcodistill.federated.global_model.guards.spikes import MAX_DROPPED, Verdict, _floor
 from p2pcodistill.federated.global_model.guards.waste import Waste
 from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.status import GlobalModelStatus, shortfalls_of, state_in_words
+from p2pcodistill.federated.global_model.status import shortfalls_of
 from p2pcodistill.federated.global_model.training.optimizer_state import clear_states
 from p2pcodistill.federated.global_model.work import Interval, Work
 from p2pcodistill.simulation.board import MemoryBoard
@@ -79,8 +80,8 @@ def num_dropped(site: Site) -> int:
     return sum(isinstance(event, ContributionLeftOut) for event in site.events)
 
 
-def status_of(site: Site) -> GlobalModelStatus:
-    status = GlobalModelStatus("site")
+def status_of(site: Site) -> SiteState:
+    status = SiteState("site")
     for event in site.events:
         status.take(event)
     return status
@@ -94,7 +95,7 @@ def test_a_spike_is_dropped_and_the_others_hear_of_it(factor: int, steps: dict[s
 
     assert pair.train(3, at_a=factor) < 2 * usual
     status = status_of(pair.b)
-    assert "a has a spike" in state_in_words(status.global_model, "b")[0]
+    assert "a has a spike" in status.global_model.in_words("b")[0]
     metrics = render(metrics_of(status, run="run", version="1", now_s=0, free_bytes=None))
     assert 'p2pcodistill_member_trouble{member="a",trouble="spike"} 1' in metrics
 
@@ -290,7 +291,7 @@ def test_only_a_site_that_has_not_recovered_ends_with_a_fault(
     assert isinstance(state.finished, GlobalModelFinished)
     said = dict(shortfalls_of(state, "a"))
     assert [found for text, found in said.items() if f"dropped {num_bad} of" in text] == [is_fault]
-    assert "diverged" not in str([*said, *state_in_words(state, "a")])
+    assert "diverged" not in str([*said, *state.in_words("a")])
 
 
 @sparse_in_soak

@@ -22,6 +22,7 @@ from p2pcodistill.federated.sums import numbers
 from p2pcodistill.federated.sums.added_rows import AddedRows, keys_of
 from p2pcodistill.federated.sums.events import RowsLacking
 from p2pcodistill.federated.sums.party import Party
+from p2pcodistill.federated.sums.status import SumsStatus
 from p2pcodistill.training.tasks.table.changes import differs_in_few, views_of
 from p2pcodistill.training.trainer.exact.fit import ExactFit
 
@@ -159,8 +160,11 @@ def test_a_member_that_has_missed_a_description_joins_the_next(
     sites.copies.run()
     lacking = dict(sites.events.pop("rows-lacking"))["berlin"]
     assert [*lacking.members] == ["tokyo"]
-    assert ending_of(SiteState(has_finished=True, rows_lacking=lacking)).is_fault
-    assert not ending_of(SiteState(has_finished=True, rows_lacking=RowsLacking({}, ["tokyo"]))).is_fault
+    assert ending_of(
+        SiteState(has_finished=True, parts={"federated.sums": SumsStatus(rows_lacking=lacking)})
+    ).is_fault
+    retired = SumsStatus(rows_lacking=RowsLacking({}, ["tokyo"]))
+    assert not ending_of(SiteState(has_finished=True, parts={"federated.sums": retired})).is_fault
     run_again(sites)
     assert not sites.events["rows-lacking"]
     assert pd.read_csv(tmp_path / "berlin/table1.csv")["all"][0] == "180"

@@ -18,12 +18,12 @@ FORMAT = 4
 """Raise it when a field of the state changes its meaning: older ones are then computed afresh from the events."""
 
 
-_adapter: Callable[[type], TypeAdapter[Any]] = cache(TypeAdapter)
+adapter_of: Callable[[type], TypeAdapter[Any]] = cache(TypeAdapter)
 
 
 def saved(state: CoreState) -> StateSaved:
     """The event that sums up a log whose records have led to `state`."""
-    return StateSaved(FORMAT, _adapter(type(state)).dump_python(state, mode="json"))
+    return StateSaved(FORMAT, adapter_of(type(state)).dump_python(state, mode="json"))
 
 
 def read_state_of(path: Path, state_type: type[StateT]) -> StateT:
@@ -39,7 +39,7 @@ def read_state_of(path: Path, state_type: type[StateT]) -> StateT:
         first = state.event_types.from_record(recent[0])
         if not isinstance(first, StateSaved) or first.format != FORMAT:
             raise ValueError("another version wrote it")
-        state = _adapter(state_type).validate_python(first.state)
+        state = adapter_of(state_type).validate_python(first.state)
     except (IndexError, ValueError):
         records = read_events(path)
     for record in records:

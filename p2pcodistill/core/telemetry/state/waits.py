@@ -1,0 +1,30 @@
+"""For whom a site waits and why, in the words that its own views and the cards of others share."""
+
+from collections.abc import Sequence
+
+from p2pcodistill.core.words import named
+
+WAITS = {
+    "start": "to start",
+    "keyframe": "to send a first, whole checkpoint over a slow link",
+    "present": "to send the present model",
+    "checkpoint": "to send a checkpoint in place of pruned steps",
+    "fork": "to settle whose model the run goes on from",
+    "revert": "to take back steps that were made apart",
+    "pace": "to catch up",
+    "link": "to complete an exchange over a slow link",
+    "host": "to complete an exchange, which keeps the processor busy",
+    "end": "to finish",
+    "sum": "to add to a sum",
+}
+
+
+def wait_in_words(members: Sequence[str], reason: str) -> str:
+    """For whom a site waits and why, given the fields of an event or of a card."""
+    return f"waits for {names_in_words(members)} {WAITS.get(reason, '')}".rstrip()
+
+
+def names_in_words(names: Sequence[str]) -> str:
+    """As in `berlin, lagos and lima`."""
+    names = [*map(named, names)]
+    return " and ".join(filter(None, [", ".join(names[:-1]), *names[-1:]]))
