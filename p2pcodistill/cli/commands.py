@@ -19,25 +19,25 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from p2pcodistill.cli.checkpoints import add_checkpoints
-from p2pcodistill.cli.compare import add_compare
-from p2pcodistill.cli.consortium.arguments import add_consortium
 from p2pcodistill.cli.frame_arguments import add_frame
-from p2pcodistill.cli.job import add_job
 from p2pcodistill.cli.keygen import add_keygen
-from p2pcodistill.cli.models.evaluate import add_evaluate
-from p2pcodistill.cli.models.own_model import add_own_model
-from p2pcodistill.cli.models.predict import add_predict
 from p2pcodistill.cli.node import add_node
 from p2pcodistill.cli.output import drop_output
 from p2pcodistill.cli.parsing import CommandParser
-from p2pcodistill.cli.privacy import add_privacy
 from p2pcodistill.cli.report import add_report
-from p2pcodistill.cli.simulate import add_simulate
 from p2pcodistill.cli.status import add_status
 from p2pcodistill.cli.topology_arguments import add_topology
-from p2pcodistill.cli.vocabulary import add_vocabulary
+from p2pcodistill.consortium.commands.arguments import add_consortium
 from p2pcodistill.errors import MachineError, UserError, escaped, may_pass
+from p2pcodistill.federated.global_model.checkpoints.command import add_checkpoints
+from p2pcodistill.federated.privacy.command import add_privacy
+from p2pcodistill.simulation.commands.compare import add_compare
+from p2pcodistill.simulation.commands.simulate import add_simulate
+from p2pcodistill.training.commands.evaluate import add_evaluate
+from p2pcodistill.training.commands.job import add_job
+from p2pcodistill.training.commands.own_model import add_own_model
+from p2pcodistill.training.commands.predict import add_predict
+from p2pcodistill.training.commands.vocabulary import add_vocabulary
 
 USER_ERROR_STATUS = UserError.exit_status
 _COMMANDS = (
@@ -105,7 +105,7 @@ def run(
     """Like `main`, with the values of some parsed options `replaced`. What the user has to fix goes to `tell`."""
     arguments = list(sys.argv[1:] if arguments is None else arguments)
     if arguments[:1] == ["admit"]:
-        from p2pcodistill.cli.consortium.admit import escape_pieces
+        from p2pcodistill.consortium.commands.admit import escape_pieces
 
         arguments = escape_pieces(arguments)
     parser = _parser()

@@ -192,8 +192,6 @@ def _node(options: argparse.Namespace) -> int:
         import asyncio
 
         from p2pcodistill.assembly.node import FEATURES
-        from p2pcodistill.cli.describe import describing, print_table_one, require_describable
-        from p2pcodistill.cli.models.evaluate_together import evaluating, print_evaluation, require_evaluable
         from p2pcodistill.core.config.site import run_folder_of
         from p2pcodistill.core.node import Node
         from p2pcodistill.core.node.process import RESTARTING
@@ -202,6 +200,12 @@ def _node(options: argparse.Namespace) -> int:
         from p2pcodistill.report.terminal.progress import gain_in_words
         from p2pcodistill.report.terminal.tee import echoing
         from p2pcodistill.report.terminal.view import make_view
+        from p2pcodistill.training.commands.describe import describing, print_table_one, require_describable
+        from p2pcodistill.training.commands.evaluate_together import (
+            evaluating,
+            print_evaluation,
+            require_evaluable,
+        )
         from p2pcodistill.training.tasks.data_summary import overview_of
         from p2pcodistill.training.tasks.preflight import require_own_data
 
@@ -212,7 +216,7 @@ def _node(options: argparse.Namespace) -> int:
         return _write_job_key(config, base_folder, options.job_key)
     use_device(options.device, config.group.num_ranks)
     if options.follow or config.study is not None:
-        from p2pcodistill.cli.consortium.follow import Following
+        from p2pcodistill.consortium.commands.follow import Following
 
         following = Following(lambda: _study_config(options), options.file or Path(), tees=options.tee)
         return asyncio.run(following.run())

@@ -46,9 +46,9 @@ def _status(options: argparse.Namespace) -> int:
     from p2pcodistill.report.terminal.status import show_status
 
     if (options.run / STUDY_FILE).is_file():
+        from p2pcodistill.consortium.study.report.results import StudyResults
+        from p2pcodistill.consortium.study.report.views import show_study
         from p2pcodistill.consortium.study.runs import read_study
-        from p2pcodistill.report.study import show_study
-        from p2pcodistill.report.study_results import StudyResults
 
         show_study(StudyResults.of(read_study(options.run)), as_json=options.json, stream=sys.stdout)
         return 0

@@ -7,6 +7,8 @@ from datetime import datetime
 from pathlib import Path
 from typing import TextIO
 
+from p2pcodistill.consortium.study.report.results import StudyResults
+from p2pcodistill.consortium.study.report.views import report_study
 from p2pcodistill.consortium.study.runs import is_study, read_study
 from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.runfolder import EVENTS_FILE
@@ -21,8 +23,6 @@ from p2pcodistill.report.site_run import (
     report_outgoing,
     report_site,
 )
-from p2pcodistill.report.study import report_study
-from p2pcodistill.report.study_results import StudyResults
 from p2pcodistill.simulation.files import SCENARIO_FILE, create_run_folder
 from p2pcodistill.simulation.outcome import report
 from p2pcodistill.simulation.recorded import load_recorded_scenario, read_scenario_run

@@ -99,4 +99,4 @@ def nobody_answers(monkeypatch: pytest.MonkeyPatch) -> None:
     async def deliver(*_: object) -> list[str]:
         return []
 
-    monkeypatch.setattr("p2pcodistill.cli.consortium.signing.deliver", deliver)
+    monkeypatch.setattr("p2pcodistill.consortium.commands.signing.deliver", deliver)

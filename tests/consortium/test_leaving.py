@@ -294,7 +294,7 @@ def test_nothing_is_agreed_in_a_dry_run_or_before_it_has_been_shown(
     def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("p2pcodistill.cli.consortium.accept._tell_table", interrupt)
+    monkeypatch.setattr("p2pcodistill.consortium.commands.accept._tell_table", interrupt)
     assert desks.type("tokyo", f"accept {desks.run_file} --name tokyo").status
     assert desks.files() == before
 

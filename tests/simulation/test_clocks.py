@@ -98,10 +98,10 @@ def test_nothing_but_logs_and_the_names_of_run_folders_depends_on_a_wall_clock()
             "core/node/membership/trust.py": 1,  # only a floor for a serial number, which has to rise after a lost disk, too
             "cards/service.py": 2,  # the age of a card is only shown
             "report/federation.py": 1,
-            "report/study_results.py": 1,  # the age of a card, as there
+            "consortium/study/report/results.py": 1,  # the age of a card, as there
             "report/outgoing.py": 1,  # only shows the times of events
-            "cli/checkpoints.py": 1,  # likewise
-            "cli/privacy.py": 1,  # the date of a statement
+            "federated/global_model/checkpoints/command.py": 1,  # likewise
+            "federated/privacy/command.py": 1,  # the date of a statement
             "training/data/formats/base.py": 2,  # the types of cells
             "training/data/formats/r_frame.py": 6,  # likewise
             "training/data/formats/data_frames.py": 3,  # likewise
@@ -114,7 +114,7 @@ def test_nothing_but_logs_and_the_names_of_run_folders_depends_on_a_wall_clock()
             "assembly/mirror/originals.py": 1,  # it is compared with the times of files on the same machine
             "assembly/mirror/start_files.py": 1,  # likewise
             "assembly/mirror/folders.py": 1,  # likewise, with the times at which earlier runs ended
-            "cli/consortium/follow.py": 1,  # stamps a card
+            "consortium/commands/follow.py": 1,  # stamps a card
             "simulation/reporting.py": 1,
             "core/node/workers/attached.py": 1,  # stamps a job's events
         }

@@ -6,7 +6,7 @@ import shutil
 import pytest
 from consortium.study.sites import Sites
 
-from p2pcodistill.cli.consortium.follow import Following
+from p2pcodistill.consortium.commands.follow import Following
 from p2pcodistill.consortium.study.documents import CAUSES, QUEUE, STANDING, Mark, Standing
 from p2pcodistill.consortium.study.folder import StudyFolder
 from p2pcodistill.consortium.study.membership import StudyMembership
@@ -88,7 +88,7 @@ def test_the_runs_of_an_earlier_study_do_not_count_for_another_of_its_name(desks
     for file in desks.folder("tokyo").glob("*.toml"):
         file.unlink()
     Sites(desks, DECLARED, "{fold}")
-    monkeypatch.delattr("p2pcodistill.cli.consortium.follow.Following.run")
+    monkeypatch.delattr("p2pcodistill.consortium.commands.follow.Following.run")
     assert ".tokyo.studies" in desks.refuse("tokyo", "node tokyo.toml --follow")
     shutil.rmtree(desks.folder("tokyo") / ".tokyo.studies/trial")
     assert not follower_at(desks, "tokyo").own.marks

@@ -16,7 +16,7 @@ import torch
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.mirror import folders
 from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.journal import Journal
-from p2pcodistill.cli.consortium.study_run import config_of_run, doubts_in, in_mirror, require_separate
+from p2pcodistill.consortium.commands.study_run import config_of_run, doubts_in, in_mirror, require_separate
 from p2pcodistill.consortium.study.config import StudyConfig
 from p2pcodistill.consortium.study.documents import Entry
 from p2pcodistill.core.config.site import GroupConfig

@@ -16,7 +16,7 @@ from p2pcodistill.assembly.config.privacy import privacy_spec_of
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.federated.privacy.accounting import epsilon_of_change
 from p2pcodistill.federated.privacy.ledger import Balance, Header
-from p2pcodistill.report.privacy_statement import describe
+from p2pcodistill.federated.privacy.statement import describe
 
 
 def statement(folder: Path, **tables: Any) -> str:

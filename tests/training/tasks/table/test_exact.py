@@ -23,7 +23,6 @@ from helpers.wording import Naming
 from p2pcodistill import load_table_model
 from p2pcodistill.assembly.config import FormerMembers, NodeConfig
 from p2pcodistill.cli.commands import main
-from p2pcodistill.cli.describe import print_table_one
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.runfolder import CONFIG_FILE
 from p2pcodistill.core.topology.build import build_topology
@@ -36,6 +35,7 @@ from p2pcodistill.federated.sums.summing import SumSetup
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.exact_student import ExactStudent
+from p2pcodistill.training.commands.describe import print_table_one
 from p2pcodistill.training.trainer.exact.fit import ExactFit, run_exactly
 from p2pcodistill.training.trainer.home.verdict import forget_own_model
 from p2pcodistill.training.trainer.loop import Training

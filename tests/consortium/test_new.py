@@ -7,7 +7,7 @@ import pytest
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.cli.commands import main
-from p2pcodistill.cli.consortium.new import KINDS, hides_unlike_batches, write_sites
+from p2pcodistill.consortium.commands.new import KINDS, hides_unlike_batches, write_sites
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.core.config.strict import load_toml, parse_model
 from p2pcodistill.core.identity import Identity

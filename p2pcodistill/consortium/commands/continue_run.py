@@ -9,10 +9,10 @@ from typing import Any
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import recorded_rollback
-from p2pcodistill.cli.consortium.list_warnings import warn_of_older_releases
-from p2pcodistill.cli.consortium.rollback import INITIAL, WayBack
-from p2pcodistill.cli.consortium.signing import signing
 from p2pcodistill.cli.output import tell
+from p2pcodistill.consortium.commands.list_warnings import warn_of_older_releases
+from p2pcodistill.consortium.commands.rollback import INITIAL, WayBack
+from p2pcodistill.consortium.commands.signing import signing
 from p2pcodistill.consortium.run_file import is_run_file
 from p2pcodistill.consortium.settings import check_settings
 from p2pcodistill.consortium.site_file import set_key

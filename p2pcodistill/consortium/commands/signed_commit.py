@@ -6,8 +6,8 @@ import contextlib
 from collections.abc import Mapping
 from typing import Any
 
-from p2pcodistill.cli.consortium.signing import Signing
 from p2pcodistill.cli.output import tell
+from p2pcodistill.consortium.commands.signing import Signing
 from p2pcodistill.consortium.site_file import set_key
 from p2pcodistill.core.config.site import run_folder_of
 from p2pcodistill.core.files.atomic import write_durably

@@ -5,9 +5,9 @@ from __future__ import annotations
 import argparse
 import contextlib
 
-from p2pcodistill.cli.consortium.signed_commit import sign_new_commit
-from p2pcodistill.cli.consortium.signing import signing
 from p2pcodistill.cli.output import tell
+from p2pcodistill.consortium.commands.signed_commit import sign_new_commit
+from p2pcodistill.consortium.commands.signing import signing
 from p2pcodistill.core.config.site import run_folder_of
 from p2pcodistill.errors import RefusedError
 

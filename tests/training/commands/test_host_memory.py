@@ -8,11 +8,11 @@ import psutil
 import pytest
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.cli.checking.memory import ModelSize, needed_bytes
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.group import host_memory
 from p2pcodistill.core.group.host_memory import require_memory
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.training.commands.memory import ModelSize, needed_bytes
 
 
 def needed(*, num_others: int = 1, is_on_cpu: bool = False, **tables: Any) -> int:

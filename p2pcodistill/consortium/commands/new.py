@@ -17,16 +17,16 @@ from p2pcodistill.assembly.config.sums import fits_exactly, is_of_use, is_regres
 from p2pcodistill.assembly.config.tasks import TASKS
 from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.assembly.script import ignored_in_words
-from p2pcodistill.cli.consortium.accept import (
+from p2pcodistill.cli.output import tell
+from p2pcodistill.cli.parsing import SUGGESTED_WAIT_S, global_model_flag, with_way
+from p2pcodistill.consortium.commands.accept import (
     OWN_FLAGS,
     agreement_with,
     check_new_site,
     flag_of,
     own_table,
 )
-from p2pcodistill.cli.consortium.signed_commit import commit_to_sign
-from p2pcodistill.cli.output import tell
-from p2pcodistill.cli.parsing import SUGGESTED_WAIT_S, global_model_flag, with_way
+from p2pcodistill.consortium.commands.signed_commit import commit_to_sign
 from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.members import MemberList, fingerprint, short_digest
 from p2pcodistill.consortium.run_file import SUFFIX, RunFile

@@ -10,11 +10,11 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.cli.models.evaluate import name_of
 from p2pcodistill.core.words import aligned_lines
 from p2pcodistill.errors import ConfigError, DataError, escaped
 from p2pcodistill.federated.sums.config import EVALUATE_VARIABLE, EVALUATION_FILE
 from p2pcodistill.metrics.scores import Estimate
+from p2pcodistill.training.commands.evaluate import name_of
 
 
 def require_evaluable(config: NodeConfig, paths: Sequence[Path]) -> None:

@@ -40,8 +40,8 @@ def _privacy(options: argparse.Namespace) -> int:
     from p2pcodistill.core.config.site import identity_file_of, run_folder_of
     from p2pcodistill.core.config.strict import flags_of, load_toml, override, parse_model
     from p2pcodistill.federated.privacy.ledger import all_ledgers, read_ledger
+    from p2pcodistill.federated.privacy.statement import describe
     from p2pcodistill.federated.privacy.traces import other_runs
-    from p2pcodistill.report.privacy_statement import describe
     from p2pcodistill.training.tasks.guesses import refuse_guesses
     from p2pcodistill.training.tasks.preflight import require_own_data
 

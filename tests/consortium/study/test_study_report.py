@@ -16,15 +16,15 @@ from cards.states import cross_site_events, state_of
 
 from p2pcodistill.cards.card import Card, Gain, full_card
 from p2pcodistill.consortium.study.documents import ERRORS
+from p2pcodistill.consortium.study.report.comparison import Comparison
+from p2pcodistill.consortium.study.report.page import draw
+from p2pcodistill.consortium.study.report.results import StudyResults
+from p2pcodistill.consortium.study.report.views import RUNS_FILE, report_study, show_study
 from p2pcodistill.consortium.study.runs import Study, StudyRun
 from p2pcodistill.core.telemetry.node_events import GroupExited
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted
 from p2pcodistill.federated.results.events import ModelTested
-from p2pcodistill.report.html.study_page import draw
-from p2pcodistill.report.study import RUNS_FILE, report_study, show_study
-from p2pcodistill.report.study_comparison import Comparison
-from p2pcodistill.report.study_results import StudyResults
 
 SITES = ("berlin", "tokyo", "lima")
 ENDED = TrainingEnded(9, True, 0, 1)

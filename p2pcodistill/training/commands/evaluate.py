@@ -8,11 +8,11 @@ from collections.abc import Iterator
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
-from p2pcodistill.cli.models.model_and_data import add_arguments, data_of, load_model, progress_bar
-from p2pcodistill.cli.models.threshold import add_threshold, apply_threshold
 from p2pcodistill.cli.parsing import Commands
 from p2pcodistill.core.words import aligned_lines
 from p2pcodistill.errors import escaped
+from p2pcodistill.training.commands.model_and_data import add_arguments, data_of, load_model, progress_bar
+from p2pcodistill.training.commands.threshold import add_threshold, apply_threshold
 
 if TYPE_CHECKING:
     from p2pcodistill.metrics.scores import Estimate, Scores

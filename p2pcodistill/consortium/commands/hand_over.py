@@ -5,9 +5,9 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from p2pcodistill.cli.consortium.list_warnings import warn_of_older_releases
-from p2pcodistill.cli.consortium.signing import signing
 from p2pcodistill.cli.output import tell
+from p2pcodistill.consortium.commands.list_warnings import warn_of_older_releases
+from p2pcodistill.consortium.commands.signing import signing
 from p2pcodistill.consortium.handover import Handover
 from p2pcodistill.consortium.members import fingerprint
 from p2pcodistill.core.identity import Identity, PublicIdentity, tidy_key

@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from p2pcodistill.cli.consortium.signing import signing
 from p2pcodistill.cli.output import tell
+from p2pcodistill.consortium.commands.signing import signing
 from p2pcodistill.consortium.membership import MembershipState, require_fit
 from p2pcodistill.consortium.study.config import StudyConfig, Value, read_value
 from p2pcodistill.consortium.study.decisions import OVER, Board, outcome_in_words, pause_in_words

@@ -15,13 +15,13 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from p2pcodistill.cards.model_table import ModelTable
+from p2pcodistill.consortium.study.report.comparison import MODELS, Comparison
+from p2pcodistill.consortium.study.report.results import Spread
 from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.core.files.private import FOLDER_MODE
 from p2pcodistill.report.html.figures import FAINT_INK, SITE_COLOURS, new_figure, style, to_svg
 from p2pcodistill.report.html.page import render
 from p2pcodistill.report.results import REPORT_FILE
-from p2pcodistill.report.study_comparison import MODELS, Comparison
-from p2pcodistill.report.study_results import Spread
 
 PICTURES_FOLDER = "pictures"
 _LOOKS = ((FAINT_INK, "s"), (SITE_COLOURS[0], "o"), (SITE_COLOURS[1], "^"))

@@ -19,16 +19,16 @@ from p2pcodistill.assembly.node import FEATURES
 from p2pcodistill.assembly.state import SiteState, read_state
 from p2pcodistill.cards.card import TOPIC_NAME, Card, allowed_card, full_card
 from p2pcodistill.cli.baseline import ScriptBaseline
-from p2pcodistill.cli.consortium.study_run import (
+from p2pcodistill.cli.mirror import run_guarded
+from p2pcodistill.cli.node_result import show_result
+from p2pcodistill.cli.output import drop_output, tell
+from p2pcodistill.consortium.commands.study_run import (
     config_of_run,
     doubts_in,
     in_mirror,
     mirrored_config,
     require_separate,
 )
-from p2pcodistill.cli.mirror import run_guarded
-from p2pcodistill.cli.node_result import show_result
-from p2pcodistill.cli.output import drop_output, tell
 from p2pcodistill.consortium.last_day_service import LastDayService
 from p2pcodistill.consortium.service import MemberListService
 from p2pcodistill.consortium.study.decisions import OVER, Step, outcome_in_words, pause_in_words

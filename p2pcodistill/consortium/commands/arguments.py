@@ -371,7 +371,7 @@ def _calling(module: str, function: str) -> Callable[[argparse.Namespace], int]:
     """A command whose module is only imported when it is run."""
 
     def call(options: argparse.Namespace) -> int:
-        getattr(importlib.import_module(f"p2pcodistill.cli.consortium.{module}"), function)(options)
+        getattr(importlib.import_module(f"p2pcodistill.consortium.commands.{module}"), function)(options)
         return 0
 
     return call

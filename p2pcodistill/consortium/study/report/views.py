@@ -14,6 +14,8 @@ from typing import TextIO
 from rich.console import Console
 
 from p2pcodistill.consortium.study.decisions import pause_in_words
+from p2pcodistill.consortium.study.report.comparison import Comparison
+from p2pcodistill.consortium.study.report.results import Replicates, StudyResults
 from p2pcodistill.consortium.study.runs import StudyRun
 from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.words import counted, printable
@@ -23,8 +25,6 @@ from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.figure_words import ABSENT
 from p2pcodistill.report.model_tables import write_tables
 from p2pcodistill.report.results import tell, write_summary
-from p2pcodistill.report.study_comparison import Comparison
-from p2pcodistill.report.study_results import Replicates, StudyResults
 from p2pcodistill.training.data.writing import write_table
 
 RUNS_FILE = "runs.csv"
@@ -63,7 +63,7 @@ def show_study(results: StudyResults, *, as_json: bool, stream: TextIO) -> None:
 
 def report_study(results: StudyResults, out: Path, stream: TextIO) -> None:
     """Write the page, the summary and the tables as CSV into `out`, and print what the study has found."""
-    from p2pcodistill.report.html.study_page import write_page
+    from p2pcodistill.consortium.study.report.page import write_page
 
     make_folder(out)
     models = {_group_in_words(group): table for group in results.groups if (table := group.model_table)}

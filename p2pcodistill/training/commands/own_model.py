@@ -12,10 +12,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from p2pcodistill.cli.models.model_and_data import data_of, tell_of_local_base
 from p2pcodistill.cli.parsing import Commands, add_set
 from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.errors import ConfigError, escaped
+from p2pcodistill.training.commands.model_and_data import data_of, tell_of_local_base
 
 if TYPE_CHECKING:
     from p2pcodistill.assembly.config import GroupSpec

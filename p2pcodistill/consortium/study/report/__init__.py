@@ -1,0 +1,1 @@
+"""What `status` and `report` show of a study. Begin with `views`."""
