@@ -50,7 +50,6 @@ from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout, Metadata
 from p2pcodistill.federated.global_model.coordinator import Coordinator, Orders
 from p2pcodistill.federated.global_model.correction import CorrectionVector
-from p2pcodistill.federated.global_model.elastic import BudgetPace
 from p2pcodistill.federated.global_model.ending import Ending, Result
 from p2pcodistill.federated.global_model.events import GlobalModelFinished, GlobalModelJoined
 from p2pcodistill.federated.global_model.guards.harm import find_harmful, suspects_of
@@ -65,7 +64,6 @@ from p2pcodistill.federated.global_model.mismatches import (
 )
 from p2pcodistill.federated.global_model.origin import Origin
 from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.pace import Pace
 from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
 from p2pcodistill.federated.global_model.series import SeriesFollower
 from p2pcodistill.federated.global_model.shares import class_rarities
@@ -248,8 +246,8 @@ class GlobalModel(Collaboration):
         self._began_at_zero |= step == 1
         if step == 1 and self._coordinator is not None:
             self._coordinator.collect()
-            self._coordinator.member.began_at_zero = self._coordinator.member.starts_over = True
-            self._coordinator.member.refuse_second_training()
+            self._coordinator.greeting.began_at_zero = self._coordinator.greeting.starts_over = True
+            self._coordinator.greeting.refuse_second_training()
         self._num_updates += 1
         self._saving.advance()
         self._constants.after_update(functools.partial(self._weights.read, None))
@@ -447,7 +445,7 @@ class GlobalModel(Collaboration):
         if not self._has_begun:
             coordinator.correction.replace()
         member.stop_requested = self.stop_requested
-        member.pace.has_stalled = self._has_stalled
+        coordinator.pace.has_stalled = self._has_stalled
         orders = coordinator.decide(
             self._interval if self._has_begun else Interval(),
             may_correct=not self._has_published_last,
@@ -595,15 +593,12 @@ class GlobalModel(Collaboration):
             checkpoint,
             last_linear_of(self._part, layout),
         )
-        pace = BudgetPace if self._budget_tokens else Pace
-        member = Member(
-            self._roster, self._config, origin, saved, vector, self._link, context.clock, self.attempt, pace
+        member = Member(self._roster, self._config, origin, saved, vector, self._link, context.clock)
+        coordinator = Coordinator(
+            member, saved, self.attempt, self._background, context, counts, self._state.gone
         )
-        member.began_at_zero, member.starts_over = (
-            self._began_at_zero,
-            self._began_at_zero or self.repeats_from_zero,
-        )
-        coordinator = Coordinator(member, self._background, context, counts, self._state.gone)
+        coordinator.greeting.began_at_zero = self._began_at_zero
+        coordinator.greeting.starts_over = self._began_at_zero or self.repeats_from_zero
         coordinator.head_members = frozenset(self._state.start.fitted_to or [])
         if self._run_start.store is not None:
             coordinator.keeper = Keeper(self._run_start.store, member)
@@ -637,7 +632,14 @@ class GlobalModel(Collaboration):
         if self._coordinator is None or (self._coordinator.is_busy() and not is_urgent):
             return None
         self._coordinator.collect()
-        return interim_of(self._coordinator.member, self._part, self._constants, step, is_urgent=is_urgent)
+        return interim_of(
+            self._coordinator.member,
+            self._coordinator.pace,
+            self._part,
+            self._constants,
+            step,
+            is_urgent=is_urgent,
+        )
 
     def global_weights(self) -> contextlib.AbstractContextManager[None]:
         """See `Codistiller.global_weights`."""
@@ -700,8 +702,10 @@ class GlobalModel(Collaboration):
         result = None
         if self._coordinator is not None:
             self._coordinator.collect()
-            member = self._coordinator.member
-            self._ending = self._ending or Ending(member)
+            coordinator = self._coordinator
+            self._ending = self._ending or Ending(
+                coordinator.member, coordinator.pace, coordinator.listener, coordinator.publisher
+            )
             result = self._ending.poll()
             self._coordinator.warn_of_unequal_steps()
         if not self._ranks.broadcast_object(result is not None):

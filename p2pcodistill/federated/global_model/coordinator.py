@@ -8,15 +8,27 @@ from dataclasses import dataclass, replace
 
 from torch import Tensor
 
+from p2pcodistill.core.codistill.attempt import Attempt
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.strategies.offers import PoolsBuffers
 from p2pcodistill.federated.global_model.background import Background
 from p2pcodistill.federated.global_model.checkpoints.keeper import Keeper
+from p2pcodistill.federated.global_model.elastic import BudgetPace
 from p2pcodistill.federated.global_model.guards.intervals import PseudoGradient
 from p2pcodistill.federated.global_model.member import Member
+from p2pcodistill.federated.global_model.membership.contributing import Contributor
+from p2pcodistill.federated.global_model.membership.giving_way import GivingWay
+from p2pcodistill.federated.global_model.membership.greeting import Greeting
+from p2pcodistill.federated.global_model.membership.listening import Listener
+from p2pcodistill.federated.global_model.membership.pauses import Pauses
+from p2pcodistill.federated.global_model.membership.publishing import Publisher
 from p2pcodistill.federated.global_model.mismatches import Mismatches
+from p2pcodistill.federated.global_model.pace import Pace
+from p2pcodistill.federated.global_model.resuming import Saved
 from p2pcodistill.federated.global_model.shares import label_shift
+from p2pcodistill.federated.global_model.sparse.gaps import Gaps
+from p2pcodistill.federated.global_model.sparse.steps import SparseSteps
 from p2pcodistill.federated.global_model.states import Trigger
 from p2pcodistill.federated.global_model.unequal_steps import (
     common_interval,
@@ -74,6 +86,8 @@ class Coordinator:
     def __init__(
         self,
         member: Member,
+        saved: Saved | None,
+        attempt: Attempt,
         background: Background | None,
         context: Context,
         class_counts: Sequence[float] | None,
@@ -81,6 +95,14 @@ class Coordinator:
     ) -> None:
         self.member = member
         self.correction = member.correction
+        self.pace = pace = (BudgetPace if member.origin.empty.metadata.work.budget_tokens else Pace)(member)
+        gaps = Gaps(member, member.steps) if isinstance(member.steps, SparseSteps) else None
+        self.publisher = publisher = Publisher(member, pace)
+        self.greeting = Greeting(member, publisher, gaps, saved, attempt)
+        giving_way = GivingWay(member, pace, publisher, gaps)
+        self.listener = Listener(member, pace, self.greeting, giving_way, gaps)
+        self._pauses = Pauses(member, pace, publisher, self.greeting)
+        self._contributor = Contributor(member, pace, publisher, self.greeting, giving_way, self._pauses)
         self._background = background
         self._context = context
         self._class_counts = class_counts
@@ -122,8 +144,8 @@ class Coordinator:
     def listen(self, *, in_background: bool) -> Callable[[], None] | None:
         """Take in what has arrived. If that is done `in_background`, return the job that does it, if one is needed."""
         if not in_background:
-            self._changed |= self.member.listen()
-        elif self.member.read_inbox():
+            self._changed |= self.listener.listen()
+        elif self.listener.read_inbox():
             return self._listen_for_a_while
         return None
 
@@ -132,9 +154,9 @@ class Coordinator:
         member = self.member
         is_wanted = self._background.is_wanted
         end_s = time.monotonic() + MAX_LISTENING_S
-        self._changed |= member.listen()
+        self._changed |= self.listener.listen()
         while not is_wanted.is_set() and time.monotonic() < end_s and member.arrivals.wait(_DECODING_POLL_S):
-            self._changed |= member.listen()
+            self._changed |= self.listener.listen()
 
     def contribute(
         self,
@@ -158,7 +180,7 @@ class Coordinator:
             self.mismatches.note_interval(pseudo_gradient_N, interval)
         if self.keeper is not None and not (is_final or member.stop_requested):
             self.keeper.before_exchange()
-        member.contribute(
+        self._contributor.contribute(
             PseudoGradient(pseudo_gradient_N, turns, buffers, exponents_N), interval, is_final=is_final
         )
         self._standing_in |= turns
@@ -166,7 +188,7 @@ class Coordinator:
             correction.replace()
         self._changed.add(member.roster.site)
         if self._background is not None and turns != member.owners.all_turns:
-            self._changed |= member.listen()  # the next turn may be due before a job can do that
+            self._changed |= self.listener.listen()  # the next turn may be due before a job can do that
 
     # --- orders ------------------------------------------------------------------------------------------------------
 
@@ -176,22 +198,22 @@ class Coordinator:
         member = self.member
         correction = self.correction
         resets_optimizer = self._recover()
-        drops_interval = member.falls_behind()
+        drops_interval = self._pauses.falls_behind()
         if drops_interval:
             interval = Interval()
             due = frozenset()
             correction.replace()
         if (interval_steps := self._interval_steps()) != member.own.metadata.interval_steps:
             member.tell(interval_steps=interval_steps)
-        is_held = member.must_wait(interval)
-        if member.catch_up():
+        is_held = self._pauses.must_wait(interval)
+        if self._contributor.catch_up():
             resets_optimizer |= self._recover()
             self._changed.add(member.roster.site)
-            is_held = member.must_wait(Interval())
+            is_held = self._pauses.must_wait(Interval())
         orders = Orders(is_held, member.own.metadata.step, drops_interval=drops_interval)
         orders.interval_steps = interval_steps
-        orders.progress = member.pace.progress(interval)
-        orders.due = due | member.pace.due_turns(interval) if may_correct else due
+        orders.progress = self.pace.progress(interval)
+        orders.due = due | self.pace.due_turns(interval) if may_correct else due
         orders.resets_optimizer = resets_optimizer
         if not member.has_greeted:
             return orders
@@ -201,7 +223,7 @@ class Coordinator:
             self._context.warn(warning)
         if changed or correction.replaces:
             self.warn_of_unequal_steps()
-            self._far_ahead = member.pace.far_ahead([*self._far_ahead, *self._gone])
+            self._far_ahead = self.pace.far_ahead([*self._far_ahead, *self._gone])
             before = self._teaching
             self._teaching = self._teachers()
             orders.loads_teacher = bool(
@@ -263,14 +285,16 @@ class Coordinator:
         member = self.member
         fits_all = self.head_members >= {member.roster.site, *member.roster.others}
         return (
-            member.config.corrects_label_shift is None and fits_all and not (member.absent or self._far_ahead)
+            member.config.corrects_label_shift is None
+            and fits_all
+            and not (self.pace.absent or self._far_ahead)
         )
 
     def _holds_back(self, turn: int, interval: Interval) -> bool:
         """Whether the correction of a `turn` waits: for late frames, for which its own pseudo-gradient stands in, or, if
         nothing but early frames have come, for the site's own exchange."""
         if turn in self._standing_in:
-            return bool(self.member.pace.late(turn))
+            return bool(self.pace.late(turn))
         has_updates = interval.num_steps > 0 or self.member.owners.num_turns > 1
         return has_updates and turn not in self.member.news
 
@@ -294,7 +318,7 @@ class Coordinator:
         done = {
             name: (metadata_of[name].history.stage - 1 + metadata_of[name].done_share)
             / self.member.config.stage
-            for name in self.member.absent
+            for name in self.pace.absent
             if name in metadata_of
         }
         done |= dict.fromkeys(self._far_ahead, 1.0)

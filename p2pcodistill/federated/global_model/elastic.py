@@ -17,7 +17,7 @@ from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.events import BudgetSpent, MembersGivenUp
 from p2pcodistill.federated.global_model.forks import num_heard
 from p2pcodistill.federated.global_model.history import MAX_COUNT, Apart
-from p2pcodistill.federated.global_model.member_view import MemberView
+from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.pace import Pace, Reason, Waiting
 from p2pcodistill.federated.global_model.rounds import Rounds
 from p2pcodistill.federated.global_model.series import is_copy
@@ -37,7 +37,7 @@ _REST_INTERVALS = (4, 16, 64)
 class BudgetPace(Pace):
     """The member follows the rounds of the run, and only waits until it has the present model."""
 
-    def __init__(self, member: MemberView) -> None:
+    def __init__(self, member: Member) -> None:
         super().__init__(member)
         self._gives_up_on_silence = member.config.wait_s > SILENCE_S
         if self._gives_up_on_silence:
@@ -229,13 +229,14 @@ class BudgetPace(Pace):
             return False
         return member.clock() - max(self._heard_s.values()) < max(SILENCE_S, member.config.wait_s)
 
-    def on_sitting_out(self) -> None:
+    def on_sitting_out(self) -> bool:
         member = self._member
         has_kept_up = self._rounds.own > self._joined_round + _REST_INTERVALS[1] * self._num_turns
         self._num_rests = 1 if has_kept_up else self._num_rests + 1
-        if not self._rounds.is_voted_slow(member.roster.site):  # or the others would take it for offline
-            member.tell(work=replace(member.own.metadata.work, slow=(member.roster.site,)))
-            member.publish(is_exact=False)
+        if self._rounds.is_voted_slow(member.roster.site):
+            return False
+        member.tell(work=replace(member.own.metadata.work, slow=(member.roster.site,)))
+        return True  # or the others would take it for offline
 
     def must_pause(self) -> bool:
         return False
@@ -318,7 +319,7 @@ class BudgetPace(Pace):
                 f"instead of every {self._interval_steps}, which costs some loss: a faster link or larger batches would help"
             )
             self._member.warn(warning, topic="stretch")
-        self._rounds.exchange(interval.num_steps, {*self._member.roster.others} - {*self._member.absent})
+        self._rounds.exchange(interval.num_steps, {*self._member.roster.others} - {*self.absent})
         self.interval = Interval()
 
     @property
@@ -347,7 +348,7 @@ class BudgetPace(Pace):
         num_tokens = float(interval.num_tokens + sum(work.num_tokens for work in (own, *works.values())))
         num_tokens += self._member.origin.num_tokens
         done_share = min(1.0, interval.num_tokens / own.last_tokens) if own.last_tokens else 0.0
-        for name in works.keys() - {*self._member.absent}:
+        for name in works.keys() - {*self.absent}:
             num_rounds = rounds.own - rounds.taken[name]
             adds_more = not (self._member.others[name].is_final or works[name].num_outliers)
             if (num_rounds == 0 or name in rounds.late) and adds_more:

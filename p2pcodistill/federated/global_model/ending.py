@@ -12,6 +12,9 @@ from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
 from p2pcodistill.federated.global_model.member import Member
+from p2pcodistill.federated.global_model.membership.listening import Listener
+from p2pcodistill.federated.global_model.membership.publishing import Publisher
+from p2pcodistill.federated.global_model.pace import Pace
 
 CONFIRMATION_WAIT_S = 30.0
 """The longest wait for the others to say that they have the same model, once most have, or if they have another one."""
@@ -35,15 +38,15 @@ class Result:
 class Ending:
     """The end of `member`, which has published its last contribution. Call `poll` until it returns the result."""
 
-    def __init__(self, member: Member) -> None:
-        self._member = member
+    def __init__(self, member: Member, pace: Pace, listener: Listener, publisher: Publisher) -> None:
+        self._member, self._pace, self._listener, self._publisher = member, pace, listener, publisher
         self._begun_s = member.clock()
         self._has_sent = self._is_sent_in_doubt = False
         self._result: Result | None = None
         self._flaw: str | None = None
         self._confirming_s = 0.0
         self._finished: set[str] = set()
-        member.pace.waiting.begin_end(self._begun_s)
+        pace.waiting.begin_end(self._begun_s)
 
     def poll(self) -> Result | None:
         """The global model, once the others have confirmed it or time is up. Never waits.
@@ -51,13 +54,13 @@ class Ending:
         Raises GroupError if the contributions that are here do not make a model.
         """
         member = self._member
-        has_changed = bool(member.listen())
+        has_changed = bool(self._listener.listen())
         now_s = member.clock()
         if member.sides.awaited:
             return None
         if self._result is None:
-            awaited = member.pace.worth_awaiting({*self._unfinished(), *member.unsettled})
-            is_waiting = member.pace.waiting.goes_on(
+            awaited = self._pace.worth_awaiting({*self._unfinished(), *member.unsettled})
+            is_waiting = self._pace.waiting.goes_on(
                 awaited, "end", step=member.own.metadata.step, now_s=now_s
             )
             if not self._take_sent(now_s) or is_waiting:
@@ -68,7 +71,7 @@ class Ending:
             buffers = member.known.buffers()
             self._result = Result(buffers, member.known.digest(buffers), recipe)
             self._flaw = self._find_flaw()
-            member.repeat(*(("", "") if self._flaw else (self._result.digest, recipe)))
+            self._publisher.repeat(*(("", "") if self._flaw else (self._result.digest, recipe)))
         if now_s - self._confirming_s < min(member.config.wait_s, self._patience_s(self._result)):
             return None
         if self._flaw is not None:
@@ -86,7 +89,7 @@ class Ending:
             for name, told in metadata_of.items()
             if told.is_final or (name in self._finished and not told.step)
         }
-        silent = member.pace.worth_awaiting(
+        silent = self._pace.worth_awaiting(
             name
             for name in member.trusted
             if name in self._finished and not _agrees(metadata_of[name], result)
@@ -105,14 +108,14 @@ class Ending:
     def _take_sent(self, now_s: float) -> bool:
         """Whether this site's contribution is what its frames decode to."""
         member = self._member
-        if not (self._has_sent or member.take_sent()):
+        if not (self._has_sent or self._publisher.take_sent()):
             if member.roster.others:  # a lone site is told nothing
                 overdue_s = now_s - self._begun_s - STORED_WAIT_S
-                is_encoded = overdue_s >= 0 and member.take_encoded()
+                is_encoded = overdue_s >= 0 and self._publisher.take_encoded()
                 if not is_encoded and overdue_s < member.origin.layout.num_weights / SLOW_WEIGHTS_PER_S:
                     return False
                 self._is_sent_in_doubt = not is_encoded
-            member.repeat()
+            self._publisher.repeat()
             member.steps.apply(member.roster.site, member.own)
         self._has_sent = True
         return True

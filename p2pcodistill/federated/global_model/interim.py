@@ -16,7 +16,7 @@ from torch import Tensor
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.member import Member
-from p2pcodistill.federated.global_model.pace import FAR_AHEAD_INTERVALS, intervals_ahead
+from p2pcodistill.federated.global_model.pace import FAR_AHEAD_INTERVALS, Pace, intervals_ahead
 from p2pcodistill.federated.global_model.training.constants import Constants
 from p2pcodistill.federated.global_model.training.weights import Weights
 from p2pcodistill.federated.global_model.vectors import as_tensor, empty
@@ -31,7 +31,7 @@ class Interim(NamedTuple):
 
 
 def interim_of(
-    member: Member, part: ModelPart, constants: Constants, step: int, *, is_urgent: bool
+    member: Member, pace: Pace, part: ModelPart, constants: Constants, step: int, *, is_urgent: bool
 ) -> Interim | None:
     """See `GlobalModel.interim`. The `member` must not be at work, and `part` not be sharded."""
     own, others = member.own.metadata, member.others
@@ -40,7 +40,7 @@ def interim_of(
     behind = {name for name, metadata in others.items() if _owes_exchange(metadata, ahead_of[name])}
     behind |= {name for name in member.roster.others if reached and name not in others}
     ended = {name for name, metadata in others.items() if metadata.is_final}
-    if not is_urgent and (reached < step or behind - ended - {*member.absent}):
+    if not is_urgent and (reached < step or behind - ended - {*pace.absent}):
         return None
     if any(-ahead >= FAR_AHEAD_INTERVALS for ahead in ahead_of.values()):
         return None

@@ -11,7 +11,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.federated.global_model.absence import has_rejoined
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.events import MembersAwaited, MembersGivenUp
-from p2pcodistill.federated.global_model.member_view import MemberView
+from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.work import Interval, Work
 
 FAR_AHEAD_INTERVALS = 2
@@ -88,7 +88,7 @@ class Pace:
     """The policy by which `member` keeps in step with the others, and pauses for those that lag. A run with a budget of
     tokens has a `BudgetPace` instead."""
 
-    def __init__(self, member: MemberView) -> None:
+    def __init__(self, member: Member) -> None:
         self._member = member
         self._num_turns = member.owners.num_turns
         self.waiting = Waiting(member.config.wait_s, member.report)
@@ -115,8 +115,9 @@ class Pace:
         self._answered.add(name)
         self.waiting.hear(name, self._member.clock(), is_behind=name in self._behind())
 
-    def on_sitting_out(self) -> None:
-        """The site begins to rest."""
+    def on_sitting_out(self) -> bool:
+        """The site begins to rest. Returns whether it has to publish that."""
+        return False
 
     def on_giving_way(self) -> None:
         """The site has discarded what it has learnt on a model that has lost a fork."""
@@ -213,7 +214,7 @@ class Pace:
         member may be a step off, if it has not waited for the others before its first update."""
         member = self._member
         others = member.others
-        along = self._unfinished() - {*member.absent}
+        along = self._unfinished() - {*self.absent}
         gap = 1 / self._num_turns
         max_ahead = 2 + int(member.config.max_lead_intervals)
         return [
@@ -239,6 +240,12 @@ class Pace:
         has_left = name not in self._answered and self.waiting.has_left(name, member.clock())
         is_back = name in self.returned_s or has_rejoined(member.roster.site, member.own.metadata, name, told)
         return name in member.trusted and is_back and not has_left
+
+    @property
+    def absent(self) -> list[str]:
+        """The other members that have not done their training, and are not doing it as far as this site can tell."""
+        member = self._member
+        return [name for name in member.roster.others if member.is_unsound(name) or not self.is_present(name)]
 
     def trouble_of(self, name: str) -> str | None:
         """What keeps an unfinished member, or this site, from contributing; see `TroublesChanged`."""

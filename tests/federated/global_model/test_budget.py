@@ -101,9 +101,9 @@ def test_progress_from_a_training_checkpoint_does_not_make_a_site_take_its_link_
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     def with_running_clock(*arguments: Any) -> Member:
-        *others, clock, attempt, pace = arguments
+        *others, clock = arguments
         ticks = itertools.count()  # virtual time stands still within a step
-        return Member(*others, lambda: clock() + 1e-6 * next(ticks), attempt, pace)
+        return Member(*others, lambda: clock() + 1e-6 * next(ticks))
 
     monkeypatch.setattr(collaboration, "Member", with_running_clock)
     faults = [fault("kill", 3.7), fault("restart", 3.8)]  # after a checkpoint, and before the next exchange

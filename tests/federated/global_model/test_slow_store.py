@@ -3,17 +3,18 @@
 import pytest
 from federated.global_model.consortia import Consortium
 
-from p2pcodistill.federated.global_model.member import Member
+from p2pcodistill.federated.global_model.membership.publishing import Publisher
 
 
-def slow_at_c(monkeypatch: pytest.MonkeyPatch, method: str) -> list[Member]:
-    asked, usual = [], getattr(Member, method)
+def slow_at_c(monkeypatch: pytest.MonkeyPatch, method: str) -> list[Publisher]:
+    asked, usual = [], getattr(Publisher, method)
 
-    def take(member: Member) -> bool:
-        asked.extend([member] if member.roster.site == "c" else [])
-        return member.roster.site != "c" and usual(member)
+    def take(publisher: Publisher) -> bool:
+        is_slow = publisher._member.roster.site == "c"
+        asked.extend([publisher] * is_slow)
+        return not is_slow and usual(publisher)
 
-    monkeypatch.setattr(Member, method, take)
+    monkeypatch.setattr(Publisher, method, take)
     return asked
 
 

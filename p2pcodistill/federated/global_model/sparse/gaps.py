@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from p2pcodistill.core.checkpoint.log import FETCHED, Index
 from p2pcodistill.core.group.receiving import NotDeliveredError
@@ -18,7 +17,7 @@ from p2pcodistill.federated.global_model.contribution import Contribution, Metad
 from p2pcodistill.federated.global_model.forks import num_heard
 from p2pcodistill.federated.global_model.guards.vetting import told_in_stage
 from p2pcodistill.federated.global_model.history import Apart
-from p2pcodistill.federated.global_model.member_view import MemberView
+from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.sparse.checkpoint import StoredCheckpoint, epoch_of
 from p2pcodistill.federated.global_model.sparse.entries import Entry, Link, Route, route
 from p2pcodistill.federated.global_model.sparse.logs import Logged
@@ -26,14 +25,11 @@ from p2pcodistill.federated.global_model.sparse.steps import PrunedError, Sparse
 from p2pcodistill.federated.global_model.sparse.storing import Storing
 from p2pcodistill.federated.global_model.sparse.total import Cursor, Total, add
 
-if TYPE_CHECKING:
-    from p2pcodistill.core.codistill.exchange import MemberExchange
-
 
 class Gaps:
     """For a `member` with these `steps`, at rank 0."""
 
-    def __init__(self, member: MemberView, steps: SparseSteps, exchange: MemberExchange) -> None:
+    def __init__(self, member: Member, steps: SparseSteps) -> None:
         self._member = member
         self._sides = member.sides
         self._steps = steps
@@ -42,7 +38,7 @@ class Gaps:
         """While the site waits for a checkpoint: the step to which that has to reach in each log."""
         self._logs: dict[str, Logged] = {}
         self._lacks_own_sum = False
-        self._storing = Storing(member, steps, exchange)
+        self._storing = Storing(member, steps)
 
     @property
     def awaited(self) -> Collection[str]:

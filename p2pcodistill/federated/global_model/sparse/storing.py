@@ -4,19 +4,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping
-from typing import TYPE_CHECKING
 
 from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED, Index
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.group.receiving import NotDeliveredError
 from p2pcodistill.errors import RefusedError, SchemaMismatchError
-from p2pcodistill.federated.global_model.member_view import MemberView
+from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.sparse.checkpoint import StoredCheckpoint, epoch_of, frames_of
 from p2pcodistill.federated.global_model.sparse.steps import SparseSteps
 from p2pcodistill.federated.global_model.sparse.total import Cursor
-
-if TYPE_CHECKING:
-    from p2pcodistill.core.codistill.exchange import MemberExchange
 
 ASK_INTERVAL_S = 1.0
 _MAX_UNSTORED_INTERVALS = 32
@@ -26,13 +22,13 @@ _MAX_UNSTORED_INTERVALS = 32
 class Storing:
     """For a `member` with these `steps`, at rank 0."""
 
-    def __init__(self, member: MemberView, steps: SparseSteps, exchange: MemberExchange) -> None:
+    def __init__(self, member: Member, steps: SparseSteps) -> None:
         self._member = member
         self._steps = steps
-        self._exchange = exchange
+        self._exchange = member.exchange
         self.covered: Mapping[str, Cursor] | None = None
         """How far the node's checkpoint reaches; None if it has to be replaced."""
-        if CHECKPOINT not in exchange.inbox().offers:
+        if CHECKPOINT not in member.exchange.inbox().offers:
             self.covered = {}
         self.lacked: Collection[str] = ()
         """The members whose steps this site cannot add, and who are going to fetch its side's sum."""

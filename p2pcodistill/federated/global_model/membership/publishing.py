@@ -1,0 +1,56 @@
+"""How a member sends its contribution, and takes over what its frames decode to."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from p2pcodistill.federated.global_model.member import Member
+from p2pcodistill.federated.global_model.pace import Pace
+from p2pcodistill.federated.global_model.states import State, Trigger
+from p2pcodistill.federated.global_model.vectors import Amounts
+
+
+class Publisher:
+    """Numbers the versions of the `member`'s contribution as its `pace` says."""
+
+    def __init__(self, member: Member, pace: Pace) -> None:
+        self._member, self._pace = member, pace
+
+    def publish(self, *, is_exact: bool) -> None:
+        """Send the contribution as it is. Unless it `is_exact`, error feedback puts the residual into later frames."""
+        member = self._member
+        metadata = replace(member.own.metadata, serial=member.own.metadata.serial + 1)
+        if metadata.work.budget_tokens and metadata.work.slow is None:
+            metadata = replace(metadata, work=replace(metadata.work, slow=()))
+        member.own = replace(member.own, metadata=metadata)
+        member.last_number = max(member.last_number + 1, self._pace.least_number)
+        readers = [*map(member.others.get, member.trusted)]
+        member.steps.publish(
+            member.own, member.last_number, readers, is_exact=is_exact, fits_links=self._pace.fits_links
+        )
+        if member.state is State.RESUMING:
+            member.fire(Trigger.PUBLISHED)
+
+    def repeat(self, digest: str | None = None, recipe: str = "") -> None:
+        """Publish the contribution again without compression; if given, with the `digest` and the `recipe` of the model that
+        this site ends with."""
+        member = self._member
+        if digest is not None:
+            member.tell(digest=digest, history=replace(member.own.metadata.history, recipe=recipe))
+        self.publish(is_exact=True)
+
+    def take_sent(self) -> bool:
+        """Once the node has stored this site's last frame: replace its contribution by what that decodes to, which is what
+        the others add. Returns whether it has."""
+        member = self._member
+        is_stored = member.stored is not None and member.number_of(member.stored.step) == member.last_number
+        return is_stored and self.take_encoded()
+
+    def take_encoded(self) -> bool:
+        """The same once that frame has been encoded, whether the node has it or not."""
+        return self._member.steps.take_encoded(self._member.last_number, self._adopt)
+
+    def _adopt(self, amounts: Amounts) -> None:
+        member = self._member
+        member.own = replace(member.own, amounts=amounts)
+        member.steps.apply(member.roster.site, member.own)
