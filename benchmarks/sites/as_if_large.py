@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from unittest import mock
 
 from p2pcodistill.core.checkpoint import fragments
-from p2pcodistill.federated.global_model import collaboration, vectors
+from p2pcodistill.federated.global_model import launching, vectors
 from p2pcodistill.federated.global_model.background import Background
 
 
@@ -42,9 +42,7 @@ def as_if_large(delay_steps: int, piece: int = vectors.PIECE) -> Iterator[None]:
     """What members that join meanwhile contribute or take in reaches their weights `delay_steps` later, at least one."""
     with (
         mock.patch.multiple(vectors, LARGE=0, PIECE=piece),
-        mock.patch.object(
-            collaboration, "background_for", functools.partial(DelayedBackground, delay_steps - 1)
-        ),
+        mock.patch.object(launching, "background_for", functools.partial(DelayedBackground, delay_steps - 1)),
     ):
         yield
 

@@ -13,7 +13,7 @@ from p2pcodistill.federated.codistiller import Codistiller
 def describe_site(codistiller: Codistiller, known: Mapping[str, Any], given: Mapping[str, Any]) -> None:
     """Tell the global model the keywords of `join` that a library has `known`, unless the script has `given` them."""
     assert codistiller.exchanging is not None, "the site has a global model"
-    codistiller.exchanging.describe_site(**{name: given.get(name, value) for name, value in known.items()})
+    codistiller.exchanging.plan.describe(**{name: given.get(name, value) for name, value in known.items()})
 
 
 class Updates:

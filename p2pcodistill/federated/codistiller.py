@@ -131,7 +131,7 @@ class Codistiller(CoreCodistiller):
     @property
     def logit_shift(self) -> Tensor | None:
         """What `correct` adds to the logits of each class, if it corrects them; None if there is nothing to add."""
-        shift_K = None if self._global is None else self._global.logit_shift
+        shift_K = None if self._global is None else self._global.syncer.logit_shift
         return shift_K if shift_K is None or self.own_logit_shift is None else shift_K + self.own_logit_shift
 
     def correct(self, logits: Tensor) -> Tensor:
@@ -149,7 +149,7 @@ class Codistiller(CoreCodistiller):
             ConfigError: They have another number of classes than `class_counts`.
         """
         shift_K = self.logit_shift
-        if shift_K is None or self._global is None or not self._global.corrects_labels:
+        if shift_K is None or self._global is None or self._global.syncer.orders.omits_shift:
             return logits
         axis = self.context.gate.outputs.class_axis
         if logits.shape[axis] != len(shift_K):
@@ -181,7 +181,7 @@ class Codistiller(CoreCodistiller):
         if self._global is None or self._has_global_weights:
             yield
             return
-        with self._global.global_weights():
+        with self._global.interims.global_weights():
             self._has_global_weights = True
             try:
                 yield

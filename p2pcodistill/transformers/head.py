@@ -48,7 +48,7 @@ class TrainerHead:
                 validation = self._rows_of(self._trainer.eval_dataset)
         head = codistiller.sums.wait(fit_head(codistiller.sums, self._layer, rows, validation))
         if codistiller.exchanging is not None:
-            codistiller.exchanging.take_start(head.fitted_to)
+            codistiller.exchanging.launcher.take_start(head.fitted_to)
         codistiller.report(TaskDescribed([head.in_words]))
         if not head.members:
             codistiller.context.warn(head.in_words)

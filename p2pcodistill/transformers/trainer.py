@@ -511,7 +511,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         known = {"optimizer": _LiveOptimizer(self), "num_steps": self.state.max_steps}
         known["weight"] = _num_rows(self.train_dataset)
         has_classes = given.get("outputs") in (None, "classes") and "class_counts" not in given
-        if has_classes and exchanging is not None and exchanging.wants_class_counts:
+        if has_classes and exchanging is not None and exchanging.plan.wants_class_counts:
             known["class_counts"] = count_classes(self, is_plain=self._has_plain_loss)
         describe_site(self.codistiller, known, given)
 

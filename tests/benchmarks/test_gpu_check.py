@@ -20,7 +20,7 @@ from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.losses import outputs
 from p2pcodistill.core.losses.distillation import distillation_loss
 from p2pcodistill.core.teachers.bank import TeacherBank
-from p2pcodistill.federated.global_model.collaboration import GlobalModel
+from p2pcodistill.federated.global_model.finishing import Finisher
 from p2pcodistill.training.trainer import loop
 
 
@@ -66,7 +66,7 @@ def partly_frozen(model: Any, mesh: DeviceMesh) -> nn.Module:
             lambda *args, **kw: 1.001 * distillation_loss(*args, **kw),
         ),
         ("reference_loop", loop, "restore_weights", lambda *_, **__: None),
-        ("global_model", GlobalModel, "_adopt", lambda *_: None),
+        ("global_model", Finisher, "_adopt", lambda *_: None),
         ("process_groups", values, "fully_shard", partly_frozen),
     ],
 )

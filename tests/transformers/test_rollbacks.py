@@ -7,7 +7,7 @@ import pytest
 import torch
 
 from p2pcodistill.errors import BeginAgainError
-from p2pcodistill.federated.global_model import collaboration
+from p2pcodistill.federated.global_model import launching
 from p2pcodistill.federated.global_model.checkpoints import keeper
 from p2pcodistill.federated.global_model.checkpoints.start import RunStart
 from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStore
@@ -35,7 +35,7 @@ def test_weights_and_schedule_go_back_with_a_lower_rate(
         return trainer.model, library.rates_of(trainer)[8 * resumes :]
 
     store = CheckpointStore(tmp_path)
-    monkeypatch.setattr(collaboration, "RunStart", lambda _, *rest: RunStart(store.folder, *rest))
+    monkeypatch.setattr(launching, "RunStart", lambda _, *rest: RunStart(store.folder, *rest))
     monkeypatch.setattr(keeper.Keeper, "before_exchange", keeper.Keeper.save)
     train(tmp_path / "out", resumes=False)
     (half,) = (each.digest for each in store.listed() if each.manifest.position.num_steps == 4)

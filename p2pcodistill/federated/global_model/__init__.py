@@ -19,7 +19,7 @@ moment, as in Fisher merging (Matena and Raffel 2022). Label shift is corrected 
 A large model is cut into fragments, which take turns at this. Each has one rank as its owner, which does its arithmetic
 and its coding when rank 0 says so (`owners`, `series`).
 
-Begin with `collaboration`, which every rank runs, and `membership`, which decides on rank 0. `correction` says how
+Begin with `syncing`, which every rank runs, and `membership`, which decides on rank 0. `correction` says how
 training can go on meanwhile, and `history` why no contribution is ever taken out of the sum. The formulas above are those
 of `dense` steps. `sparse` ones add up in a single vector, and `steps` has the interface of both. `forks` decides whose
 work counts after members have trained apart.

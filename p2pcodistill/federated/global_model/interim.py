@@ -11,13 +11,14 @@ import functools
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
-from torch import Tensor
-
-from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.distributed.meeting import await_all_ranks
+from p2pcodistill.core.strategies.base import Evaluate
+from p2pcodistill.federated.global_model.checkpoints.store import Notes
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.member import Member
-from p2pcodistill.federated.global_model.pace import FAR_AHEAD_INTERVALS, Pace, intervals_ahead
-from p2pcodistill.federated.global_model.training.constants import Constants
+from p2pcodistill.federated.global_model.pace import FAR_AHEAD_INTERVALS, intervals_ahead
+from p2pcodistill.federated.global_model.syncing import Syncer
+from p2pcodistill.federated.global_model.training.replica import Replica
 from p2pcodistill.federated.global_model.training.weights import Weights
 from p2pcodistill.federated.global_model.vectors import as_tensor, empty
 
@@ -30,22 +31,79 @@ class Interim(NamedTuple):
     in_place: Callable[[], contextlib.AbstractContextManager[None]]
 
 
-def interim_of(
-    member: Member, pace: Pace, part: ModelPart, constants: Constants, step: int, *, is_urgent: bool
-) -> Interim | None:
-    """See `GlobalModel.interim`. The `member` must not be at work, and `part` not be sharded."""
-    own, others = member.own.metadata, member.others
-    reached = min(step, own.step)
-    ahead_of = intervals_ahead(own, others, reached - own.step)
-    behind = {name for name, metadata in others.items() if _owes_exchange(metadata, ahead_of[name])}
-    behind |= {name for name in member.roster.others if reached and name not in others}
-    ended = {name for name, metadata in others.items() if metadata.is_final}
-    if not is_urgent and (reached < step or behind - ended - {*pace.absent}):
-        return None
-    if any(-ahead >= FAR_AHEAD_INTERVALS for ahead in ahead_of.values()):
-        return None
-    steps = {name: others[name].step if name in others else 0 for name in behind}
-    return Interim(steps, functools.partial(in_place, member, part, constants))
+class Interims:
+    """Puts the global model into a `replica` for a while, between two updates."""
+
+    def __init__(self, replica: Replica, syncer: Syncer) -> None:
+        self._replica, self._syncer = replica, syncer
+        self.has_shown_global_model = False
+        """Whether the model has held the global weights since the last update."""
+
+    def at(self, step: int, *, is_urgent: bool) -> Interim | None:
+        """On rank 0, if the model is not sharded: the global model with all members' work up to `step`. None while some of
+        that is missing, unless it `is_urgent`; also None if members are far ahead."""
+        coordinator = self._syncer.coordinator
+        if coordinator is None or (coordinator.is_busy() and not is_urgent):
+            return None
+        coordinator.collect()
+        member = coordinator.member
+        own, others = member.own.metadata, member.others
+        reached = min(step, own.step)
+        ahead_of = intervals_ahead(own, others, reached - own.step)
+        behind = {name for name, metadata in others.items() if _owes_exchange(metadata, ahead_of[name])}
+        behind |= {name for name in member.roster.others if reached and name not in others}
+        ended = {name for name, metadata in others.items() if metadata.is_final}
+        if not is_urgent and (reached < step or behind - ended - {*coordinator.pace.absent}):
+            return None
+        if any(-ahead >= FAR_AHEAD_INTERVALS for ahead in ahead_of.values()):
+            return None
+        steps = {name: others[name].step if name in others else 0 for name in behind}
+        return Interim(steps, functools.partial(self._in_place, member))
+
+    def measure_checkpoint(self, evaluate: Evaluate) -> None:
+        """On rank 0 alone, if the model is not sharded: write a checkpoint with the loss of the global model."""
+        coordinator = self._syncer.coordinator
+        if coordinator is not None and (keeper := self._syncer.keeper(for_loss=True)) is not None:
+            with self._in_place(coordinator.member):
+                keeper.save(Notes(val_loss=evaluate(), is_exact=True))
+
+    @contextlib.contextmanager
+    def _in_place(self, member: Member) -> Iterator[None]:
+        """On rank 0 alone: within this context, the model is the global model as `member` knows it."""
+        layout, known, constants = member.origin.layout, member.known, self._replica.constants
+        weights = Weights(self._replica.part, layout)
+        vector_N = known.owners.new_vector()
+        known.owners.each(known.sum().fill, vector_N)
+        buffers = known.buffers() | constants.own_buffers(member)
+        with constants.writing(), weights.kept():
+            weights.write((layout.split(as_tensor(known.owners.gathered(vector_N))) | buffers).items())
+            constants.put_back()
+            yield
+
+    @contextlib.contextmanager
+    def global_weights(self) -> Iterator[None]:
+        """The same on every rank; see `Codistiller.global_weights`."""
+        if not self._syncer.has_begun:
+            yield
+            return
+        replica = self._replica
+        weights, constants = replica.weights, replica.constants
+        advice = "enter `with codistiller.global_weights():` on every rank, and put `if rank == 0:` inside it"
+        await_all_ranks(replica.ranks, advice, replica.context.warn)
+        if (coordinator := self._syncer.coordinator) is not None:
+            coordinator.collect()
+        self.has_shown_global_model = True
+        vector_N = weights.paired(empty(weights.held.num_weights))
+        buffers = {name: tensor.clone() for name, tensor in replica.state.start.buffers.items()}
+        if coordinator is not None:
+            known = coordinator.member.known
+            known.owners.each(known.sum().fill, vector_N)
+            buffers |= known.buffers() | constants.own_buffers(coordinator.member)
+        weights.barrier()
+        with constants.writing(), weights.kept():
+            weights.write_with_buffers(weights.from_owners(vector_N), buffers)
+            constants.put_back()
+            yield
 
 
 def _owes_exchange(metadata: Metadata, ahead: float) -> bool:
@@ -54,35 +112,3 @@ def _owes_exchange(metadata: Metadata, ahead: float) -> bool:
     interval = metadata.interval_steps
     due_step = round(metadata.step + ahead * interval) // interval * interval
     return metadata.step < due_step - (interval == 1)
-
-
-@contextlib.contextmanager
-def in_place(member: Member, part: ModelPart, constants: Constants) -> Iterator[None]:
-    """On rank 0 alone: within this context, `part` is the global model as `member` knows it."""
-    layout, known = member.origin.layout, member.known
-    weights = Weights(part, layout)
-    vector_N = known.owners.new_vector()
-    known.owners.each(known.sum().fill, vector_N)
-    buffers = known.buffers() | constants.own_buffers(member)
-    with constants.writing(), weights.kept():
-        weights.write((layout.split(as_tensor(known.owners.gathered(vector_N))) | buffers).items())
-        constants.put_back()
-        yield
-
-
-@contextlib.contextmanager
-def global_model_in(
-    weights: Weights, member: Member | None, constants: Constants, buffers: Mapping[str, Tensor]
-) -> Iterator[None]:
-    """The same on every rank, with the `member` of rank 0. `buffers` have the shapes of those that travel."""
-    vector_N = weights.paired(empty(weights.held.num_weights))
-    buffers = {name: tensor.clone() for name, tensor in buffers.items()}
-    if member is not None:
-        known = member.known
-        known.owners.each(known.sum().fill, vector_N)
-        buffers |= known.buffers() | constants.own_buffers(member)
-    weights.barrier()
-    with constants.writing(), weights.kept():
-        weights.write_with_buffers(weights.from_owners(vector_N), buffers)
-        constants.put_back()
-        yield

@@ -75,7 +75,7 @@ class OuterSteps(ABC):
     @abstractmethod
     def apply(self, name: str, contribution: Contribution, max_size: float = math.inf) -> frozenset[int]:
         """Make a version of a member's contribution part of the global model, and of the `correction`, which
-        `GlobalModel._sync` subtracts from the weights. Returns the turns that have changed.
+        `Syncer.sync` subtracts from the weights. Returns the turns that have changed.
 
         A log is only decoded now, step by step. That raises OSError, or RefusedError, as for a step over `max_size` (rms).
         """

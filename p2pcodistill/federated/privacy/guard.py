@@ -43,8 +43,8 @@ class GuardedGlobalModel(GlobalModel):
 
     def _watched(self) -> dict[str, Tensor]:
         """Until training begins, the global model replaces any weights, so a script may load its checkpoint."""
-        buffers = dict(self._context.model.named_buffers())
-        return self._part.state() | buffers if self._has_begun else buffers
+        buffers = dict(self._replica.context.model.named_buffers())
+        return self._replica.part.state() | buffers if self.syncer.has_begun else buffers
 
     def accept(self) -> None:
         """The model, as it is now, follows from noisy sums and from what is public."""

@@ -503,7 +503,7 @@ class Training:
         start_s = self._clock()
         evaluation = self.evaluate(self.kept_model)
         if (exchanging := self._codistiller.exchanging) is not None and exchanging.result is None:
-            exchanging.measure_checkpoint(lambda: self.evaluate(self._model).loss)
+            exchanging.interims.measure_checkpoint(lambda: self.evaluate(self._model).loss)
         else:
             self._codistiller.note_held_out_loss(evaluation.loss)
         metrics = evaluation.metrics

@@ -52,7 +52,7 @@ def audited() -> Iterator[list[str]]:
 
 
 def _check(model: GlobalModel, written: dict[bytes, Any]) -> None:
-    member = model._coordinator.member
+    member = model.syncer.coordinator.member
     layout = member.origin.layout
     expected = layout.split(member.origin.weights_N[0 : layout.num_weights].double())
     for name, counted in member.vetting.metadata_of.items():
@@ -72,5 +72,5 @@ def _check(model: GlobalModel, written: dict[bytes, Any]) -> None:
             exchanges.discard(number)
             number = reverts.get(number, number - 1)
         assert not exchanges, name
-    for key, weights in model._part.module.named_parameters():
+    for key, weights in model._replica.part.module.named_parameters():
         torch.testing.assert_close(weights.detach(), expected[key].to(weights.dtype))

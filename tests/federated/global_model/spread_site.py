@@ -151,7 +151,9 @@ def launch(name: str, rank: int, folder: Path) -> None:
     if other is not None:
         ended["other"], its_end = other_member(board, outer).finish()
         ended |= {"digests": [finished.digest, its_end.digest], "steps": finished.steps}
-        ended["rebalanced"] = site.codistiller.exchanging._coordinator.member.own.metadata.history.rebalanced
+        ended["rebalanced"] = (
+            site.codistiller.exchanging.syncer.coordinator.member.own.metadata.history.rebalanced
+        )
     dist.barrier()
     ended["checkpoint"] = store.listed()[-1].digest
     if name == "sharded":

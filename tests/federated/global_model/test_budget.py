@@ -21,7 +21,7 @@ from federated.global_model.labs import (
 
 from benchmarks.sites.as_if_large import as_if_large, in_fragments
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, TeacherSwapped, WorkerWarned
-from p2pcodistill.federated.global_model import collaboration
+from p2pcodistill.federated.global_model import launching
 from p2pcodistill.federated.global_model.events import (
     BudgetSpent,
     GlobalModelFinished,
@@ -105,7 +105,7 @@ def test_progress_from_a_training_checkpoint_does_not_make_a_site_take_its_link_
         ticks = itertools.count()  # virtual time stands still within a step
         return Member(*others, lambda: clock() + 1e-6 * next(ticks))
 
-    monkeypatch.setattr(collaboration, "Member", with_running_clock)
+    monkeypatch.setattr(launching, "Member", with_running_clock)
     faults = [fault("kill", 3.7), fault("restart", 3.8)]  # after a checkpoint, and before the next exchange
     run = with_budget(num_tokens=BUDGET // 2, late_steps=2.5, faults=faults)
 
@@ -335,7 +335,7 @@ def test_latecomers_behind_a_firewall_take_the_model_of_the_run(
             stack.enter_context(context)
         run = behind_a_firewall(late, names="ab" + late, **steps)
     counted = run.of(GlobalModelFinished, "a")[-1].weights
-    history = run.launches["a"][0].codistiller.exchanging._coordinator.member.own.metadata.history
+    history = run.launches["a"][0].codistiller.exchanging.syncer.coordinator.member.own.metadata.history
 
     assert run.differ() == []
     assert sum(counted.values()) == pytest.approx(BUDGET, rel=0.04)
@@ -352,6 +352,6 @@ def test_a_latecomer_that_never_gets_the_model_of_the_run_stays_out_of_it(steps:
     shapes = {("a", "c"): only_uploads, ("b", "c"): only_uploads}
     run = behind_a_firewall("c", fault("kill", 27.0), shapes=shapes, **steps)
 
-    assert "c" in run.launches["a"][0].codistiller.exchanging._coordinator.member.deferred
+    assert "c" in run.launches["a"][0].codistiller.exchanging.syncer.coordinator.member.deferred
     assert run.differ("ab") == []
     assert not run.of(GlobalModelFinished, "a")[-1].steps.get("c")

@@ -211,7 +211,7 @@ def test_a_stored_chain_of_series_still_decodes() -> None:
         }
     student = members.train("a", Site(num_steps=0))
     assert student.codistiller.global_model.steps["b"] == 12
-    known = student.codistiller.exchanging._coordinator.member.known
+    known = student.codistiller.exchanging.syncer.coordinator.member.known
     assert digest_of([known.counted["b"].amounts.flat_N]) == archive.comment.decode()
 
 

@@ -20,7 +20,7 @@ PLANNED_STEPS = 6000
 
 
 def member_of(run: Run, name: str) -> Member:
-    return run.students[name].codistiller.exchanging._coordinator.member
+    return run.students[name].codistiller.exchanging.syncer.coordinator.member
 
 
 def planning(lengths: Callable[[int], int]) -> Callable[[Student], None]:
@@ -58,7 +58,7 @@ def test_a_length_is_only_compared_once_it_is_published() -> None:
     def before_step(student: Student) -> None:
         planning(lambda step: NUM_STEPS if step < 12 else 90)(student)
         seen[student.codistiller.num_steps] = (
-            student.codistiller.exchanging._coordinator.member.own.metadata.num_steps
+            student.codistiller.exchanging.syncer.coordinator.member.own.metadata.num_steps
         )
 
     run = train(names="ab", sites={"a": Site(before_step=before_step)})

@@ -108,7 +108,7 @@ def test_while_a_chain_is_renewed_all_train_on_and_nobody_counts_as_absent(
 
     assert len(delayed) >= 3 and run.differ() == []
     for name in "abc":
-        member = run.launches[name][0].codistiller._collaboration._coordinator.member
+        member = run.launches[name][0].codistiller._collaboration.syncer.coordinator.member
         assert member.own.metadata.history.apart == {}
         assert run.num_updates(name) == pytest.approx(run.num_updates("a"), abs=5)
 

@@ -147,7 +147,7 @@ def test_data_that_look_like_garbage_only_become_the_norm_at_most_sites(
 ) -> None:
     pair = Pair()
     sites = (pair.a, pair.b)[: 1 + is_common]
-    changed = [site.codistiller.exchanging._coordinator.member.owners for site in sites]
+    changed = [site.codistiller.exchanging.syncer.coordinator.member.owners for site in sites]
     measure = spikes._cosines
 
     def fallen(owners: Any, *rest: Any) -> dict[str, float]:

@@ -25,7 +25,7 @@ from p2pcodistill.core.telemetry.training_events import (
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
-from p2pcodistill.federated.global_model import collaboration
+from p2pcodistill.federated.global_model import launching
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
 from p2pcodistill.federated.sums.events import ConvergenceJudged, LengthChosen, SumAwaited
 from p2pcodistill.metrics.convergence import Curve
@@ -287,13 +287,13 @@ BRIEF = {"num_steps": 15, "batch_size": 5, "checkpoint_interval_steps": 5}
 def test_members_tell_the_class_frequencies_of_their_sum_and_correct_as_with_their_own(
     tmp_path, monkeypatch, shifts
 ):
-    told, rarities = [], collaboration.class_rarities
+    told, rarities = [], launching.class_rarities
 
     def note_counts(counts):
         told.append([*counts])
         return rarities(counts)
 
-    monkeypatch.setattr(collaboration, "class_rarities", note_counts)
+    monkeypatch.setattr(launching, "class_rarities", note_counts)
     sites = {"a": (200, BRIEF), "b": (9, BRIEF)}
     run(tmp_path, sites, [("kill", "b", 9.0), ("restart", "b", 11.0)], corrects=True)
     first, second = require_right_shifts(shifts, tmp_path, sites, 0.1)

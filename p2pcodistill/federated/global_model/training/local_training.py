@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from typing import Any
 
 from torch import Tensor
 
-from p2pcodistill.core.strategies.counts import tokens_of
-from p2pcodistill.core.strategies.optimizers import GivenOptimizers
+from p2pcodistill.core.strategies.counts import steps_of, tokens_of
+from p2pcodistill.core.strategies.optimizers import GivenOptimizers, Optimizers
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import MAX_WEIGHT, GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import MAX_CLASSES
@@ -24,6 +25,32 @@ class LocalTraining:
     class_counts: Sequence[float] | Tensor | None = None
     num_steps: int | None = None
     num_tokens: int | None = None
+
+
+class SitePlan:
+    """The `local` training, as it counts. Raises ConfigError for a weight or class counts that no site can have."""
+
+    def __init__(self, config: GlobalModelConfig, local: LocalTraining) -> None:
+        self._config, self._local = config, local
+        self.has_local_head = False
+        self.first_step = 0
+        """Of the training checkpoint from outside the run with which the loop has begun. The member counts from there."""
+        self.describe()
+
+    @property
+    def wants_class_counts(self) -> bool:
+        """Whether it is worth counting the classes of the site's data. A local head is for its own classes."""
+        return self._config.may_correct_label_shift and not self.has_local_head
+
+    def describe(self, **known: Any) -> None:
+        """Before training begins: replace the `optimizer`, `weight`, `class_counts`, `num_steps` or `num_tokens` of `join`,
+        which a library's loop may only know by then. Raises ConfigError like `join`."""
+        self._local = local = replace(self._local, **known)
+        self.optimizers = Optimizers.of(local.optimizer)
+        self.weight = weight_of(self._config, local.weight)
+        self.budget_tokens = budget_of(self._config, local.num_tokens)
+        self.num_steps = 0 if self.budget_tokens else steps_of(local.num_steps)
+        self.class_counts = counts_of(local.class_counts) if self.wants_class_counts else None
 
 
 def weight_of(config: GlobalModelConfig, counted: float | None) -> float:

@@ -70,7 +70,7 @@ def tell_pooled_counts(codistiller: Codistiller, own: Sequence[float], pooled: S
     differ if one has come late, and the site adds the way from its `own` ones.
     """
     assert codistiller.exchanging is not None, "the site has a global model"
-    codistiller.exchanging.describe_site(class_counts=pooled)
+    codistiller.exchanging.plan.describe(class_counts=pooled)
     own_K, pooled_K = (
         (torch.tensor([*counts], dtype=torch.float64, device="cpu") + 1).log().log_softmax(0)
         for counts in (own, pooled)

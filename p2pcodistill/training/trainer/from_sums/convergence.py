@@ -60,7 +60,7 @@ class Convergence:
         interim: Interim | None = Interim({}, contextlib.nullcontext)
         if (exchanging := self._codistiller.exchanging) is not None:
             is_urgent = step + 1 in (point + self._interval_steps, self._steps[-1])
-            interim = exchanging.interim(point, is_urgent=is_urgent)
+            interim = exchanging.interims.at(point, is_urgent=is_urgent)
         if interim is None:
             return
         with interim.in_place():

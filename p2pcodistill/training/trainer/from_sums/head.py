@@ -47,7 +47,7 @@ class HeadStart:
         if has_other_data and head.has_other_moments:
             head = replace(head, has_changed=True)
         if codistiller.exchanging is not None:
-            codistiller.exchanging.take_start(head.fitted_to)
+            codistiller.exchanging.launcher.take_start(head.fitted_to)
         return head
 
     def _fit_unless_few_have_changed(self, codistiller: Codistiller, *, is_rank_zero: bool) -> Steps[Head]:

@@ -83,7 +83,7 @@ class OpeningSums(_Summing):
             )
             training.take_length(num_steps)
             if codistiller.exchanging is not None:
-                codistiller.exchanging.describe_site(num_steps=num_steps)
+                codistiller.exchanging.plan.describe(num_steps=num_steps)
         else:
             self._offer_rows()
         if sums_classes and (counts := self._summed_counts) is not None:
@@ -128,7 +128,7 @@ class OpeningSums(_Summing):
     @property
     def _tells_classes(self) -> bool:
         exchanging, task = self._codistiller.exchanging, self._training.spec.task
-        return exchanging is not None and exchanging.wants_class_counts and not task.is_balanced
+        return exchanging is not None and exchanging.plan.wants_class_counts and not task.is_balanced
 
     def _tell_pooled_counts(self) -> None:
         own, pooled = self._offers.class_counts, self.pooled_counts

@@ -62,7 +62,10 @@ def test_a_bad_step_is_refused_with_those_that_follow(
     (said,) = {event.why for event in consortium.of(TeacherRefused, "a")}
 
     assert why in said and "\n" not in said
-    assert dict(consortium.launched)["a"].codistiller.exchanging._coordinator.member.others["b"].serial == 2
+    assert (
+        dict(consortium.launched)["a"].codistiller.exchanging.syncer.coordinator.member.others["b"].serial
+        == 2
+    )
 
 
 def test_nobody_waits_long_for_a_member_with_a_bad_step(monkeypatch: pytest.MonkeyPatch) -> None:

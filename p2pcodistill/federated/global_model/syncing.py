@@ -1,0 +1,356 @@
+"""Every rank's side of an outer step. Rank 0 decides as the `Coordinator`, and all ranks change their weights as it says.
+
+An outer step begins in `Syncer.exchange`, and passes through one flat vector on the host, the *correction*. It holds:
+
+    the weights                          after `exchange` has copied them
+    weights - global model               after `Coordinator.contribute` has subtracted that: the pseudo-gradient
+    weights - new global model           after rank 0 has added its own outer step, and those of the others
+
+`sync` then subtracts this *excess* from the weights, which keep the updates that they have had meanwhile.
+
+A *turn* is a group of fragments that are synced together; a small model has one. Of a vector whose name ends in `_N`, each
+rank holds the fragments that it owns. With `owners.each` and `owners.make`, rank 0 runs a function at all owning ranks.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator
+from typing import TypeVar
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.fragments import turns_between
+from p2pcodistill.core.distributed.calls import remote
+from p2pcodistill.core.distributed.stopping import StopVote
+from p2pcodistill.federated.global_model.background import Background
+from p2pcodistill.federated.global_model.checkpoints.keeper import Keeper
+from p2pcodistill.federated.global_model.checkpoints.store import Manifest
+from p2pcodistill.federated.global_model.coordinator import Coordinator, Orders
+from p2pcodistill.federated.global_model.mismatches import DIRECTION_STEPS, read_direction
+from p2pcodistill.federated.global_model.training.frozen_teacher import FrozenTeacher
+from p2pcodistill.federated.global_model.training.local_training import SitePlan
+from p2pcodistill.federated.global_model.training.optimizer_state import forget_moments
+from p2pcodistill.federated.global_model.training.replica import Replica
+from p2pcodistill.federated.global_model.work import Interval
+
+T = TypeVar("T")
+
+
+class Syncer:
+    """Keeps the weights of a `replica` in step with the global model. All ranks make the same calls."""
+
+    def __init__(self, replica: Replica, plan: SitePlan, teacher: FrozenTeacher, stop_vote: StopVote) -> None:
+        self._replica, self._plan, self._teacher, self._stop_vote = replica, plan, teacher, stop_vote
+        self.orders = Orders(is_held=True)
+        self.coordinator: Coordinator | None = None
+        self._background: Background | None = None
+        self.logit_shift: Tensor | None = None
+        """What turns the logits for all members' class frequencies into those for the site's."""
+        self.has_begun = False
+        """Whether the weights have been replaced by the global model, from which training begins."""
+        self.has_published_last = self.has_stalled = False
+        self._due: frozenset[int] = frozenset()
+        """The turns that wait for their exchange."""
+        self._has_rest = False
+        """Whether the last exchange has left out fragments that have unsynced updates."""
+        self._interval = Interval()
+        self._num_updates = 0
+
+    def connect(
+        self, correction_N: Tensor, background: Background | None, coordinator: Coordinator | None
+    ) -> None:
+        """Once, before the first `sync`. Only rank 0 has a `coordinator`."""
+        self._correction_N, self._background, self.coordinator = correction_N, background, coordinator
+
+    def note_update(self, num_tokens: int) -> None:
+        """The weights have had an update on so many tokens."""
+        self._num_updates += 1
+        self._replica.saving.advance()
+        self._replica.constants.after_update(functools.partial(self._replica.weights.read, None))
+        self._replica.weights.note_update(self._num_updates)
+        if self.coordinator is not None:
+            self.coordinator.has_batches = self._teacher.has_batches
+        self.has_published_last = False
+        self._interval = self._interval.after_update(num_tokens)
+
+    def exchange_if_due(self, step: int) -> None:
+        """An exchange that finds the background busy is put off until that is free, but by no more than an interval."""
+        self._note_direction(step)
+        context, ending = self._replica.context, self._turns_ending_at(step)
+        is_overdue = bool(ending & self._due)
+        self._due |= ending
+        is_awaited = (
+            self._due or self.orders.is_busy or self._plan.budget_tokens or self._stop_vote.is_carried
+        )
+        if is_awaited or context.ranks.world_size == 1 or step % context.config.agreement_interval_steps == 0:
+            self.sync(waits=is_overdue)
+        if self._due and not (self.orders.is_busy or self._stop_vote.is_carried):
+            self.exchange(self._due, in_background=self._background is not None)
+            if self._background is None:
+                self.sync()
+
+    def _turns_ending_at(self, step: int) -> frozenset[int]:
+        """The turns are spread evenly over an interval. With a budget, the member says when one ends."""
+        if self._plan.budget_tokens or self._plan.first_step + step == self._plan.num_steps:
+            return frozenset()
+        num_turns = self._replica.owners.num_turns
+        interval_steps = self.orders.interval_steps
+        return turns_between(
+            (step - 1) * num_turns // interval_steps, step * num_turns // interval_steps, num_turns
+        )
+
+    def _note_direction(self, step: int) -> None:
+        """Once in a run with a budget or with turns, on every rank; see `mismatches`."""
+        is_due = (
+            self._plan.budget_tokens and not self.orders.step and self._interval.num_steps == DIRECTION_STEPS
+        )
+        if self._replica.owners.num_turns > 1:
+            is_due = step == DIRECTION_STEPS
+        if not is_due or (self.coordinator is None and not self._replica.reads_on_all_ranks):
+            return
+        coordinator = self.coordinator
+        if coordinator is not None:
+            coordinator.collect()
+        sums = read_direction(
+            self._replica.weights, self._replica.owners, coordinator.correction if coordinator else None
+        )
+        if coordinator is not None and coordinator.mismatches is not None:
+            coordinator.mismatches.note_direction(sums, DIRECTION_STEPS)
+
+    def exchange_if_stopped(self) -> None:
+        """So that a restart loses nothing. The request may also come while the site waits for others."""
+        if self._stop_vote.is_carried and self.unsynced is not None:
+            self.exchange()
+        if self._stop_vote.is_carried and (keeper := self.keeper()) is not None:
+            keeper.save()
+
+    @property
+    def unsynced(self) -> Interval | None:
+        """The updates since the last exchange, if the weights have learnt anything that the site has not contributed."""
+        return self._interval if self.has_begun and (self._interval.num_steps > 0 or self._has_rest) else None
+
+    def exchange(
+        self, turns: frozenset[int] | None = None, *, is_final: bool = False, in_background: bool = False
+    ) -> None:
+        """Contribute what the fragments of these `turns` have learnt since their last time.
+
+        Without `turns`, training stops or ends, and all are contributed. A script may ask for that on rank 0 alone, unless
+        its model is sharded, so rank 0 then has the owning ranks read their weights.
+        """
+        replica = self._replica
+        coordinator = self.coordinator
+        weights = replica.weights
+        owners = replica.owners
+        via_rpc = turns is None and owners.is_spread and not replica.part.is_sharded
+        is_collective = replica.reads_on_all_ranks and not via_rpc
+        turns = turns or owners.all_turns
+        interval = self._interval
+        self._interval = Interval()
+        self._due = frozenset()
+        self._has_rest = turns != owners.all_turns
+        self.orders.is_busy |= in_background
+        if coordinator is None and not is_collective:
+            return
+
+        def read(method: Callable[[Tensor, frozenset[int]], T], chosen: frozenset[int]) -> T:
+            if via_rpc:
+                owners.each(_without_result, method, self._correction_N, chosen)
+                return method(self._correction_N, frozenset())
+            result = method(self._correction_N, chosen)
+            weights.barrier()
+            return result
+
+        if via_rpc:
+            owners.each(weights.await_update, self._num_updates)
+        replica.part.check_frozen()
+        wants_importance = False
+        pending: list[int] = []
+        if coordinator is not None:
+            coordinator.collect()
+            if interval.num_steps:
+                coordinator.member.plan(max(0, self._plan.num_steps - self._plan.first_step))
+            wants_importance = coordinator.member.wants_importance and not (is_final or via_rpc)
+            pending = [*coordinator.correction.excess & turns]
+        if is_collective:
+            wants_importance, pending = replica.ranks.broadcast_object([wants_importance, pending])
+        excess = frozenset(pending)
+        exponents_N = None
+        if wants_importance and self._plan.optimizers is not None:
+            exponents_N = owners.pair(weights.new_vector(owners.size, torch.int8))
+            weights.read_exponents(self._plan.optimizers, exponents_N, turns)
+        # Usually there is no excess. Early frames leave some, and so does the end, when other ranks can no longer sync.
+        if excess:
+            read(weights.read_minus, excess)
+        buffers = read(weights.read, turns - excess)  # copies the weights, and returns the model's buffers
+        if coordinator is not None:
+            job = functools.partial(
+                coordinator.contribute,
+                interval,
+                turns,
+                buffers,
+                exponents_N,
+                is_final=is_final,
+                measured_again=excess,
+            )
+            if in_background and self._background is not None:
+                self._background.start(job)
+            else:
+                job()
+        if excess:  # the weights still hold it, but the correction has lost it
+            if is_collective:
+                weights.barrier()
+            read(weights.read, excess)
+            if coordinator is not None and not coordinator.member.has_diverged:
+                coordinator.correction.subtract_global_model(excess)
+
+    def sync(self, *, waits: bool = False) -> None:
+        """Apply pending outer steps on all ranks. This is skipped while the background thread works, unless it `waits`."""
+        replica = self._replica
+        coordinator = self.coordinator
+        job = None
+        if coordinator is not None:
+            self.orders, job = self._decide(coordinator, waits=waits)
+        self.orders = orders = self.orders.broadcast(replica.ranks)
+        weights = replica.weights
+        self._teacher.share = orders.teaching_share
+        self._due |= orders.due
+        if orders.drops_interval:
+            self._interval = Interval()
+            self._due = frozenset()
+            self._has_rest = False
+        if orders.replaces:
+            if coordinator is not None:
+                coordinator.correction.fill_base()
+            with replica.constants.writing():
+                weights.write(self._filled_weights())
+            if not self.has_begun:
+                self.has_begun = True
+                self._interval = Interval()
+                self._has_rest = False
+                if coordinator is not None:
+                    self._tell_of_lost_local(orders.step, coordinator.member.origin.checkpoint)
+                replica.state.own = None
+        if orders.resets_optimizer:
+            self._recover()
+        if orders.subtracts:  # here, the outer steps reach the weights
+            with replica.constants.writing():
+                weights.subtract(weights.from_owners(self._correction_N, orders.subtracts, as_shards=True))
+            weights.barrier()
+        if coordinator is not None and (orders.replaces or orders.subtracts):
+            coordinator.correction.clear(replica.owners.all_turns if orders.replaces else orders.subtracts)
+        if orders.loads_teacher:
+            self._teacher.load(replica.layout, self.global_model)
+        if orders.logit_shift is not None and self._plan.class_counts is not None:
+            shift_K = torch.tensor(orders.logit_shift, dtype=torch.float32, device="cpu")
+            self.logit_shift = shift_K.to(replica.context.teachers.device)
+        if job is not None and self._background is not None:
+            self._background.start(job)
+
+    def _decide(self, coordinator: Coordinator, *, waits: bool) -> tuple[Orders, Callable[[], None] | None]:
+        """The orders, and what the background is to do once they have been carried out."""
+        before = self.orders
+        member = coordinator.member
+        if not (waits or self._stop_vote.is_carried) and coordinator.is_busy():
+            assert self._background is not None
+            self._replica.link.inbox()  # the node takes this for a sign of life
+            if self._due:
+                self._background.is_wanted.set()
+            lasting = before.is_held, before.step, before.teaching_share, before.progress
+            return Orders(*lasting, before.omits_shift, before.interval_steps, is_busy=True), None
+        coordinator.collect()
+        job = coordinator.listen(in_background=self._background is not None and self.has_begun)
+        if not self.has_begun:
+            coordinator.correction.replace()
+        member.stop_requested = self._stop_vote.is_carried
+        coordinator.pace.has_stalled = self.has_stalled
+        orders = coordinator.decide(
+            self._interval if self.has_begun else Interval(),
+            may_correct=not self.has_published_last,
+            due=self._due,
+        )
+        if (
+            not self.has_begun
+            and member.has_greeted
+            and orders.step > (self._replica.state.own or {}).get("step", 0)
+        ):
+            # Its last frame is later than any checkpoint.
+            self._replica.weights.write_running_statistics(member.own.buffers)
+        orders.is_busy = job is not None and not (orders.due or self._stop_vote.is_carried)
+        return orders, job if orders.is_busy else None
+
+    def _tell_of_lost_local(self, step: int, checkpoint: Manifest | None) -> None:
+        """On rank 0, when training begins after `step` updates of the site, or from a `checkpoint` that holds some."""
+        replica = self._replica
+        is_late = step > 0 or (checkpoint is not None and bool(checkpoint.members))
+        if is_late and replica.state.own is None and replica.part.local:
+            weights = replica.part.parameters()
+            if lost := [
+                name for name in weights if name in replica.part.local and weights[name].requires_grad
+            ]:
+                replica.context.warn(
+                    f"this site goes on from the global model, which lacks its local tensors, such as {lost[0]!r}: unless "
+                    "the script has loaded them from a training checkpoint, they begin untrained"
+                )
+
+    def _recover(self) -> None:
+        """On every rank, after a dropped interval: reset the optimizers, and restore the buffers of the last sound one.
+        Counters go on."""
+        if self._plan.optimizers is not None:
+            forget_moments(self._plan.optimizers)
+        coordinator = self.coordinator
+        sound = self._replica.state.start.buffers | (
+            {} if coordinator is None else {**coordinator.member.own.buffers}
+        )
+        self._replica.weights.write_with_buffers(
+            (), {name: buffer.clone() for name, buffer in sound.items() if buffer.is_floating_point()}
+        )
+        if coordinator is not None:
+            coordinator.pool_buffers()
+
+    def global_model(self, without: str | None = None) -> Iterator[tuple[str, Tensor]]:
+        """On every rank: its weights as rank 0 knows them, `without` the contribution of one member."""
+        if self.coordinator is not None:
+            self.coordinator.correction.fill(without)
+        yield from self._filled_weights()
+
+    def _filled_weights(self) -> Iterator[tuple[str, Tensor]]:
+        """On every rank: the weights with which rank 0 has filled the correction."""
+        self._replica.weights.barrier()
+        yield from self._replica.weights.from_owners(self._correction_N)
+        self._replica.weights.barrier()
+
+    def hold(self) -> None:
+        """The weights are a training checkpoint's, so training waits until the global model has replaced them."""
+        self.has_begun = False
+        self._due = frozenset()
+        self.orders.is_held = True
+
+    def keeper(self, *, for_loss: bool = False) -> Keeper | None:
+        """On rank 0, once the member is free: what writes checkpoints; `for_loss`, only if there is time for one."""
+        if (
+            self.coordinator is None
+            or (keeper := self.coordinator.keeper) is None
+            or (for_loss and not keeper.wants_loss)
+        ):
+            return None
+        self.coordinator.collect()
+        return keeper
+
+    def close(self) -> None:
+        """Let the background and the checkpoints end."""
+        if self._background is not None:
+            try:
+                self._background.collect()
+            except Exception as error:  # raising it would hide any other, and leave the link to the node open
+                why = str(error) or type(error).__name__
+                self._replica.context.warn(f"the exchange that was under way has failed: {why}")
+            self._background.close()
+        if (keeper := self.keeper()) is not None:
+            keeper.close()
+
+
+@remote
+def _without_result(function: Callable[..., object], *arguments: object) -> None:
+    function(*arguments)

@@ -1,0 +1,58 @@
+"""One rank's copy of the model, with all that reads, writes and saves it."""
+
+from __future__ import annotations
+
+import functools
+import tempfile
+from pathlib import Path
+from typing import TYPE_CHECKING, cast
+
+import torch.distributed as dist
+
+from p2pcodistill.core.checkpoint.follower import ChainFollower
+from p2pcodistill.core.distributed.rpc import RankRpc
+from p2pcodistill.core.strategies.base import Context
+from p2pcodistill.federated.global_model.contribution import Layout
+from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.series import SeriesFollower
+from p2pcodistill.federated.global_model.training.constants import Constants
+from p2pcodistill.federated.global_model.training.saving import Saving
+from p2pcodistill.federated.global_model.training.site_state import SiteState
+from p2pcodistill.federated.global_model.training.weights import Weights
+
+if TYPE_CHECKING:
+    from p2pcodistill.core.codistill.exchange import MemberExchange
+
+
+class Replica:
+    """In a run of so many members. All ranks make theirs together."""
+
+    def __init__(self, context: Context, num_members: int) -> None:
+        assert context.exchange is not None, "a site on its own has no global model"
+        self.context, self.ranks = context, context.ranks
+        self.link = cast("MemberExchange", context.exchange)
+        self.part = part = context.teachers.student
+        self.constants = Constants(part, context.warn)
+        self.layout = layout = Layout(part.read(), num_members)
+        self.owners = owners = self._make_owners()
+        self.weights = weights = Weights(part, layout, owners, context.ranks)
+        owners.pair(weights)
+        self.saving = owners.pair(Saving(owners, context.ranks))
+        weights.paired(weights.held)
+        in_series = functools.partial(SeriesFollower, layout, weights.held, owners)
+        self.link.follow_with(in_series if len(layout.fragments) > 1 else ChainFollower)
+        self.reads_on_all_ranks = part.is_sharded or owners.is_spread
+        self.state = SiteState(context, weights, owners)
+
+    def _make_owners(self) -> Owners:
+        num_ranks = self.ranks.world_size
+        sizes = self.layout.fragment_sizes
+        folder = self.link.folder
+        if folder is not None and not folder.is_dir():  # of a job, only rank 0 has one
+            folder = Path(tempfile.gettempdir())
+        if len(sizes) == 1 or num_ranks == 1 or num_ranks != dist.get_world_size():
+            owners = Owners(sizes, rank=self.ranks.rank, folder=folder)
+        else:
+            owners = Owners(sizes, RankRpc.of_all_ranks(), rank=self.ranks.rank, folder=folder)
+            self.link.after_close(owners.close)
+        return owners
