@@ -155,8 +155,7 @@ class _Version(argparse.Action):
 
     def __call__(self, parser: argparse.ArgumentParser, *_: object) -> None:
         import p2pcodistill
-        from p2pcodistill.core.gossip.messages import OLDEST_PROTOCOL_VERSION, PROTOCOL_VERSION
+        from p2pcodistill.core.gossip.messages import PROTOCOL_VERSION
 
-        spoken = f"{OLDEST_PROTOCOL_VERSION} to {PROTOCOL_VERSION}"
-        print(f"p2pcodistill {p2pcodistill.__version__} (speaks versions {spoken} of the protocol)")
+        print(f"p2pcodistill {p2pcodistill.__version__} (speaks version {PROTOCOL_VERSION} of the protocol)")
         parser.exit()

@@ -148,7 +148,7 @@ class _MemoryExchange:
         self._make_follower = make_follower
         self._followers = {teacher: make_follower(max_bytes=sys.maxsize) for teacher in self._teachers}
 
-    def continue_chain(self, site: str, *, allows_raw_codes: bool = True) -> None:
+    def continue_chain(self, site: str) -> None:
         pass  # a board has no links whose bytes could be saved
 
     def after_close(self, call: Callable[[], None]) -> None:

@@ -41,6 +41,7 @@ from p2pcodistill.core.gossip.messages import (
     Ping,
     Pong,
     Refusal,
+    Terms,
     Want,
 )
 from p2pcodistill.core.identity import Identity
@@ -103,7 +104,7 @@ class HostileSite:
         """A session with `peer` has started."""
         self._peers[peer] = None
         newest = [self._say(peer, self._announce(signed)) for signed, _ in self._frames.values()]
-        return [self._say(peer, self._hello), *newest]
+        return [self._say(peer, self._hello), self._say(peer, Terms()), *newest]
 
     def closed(self, peer: str) -> None:
         """The session with `peer` has ended."""

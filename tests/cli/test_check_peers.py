@@ -23,7 +23,7 @@ from p2pcodistill.cli.checking.check_peers import PeerCheck, Stage, try_peers
 from p2pcodistill.core.config.site import PeerConfig
 from p2pcodistill.core.gossip.codec import encode_message
 from p2pcodistill.core.gossip.handshake import Handshake
-from p2pcodistill.core.gossip.messages import Ballast, Lane
+from p2pcodistill.core.gossip.messages import PROTOCOL_VERSION, Ballast, Lane, Terms
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.node import Node
 from p2pcodistill.core.runfolder import lock_folder
@@ -59,7 +59,9 @@ def configure(tmp_path: Path) -> Iterator[Callable[..., NodeConfig]]:
 
 
 @asynccontextmanager
-async def running(config: NodeConfig, folder: Path, *, speaks_terms: bool, incarnation: int = 1) -> Any:
+async def running(
+    config: NodeConfig, folder: Path, *, version: int = PROTOCOL_VERSION, incarnation: int = 1
+) -> Any:
     """What a node says when a session begins. Yields the payloads that it receives, which do not count as its traffic."""
     plan = SitePlan(config, base_folder=folder)
     handshake = Handshake(
@@ -76,7 +78,7 @@ async def running(config: NodeConfig, folder: Path, *, speaks_terms: bool, incar
             match await transport.receive():
                 case Opened(peer):
                     hello = handshake.hello(incarnation)
-                    for message in (hello, handshake.terms) if speaks_terms else (hello,):
+                    for message in (hello, Terms(version, version, plan.model_digest)):
                         transport.send(peer, Lane.CONTROL, encode_message(message))
                 case Received() as payload:
                     received.append(payload)
@@ -101,7 +103,7 @@ async def check(config: NodeConfig, folder: Path) -> peer_check.PeerFindings:
 async def test_a_running_node_is_compared_and_hears_only_ballast(
     configure: Callable[..., NodeConfig], tmp_path: Path, incarnation: int
 ) -> None:
-    async with running(configure("tokyo"), tmp_path, speaks_terms=True, incarnation=incarnation) as received:
+    async with running(configure("tokyo"), tmp_path, incarnation=incarnation) as received:
         found = await check(configure("berlin"), tmp_path)
 
     assert found.faults == []
@@ -116,16 +118,16 @@ async def test_a_running_node_is_compared_and_hears_only_ballast(
 async def test_an_older_release_is_named_and_sent_nothing(
     configure: Callable[..., NodeConfig], tmp_path: Path
 ) -> None:
-    async with running(configure("tokyo"), tmp_path, speaks_terms=False) as received:
+    async with running(configure("tokyo"), tmp_path, version=11) as received:
         found = await check(configure("berlin"), tmp_path)
 
-    assert found.faults == [] and received == []
-    assert "protocol 6: tokyo runs an older release" in found.facts[2]
+    (fault,) = found.faults
+    assert fault.what.endswith("update p2pcodistill at tokyo") and received == []
 
 
 async def test_every_difference_is_a_fault(configure: Callable[..., NodeConfig], tmp_path: Path) -> None:
     task = {"name": "language-model", "hidden_size": 7}
-    async with running(configure("tokyo", run="other", task=task), tmp_path, speaks_terms=True):
+    async with running(configure("tokyo", run="other", task=task), tmp_path):
         found = await check(configure("berlin"), tmp_path)
 
     assert [fault.stage for fault in found.faults] == [Stage.AGREEING, Stage.AGREEING]
@@ -139,7 +141,7 @@ async def test_sites_that_exchange_predictions_compare_their_examples_and_not_th
 ) -> None:
     ours = {"name": "clicks", "shared": {"max_examples": 100}}
     theirs = {"name": "clicks", "shared": {"max_examples": max_examples}, "hidden_sizes": (7,)}
-    async with running(configure("tokyo", task=theirs), tmp_path, speaks_terms=True):
+    async with running(configure("tokyo", task=theirs), tmp_path):
         found = await check(configure("berlin", task=ours), tmp_path)
 
     assert ("same shared examples" in found.facts) is (max_examples == 100)

@@ -87,15 +87,6 @@ async def test_sites_that_only_dial_out_check_each_other_through_the_relay(membe
     assert "same model" in found["clinic"].facts
 
 
-@pytest.mark.parametrize("may_read", [True, False])
-async def test_an_older_relay_is_a_fault_whatever_the_file_allows(members, monkeypatch, may_read):
-    monkeypatch.setattr(check_peers, "SPLICING_VERSION", check_peers.PROTOCOL_VERSION + 1)
-    found = (
-        await members.check_beside_relay(members.config("ward", relays_may_read=may_read, revoked=["clinic"]))
-    )["hub"]
-    assert [fault.what.endswith("update hub") for fault in found.faults] == [True]
-
-
 async def test_a_refusal_of_the_peer_is_not_blamed_on_the_proxy(members):
     async with SmallProxy("http", password=PASSWORD) as proxy:
         config = members.behind(proxy)

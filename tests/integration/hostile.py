@@ -18,7 +18,16 @@ from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.gossip.codec import decode_message, encode_message, lane_of
 from p2pcodistill.core.gossip.handshake import members_digest
-from p2pcodistill.core.gossip.messages import HELLO_VERSION, Announce, CatchUp, Chunk, Hello, Message, Want
+from p2pcodistill.core.gossip.messages import (
+    HELLO_VERSION,
+    Announce,
+    CatchUp,
+    Chunk,
+    Hello,
+    Message,
+    Terms,
+    Want,
+)
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.transport.base import Opened, Received
@@ -50,6 +59,7 @@ class HostileTokyo:
         """Wait for the session and say hello in it."""
         await self.next(Opened)
         self.say(self.hello)
+        self.say(Terms())
 
     async def next(self, kind: type):
         """The next event of that kind, serving berlin's wants and noting what else it asks for meanwhile."""

@@ -1,7 +1,7 @@
-"""Stands in for the command at a relay whose administrator looks on: `tapped_relay.py TAP_FILE new|old ARGUMENTS...`.
+"""Stands in for the command at a relay whose administrator looks on: `tapped_relay.py TAP_FILE ARGUMENTS...`.
 
-Everything that the relay receives is added to the file, once it is decrypted with the relay's key. An `old` relay states
-version 8 of the protocol and does not splice, as that release. `what_it_holds` searches all of that, and its files.
+Everything that the relay receives is added to the file, once it is decrypted with the relay's key.
+`what_it_holds` searches all of that, and its files.
 """
 
 from __future__ import annotations
@@ -15,11 +15,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.core.checkpoint.store.store import FrameStore
-from p2pcodistill.core.gossip.messages import OLDEST_PROTOCOL_VERSION, Terms
-from p2pcodistill.core.gossip.protocol import Gossip
 from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.core.transport.lanes import Lanes
-from p2pcodistill.core.transport.zeromq import ZeroMQTransport
 
 if TYPE_CHECKING:
     from integration.conftest import Site
@@ -72,19 +69,6 @@ def _tap(path: Path) -> None:
     atexit.register(tapped.close)
 
 
-def _be_old() -> None:
-    begin = Gossip.__init__
-
-    def begin_as_old(self: Gossip, *arguments: Any, **keys: Any) -> None:
-        begin(self, *arguments, **keys)
-        self._handshake.terms = Terms(OLDEST_PROTOCOL_VERSION, 8)
-
-    Gossip.__init__ = begin_as_old  # type: ignore[method-assign]
-    ZeroMQTransport.serve_as_relay = lambda *_: None  # type: ignore[method-assign]
-
-
 if __name__ == "__main__":
     _tap(Path(sys.argv.pop(1)))
-    if sys.argv.pop(1) == "old":
-        _be_old()
     runpy.run_module("p2pcodistill", run_name="__main__")

@@ -31,7 +31,7 @@ NUM_STEPS = 60
 Prefix = Callable[[str], tuple[str, ...]]
 
 
-def as_a_relay_is_installed(tap: Path, release: str = "new") -> tuple[str, ...]:
+def as_a_relay_is_installed(tap: Path) -> tuple[str, ...]:
     """The command `p2pcodistill`, for which only the relay's requirements, and theirs, can be imported. All that it receives
     goes into the file `tap`."""
 
@@ -51,7 +51,7 @@ def as_a_relay_is_installed(tap: Path, release: str = "new") -> tuple[str, ...]:
     assert {"torch", "numpy"} <= {*absent}
     code = f"import runpy, sys; sys.modules.update(dict.fromkeys({absent}))"
     script = str(Path(__file__).with_name("tapped_relay.py"))
-    return sys.executable, "-c", f"{code}; runpy.run_path({script!r}, run_name='__main__')", str(tap), release
+    return sys.executable, "-c", f"{code}; runpy.run_path({script!r}, run_name='__main__')", str(tap)
 
 
 def make_members(sites: Sites, names: list[str], *, hub_at: str | None = None) -> tuple[Site, list[Site]]:
@@ -152,17 +152,6 @@ async def test_sites_that_only_dial_out_end_with_one_model_although_proxy_and_re
         await train_through_restarts(hub, training, restart_proxy, lambda _: ())
     assert len(proxy.carried) > sum(record["num_bytes"] for record in training[0].all("frame-fetched"))
     require_no_password(sites.folder, USER)
-
-
-async def test_a_relay_that_claims_to_be_older_is_refused(sites: Sites) -> None:
-    hub, (north, _) = make_members(sites, ["north", "south"])
-    await hub.start(command=(*as_a_relay_is_installed(hub.folder / "tap", "old"), "node", str(hub.file)))
-    await north.start()
-    await north.until("refused", lambda record: "update hub" in record["why"])
-    assert not north.all("peer-connected")
-    for member in (north, hub):
-        member.kill()
-        await member.wait()
 
 
 async def test_a_relay_is_checked_and_stopped_without_torch(sites: Sites) -> None:

@@ -21,18 +21,15 @@ from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.core.checkpoint.manifest import MAX_INCARNATION
 from p2pcodistill.core.config.proxy import FROM_ENVIRONMENT, proxy_variable
 from p2pcodistill.core.gossip.codec import decode_message, encode_message
-from p2pcodistill.core.gossip.handshake import Handshake, common_version
+from p2pcodistill.core.gossip.handshake import Handshake, other_protocol
 from p2pcodistill.core.gossip.messages import (
-    HELLO_VERSION,
     PROTOCOL_VERSION,
-    SPLICING_VERSION,
     Ballast,
     Hello,
     Lane,
     Refusal,
     Terms,
 )
-from p2pcodistill.core.gossip.relay_filter import too_old_to_splice
 from p2pcodistill.core.node.plan import UNKNOWN_MODEL
 from p2pcodistill.core.runfolder import is_locked
 from p2pcodistill.core.transport.base import Cause, Closed, Opened, Received, Rejected, split_address
@@ -189,7 +186,7 @@ class PeerCheck:
             for found in findings:
                 heard = self._heard[found.peer]
                 is_there = heard.is_open.is_set() or heard.is_check
-                if is_there and heard.hello is not None and heard.hello.terms is not None:
+                if is_there and heard.hello is not None and not other_protocol(found.peer, heard.hello):
                     await self._measure(found)
         finally:
             listening.cancel()
@@ -338,21 +335,11 @@ class PeerCheck:
             ]
         else:
             found.facts.append("same run, members and topology")
-        version = common_version(ours, theirs)
-        if version is None or hello.protocol_version != HELLO_VERSION:
+        if theirs is None or other_protocol(peer, hello):
             return  # which is a fault already, and all that is known
-        if theirs is None:
-            found.facts.append(
-                f"protocol {version}: {peer} runs an older release, which tells neither its model nor how fast the link is"
-            )
-            return
-        found.facts.append(f"protocol {version}")
-        if theirs.newest_version < PROTOCOL_VERSION:
-            found.facts.append(f"{peer} runs an older release")
+        found.facts.append(f"protocol {PROTOCOL_VERSION}")
         if self._only_relays or peer in self._relay_members:
             found.facts += [] if self._only_relays else ["it only relays"]
-            if theirs.newest_version < SPLICING_VERSION:
-                found.faults.append(Fault(Stage.AGREEING, too_old_to_splice(peer)))
         elif UNKNOWN_MODEL in (theirs.model_digest, ours.model_digest):
             found.facts.append("a script makes the model, which cannot be compared")
         elif self._plan.task.exchanges_predictions:

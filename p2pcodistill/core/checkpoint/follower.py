@@ -10,7 +10,6 @@ from typing import BinaryIO
 from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame, decode_shards
 from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, encode_reference_keyframe
-from p2pcodistill.core.checkpoint.codec.frames import RAW_CODES_VERSION, version_of
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.offer import ChainFile
@@ -30,8 +29,6 @@ class Follower(ABC):
         """The version of the reference; None while there is none."""
         self.num_frames = self.num_delta_bytes = 0
         """How many frames have been applied since a chain was last begun anew, and the size of their delta frames."""
-        self.has_raw_codes = False
-        """Whether any of those frames has that version of the format."""
 
     @property
     @abstractmethod
@@ -48,7 +45,6 @@ class Follower(ABC):
             return chain[versions.index(reached) + 1 :]
         self._drop()
         self.num_frames = self.num_delta_bytes = 0
-        self.has_raw_codes = False
         return chain
 
     @abstractmethod
@@ -72,7 +68,6 @@ class Follower(ABC):
 
     def _count(self, frame: bytes | memoryview, *, is_delta: bool) -> None:
         self.num_frames += 1
-        self.has_raw_codes |= version_of(frame) >= RAW_CODES_VERSION
         if is_delta:
             self.num_delta_bytes += len(frame)
 

@@ -184,7 +184,7 @@ class Snapshot:
     maps the name of a tied tensor to the name under which its values travel. `buffers` are the names in `tensors` that are
     not parameters. `tolerances` has the rms error that students' copies of a parameter may have, where that is limited.
     `copied` are the events that end copying from GPUs, which goes on in the background: see `wait`. `base_tag` travels in
-    the tensor `START`, if that is added. `format_version` is one of frames that all its receivers are known to read.
+    the tensor `START`, if that is added.
     If it `fits_links`, its frame is made as coarse as slow links need. If it `is_draft`, it has learnt next to nothing,
     so its tolerances only say how exact later frames have to be: its keyframe may have `DRAFT_ROUNDING`.
     """
@@ -196,7 +196,6 @@ class Snapshot:
     tolerances: Mapping[str, float] = field(default_factory=dict)
     copied: tuple[torch.cuda.Event, ...] = ()
     base_tag: BaseTag | None = None
-    format_version: int | None = None
     fits_links: bool = True
     is_draft: bool = False
     is_last: bool = False

@@ -182,10 +182,9 @@ class MemberExchange(Exchange, Protocol):
     def publish(self, checkpoint: Snapshot | Series, /) -> object:
         """Rank 0: also takes a checkpoint with many fragments."""
 
-    def continue_chain(self, site: str, *, allows_raw_codes: bool = True) -> None:
+    def continue_chain(self, site: str) -> None:
         """Rank 0, before anything is published, and once the offer of this very `site` has been decoded: let the first frame
-        build on that offer instead of being a keyframe, as far as that is sound. Unless all members are known to read that
-        version of frames, which `allows_raw_codes`, a chain that has one is not built on."""
+        build on that offer instead of being a keyframe, as far as that is sound."""
 
     def follow_with(self, make_follower: Callable[..., Follower]) -> None:
         """Before anything is published or prepared: rank 0 alone decodes each member's chains, on the host, with

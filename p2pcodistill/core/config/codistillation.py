@@ -237,6 +237,5 @@ class FramesConfig(StrictModel):
     delta_budget_bytes: PositiveInt | None = None
     """Constant rate instead of constant quality: make each delta frame as exact as this many bytes allow."""
     format_version: Literal["auto", 3, 4] = "auto"
-    """With 4, delta frames are encoded and decoded up to twice as fast, and are about as small, but 0.1.0 only
-    reads 3. `auto` takes 4 once all students, or all members of a global model, have shown that they read it, and always
-    for a teacher in fragments."""
+    """With 4, which `auto` takes, delta frames are encoded and decoded up to twice as fast as with 3, and are about as
+    small."""

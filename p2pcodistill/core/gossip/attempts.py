@@ -4,7 +4,7 @@ Each site signs its `provenance.Standing`. That travels ahead of the site's fram
 keep it. Whether the attempt still runs is not signed or kept: it holds for the session in which it was said. A peer passes
 that on as long as it holds for itself, and counts the hops, so that hearsay cannot go round in circles.
 
-Frames that come without a standing are those of an older release, or have passed through one. Nothing is known of them.
+Nothing is known of frames that come without a standing.
 """
 
 from __future__ import annotations
@@ -57,10 +57,8 @@ class Attempts:
         self._own = Provenance(role.name, members, {})
         self._held: dict[str, _Heard] = {}  # by origin: what counts
         self._heard: defaultdict[str, dict[str, _Heard]] = defaultdict(dict)  # by origin and ready peer
-        self._told: dict[str, dict[str, _Heard]] = {}  # by origin, for each ready peer that knows the message
-        with contextlib.suppress(
-            RefusedError, ValueError, TypeError
-        ):  # as if an older release had written it
+        self._told: dict[str, dict[str, _Heard]] = {}  # by origin, for each ready peer
+        with contextlib.suppress(RefusedError, ValueError, TypeError):  # a damaged record counts as none
             self._own = Provenance(role.name, members, record)
             for name, *parts in record.get("teachers", ()):
                 if name in role.teachers:
@@ -114,12 +112,9 @@ class Attempts:
 
     # --- peers -------------------------------------------------------------------------------------------------------
 
-    def open(self, peer: str, *, knows_attempts: bool) -> None:
+    def open(self, peer: str) -> None:
         """`peer` has become ready."""
-        if knows_attempts:
-            self._told[peer] = {}
-        else:
-            self.forget(peer)
+        self._told[peer] = {}
 
     def close(self, peer: str) -> None:
         """The session with `peer` is over."""

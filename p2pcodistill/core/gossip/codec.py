@@ -28,14 +28,12 @@ packed array.
     20    AskReceipt      number
     21    Receipt   number
     22    Attempt   origin, its signature, hops (nil: not known to run)                     its body
-    24    Outdated  member, is it?
     32    ServiceMessage  -                                                                 the service's own bytes
     33    ServicePiece    id of a body, index                                               the piece
 
-The code and the version of a Hello keep their places in every version of the protocol, so that nodes of
-different versions can tell each other what is wrong. Terms have the form of a Gone for a frame that nobody
-has, because nodes that only speak version 6 disregard that. Decoding checks caps first, then parses, then checks
-every field; whether a message makes sense at this moment is for `gossip.protocol` to say.
+Hello and Terms keep their form in every version of the protocol, so that nodes of different versions can tell each other
+which of them has to update. Terms have the form of a Gone for a frame that nobody has. Decoding checks caps first, then
+parses, then checks every field; whether a message makes sense at this moment is for `gossip.protocol` to say.
 """
 
 from __future__ import annotations
@@ -82,7 +80,6 @@ from p2pcodistill.core.gossip.messages import (
     Hello,
     Message,
     NoPath,
-    Outdated,
     Pace,
     Payload,
     Ping,
@@ -100,7 +97,7 @@ from p2pcodistill.core.gossip.messages import (
 )
 from p2pcodistill.core.identity import SIGNATURE_BYTES
 from p2pcodistill.core.transport.bandwidth import Lane
-from p2pcodistill.errors import MalformedError, OversizedError, RefusedError
+from p2pcodistill.errors import MalformedError, OversizedError
 
 MAX_HEADER_BYTES = 16 << 10
 _MAX_SERVICE_BYTES = 1 << 20
@@ -139,7 +136,6 @@ class _Code(IntEnum):
     ATTEMPT = 22
     SERVICE_MESSAGE = 32
     SERVICE_PIECE = 33
-    OUTDATED = 24
 
 
 def lane_of(message: Message) -> Lane:
@@ -206,8 +202,6 @@ def encode_message(message: Message) -> Payload:
             return _pack(_Code.RECEIPT, number)
         case Attempt(origin, body, signature, num_hops):
             return *_pack(_Code.ATTEMPT, origin, signature, num_hops), body
-        case Outdated(member, is_outdated):
-            return _pack(_Code.OUTDATED, member, is_outdated)
 
 
 def decode_message(payload: Sequence[bytes]) -> Message:
@@ -238,17 +232,6 @@ def decode_message(payload: Sequence[bytes]) -> Message:
             f"{_Code(code).name} carries {len(payload[1])} bytes, over the cap of {max_bytes}"
         )
     return form.decode(*values, payload[1])
-
-
-def terms_in(payload: Payload) -> Terms | None:
-    """The terms in a payload; None if it is anything else."""
-    if len(payload) != 1 or _TERMS_MARK not in payload[0][: _TERMS.size]:  # spares decoding most others
-        return None
-    try:
-        message = decode_message(payload)
-    except RefusedError:
-        return None
-    return message if isinstance(message, Terms) else None
 
 
 def is_about_session(payload: Payload) -> bool:
@@ -509,7 +492,6 @@ _FORMS: dict[int, _Form] = {
         ),
         MAX_STATEMENT_BYTES,
     ),
-    _Code.OUTDATED: _Form(2, lambda member, is_it: Outdated(_origin(member), _exactly(is_it, bool, "claim"))),
     _Code.PING: _Form(1, lambda nonce: Ping(_number(nonce, "nonce"))),
     _Code.PONG: _Form(1, lambda nonce: Pong(_number(nonce, "nonce"))),
     _Code.SERVICE_MESSAGE: _Form(0, ServiceMessage, _MAX_SERVICE_BYTES),

@@ -8,15 +8,12 @@ from typing import NamedTuple
 
 import msgpack
 
-from p2pcodistill.core.gossip.messages import HELLO_VERSION, Hello, Terms
+from p2pcodistill.core.gossip.messages import HELLO_VERSION, PROTOCOL_VERSION, Hello, Terms
 from p2pcodistill.errors import HelloMismatchError
-
-_OLD_TERMS = Terms(HELLO_VERSION, HELLO_VERSION)
-"""The terms of a peer that states none."""
 
 
 class DigestMismatchError(HelloMismatchError):
-    """A peer of the same run, with a version of the protocol in common, has other members or another topology."""
+    """A peer of the same run, which speaks the same protocol, has other members or another topology."""
 
 
 class MismatchAdvice(NamedTuple):
@@ -35,11 +32,16 @@ _MAX_RESPELLED = 128
 """Trying spellings takes time by the square of the members."""
 
 
-def common_version(ours: Terms, theirs: Terms | None) -> int | None:
-    """The newest version of the protocol that both sides speak; None if there is none."""
-    theirs = theirs or _OLD_TERMS
-    newest = min(ours.newest_version, theirs.newest_version)
-    return newest if newest >= max(ours.oldest_version, theirs.oldest_version) else None
+def other_protocol(peer: str, hello: Hello) -> str | None:
+    """Which of the two has to update; None if `peer` speaks this site's protocol."""
+    terms = hello.terms or Terms(hello.protocol_version, hello.protocol_version)
+    if hello.terms is not None and terms.oldest_version <= PROTOCOL_VERSION <= terms.newest_version:
+        return None
+    older = peer if terms.newest_version < PROTOCOL_VERSION else "this site"
+    return (
+        f"{peer} speaks version {terms.newest_version} of the protocol, this site version {PROTOCOL_VERSION}: "
+        f"update p2pcodistill at {older}"
+    )
 
 
 def members_digest(members: Iterable[str]) -> bytes:
@@ -88,13 +90,8 @@ class Handshake:
 
     def check(self, peer: str, hello: Hello) -> None:
         """Raise HelloMismatchError, which names every difference and what to do about it, unless both agree."""
-        if hello.protocol_version != HELLO_VERSION or common_version(self.terms, hello.terms) is None:
-            theirs = hello.terms.newest_version if hello.terms else hello.protocol_version
-            ours = self.terms
-            raise HelloMismatchError(
-                f"{peer} speaks version {theirs} of the protocol, this site versions {ours.oldest_version} to "
-                f"{ours.newest_version}: install a newer release of p2pcodistill on the older of the two"
-            )
+        if (why := other_protocol(peer, hello)) is not None:
+            raise HelloMismatchError(why)
         differences = []
         if hello.run != self.run:
             differences.append(

@@ -12,26 +12,9 @@ from p2pcodistill.core.checkpoint.manifest import DIGEST_BYTES, MAX_MANIFEST_BYT
 from p2pcodistill.core.transport.bandwidth import Lane as Lane
 
 PROTOCOL_VERSION = 12
-"""The newest version of the protocol that this release speaks."""
-OLDEST_PROTOCOL_VERSION = 6
-"""The oldest version that this release speaks, so that sites can be updated one at a time. Each release speaks at least
-the version before its newest."""
-STATEMENTS_VERSION = 8
-"""The first version that has `Statement` and `Subscribe`."""
-RECOVERY_VERSION = 9
-"""The first version in which a member may ask for its own frames."""
-SPLICING_VERSION = 9
-"""The first version in which a relay need not read what it passes on, and which has `Outdated`."""
-RAW_CODES_READ_VERSION = 9
-"""The first version whose releases all read version 4 of frames."""
-ROUTES_VERSION = 10
-"""The first version that has `Route`."""
-PACING_VERSION = 11
-"""The first version that has `Pace`, `AskReceipt` and `Receipt`."""
-ATTEMPTS_VERSION = 12
-"""The first version that has `Attempt`."""
+"""The only version of the protocol that this release speaks."""
 HELLO_VERSION = 6
-"""What every `Hello` says first. Nodes that only speak version 6 insist on it; newer ones add `Terms`."""
+"""What the `Hello` of every release says first, so that any two can tell each other their `Terms`."""
 MODEL_DIGEST_BYTES = 16
 MAX_WANT_INDICES = 1024
 MAX_HAVE_BYTES = MAX_MANIFEST_BYTES // DIGEST_BYTES // 8 + 1
@@ -52,7 +35,7 @@ class Hello:
     `incarnation` is the sender's own, `known_incarnation_of_you` the highest under which it has seen the receiver publish
     (0: none). The digests are 32 bytes. If the protocol version is not HELLO_VERSION, the other fields are not decoded.
 
-    `terms` come in a message of their own, right behind this one; None: the sender only speaks that version.
+    `terms` come in a message of their own, right behind this one; None: they have not come.
     """
 
     protocol_version: int
@@ -68,11 +51,11 @@ class Hello:
 class Terms:
     """The second half of a hello: which versions of the protocol the sender speaks, and which model it trains.
 
-    Both sides go on in the newest version that they have in common. `model_digest` (16 bytes) stands for the settings that
+    A node states one version, and accepts a range that has it. `model_digest` (16 bytes) stands for the settings that
     decide the model; all zero: not known, as with a script of the user's own.
     """
 
-    oldest_version: int = OLDEST_PROTOCOL_VERSION
+    oldest_version: int = PROTOCOL_VERSION
     newest_version: int = PROTOCOL_VERSION
     model_digest: bytes = bytes(MODEL_DIGEST_BYTES)
 
@@ -190,7 +173,7 @@ class Unfollow:
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """How the sender gets the frames of `origin`; see `fetching.detour`. It holds for the session. Since version 10.
+    """How the sender gets the frames of `origin`; see `fetching.detour`. It holds for the session.
 
     If the origin `is_slow` for the sender, a fellow student is to tell it at once of all that arrives. The origin only
     hears this while others help. The sender `passes_on` if it has a session with the origin, and others may wait for it.
@@ -203,7 +186,7 @@ class Route:
 
 @dataclass(frozen=True, slots=True)
 class Pace:
-    """How far the sender's training is, for the ranks of a student; see `pacing`. It may be empty. Since version 11."""
+    """How far the sender's training is, for the ranks of a student; see `pacing`. It may be empty."""
 
     data: bytes
 
@@ -211,7 +194,7 @@ class Pace:
 @dataclass(frozen=True, slots=True)
 class AskReceipt:
     """Asks for a `Receipt` with the same number, once the receiver has nothing more to fetch of the sender's own frames.
-    It replaces earlier requests. Since version 11."""
+    It replaces earlier requests."""
 
     number: int
 
@@ -228,7 +211,7 @@ class Attempt:
     """Which checkpoints belong to the last attempt of `origin`, and whose training is in them; see `attempts`.
 
     `body` is neither verified nor parsed yet; see `codec.attempt_text`. If the attempt is running, `num_hops` is the number
-    of sessions between the origin and the sender. Since version 12.
+    of sessions between the origin and the sender.
     """
 
     origin: str
@@ -253,14 +236,14 @@ class Pong:
 
 @dataclass(frozen=True, slots=True)
 class Ballast:
-    """Bytes that mean nothing: whoever checks a link sends some, to see how fast they arrive. Since version 7."""
+    """Bytes that mean nothing: whoever checks a link sends some, to see how fast they arrive."""
 
     data: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Statement:
-    """What `signer` says on a topic; see `statements`. Of two, the higher `serial` (from 1) counts. Since version 8.
+    """What `signer` says on a topic; see `statements`. Of two, the higher `serial` (from 1) counts.
 
     The sender need not be the signer. `signature` (64 bytes) is not verified yet; see `codec.statement_text`.
     """
@@ -274,7 +257,7 @@ class Statement:
 
 @dataclass(frozen=True, slots=True)
 class Subscribe:
-    """The sender asks for all statements on a topic that are newer than those it holds, now and later. Since version 8.
+    """The sender asks for all statements on a topic that are newer than those it holds, now and later.
 
     `serials` are pairs of a signer and the serial number of its statement.
     """
@@ -284,16 +267,8 @@ class Subscribe:
 
 
 @dataclass(frozen=True, slots=True)
-class Outdated:
-    """The sender, which only relays, asks to read frames for an older `member`. It is ignored. Since version 9."""
-
-    member: str
-    is_outdated: bool
-
-
-@dataclass(frozen=True, slots=True)
 class ServiceMessage:
-    """Bytes for a service of the node (`node.service`), which gossip does not read. Since version 9."""
+    """Bytes for a service of the node (`node.service`), which gossip does not read."""
 
     data: bytes
 
@@ -301,7 +276,7 @@ class ServiceMessage:
 @dataclass(frozen=True, slots=True)
 class ServicePiece:
     """One piece of a large body that a service has asked for. It is not verified yet, and is empty if the sender no longer
-    holds the body. Pieces travel as bulk, like chunks. Since version 9."""
+    holds the body. Pieces travel as bulk, like chunks."""
 
     body_id: str
     index: int
@@ -334,6 +309,5 @@ Message: TypeAlias = (
     | Subscribe
     | ServiceMessage
     | ServicePiece
-    | Outdated
 )
 Payload: TypeAlias = tuple[bytes, ...]

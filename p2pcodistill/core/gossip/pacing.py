@@ -66,7 +66,7 @@ class Pacing:
         )
 
     def open(self, peer: str) -> list[Action]:
-        """`peer`, which knows these messages, has become ready, and has been told of the newest frame."""
+        """`peer` has become ready, and has been told of the newest frame."""
         if peer in self._role.teachers:
             self._teachers[peer] = None
         if peer not in self._role.students:

@@ -31,7 +31,7 @@ from p2pcodistill.core.gossip.events import Action, Report
 from p2pcodistill.core.gossip.fetching.transfers import Transfers
 from p2pcodistill.core.gossip.finished_run import FinishedRun
 from p2pcodistill.core.gossip.finishing import Finishing
-from p2pcodistill.core.gossip.handshake import Handshake, common_version
+from p2pcodistill.core.gossip.handshake import Handshake
 from p2pcodistill.core.gossip.messages import Announce, Hello
 from p2pcodistill.core.gossip.pacing import Pacing
 from p2pcodistill.core.gossip.publishing import Publishing
@@ -119,7 +119,6 @@ class Gossip:
             stall_timeout_s=stall_timeout_s,
             passes_on=role.is_relay,
         )
-        self._spoken: dict[str, int] = {}  # the version of the protocol in each peer's last session
         self._on_detour: dict[str, bool] = {}  # what ready students have said of this site's frames
         self.statements = Statements(
             site, run, members, topics or {}, stored_state.statements, sign=role.identity.sign
@@ -132,7 +131,7 @@ class Gossip:
             keeps_onward=role.neighbours_of is None,
         )
         self._relay_filter = RelayFilter(role, topics or {})
-        hooks = SessionHooks(self._hello_to, self._enter, self._obey, self._leave, self._relay_filter.check)
+        hooks = SessionHooks(self._hello_to, self._enter, self._obey, self._leave)
         self._sessions = Sessions(
             self._handshake, self._transfers, self.statements, hooks, ping_interval_s=ping_interval_s
         )
@@ -206,14 +205,6 @@ class Gossip:
     def _students_to_serve(self) -> list[str]:
         supplied = self.pacing.supplied
         return [name for name in self._publishing.students if not (name in supplied or self._is_done(name))]
-
-    @property
-    def students_read_raw_codes(self) -> bool:
-        """Whether every trusted student has shown in its last hello that it reads version 4 of frames."""
-        return all(
-            self._spoken.get(student, 0) >= messages.RAW_CODES_READ_VERSION or student in self._revoked
-            for student in self._publishing.students
-        )
 
     @property
     def teachers_told(self) -> bool:
@@ -549,21 +540,15 @@ class Gossip:
         if self._publishing.has_forgotten(hello.known_incarnation_of_you):
             self._finished_run.note_remembering(peer)
         said = self._finishing.ever.get(peer)
-        version = self._spoken[peer] = common_version(self._handshake.terms, hello.terms) or 0
-        self._transfers.open(peer, knows_routes=version >= messages.ROUTES_VERSION)
-        self.attempts.open(peer, knows_attempts=version >= messages.ATTEMPTS_VERSION)
-        may_hold_own = (
-            self._is_flooded
-            and peer in self._teachers
-            and hello.known_incarnation_of_you > 0
-            and version >= messages.RECOVERY_VERSION
-        )
+        self._transfers.open(peer)
+        self.attempts.open(peer)
+        may_hold_own = self._is_flooded and peer in self._teachers and hello.known_incarnation_of_you > 0
         return [
             *([send(peer, said)] if said else ()),  # it may have a new folder
             *(self._recovery.open(peer, now_s) if may_hold_own else ()),
             *self._publishing.open(peer, _credible(hello.known_incarnation_of_you, self.incarnation), now_s),
             *self._sharing.open(peer),
-            *(self.pacing.open(peer) if version >= messages.PACING_VERSION else ()),
+            *self.pacing.open(peer),
         ]
 
     def _leave(self, peer: str, why: str, now_s: float) -> list[Action]:

@@ -1,7 +1,7 @@
 """What a member that only relays gets to know.
 
 Such a relay splices the connections of other members (`transport.splicing.splicer`), so it has no need to hear of their
-frames. A release before version 9 can neither use nor offer that, and is refused where a relay is one of the two.
+frames.
 """
 
 from __future__ import annotations
@@ -11,20 +11,14 @@ from collections.abc import Mapping
 from p2pcodistill.core.gossip import messages
 from p2pcodistill.core.gossip.codec import decode_message, send
 from p2pcodistill.core.gossip.events import Action, SendPayload, ServeChunk
-from p2pcodistill.core.gossip.messages import Gone, Hello
+from p2pcodistill.core.gossip.messages import Gone
 from p2pcodistill.core.gossip.role import Role
 from p2pcodistill.core.gossip.statements import Topic
-from p2pcodistill.errors import HelloMismatchError
 
 _HARMLESS = (
     *(messages.Hello, messages.Terms, messages.Refusal, messages.Ping, messages.Pong),
     *(messages.Subscribe, messages.Unfollow, messages.NoPath, messages.Gone),
 )
-
-
-def too_old_to_splice(peer: str) -> str:
-    """Why `peer` is refused, which is a relay or connects to one."""
-    return f"{peer} runs a version before 0.2.0, which cannot encrypt through a relay: update {peer}"
 
 
 class RelayFilter:
@@ -33,12 +27,6 @@ class RelayFilter:
 
     def __init__(self, role: Role, topics: Mapping[str, Topic]) -> None:
         self._site, self._relays, self._topics = role.name, role.relay_members, topics
-
-    def check(self, peer: str, hello: Hello) -> None:
-        """Raise HelloMismatchError if a relay would have to read for a session with `peer` to be of any use."""
-        is_older = hello.terms is None or hello.terms.newest_version < messages.SPLICING_VERSION
-        if is_older and (peer in self._relays or self._site in self._relays):
-            raise HelloMismatchError(too_old_to_splice(peer))
 
     def screen(self, actions: list[Action]) -> list[Action]:
         """`actions` without what relays must not get. A kind of message that is not named here is kept from them."""

@@ -1,7 +1,7 @@
 """Who may speak: the sessions with peers, what is held against each, and whether it still answers.
 
 **Sessions.** A session begins when the transport opens it, and is *ready* once the peer's hello has been accepted. A hello
-counts once its second half (`Terms`) is there; releases that only speak version 6 send something else instead, or nothing.
+counts once its second half (`Terms`) is there.
 A session that one side has refused stays silent until the transport opens a new one. Only the side that refused can end
 this, with another hello, which the other side answers with its own. If both have refused, the hello of the side that
 relents first is kept until the other one relents too. A session that is refused only for its members or topology still
@@ -32,11 +32,10 @@ from p2pcodistill.core.gossip.codec import (
     is_about_session,
     is_about_statements,
     send,
-    terms_in,
 )
 from p2pcodistill.core.gossip.events import Action, PassToService, Report
 from p2pcodistill.core.gossip.fetching.transfers import Transfers
-from p2pcodistill.core.gossip.handshake import DigestMismatchError, Handshake, common_version
+from p2pcodistill.core.gossip.handshake import DigestMismatchError, Handshake, other_protocol
 from p2pcodistill.core.gossip.messages import HELLO_VERSION, Hello
 from p2pcodistill.core.gossip.statements import Statements
 from p2pcodistill.core.telemetry import node_events
@@ -52,9 +51,6 @@ from p2pcodistill.errors import (
     RevokedError,
 )
 
-TERMS_TIMEOUT_S = 5.0
-"""How long to wait for the second half of a hello. It is sent right behind the first, but TCP may have to
-repeat it."""
 NUM_PINGS_UNTIL_SUSPECT = 3
 MEASURE_INTERVALS = 12
 """A round trip is measured at least once in this many ping intervals."""
@@ -136,8 +132,6 @@ class SessionHooks(NamedTuple):
     """A ready peer says something that is not about the session itself. May raise RefusedError."""
     leave: Callable[[str, str, float], list[Action]]
     """A peer is no longer ready, and why."""
-    check: Callable[[str, Hello], None]
-    """Raises HelloMismatchError for a peer that cannot have a session although it agrees."""
 
 
 class Sessions:
@@ -159,7 +153,7 @@ class Sessions:
         self.revoked: dict[str, str] = {}
         """The members that are not trusted, and why."""
         self._states: dict[str, _State] = {}
-        self._half_hellos: dict[str, tuple[Hello, float]] = {}  # and when they came
+        self._half_hellos: dict[str, Hello] = {}
         self._unanswered: dict[str, Hello] = {}  # if that was the last thing said in a refused session
         self._records: defaultdict[str, _Record] = defaultdict(_Record)
         self._nonce = 0
@@ -238,10 +232,9 @@ class Sessions:
     def _await_hello(self, peer: str, payload: messages.Payload, now_s: float) -> list[Action]:
         """`peer`, which is not ready, says something. Raises RefusedError."""
         if (half := self._half_hellos.pop(peer, None)) is not None:
-            terms = terms_in(payload)
-            actions = self._take_hello(peer, replace(half[0], terms=terms), now_s)
-            # Anything else is the first message of a session that has just begun.
-            return actions if terms is not None else actions + self.receive(peer, payload, now_s)
+            second = decode_message(payload)
+            terms = second if isinstance(second, messages.Terms) else None
+            return self._take_hello(peer, replace(half, terms=terms), now_s)
         state = self._states.get(peer)
         is_refused = state is not _State.AWAITING_HELLO
         if state is None or (is_refused and not is_about_session(payload)):
@@ -251,7 +244,7 @@ class Sessions:
         if isinstance(message, Hello):
             if message.protocol_version != HELLO_VERSION:  # nothing follows that could be understood
                 return self._take_hello(peer, message, now_s)
-            self._half_hellos[peer] = message, now_s
+            self._half_hellos[peer] = message
         elif is_refused:
             return []
         elif isinstance(message, messages.Ballast):  # somebody checks the link, and wants no more than that
@@ -275,7 +268,6 @@ class Sessions:
             return refusal
         try:
             self._handshake.check(peer, hello)
-            self._hooks.check(peer, hello)
         except HelloMismatchError as error:
             return self._shut_out(peer, error, now_s) + self._open_statements(peer, hello, agrees=False)
         self._states[peer], self.ready[peer] = _State.READY, _Ready(heard_s=now_s)
@@ -287,8 +279,7 @@ class Sessions:
         ]
 
     def _open_statements(self, peer: str, hello: Hello, *, agrees: bool) -> list[Action]:
-        version = common_version(self._handshake.terms, hello.terms) or 0
-        if version < messages.STATEMENTS_VERSION or hello.run != self._handshake.run:
+        if other_protocol(peer, hello) or hello.run != self._handshake.run:
             return []
         return self._statements.open(peer, agrees=agrees)
 
@@ -316,16 +307,12 @@ class Sessions:
         ]
 
     def _tick_sessions(self, now_s: float) -> list[Action]:
-        """Peers whose quarantine is over may come back, and half a hello will have to do."""
+        """Peers whose quarantine is over may come back."""
         actions: list[Action] = []
         for peer, record in self._records.items():
             if record.until_s is not None and now_s >= record.until_s:
                 record.until_s = None
                 actions += self._greet_again(peer, now_s)
-        for peer, (hello, heard_s) in list(self._half_hellos.items()):
-            if now_s - heard_s >= TERMS_TIMEOUT_S:
-                del self._half_hellos[peer]
-                actions += self._take_hello(peer, hello, now_s)
         return actions
 
     # --- trust -------------------------------------------------------------------------------------------------------

@@ -245,12 +245,10 @@ class RankExchange:
         """See `MemberExchange`."""
         return None if self._sender is None else self._sender.whole.reference
 
-    def continue_chain(self, site: str, *, allows_raw_codes: bool = True) -> None:
+    def continue_chain(self, site: str) -> None:
         """See `MemberExchange`."""
         follower = self._receiver.follower_of(site)
         if self._sender is None or follower is None or follower.version is None:
-            return
-        if follower.has_raw_codes and not allows_raw_codes:
             return
         with self._lock:
             known = [*self._known_since_s.get(site, ())]

@@ -157,12 +157,11 @@ class FragmentArrived:
 @dataclass(frozen=True, slots=True)
 class FrameTaken:
     """node -> rank: the frame of a `FrameReady` has been published; or, if not `accepted`, refused: then start a new
-    chain. It `allows_raw_codes` in the next frames if all students are known to read that version of frames."""
+    chain."""
 
     step: int
     base_step: int | None
     accepted: bool
-    allows_raw_codes: bool = False
 
 
 @dataclass(frozen=True, slots=True)

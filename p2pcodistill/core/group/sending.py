@@ -287,8 +287,6 @@ class FrameSender:
             return
         self._untaken = None
         self._answered.set()
-        if self._encoder is self.whole:
-            self._keyframe_wanted |= self.whole.allow_raw_codes(taken.allows_raw_codes)
         on_trial, self._on_trial = self._on_trial, None
         if not taken.accepted:
             self._restart()

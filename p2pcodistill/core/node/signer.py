@@ -82,9 +82,8 @@ class Signer:
         copies: Copies | None = None,
         starts: Starts | None = None,
         keep_checkpoint: Callable[[Manifest, Path | bytes], Awaitable[None]] | None = None,
-        allows_raw_codes: Callable[[], bool] = lambda: False,
     ) -> None:
-        self._keep_checkpoint, self._allows_raw_codes = keep_checkpoint, allows_raw_codes
+        self._keep_checkpoint = keep_checkpoint
         self._copies, self._starts = copies, starts
         self._role, self._world, self._store = role, world, world.store
         self._gossip_lock, self._announce, self._chunk_bytes = gossip_lock, announce, chunk_bytes
@@ -167,8 +166,7 @@ class Signer:
             accepted = False
             self._refuse(source, error)
         if isinstance(ready, FrameReady) and launch == self._launch:
-            taken = FrameTaken(ready.step, ready.base_step, accepted, self._allows_raw_codes())
-            await self._world.ranks.send(taken)
+            await self._world.ranks.send(FrameTaken(ready.step, ready.base_step, accepted))
 
     async def renew(self, incarnation: int) -> list[SignedManifest]:
         """Store the own frames worth keeping again under `incarnation`, and return them, oldest first.

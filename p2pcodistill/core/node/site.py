@@ -157,7 +157,6 @@ class Site:
             copies=self._copies,
             starts=self._starts,
             keep_checkpoint=self._keep_checkpoint,
-            allows_raw_codes=lambda: self.gossip.students_read_raw_codes,
         )
         self._finished_teachers: tuple[str, ...] = ()
         self._told_links: LinksKnown | None = None

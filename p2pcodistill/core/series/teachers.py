@@ -26,7 +26,7 @@ from p2pcodistill.core.checkpoint.codec.encoder import (
     encode_reference_keyframe,
     require_finite,
 )
-from p2pcodistill.core.checkpoint.codec.frames import RAW_CODES_VERSION, FrameHeader, read_header
+from p2pcodistill.core.checkpoint.codec.frames import FrameHeader, read_header
 from p2pcodistill.core.checkpoint.codec.quantize import Quantizers
 from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.core.checkpoint.codec.threads import Threads
@@ -191,7 +191,6 @@ class OwnFragments:
             step=frame_step,
             tolerances=limited.tolerances,
             is_draft=limited.is_draft,
-            format_version=RAW_CODES_VERSION,  # whoever reads series also reads this version
         )
 
     def copy(self, index: int, step: int) -> Encoded:

@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 from typing import BinaryIO
 
 from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncoder, SideStream
-from p2pcodistill.core.checkpoint.codec.frames import FORMAT_VERSION, RAW_CODES_VERSION
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.follower import EarlierChain
 from p2pcodistill.core.checkpoint.fragments import max_whole_bytes
@@ -57,12 +56,6 @@ class SnapshotEncoder(ChainEncoder[WholeSeries]):
     def wants_final_keyframe(self) -> bool:
         """See `FrameEncoder`."""
         return self._encoder.wants_final_keyframe and not self.is_passed_on
-
-    def allow_raw_codes(self, is_allowed: bool) -> bool:
-        """Take whether all students read them. Returns whether that has just ceased: one then needs a keyframe."""
-        before = self._encoder.read_version
-        self._encoder.read_version = RAW_CODES_VERSION if is_allowed else FORMAT_VERSION
-        return self._encoder.read_version < before and not self.is_passed_on
 
     def cut_if_oversized(self, series: Series) -> Series:
         """Once cut, a launch's snapshots stay so, because the frames of fragments have higher steps."""

@@ -57,7 +57,7 @@ class Streams:
         self.deliveries = Deliveries(link)
         """Of all streams together."""
         self.max_streams: int | None = None
-        """What both sides allow; None until the peer has said so, which releases before 0.5.0 never do."""
+        """What both sides allow; None until the peer has said so."""
         self.num_wanted = 1
         self.greeting_round_trip_s = math.inf
         self.observed_s = -math.inf

@@ -11,7 +11,6 @@ from typing import TYPE_CHECKING
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.codec.frames import RAW_CODES_VERSION
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model import rebalancing
 from p2pcodistill.federated.global_model.absence import Mark, Partitions
@@ -123,7 +122,7 @@ class DenseSteps(OuterSteps):
             snapshot = self._layout.to_snapshot(
                 own, step=number, start=self._start, is_exact=is_exact, tolerances=tolerances
             )
-            self._exchange.publish(replace(snapshot, format_version=RAW_CODES_VERSION, fits_links=fits_links))
+            self._exchange.publish(replace(snapshot, fits_links=fits_links))
         else:
             series = Publication(self._series, number, own, self._start, is_exact, tolerances, fits_links)
             self._exchange.publish(series)

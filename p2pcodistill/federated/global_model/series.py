@@ -16,7 +16,7 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
-from p2pcodistill.core.checkpoint.codec.frames import RAW_CODES_VERSION, FrameHeader
+from p2pcodistill.core.checkpoint.codec.frames import FrameHeader
 from p2pcodistill.core.checkpoint.codec.quantize import Quantizers
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.follower import EarlierChain
@@ -220,7 +220,7 @@ class _FragmentEncoders:
         bytes_per_weight: float,
     ) -> Encoded:
         tensors, place = self._tensors(index, amounts, importance_N), self._places[index]
-        snapshot = Snapshot(step, tensors, {}, frozenset(tensors), format_version=RAW_CODES_VERSION)
+        snapshot = Snapshot(step, tensors, {}, frozenset(tensors))
         if not is_exact:
             weights = {name: tensors[name] for name in self._held.fragments[index]}
             told = {name: tolerances[name] for name in weights if name in tolerances}

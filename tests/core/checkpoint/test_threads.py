@@ -1,6 +1,5 @@
 """Frames on several threads: the same bytes, errors in their turn, and room for training."""
 
-import dataclasses
 import io
 import os
 import random
@@ -93,16 +92,9 @@ def test_the_segments_of_one_tensor_are_shared_out(use_threads):
     assert send(FramesConfig(), chain) == alone
 
 
-@pytest.mark.parametrize(("chosen", "expected"), [("auto", 4), (3, 3)])
-def test_version_4_is_written_for_receivers_that_read_it_unless_the_site_says_otherwise(chosen, expected):
-    chain = [dataclasses.replace(snapshot, format_version=4) for snapshot in snapshots()]
-    frames = send(FramesConfig(delta="4-bit", target_error=0.02, format_version=chosen), chain)
-    assert read_header(memoryview(frames[-1]), max_bytes=MAX_BYTES).version == expected
-
-
-def test_only_a_site_that_asks_for_version_4_writes_it_and_only_for_codes():
+def test_version_4_is_only_written_for_codes_and_unless_a_site_asks_for_3():
     fine = {"delta": "4-bit", "target_error": 0.02}
-    usual, fast = (send(FramesConfig(**fine, **more), snapshots()) for more in ({}, {"format_version": 4}))
+    usual, fast = (send(FramesConfig(**fine, **more), snapshots()) for more in ({"format_version": 3}, {}))
     assert [read_header(memoryview(frame), max_bytes=MAX_BYTES).version for frame in usual + fast] == [
         3,
         3,

@@ -24,7 +24,7 @@ from p2pcodistill.core.gossip.events import (
     RanksStopped,
     TrainingFinished,
 )
-from p2pcodistill.core.gossip.messages import ATTEMPTS_VERSION, Announce, Attempt, Terms
+from p2pcodistill.core.gossip.messages import Announce, Attempt
 from p2pcodistill.core.gossip.provenance import Provenance, Source, Standing
 from p2pcodistill.core.telemetry.training_events import AttemptBegun
 from p2pcodistill.errors import MalformedError
@@ -145,28 +145,18 @@ def test_hearsay_ends_with_the_session_of_its_source_also_in_a_circle(sites: Any
     assert [run.proven(name) for name in ("berlin", "lima", "oslo")] == [UNPROVEN] * 3
 
 
-@pytest.mark.parametrize("is_older", [False, True])
-def test_a_relay_passes_the_proof_on_or_else_nothing_is_known(sites: Any, is_older: bool) -> None:
+def test_a_relay_passes_the_proof_on(sites: Any) -> None:
     run = Run(sites, "berlin")
     run.net.cut("tokyo", "berlin")
     relay = run.start("lima")
-    relay.gossip._handshake.terms = Terms(newest_version=ATTEMPTS_VERSION - is_older)
     run.connect("tokyo", "lima")
     run.connect("lima", "berlin")
     run.tokyo.publish(sites.frame("tokyo", 6))
     assert run.proven() == UNPROVEN
 
     run.net.wait(12)
-    assert run.proven() == ({} if is_older else RUNNING) and not relay.refusals()
-    assert any(isinstance(each, Attempt) for each in run.net.history["tokyo", "lima"]) != is_older
-
-
-def test_nothing_is_known_of_a_teacher_that_has_gone_back_to_an_older_release(sites: Any) -> None:
-    run = Run(sites, "berlin")
-    run.restart("tokyo", "berlin").gossip._handshake.terms = Terms(newest_version=ATTEMPTS_VERSION - 1)
-    run.connect("tokyo", "berlin")
-
-    assert run.proven() == {} and run.records["berlin"]["teachers"] == []
+    assert run.proven() == RUNNING and not relay.refusals()
+    assert any(isinstance(each, Attempt) for each in run.net.history["tokyo", "lima"])
 
 
 @pytest.mark.parametrize(("peer", "refusals"), [("lima", []), ("tokyo", [("tokyo", "bad-signature")])])

@@ -10,7 +10,7 @@ from p2pcodistill.core.gossip.fetching.detour import Detour
 from p2pcodistill.core.gossip.fetching.pace import Pace
 from p2pcodistill.core.gossip.fetching.plan import Download, PlannedFrame
 from p2pcodistill.core.gossip.fetching.window import Window
-from p2pcodistill.core.gossip.messages import Announce, Chunk, Lane, Route, Terms, Want
+from p2pcodistill.core.gossip.messages import Announce, Chunk, Lane, Route, Want
 from p2pcodistill.core.transport.bandwidth import LinkEstimate
 
 STUDENTS_OF = {"tokyo": ("berlin", "lima")}
@@ -20,7 +20,7 @@ SLOW_S = 5
 class Triangle:
     """Tokyo teaches berlin and lima. What it sends to lima on the slow `lanes` takes `delay_s`."""
 
-    def __init__(self, sites: Any, *, berlin_version: int = 10, **of_berlin: Any) -> None:
+    def __init__(self, sites: Any, **of_berlin: Any) -> None:
         self.sites = sites
         self.tokyo = sites.node(
             "tokyo",
@@ -31,7 +31,6 @@ class Triangle:
         )
         self.berlin = sites.node("berlin", teachers=["tokyo"], students_of=STUDENTS_OF, **of_berlin)
         self.lima = sites.node("lima", teachers=["tokyo"], students_of=STUDENTS_OF, ping_interval_s=1e6)
-        self.berlin.gossip._handshake.terms = Terms(6, berlin_version)
         self.net = sites.net(self.tokyo, self.berlin, self.lima)
         self.net.settle()
         self.delay_s = SLOW_S
@@ -121,17 +120,12 @@ def test_a_helper_that_gets_nothing_is_waited_for_ever_more_rarely(sites: Any) -
     assert [index for index, each_s in enumerate(took_s) if each_s > SLOW_S] == [0, 1, 3, 7]
 
 
-@pytest.mark.parametrize(
-    "of_berlin", [{"is_relay": False}, {"berlin_version": 9}], ids=["unwilling", "older"]
-)
 @pytest.mark.parametrize("num_chunks", [1, 2])
-def test_no_detour_leads_through_a_site_that_has_not_offered_it(
-    sites: Any, of_berlin: dict[str, Any], num_chunks: int
-) -> None:
-    three = Triangle(sites, **of_berlin)
+def test_no_detour_leads_through_a_site_that_has_not_offered_it(sites: Any, num_chunks: int) -> None:
+    three = Triangle(sites, is_relay=False)
     assert [three.publish(1, num_chunks) for _ in range(3)] == [SLOW_S] * 3
     assert three.count("lima", "berlin", Want) <= 3 * (num_chunks - 1), "it only shares, as any student does"
-    assert three.count("lima", "berlin", Route) == ("is_relay" in of_berlin)
+    assert three.count("lima", "berlin", Route) == 1
 
 
 def test_only_a_fellow_student_is_told_of_frames_for_calling_their_origin_slow(sites: Any) -> None:

@@ -7,14 +7,12 @@ from typing import Any
 
 import pytest
 
-from p2pcodistill.core.gossip.handshake import Handshake, common_version, members_digest
+from p2pcodistill.core.gossip.handshake import Handshake, members_digest
 from p2pcodistill.core.gossip.messages import HELLO_VERSION, Hello, Terms
 from p2pcodistill.errors import HelloMismatchError
 
 MEMBERS = ("berlin", "tokyo", "lima")
-HELLO = Hello(
-    HELLO_VERSION, "run", members_digest(MEMBERS), b"t" * 32, incarnation=5, known_incarnation_of_you=2
-)
+HELLO = Hello(HELLO_VERSION, "run", members_digest(MEMBERS), b"t" * 32, 5, 2, Terms())
 
 
 @pytest.fixture
@@ -28,18 +26,14 @@ def handshake() -> Handshake:
 
 
 def test_sites_that_agree_accept_each_others_hello(handshake: Handshake) -> None:
-    assert handshake.hello(5, 2) == HELLO
+    assert handshake.hello(5, 2) == replace(HELLO, terms=None)
     handshake.check("tokyo", HELLO)
 
 
 @pytest.mark.parametrize(
     ("change", "words"),
     [
-        (
-            {"protocol_version": 1},
-            "tokyo .* version 1 .* 6 to 12.* newer release",
-        ),
-        ({"terms": Terms(13, 13)}, "tokyo .* version 13 .* 6 to 12"),
+        ({"protocol_version": 1, "terms": None}, "tokyo .* version 1 .* version 12: update .* tokyo"),
         ({"run": "other\x1b"}, r"run 'other\\x1b'.* run 'run'"),
         (
             {"members_digest": bytes(32), "topology_digest": bytes(32)},
@@ -54,16 +48,6 @@ def test_sites_that_agree_accept_each_others_hello(handshake: Handshake) -> None
 def test_a_mismatch_is_named(handshake: Handshake, change: dict[str, Any], words: str) -> None:
     with pytest.raises(HelloMismatchError, match=words):
         handshake.check("tokyo", replace(HELLO, **change))
-
-
-@pytest.mark.parametrize(
-    ("theirs", "version"),
-    [(None, 6), (Terms(6, 7), 7), (Terms(7, 9), 7), (Terms(8, 9), None), (Terms(1, 5), None)],
-)
-def test_both_sides_speak_the_newest_version_that_they_share(
-    theirs: Terms | None, version: int | None
-) -> None:
-    assert common_version(Terms(6, 7), theirs) == version
 
 
 def test_the_members_digest_sees_names_and_order(sites: Any) -> None:

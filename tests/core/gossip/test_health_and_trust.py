@@ -43,7 +43,6 @@ from p2pcodistill.core.gossip.sessions import (
     MAX_QUARANTINE_S,
     MAX_REFUSALS,
     REFUSAL_MEMORY_S,
-    TERMS_TIMEOUT_S,
 )
 from p2pcodistill.core.telemetry import node_events
 
@@ -478,7 +477,6 @@ def test_a_hello_that_is_half_there_when_the_refusal_ends_replaces_the_one_befor
     assert tokyo.gossip.peers_ready == ("lima",)
     tokyo.receive("lima", Refusal("revoked", "now it is the other way round"))
     tokyo.take_messages()
-    tokyo.now_s += TERMS_TIMEOUT_S
     tokyo.feed(Ticked())
 
     assert tokyo.gossip.peers_ready == (), "only lima can end its refusal"

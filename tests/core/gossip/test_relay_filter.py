@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-import pytest
-
 from p2pcodistill.core.gossip import withholding
 from p2pcodistill.core.gossip.events import Declared, TrainingFinished
 from p2pcodistill.core.gossip.messages import (
@@ -14,10 +12,7 @@ from p2pcodistill.core.gossip.messages import (
     Chunk,
     Finished,
     Follow,
-    Outdated,
-    Refusal,
     Statement,
-    Terms,
     Want,
 )
 from p2pcodistill.core.gossip.protocol import DEFAULT_RELAY_AFTER_S
@@ -33,30 +28,25 @@ TOPICS = {
 
 
 class Run:
-    """Three sites that teach each other, and the relay. Sites are connected with each other unless the relay or one of them
-    is `old`. An old member knows of no relays, and states this `version`."""
+    """Three sites that teach each other, and the relay."""
 
-    def __init__(self, sites: Any, *, old: str = "", version: int = 8) -> None:
-        self.sites, self.version = sites, version
-        self.nodes = {name: self.node(name, is_old=name == old) for name in (HUB, *TRAINING)}
-        apart = [(a, b) for a in TRAINING for b in TRAINING if old in (a, b, HUB)]
-        self.net = sites.net(*self.nodes.values(), apart=apart)
+    def __init__(self, sites: Any) -> None:
+        self.sites = sites
+        self.nodes = {name: self.node(name) for name in (HUB, *TRAINING)}
+        self.net = sites.net(*self.nodes.values())
         self.net.settle()
 
-    def node(self, name: str, *, is_old: bool) -> Any:
+    def node(self, name: str) -> Any:
         students_of = {site: [other for other in TRAINING if other != site] for site in TRAINING}
         others = students_of.get(name, ())
-        node = self.sites.node(
+        return self.sites.node(
             name,
             teachers=others,
             students=others,
             students_of=students_of,
             topics=TOPICS,
-            relay_members=() if is_old else (HUB,),
+            relay_members=(HUB,),
         )
-        if is_old:
-            node.gossip._handshake.terms = Terms(6, self.version)
-        return node
 
     def train(self, step: int = 0) -> None:
         for name in TRAINING:
@@ -95,29 +85,14 @@ def test_the_relay_gets_the_list_and_who_has_finished_and_nothing_else(sites: An
     assert not any(run.nodes[name].refusals() for name in run.nodes)
 
 
-@pytest.mark.parametrize("claims_old_member", [False, True])
-def test_a_relay_that_asks_all_the_same_gets_nothing(sites: Any, claims_old_member: bool) -> None:
+def test_a_relay_that_asks_all_the_same_gets_nothing(sites: Any) -> None:
     run = Run(sites)
     run.train()
-    asked = [Outdated("lima", True)] if claims_old_member else []
-    asked += [Follow("berlin", None, 0), CatchUp(None), Want(sites.frame("berlin", 0).frame_id, (0, 1))]
+    asked = [Follow("berlin", None, 0), CatchUp(None), Want(sites.frame("berlin", 0).frame_id, (0, 1))]
     for message in asked:
         run.nodes["berlin"].receive(HUB, message)
     run.train(step=1)
     assert run.readable("berlin") == []
-
-
-@pytest.mark.parametrize("version", [7, 8])
-@pytest.mark.parametrize("old", [HUB, "lima"])
-def test_an_older_relay_or_member_is_refused_and_the_relay_gets_nothing(
-    sites: Any, old: str, version: int
-) -> None:
-    run = Run(sites, old=old, version=version)
-    run.train()
-    assert run.readable("berlin", "tokyo") == [] and not run.nodes[HUB].store.frames
-    refusing = "berlin" if old == HUB else HUB
-    refusal, *_ = (one for one in run.net.history[refusing, old] if isinstance(one, Refusal))
-    assert f"update {old}" in refusal.why and old not in run.nodes[refusing].gossip.peers_ready
 
 
 def test_a_relay_follows_nobody_for_a_member_that_asks(sites: Any) -> None:

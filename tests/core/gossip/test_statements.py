@@ -8,15 +8,11 @@ from typing import Any
 
 import pytest
 
-from p2pcodistill.core.gossip.events import Declared, KeepStatement, MemberRevoked, PeerOpened, StatementFound
-from p2pcodistill.core.gossip.handshake import members_digest
+from p2pcodistill.core.gossip.events import Declared, KeepStatement, MemberRevoked, StatementFound
 from p2pcodistill.core.gossip.messages import (
-    HELLO_VERSION,
     MAX_STATEMENT_BYTES,
-    Hello,
     Statement,
     Subscribe,
-    Terms,
 )
 from p2pcodistill.core.gossip.statements import MAX_BURST_STATEMENTS, Topic, sign_statement
 from p2pcodistill.core.statement_store import StatementStore
@@ -133,20 +129,6 @@ def test_a_site_that_has_lost_its_store_continues_after_its_last_statement(sites
     net.settle()
 
     assert bodies(lima) == {"berlin": b"back"}
-
-
-@pytest.mark.parametrize("version", [7, 8])
-def test_a_node_of_version_7_is_talked_to_but_not_of_statements(sites: Any, version: int) -> None:
-    berlin = sites.node("berlin", topics=TOPICS)
-    berlin.feed(PeerOpened("tokyo"))
-
-    hello = Hello(HELLO_VERSION, "run", members_digest(sites.members), bytes(32), 1, 0, Terms(6, version))
-    berlin.receive("tokyo", hello)
-    berlin.feed(Declared("card", b"card"))
-
-    assert berlin.gossip.peers_ready == ("tokyo",)
-    kinds = {type(message) for _, message in berlin.take_messages()}
-    assert kinds == ({Hello, Terms} if version == 7 else {Hello, Terms, Subscribe})
 
 
 def test_the_store_keeps_the_last_of_each_signer_and_leaves_out_what_is_corrupted(

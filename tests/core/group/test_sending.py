@@ -18,7 +18,6 @@ from torch import nn
 from p2pcodistill.assembly.events import from_record
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncoder
-from p2pcodistill.core.checkpoint.codec.frames import read_header
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
@@ -47,7 +46,6 @@ class Outgoing:
         outbox.mkdir()
         self.outbox = outbox
         self.accepts: bool | None = True
-        self.allows_raw_codes = False
         self.messages: list[FrameReady | EventHappened] = []
         self._changed = threading.Condition()
         self.sender = FrameSender(outbox, config, self.say, machine)
@@ -60,7 +58,7 @@ class Outgoing:
             self.answer(message, self.accepts)
 
     def answer(self, ready: FrameReady, accepted: bool) -> None:
-        self.sender.mark_taken(FrameTaken(ready.step, ready.base_step, accepted, self.allows_raw_codes))
+        self.sender.mark_taken(FrameTaken(ready.step, ready.base_step, accepted))
 
     def wait_for(self, condition: Callable[[], bool]) -> None:
         with self._changed:
@@ -527,22 +525,3 @@ def test_simulated_ranks_send_the_same_frames_as_real_ones(tmp_path: Path) -> No
     assert len(taken[4][1]) < 0.75 * len(taken[3][1]), "the links limit it"
     for skipped in (events, outgoing.skipped):
         assert [(event.step, event.reason) for event in skipped] == [(2, "non-finite")]
-
-
-def test_version_4_is_written_while_the_node_allows_it_and_a_keyframe_ends_it(outgoing: Outgoing) -> None:
-    outgoing.accepts = None
-    first, *later = snapshots(1, 2, 3, 4, 5)
-    outgoing.publish(first)
-    for is_allowed, snapshot in zip((False, True, True), later[:3], strict=True):
-        outgoing.allows_raw_codes = is_allowed
-        outgoing.answer(outgoing.frames[-1], True)
-        outgoing.publish(snapshot)
-    outgoing.allows_raw_codes = False
-    outgoing.answer(outgoing.frames[-1], True)
-    outgoing.wait_for(lambda: len(outgoing.frames) == 5)
-    outgoing.accepts = True
-    outgoing.answer(outgoing.frames[-1], True)
-    outgoing.publish(later[3])
-    assert outgoing.steps[:6] == [(1, None), (2, 1), (3, 2), (4, 3), (4, None), (5, 4)]
-    frames = [memoryview(Path(ready.path).read_bytes()) for ready in outgoing.frames[:6]]
-    assert [read_header(each, max_bytes=MAX_FRAME_BYTES).version for each in frames] == [3, 3, 4, 4, 3, 3]

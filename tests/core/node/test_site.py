@@ -12,7 +12,7 @@ from p2pcodistill.core.checkpoint.manifest import Manifest, Version, digest_chun
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip.codec import decode_message, encode_message, finished_text
 from p2pcodistill.core.gossip.handshake import Handshake
-from p2pcodistill.core.gossip.messages import Chunk, Finished, Lane, Terms
+from p2pcodistill.core.gossip.messages import Chunk, Finished, Lane
 from p2pcodistill.core.group.link_messages import (
     ChainBroken,
     FrameOffered,
@@ -67,7 +67,7 @@ class Berlin(Recorder):
         for message in messages:
             await self.site.receive(Received(peer, Lane.CONTROL, encode_message(message)))
 
-    async def connect(self, peer, incarnation=1, terms=None):
+    async def connect(self, peer, incarnation=1):
         handshake = Handshake(
             run="run",
             members=BERLIN.members,
@@ -75,7 +75,7 @@ class Berlin(Recorder):
             model_digest=BERLIN.model_digest,
         )
         await self.site.receive(Opened(peer))
-        await self.hear(peer, handshake.hello(incarnation), terms or handshake.terms)
+        await self.hear(peer, handshake.hello(incarnation), handshake.terms)
 
     async def offer(self, *arguments, **options):
         signed, _ = await self.fetch(*arguments, **options)
@@ -234,28 +234,6 @@ async def test_a_full_disk_for_this_sites_own_state_is_not_a_teachers_matter(ber
     monkeypatch.setattr(berlin.store, "pin_schema", fail)
     with pytest.raises(OSError, match="No space left"):
         await berlin.site.perform(gossip.PinSchema("tokyo", b"s" * 32))
-
-
-async def test_raw_codes_are_allowed_while_the_last_hello_of_every_student_was_new_enough(berlin):
-    await berlin.site.begin_launch()
-    steps = iter(range(1, 9))
-
-    async def is_allowed():
-        (path := berlin.folder / "frame").write_bytes(bytes(100))
-        await berlin.site.signer.take(FrameReady("frame", next(steps), None, "x", b"s" * 32, 200), path)
-        return berlin.ranks.messages[-1].allows_raw_codes
-
-    await berlin.connect("tokyo", terms=Terms(6, 8))  # which is no student
-    await berlin.connect("oslo")
-    assert not await is_allowed(), "nothing is known of lima"
-    await berlin.connect("lima", terms=Terms(6, 9))
-    assert await is_allowed()
-    await berlin.site.receive(Closed("lima", "it has left"))
-    assert await is_allowed()
-    await berlin.connect("lima", terms=Terms(6, 8))
-    assert not await is_allowed()
-    await berlin.site.feed(gossip.MemberRevoked("lima", "revoked"))
-    assert await is_allowed()
 
 
 async def test_own_frames_are_renewed_and_keyframes_asked_of_the_ranks(berlin):

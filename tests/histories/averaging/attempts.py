@@ -14,8 +14,8 @@ _DEAD_LINK_S = 60.0
 
 
 def failures(play: Play, launch: Launch) -> Iterator[tuple[str, str]]:
-    """With a member of an earlier release, nothing is promised."""
-    if play.history.aborts and not (play.history.old or play.history.unpaced):
+    """With a member that tells no progress, nothing is promised."""
+    if play.history.aborts and not play.history.old:
         yield from _aborted(play, launch)
         if launch.end_s is not None:
             yield from _told(play, launch)

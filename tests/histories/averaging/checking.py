@@ -47,9 +47,9 @@ def notes(play: Play) -> set[str]:
     found |= {"inherited as a latecomer" for each in play.launches if each.training and each.first_mark}
     found |= {"second training" for launch in play.launches if launch.training}
     found |= {f"large starts: {len({*play.history.bodies})}" for _ in play.history.bodies}
-    found |= {"thin link" for _ in play.history.thin} | {"member of 0.7.0" for _ in play.history.unpaced}
+    found |= {"thin link" for _ in play.history.thin}
     found |= attempts.notes(play)
-    return found | {"refused" for _ in play.errors} | {"member of 0.6.0" for _ in play.history.old}
+    return found | {"refused" for _ in play.errors} | {"member that never waits" for _ in play.history.old}
 
 
 def _weights(play: Play, launch: Launch) -> _Failures:

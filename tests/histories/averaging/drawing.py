@@ -61,7 +61,7 @@ class History(NamedTuple):
     interval_steps: int | None = None
     """None if the sites' files do not set it."""
     old: str = ""
-    """The member that tells no progress and never waits, as in 0.6.0."""
+    """The member that tells no progress and never waits."""
     has_own_seeds: bool = False
     latency_ms: int = 30
     linger_s: float = 1000.0
@@ -70,8 +70,6 @@ class History(NamedTuple):
     thin: str = ""
     """The sites on whose uplinks a frame takes about `frame_s`."""
     frame_s: float = 0.0
-    unpaced: str = ""
-    """The member that neither tells its pace nor sends receipts, as in 0.7.0. It waits for checkpoints."""
     bodies: tuple[int, ...] = ()
     """For each site, the seed of a large frozen tensor, with which chains begin at step 0. Thin links could not carry it."""
     aborts: tuple[Abort, ...] = ()
@@ -127,7 +125,6 @@ def draw(seed: int) -> History:
         again=tuple(again) if rng.random() < 0.2 else (),
         thin="".join(sorted(rng.sample(names, rng.randint(1, len(names))))) if rng.random() < 0.4 else "",
         frame_s=rng.choice([0.3, 0.6, 1.2]),
-        unpaced=rng.choice(names) if rng.random() < 0.25 else "",
     )
     if history.thin or rng.random() < 0.5:
         return history
@@ -157,7 +154,7 @@ def draw_attempts(seed: int) -> History:
             at += rng.uniform(0, gap)
         at = max(abort.at + abort.length for abort in aborts)
     history = history._replace(again=(), aborts=tuple(aborts))
-    return history if rng.random() < 0.2 else history._replace(old="", unpaced="")
+    return history if rng.random() < 0.2 else history._replace(old="")
 
 
 def draw_global_attempts(seed: int) -> History:

@@ -23,7 +23,6 @@ from histories.injecting import Injector, without_needless_work
 from p2pcodistill.core.checkpoint.position import Pace
 from p2pcodistill.core.codistill.kept_start import MIN_WEIGHTS
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.core.gossip.messages import PACING_VERSION, Terms
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import SecondTrainingError, UserError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
@@ -293,8 +292,6 @@ class Play:
             self.saved.pop(name, None)
         self.launches.append(launch)
         self._say(name, f"begins training {launch.training}")
-        if name in (self.history.old, self.history.unpaced):
-            self._nodes[name]._site.gossip._handshake.terms = Terms(newest_version=PACING_VERSION - 1)
         return _Script(self, launch, join)
 
     def _step_s(self, name: str) -> float:

@@ -85,10 +85,9 @@ def test_a_checkpoint_of_a_site_that_was_still_waiting_lets_nothing_aborted_in()
             id="through a third site",
         ),
         pytest.param(PAIR._replace(aborts=(Abort("a", 3, 15),), wait_s=4.0), id="finished"),
-        pytest.param(PAIR._replace(aborts=(Abort("a", 2, 1), Abort("b", 2, 20)), unpaced="b"), id="older"),
     ],
 )
-def test_a_site_loses_no_time_with_a_neighbour_that_has_not_aborted_or_cannot_say_so(
+def test_a_site_loses_no_time_with_a_neighbour_that_has_not_aborted(
     history: History,
 ) -> None:
     play, last = played(history)

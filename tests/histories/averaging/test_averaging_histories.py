@@ -54,7 +54,6 @@ def test_a_random_history(seed: int) -> None:
         (PAIR, {"waited: start", "waited: pace", "waited: end", "weights-averaged"}),
         (PAIR._replace(old="a"), {"weights-averaged"}),
         (THIN, {"waited: link", "weights-averaged"}),
-        (THIN._replace(unpaced="a"), {"waited: pace", "weights-averaged"}),
         (LEAVER, {"gave up"}),
         (SECOND, {"second training", "refused"}),
     ],

@@ -119,8 +119,6 @@ class FrameEncoder:
         self._num_delta_bytes = 0
         self.num_deltas = 0
         """Delta frames since the last keyframe."""
-        self.read_version = FORMAT_VERSION
-        """The newest version of frames that all receivers are known to read, unless a snapshot says so itself."""
 
     @property
     def reference(self) -> Reference | None:
@@ -303,7 +301,7 @@ class FrameEncoder:
             self._jobs(bundles[name], snapshot, largest, reference, plan, rms) if name in bundles else ()
             for name in snapshot.tensors
         ]
-        writer = FrameWriter(sink, self._version_for(snapshot) if plan else FORMAT_VERSION)
+        writer = FrameWriter(sink, self._codes_version if plan else FORMAT_VERSION)
         sizes_bytes = zip(entries, write_entries(writer, entries, jobs, threads), strict=True)
         if plan is not None and self._rate is not None:
             self._rate.learn(plan, sum(size for entry, size in sizes_bytes if entry.encoding == encoding))
@@ -313,9 +311,9 @@ class FrameEncoder:
         codec = f"{plan.alphabet.name}+pco" if plan else "lossless+pco"
         return _describe(writer, reference, base[0], codec)
 
-    def _version_for(self, snapshot: Snapshot) -> int:
-        chosen = self._config.format_version
-        return (snapshot.format_version or self.read_version) if chosen == "auto" else chosen
+    @property
+    def _codes_version(self) -> int:
+        return RAW_CODES_VERSION if self._config.format_version == "auto" else self._config.format_version
 
     def _plan(
         self, snapshot: Snapshot, reference: Reference, coded: list[str], num_whole_bytes: int
@@ -375,7 +373,7 @@ class FrameEncoder:
             (weights.view(-1), moved.view(-1), plan.step * rms[name], largest[name])
             for name, weights, moved in zip(names, tensors, held, strict=True)
         ]
-        may_be_raw = self._version_for(snapshot) >= RAW_CODES_VERSION
+        may_be_raw = self._codes_version >= RAW_CODES_VERSION
         return code_jobs(differences, plan.alphabet, self._quantizers, may_be_raw=may_be_raw)
 
     def _find_int8(self, snapshot: Snapshot, wires: dict[str, Tensor], threads: Threads) -> dict[str, Tensor]:

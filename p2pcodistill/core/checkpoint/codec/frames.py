@@ -31,7 +31,7 @@ from p2pcodistill.errors import MalformedError, OversizedError
 
 MAGIC = b"P2PF"
 FORMAT_VERSION = 3
-"""What every release reads, and what is written unless all receivers are known to read a later version."""
+"""The version of keyframes, and of all other frames without codes."""
 RAW_CODES_VERSION = 4
 """The newest version, in which the codes of a delta frame may be raw pieces."""
 KEYFRAME = "keyframe"
@@ -148,11 +148,6 @@ def read_header(frame: memoryview, *, max_bytes: int) -> FrameHeader:
     if num_body_bytes != sum(entry.num_wire_bytes for entry in header.entries):
         raise MalformedError("a frame's body is not as long as its footer says")
     return replace(header, version=version)
-
-
-def version_of(frame: bytes | memoryview) -> int:
-    """The format's version in a frame that has been accepted."""
-    return int(_HEAD.unpack_from(frame)[1])
 
 
 def read_footer(end: memoryview, *, max_bytes: int) -> FrameHeader:

@@ -70,7 +70,6 @@ class Transfers:
         """By origin: the ready peers that fetch its frames too, and with which they are shared. `Sharing` keeps this."""
         self._windows: dict[str, Window] = {}  # of the ready peers
         self._paces: dict[str, Pace] = {}  # likewise
-        self._knows_routes: set[str] = set()  # those of them whose release has `Route`
         self._detours: dict[str, Detour] = {}  # by origin
         self._late_bytes: dict[str, int] = {}  # what peers that are not ready may still send
         self._plans = {origin: Plan(version) for origin, version in held.items()}
@@ -83,7 +82,7 @@ class Transfers:
 
     # --- sessions ----------------------------------------------------------------------------------------------------
 
-    def open(self, peer: str, *, knows_routes: bool = False) -> None:
+    def open(self, peer: str) -> None:
         """`peer` became ready."""
         link = self.links.setdefault(peer, LinkEstimate())
         self._windows[peer] = Window(
@@ -93,8 +92,6 @@ class Transfers:
             num_late_bytes=self._late_bytes.pop(peer, 0),
         )
         self._paces[peer] = Pace(self._windows[peer])
-        if knows_routes:
-            self._knows_routes.add(peer)
         self._unreviewed[peer] = None
         self._eager[peer] = None
         if peer in self._plans:
@@ -107,7 +104,6 @@ class Transfers:
         if window is None:
             return
         del self._paces[peer]
-        self._knows_routes.discard(peer)
         for origin, detour in self._detours.items():
             if peer == origin or peer in detour.routes:
                 self._unreviewed[origin] = None
@@ -165,7 +161,7 @@ class Transfers:
         detour.review(download, fellows, now_s)
         if download is not None and (detour.slow or download.wanted):
             self._hungry[download.frame_id] = None
-        peers = [peer for peer in (origin, *fellows, *detour.routes) if peer in self._knows_routes]
+        peers = [peer for peer in (origin, *fellows, *detour.routes) if peer in self._windows]
         return detour.tell(peers, passes_on=self._passes_on)
 
     # --- plans -------------------------------------------------------------------------------------------------------

@@ -127,7 +127,7 @@ def write_chain() -> None:
         (10, "ternary"), (20, "3-bit"), (30, "4-bit"), (40, "8-bit"), (50, "lossless"),
         (60, "ternary"), (70, "8-bit"), (80, "lossless"),
     ]:  # fmt: skip
-        switch(encoder, FramesConfig(delta=delta))
+        switch(encoder, FramesConfig(delta=delta, format_version=3))
         write(f"chain-{step}-{delta}", encoder, model(step))
     reference = encoder.reference
     assert reference is not None
@@ -168,7 +168,7 @@ def write_large() -> None:
         ids = torch.zeros((1 << 20) + 9, dtype=torch.int64)
         ids[-1] = index
         if index:
-            switch(encoder, FramesConfig(delta=delta))
+            switch(encoder, FramesConfig(delta=delta, format_version=3))
         snapshot = Snapshot(index, {"weights": weights, "ids": ids}, {}, frozenset({"ids"}))
         write(f"large-{index}-{delta}", encoder, snapshot)
 
@@ -187,7 +187,7 @@ def write_full() -> None:
         tensors |= {"large": torch.zeros(512, 512), "last": torch.full((3, 3), 0.125 * index)}
         tensors["large"][index] = 0.25
         if index:
-            switch(encoder, FramesConfig(delta=delta))
+            switch(encoder, FramesConfig(delta=delta, format_version=3))
         write(f"full-{index}-{delta}", encoder, Snapshot(index, tensors, {}))
 
 

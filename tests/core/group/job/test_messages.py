@@ -41,7 +41,7 @@ OF_VERSION_12 = [
     "FrameOffered offer",
     "VersionKnown origin incarnation step age_s",
     "TrustChanged teacher is_trusted",
-    "FrameTaken step base_step accepted allows_raw_codes",
+    "FrameTaken step base_step accepted",
     "KeyframeWanted",
     "LinksMeasured rate_bytes_per_s",
     "StopRequested",
