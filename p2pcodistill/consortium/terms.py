@@ -42,11 +42,7 @@ def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str,
         else f"the end of {config.last_day} (UTC) at the latest",
     )
     if config.only_relays:
-        yield (
-            "does",
-            "trains nothing, and passes on what the members send each other, which it cannot read unless one of them runs "
-            "a version before 0.2.0",
-        )
+        yield "does", "trains nothing, and passes on what the members send each other, which it cannot read"
         yield from _under("card", _on_its_card(config) if config.cards else ())
         return
     if config.uses_task:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 from pathlib import Path
 from typing import Any
@@ -128,7 +129,7 @@ def test_a_mismatch_of_topologies_names_both_if_the_digest_shows_them(
         for plan in plans
     )
     with pytest.raises(HelloMismatchError, match=words):
-        ours.check("b", other.hello(1))
+        ours.check("b", dataclasses.replace(other.hello(1), terms=other.terms))
 
 
 def test_a_fixed_share_beside_a_global_model_is_said_to_have_no_effect(tmp_path: Path) -> None:

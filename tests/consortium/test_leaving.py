@@ -70,7 +70,7 @@ def test_a_kept_member_is_refused_but_teaches_on_until_it_is_revoked_in_full(des
 
     said = desks.do("berlin", "revoke berlin.toml tokyo oslo --keep").err
 
-    assert "nobody trains again" in said and "Update such nodes" in said
+    assert "nobody trains again" in said
     gossip(desks, "lima")
     config, plan = config_of(desks, "lima"), plan_of(desks, "lima")
     assert (config.roster.refused, config.roster.withdrawn) == (

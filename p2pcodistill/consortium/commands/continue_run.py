@@ -10,7 +10,6 @@ from typing import Any
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import recorded_rollback
 from p2pcodistill.cli.output import tell
-from p2pcodistill.consortium.commands.list_warnings import warn_of_older_releases
 from p2pcodistill.consortium.commands.rollback import INITIAL, WayBack
 from p2pcodistill.consortium.commands.signing import signing
 from p2pcodistill.consortium.run_file import is_run_file
@@ -95,14 +94,13 @@ def _as_the_lead(options: argparse.Namespace) -> None:
             present = lead.former.start or Rollback()
             way = WayBack(lead.run_folder, present, lead.revocations.applied_to(lead.former).withdrawn)
             start = _next_rollback(options, way, present, lead.run_folder, is_signed=True)
-            signed = lead.sign(settings=changed, start=start)
+            lead.sign(settings=changed, start=start)
             tell(way.cost(start.checkpoint))
             tell(
                 f"The learning rate is {start.rate_factor:g} times its schedule. To undo this, go back to the last "
                 "checkpoint that `p2pcodistill checkpoints` then lists as abandoned, with "
                 f"--rate-factor {present.rate_factor:g}."
             )
-            warn_of_older_releases(lead.former, signed.listed)
         elif changed != settings:
             lead.sign(settings=changed)
         if not changes:

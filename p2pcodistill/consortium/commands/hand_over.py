@@ -6,7 +6,6 @@ import argparse
 from pathlib import Path
 
 from p2pcodistill.cli.output import tell
-from p2pcodistill.consortium.commands.list_warnings import warn_of_older_releases
 from p2pcodistill.consortium.commands.signing import signing
 from p2pcodistill.consortium.handover import Handover
 from p2pcodistill.consortium.members import fingerprint
@@ -38,13 +37,12 @@ def hand_over(options: argparse.Namespace) -> None:
                 f"Wrote the secret key {options.new_key}. Keep it off the node, and keep a copy in a second place."
             )
         handover = Handover.sign(lead.run_file.run, lead.next_number, heir.name, lead.key, public)
-        listed = lead.sign(handovers=(*former.handovers, handover)).listed
+        lead.sign(handovers=(*former.handovers, handover))
         how = "" if public == heir.identity else ", whose file its commands need as --key"
         tell(
             f"After list {handover.number}, {heir.name} signs, with the key {fingerprint(public)}{how}. A site that has "
             f"this list takes no other from the key {fingerprint(lead.key.public)}."
         )
-        warn_of_older_releases(former, listed)
         lead.spread()
 
 

@@ -15,16 +15,3 @@ def warn_of_addresses(listed: MemberList) -> None:
             f"Warning: only {reachable[0]} has an address. While its node is off, the other sites cannot reach each other. "
             "To avoid that, one of them accepts again with --address, or you admit a relay."
         )
-
-
-def warn_of_older_releases(former: MemberList, listed: MemberList) -> None:
-    """Say so if `listed` is the first list that older nodes cannot follow."""
-    if listed.start and not former.start:
-        tell(
-            "A node before version 0.4.0 cannot follow this list or later ones, and says so. Update such nodes."
-        )
-    elif (listed.retired or listed.handovers) and not (former.retired or former.handovers):
-        tell(
-            "A node of a release without `revoke --keep` and `hand-over` cannot follow this list or later ones, and says "
-            "so. Update such nodes."
-        )

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterator, Sequence
 
 from p2pcodistill.cli.output import tell
-from p2pcodistill.consortium.commands.list_warnings import warn_of_addresses, warn_of_older_releases
+from p2pcodistill.consortium.commands.list_warnings import warn_of_addresses
 from p2pcodistill.consortium.commands.rollback import WayBack
 from p2pcodistill.consortium.commands.signing import Signing, signing
 from p2pcodistill.consortium.members import MemberList
@@ -49,7 +49,6 @@ def revoke(options: argparse.Namespace) -> None:
             tell(f"Revoked {member}. It keeps what it has received so far.")
         for sentence in _consequences(run_file, [*dict.fromkeys(trained)], keeps=options.keep):
             tell(sentence)
-        warn_of_older_releases(former, run_file.listed)
         warn_of_addresses(run_file.listed)
         lead.spread()
 
@@ -65,11 +64,6 @@ def _way_back(options: argparse.Namespace, lead: Signing, names: Sequence[str]) 
             "here or later to `continue`."
         )
     tell(way.cost(digest))
-    if digest is not None and lead.former.start is None:
-        tell(
-            "A node before version 0.4.0 would miss this revocation, and go on exchanging with that member: update all "
-            "nodes first, or give --from initial."
-        )
     if (giver := lead.run_file.settings["global_model"].get("initial_weights_from")) in names:
         tell(
             f"The initial weights of {giver} stay the run's start. To be rid of them, begin a run with another name."
@@ -81,7 +75,7 @@ def _way_back(options: argparse.Namespace, lead: Signing, names: Sequence[str]) 
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
             raise ConfigError("nobody is revoked")
     way.choose(digest)
-    if digest is None and present.checkpoint is None:  # members of any release begin again by themselves
+    if digest is None and present.checkpoint is None:  # members begin again by themselves
         return lead.former.start
     return present.model_copy(update={"rollback": present.rollback + 1, "checkpoint": digest})
 

@@ -132,7 +132,7 @@ class Standing(Document):
 
 
 class Causes(Document):
-    """Why runs have an `error` at a site, or are in doubt. Nodes of 0.8.0 would refuse a standing that told it."""
+    """Why runs have an `error` at a site, or are in doubt."""
 
     of_runs: dict[RunNumber, Annotated[str, Field(max_length=32)]] = Field(default_factory=dict)
 

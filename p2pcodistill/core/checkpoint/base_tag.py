@@ -1,13 +1,13 @@
 """What a site says of its frozen base and its adapters, beyond the digest in its schema.
 
-That digest cannot change, and no tensor can be added, without being refused by earlier releases. So the tag travels in the
+That digest cannot change, and no tensor can be added, without making stored frames invalid. So the tag travels in the
 lowest byte of the first seven values of the tensor `snapshot.START`, far below the tolerance with which starts are compared:
 
     3 bytes   `_MAGIC`, whose lowest bit says whether the base is in float16
     2 bytes   digest of the settings that decide what adapters compute
     2 bytes   digest of the signs of the frozen weights, which no rounding changes
 
-It finds accidents. A site without a tag, such as one of an earlier release, is judged by its schema alone.
+It finds accidents. A site without a tag is judged by its schema alone.
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.rate import MIN_SAMPLES, sample_places
-from p2pcodistill.core.checkpoint.near_starts import Carrier, NearStarts, accepting_near, accepts_near
+from p2pcodistill.core.checkpoint.near_starts import Carrier, NearStarts, accepting_near
 from p2pcodistill.core.checkpoint.snapshot import MAX_TOLD_SAMPLES, START, Snapshot
 from p2pcodistill.core.distributed.shards import values_at
 
@@ -111,10 +111,10 @@ class Start:
         return told is not None and is_same_start(self.describe(), told)
 
     def is_like(self, told: Tensor | None) -> bool:
-        """Whether it comes from the same weights, or from near ones at a site that holds them to be near, too."""
+        """Whether it comes from the same weights, or from near ones."""
         if told is None or self.is_same(told):
             return told is not None
-        return accepts_near(told.cpu(), "frame") and self.near.are_near(self.describe(), told)
+        return self.near.are_near(self.describe(), told)
 
     def distance_from(self, told: Tensor, sizes: Mapping[str, int]) -> float:
         """A rough estimate of the root mean square by which a start that `is_like` this one differs from it, in the

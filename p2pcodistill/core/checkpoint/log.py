@@ -47,8 +47,6 @@ class Index(BaseModel, frozen=True, strict=True):
     """It differs whenever the logs have begun again."""
     steps: Annotated[dict[str, int], Field(max_length=1024)]
     """For each origin, the step of the last record that has been added."""
-    is_checked: bool = False
-    """In a request: whether the ranks read a `FETCHED` checkpoint. Those of 0.5.0 need it in place of their own."""
 
     def encode(self) -> bytes:
         """As JSON."""

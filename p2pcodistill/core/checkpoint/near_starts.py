@@ -66,21 +66,14 @@ class NearStarts:
 
 
 def accepting_near(told: Tensor, carrier: Carrier) -> Tensor:
-    """The same tensor called `START`, with the mark of a site that takes near starts for its own.
-
-    Releases up to 0.9.0 do not, and would refuse a tensor of its own. They pass on the start of a frame that they have
-    adopted, so files have another mark."""
+    """The same tensor called `START`, with the mark of its `carrier`. Protocol 12 asks for that of a site which takes near
+    starts for its own."""
     if not len(places := _marked_places(told)):
         return told
     bits = told.clone().view(torch.int32)
     bits[places] &= ~_MARK_BIT
     bits[places[int(carrier == "file") :: 2]] |= _MARK_BIT
     return bits.view(torch.float32)
-
-
-def accepts_near(told: Tensor, carrier: Carrier) -> bool:
-    """Whether `told` has the mark of `accepting_near`."""
-    return bool(len(_marked_places(told))) and torch.equal(told, accepting_near(told, carrier))
 
 
 def _marked_places(told: Tensor) -> Tensor:

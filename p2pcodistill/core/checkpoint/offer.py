@@ -53,9 +53,16 @@ class Offer:
 
 
 def offer_fields(offer: Offer) -> tuple[object, ...]:
-    """What `read_offer` takes. Ranks of releases without logs read the offers of all other chains."""
-    fields = offer.teacher, offer.incarnation, offer.step, offer.folder, offer.frames, offer.num_repairs
-    return (*fields, True) if offer.is_log else fields
+    """What `read_offer` takes."""
+    return (
+        offer.teacher,
+        offer.incarnation,
+        offer.step,
+        offer.folder,
+        offer.frames,
+        offer.num_repairs,
+        offer.is_log,
+    )
 
 
 def read_offer(

@@ -1,8 +1,7 @@
 """What a site that waits for its neighbours tells of its progress: a `Position` in each checkpoint, and its `Pace` in
 between.
 
-A position travels as the tensor `METADATA`, which is no part of the schema, so that releases without waiting pass over it
-in a whole checkpoint. They refuse a checkpoint in fragments that has it.
+A position travels as the tensor `METADATA`, which is no part of the schema.
 """
 
 from __future__ import annotations
@@ -85,4 +84,4 @@ class Pace(NamedTuple):
 
 WITHDRAWN = Pace(0.0, 0.0, 0.0, 1e-9, is_last=True).encode()
 """What a site tells in place of its pace while it cannot publish. It gives no progress away, and no real pace has the
-interval 0. Releases up to 0.9.0 take it for a site that has made its last step, so they do not keep pace with it."""
+interval 0."""

@@ -122,7 +122,7 @@ class StartFrame:
             self._frame.madvise(mmap.MADV_DONTNEED)
 
     def before(self, name: str, tensor: Tensor) -> tuple[Tensor, Sequence[memoryview]]:
-        """See `InitialWeights`. Releases up to 0.8.0 load step 0 like any other."""
+        """See `InitialWeights`."""
         if name == START:
             return telling_last(tensor.cpu(), is_last=False), ()
         if name == METADATA and (position := Position.read_from(tensor)):

@@ -57,7 +57,7 @@ class Inbox:
 
 @dataclass(frozen=True, slots=True)
 class Links:
-    """What is on its way. Neighbours before 0.8.0 do not appear here, nor do those without a session."""
+    """What is on its way. Neighbours without a session do not appear here."""
 
     paces: Mapping[str, bytes] = field(default_factory=dict)
     """What each teacher has last given to `tell_pace`."""

@@ -7,13 +7,13 @@ otherwise get too few exchanges, or if that takes no more than a moment (see `de
 Sites cannot wait for each other in a circle. Nodes finish a transfer whether or not anybody trains, and a site that is held
 still loads checkpoints, and makes an exchange that it has put off. So all waits for transfers end. After that, each site
 that is held has told its exact progress, and has a checkpoint that is less than an interval old. A site only waits for one
-that has told less than its own progress or, before 0.8.0, whose checkpoint is more than an interval behind. So the site
+that has told less than its own progress or, if it tells none, whose checkpoint is more than an interval behind. So the site
 with the least progress never waits.
 
 A site must not look gone to those that wait for it. So it publishes at the latest after half of its limit, and makes one
 step for that if it is waiting itself.
 
-A site that can no longer publish says so, and is not waited for. Nor does it wait: an earlier release might wait for it.
+A site that can no longer publish says so, and is not waited for. Nor does it wait.
 """
 
 from __future__ import annotations

@@ -92,9 +92,9 @@ class Ranks:
         self.min_max(0)
 
 
-def new_gloo_group(timeout: timedelta = COLLECTIVE_TIMEOUT) -> dist.ProcessGroup | None:
+def new_gloo_group() -> dist.ProcessGroup | None:
     """On all ranks, at the same point: a new group of them all. None if there is only one."""
     if not (dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1):
         return None
-    group: dist.ProcessGroup = dist.new_group(backend="gloo", timeout=timeout)
+    group: dist.ProcessGroup = dist.new_group(backend="gloo", timeout=COLLECTIVE_TIMEOUT)
     return group

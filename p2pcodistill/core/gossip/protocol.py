@@ -277,7 +277,7 @@ class Gossip:
         if self._awaited is not None and (awaited := self._students_to_serve()) != self._awaited:
             self._awaited = awaited
             actions.append(Report(node_events.StudentsAwaited(awaited)))
-        actions = self._withholding.screen(self._finished_run.screen(actions), now_s)
+        actions = self._withholding.screen(self._finished_run.screen(actions))
         return self._relay_filter.screen(self.attempts.screen(actions, self.incarnation, now_s))
 
     def _handle(self, event: events.Event, now_s: float) -> list[Action]:

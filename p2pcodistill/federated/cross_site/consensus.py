@@ -15,7 +15,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.initial_weights import is_same_start
-from p2pcodistill.core.checkpoint.near_starts import NearStarts, accepts_near
+from p2pcodistill.core.checkpoint.near_starts import NearStarts
 from p2pcodistill.core.distributed.whole import Whole
 from p2pcodistill.errors import MalformedError, NonFiniteError
 from p2pcodistill.federated.results.weights import Header, WeightsFile, save
@@ -39,24 +39,19 @@ def plain_mean(tensors: Iterable[Tensor]) -> Tensor:
 def with_common_start(files: Mapping[str, WeightsFile], near: NearStarts) -> list[str]:
     """The most members that have averaged from one start, sorted. A mean of other networks is no model.
 
-    Starts count as one if a chain of `near` ones links them, so the answer is the same at each member. For the same
-    reason, only equal starts do if a member has an earlier release."""
+    Starts count as one if a chain of `near` ones links them, so the answer is the same at each member."""
     starts = {
         name: torch.tensor(file.header.start, dtype=torch.float32, device="cpu")
         for name, file in sorted(files.items())
         if file.header.averaged or file.header.also_averaged
     }
-    if all(accepts_near(start, "file") for start in starts.values()):
-        graph = nx.empty_graph(starts)
-        graph.add_edges_from(
-            (a, b)
-            for a, b in combinations(starts, 2)
-            if is_same_start(starts[a], starts[b]) or near.are_near(starts[a], starts[b])
-        )
-        groups = sorted(map(sorted, nx.connected_components(graph)))
-    else:
-        groups = [[name for name in starts if is_same_start(own, starts[name])] for own in starts.values()]
-    return max(groups, key=len, default=[])
+    graph = nx.empty_graph(starts)
+    graph.add_edges_from(
+        (a, b)
+        for a, b in combinations(starts, 2)
+        if is_same_start(starts[a], starts[b]) or near.are_near(starts[a], starts[b])
+    )
+    return max(sorted(map(sorted, nx.connected_components(graph))), key=len, default=[])
 
 
 def save_consensus(files: Mapping[str, WeightsFile], path: Path) -> WeightsFile:

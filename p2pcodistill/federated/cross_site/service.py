@@ -51,6 +51,8 @@ MARK = b"kept-weights-of:"
 MIN_HEARTBEAT_S = 5.0
 HEARTBEAT_PER_MEMBER_S = 0.5
 MIN_PATIENCE_BEATS = 4
+_SUBSCRIBING_S = 10.0
+"""A peer subscribes right behind its hello. One that has not done so after this time never will."""
 _NOTHING_KEPT = "no weights were sent for cross_site: call codistiller.finish() after the last update"
 
 
@@ -257,7 +259,7 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
         self._without |= {*self.site.gossip.finished_teachers} | {
             peer
             for peer, connected_s in self._connected_s.items()
-            if now_s - connected_s >= withholding.PATIENCE_S and not self._takes_part(peer)
+            if now_s - connected_s >= _SUBSCRIBING_S and not self._takes_part(peer)
         }
         near = () if self._config.only_tests else (*state.neighbours, *self._testing)
         update: dict[str, object] = {

@@ -46,5 +46,5 @@ class SumsConfig(StrictModel):
 
 def with_sums(topology_digest: bytes) -> bytes:
     """What the hellos of a site with `[sums]` state of the topology. So sites with and without the table refuse each other
-    at once, instead of waiting for each other, and no older release is sent a message about sums."""
+    at once, instead of waiting for each other."""
     return hashlib.sha256(b"p2pcodistill-sums-1" + topology_digest).digest()

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from p2pcodistill.core.checkpoint.initial_weights import Start, is_same_start, tells_last
-from p2pcodistill.core.checkpoint.near_starts import accepting_near, accepts_near
+from p2pcodistill.core.checkpoint.near_starts import accepting_near
 from p2pcodistill.core.checkpoint.snapshot import START, take_snapshot
 
 
@@ -97,15 +97,13 @@ def test_results_that_differ_only_in_their_vectors_are_near():
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
-def test_earlier_releases_keep_the_exact_test_and_the_mark_passes_it(dtype):
-    """They tell what `describe` returns, and compare with `is_same_start`."""
+def test_the_mark_passes_the_exact_test(dtype):
     torch.manual_seed(0)
     model = transformer()
-    (start, told), (older, _) = (told_by(trained(model).to(dtype)) for _ in range(2))
-    assert start.is_like(older.tell("frame")) and not start.is_like(older.describe())
+    (start, told), (other, _) = (told_by(trained(model).to(dtype)) for _ in range(2))
+    assert start.is_like(other.tell("frame"))
     assert start.is_like(start.describe()) and is_same_start(start.describe(), told) and tells_last(told)
     assert told.shape == start.describe().shape, "no more values leave the site"
-    assert accepts_near(start.tell("file"), "file") and not accepts_near(told, "file")
 
 
 @pytest.mark.parametrize(

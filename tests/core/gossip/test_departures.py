@@ -95,17 +95,15 @@ def test_frames_are_passed_on_to_all_but_whom_their_origin_has_revoked(
     assert restarted.take_messages() == [("oslo", Gone(frame.frame_id))]
 
 
-def test_a_release_that_would_pass_frames_on_does_not_get_them_and_is_named(sites: Any) -> None:
+def test_a_peer_that_has_not_taken_the_statement_gets_no_frames(sites: Any) -> None:
     tokyo, berlin = member(sites, "tokyo", topics=TOPICS), member(sites, "berlin")
     revoke(tokyo, "oslo")
     frame = sites.frame("tokyo", 1)
     tokyo.publish(frame)
     net = sites.net(tokyo, berlin)
-    for _ in range(4):
-        net.wait(withholding.PATIENCE_S)
+    net.wait(60)
 
     assert not any(isinstance(one, Announce | Chunk) for one in net.history["tokyo", "berlin"])
-    assert tokyo.refusals() == [("berlin", "not-agreed")]
 
     tokyo.feed(Declared(withholding.TOPIC_NAME, withholding.encode_names([])))
     net.settle()

@@ -535,9 +535,9 @@ def test_a_frame_that_the_store_refuses_is_reported_and_the_next_is_fetched(site
     gossip = sites.node("berlin", teachers=("tokyo",)).gossip
     first, second = sites.frame("tokyo", 1), sites.frame("tokyo", 2)
     hello = hello_of(sites.node("berlin"))
-    for event in (PeerOpened("tokyo"), PayloadReceived("tokyo", encode_message(hello))):
-        gossip.handle(event, 0.0)
-    gossip.handle(PayloadReceived("tokyo", encode_message(announce(first))), 0.0)
+    gossip.handle(PeerOpened("tokyo"), 0.0)
+    for message in (hello, Terms(), announce(first)):
+        gossip.handle(PayloadReceived("tokyo", encode_message(message)), 0.0)
 
     refused = FetchRefused(first.frame_id, "oversized", "a frame of 5 GB is over the cap")
     assert gossip.handle(refused, 0.0) == [

@@ -241,11 +241,12 @@ def test_a_full_disk_skips_the_snapshot_and_begins_a_new_chain(
     outgoing.publish(first)
     TornFile.num_faults = 0
 
-    def open_torn(*given, **options):
-        return TornFile(open(*given, **options), 20)  # noqa: PTH123
+    def open_torn(path, mode="r", **options):
+        file = open(path, mode, **options)  # noqa: PTH123, SIM115
+        return TornFile(file, 20) if mode == "wb" else file
 
     with monkeypatch.context() as patch:
-        patch.setattr("p2pcodistill.core.group.machine.open", open_torn, raising=False)
+        patch.setattr(Path, "open", open_torn)
         outgoing.publish(second)
     [event] = outgoing.skipped
     assert (event.step, event.why) == (2, FULL_DISK)

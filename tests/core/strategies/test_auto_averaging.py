@@ -497,10 +497,7 @@ def test_the_refusal_of_another_architecture_says_how_it_can_teach() -> None:
     assert 'teacher_models={"b": ' in site.told(TeacherRefused)[0].why
 
 
-@pytest.mark.parametrize("is_older", [False, True])
-def test_results_of_an_earlier_run_are_averaged_at_once_unless_the_neighbour_is_older(
-    is_older: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_results_of_an_earlier_run_are_averaged_at_once() -> None:
     """They are much further from each other than this run has moved them, which is no sign of divergence."""
 
     def distance(model: Any, other: Any) -> Tensor:
@@ -514,16 +511,10 @@ def test_results_of_an_earlier_run_are_averaged_at_once_unless_the_neighbour_is_
         model.load_state_dict(site.model.state_dict())
     site = Site(board, "a", "b", model=models[0], validate=lambda each: distance(each, models[1]))
     other = Site(board, "b", "", model=models[1])
-    if is_older:
-        start = other.codistiller.context.link.start
-        monkeypatch.setattr(start, "tell", lambda carrier: start.describe())
     site.optimizer.param_groups[0]["lr"] = other.optimizer.param_groups[0]["lr"] = 0.001
-    train(15 if is_older else 45, site, other)
-    if is_older:
-        assert not site.told(WeightsAveraged)
-    else:
-        assert [each.chosen_by for each in site.told(WeightsAveraged)] == ["validation"] * 3 + ["rule"]
-        assert not site.told(WeightsAdopted) and not site.told(WeightsKept)
+    train(45, site, other)
+    assert [each.chosen_by for each in site.told(WeightsAveraged)] == ["validation"] * 3 + ["rule"]
+    assert not site.told(WeightsAdopted) and not site.told(WeightsKept)
 
 
 @pytest.mark.parametrize("share", ["auto", 0.5])

@@ -171,8 +171,7 @@ def turned(angle):
     return model
 
 
-@pytest.mark.parametrize("has_older", [False, True])
-def test_a_chain_of_near_starts_has_one_consensus_unless_a_member_is_older(tmp_path, monkeypatch, has_older):
+def test_a_chain_of_near_starts_has_one_consensus(tmp_path):
     models = {
         "a": turned(0),
         "b": turned(0),
@@ -184,11 +183,9 @@ def test_a_chain_of_near_starts_has_one_consensus_unless_a_member_is_older(tmp_p
     members = [Member(tmp_path, name, model, members="abcdef").train() for name, model in models.items()]
     starts = [member.codistiller.context.link.start for member in members]
     assert not starts[0].is_like(starts[4].tell("frame")), "its ends are not near"
-    if has_older:  # it has adopted the start of a newer site, with that site's mark
-        monkeypatch.setattr(starts[1], "tell", lambda carrier: starts[0].tell("frame"))
     end(*members)
     assert len({each.folder.consensus.read_bytes() for each in members}) == 1
-    assert members[5].said(ConsensusSaved)[0].members == [*("ab" if has_older else "abcde")]
+    assert members[5].said(ConsensusSaved)[0].members == [*"abcde"]
 
 
 def test_a_member_whose_weights_have_changed_their_order_finds_the_same_near_starts(tmp_path):

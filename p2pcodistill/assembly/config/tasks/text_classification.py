@@ -18,7 +18,7 @@ from p2pcodistill.errors import ConfigError
 
 Pooling: TypeAlias = Literal["model", "mean", "first", "last", "max"]
 USUAL_MAX_TOKENS = 256
-"""The least that follows from the data. Up to 0.2.0, it was the default."""
+"""The least that follows from the data."""
 
 
 class TextClassificationConfig(DataSource):

@@ -107,10 +107,6 @@ class Refusals:
         """The site's file was read again: what was wrong with an earlier one no longer matters."""
         self._take(None, "configuration")
 
-    def last_from(self, peer: str | None) -> OpenRefusal | None:
-        """The latest refusal of something from `peer` that still matters."""
-        return next((refusal for refusal in reversed(self.open) if refusal.peer == peer), None)
-
     def cause_from(self, peer: str) -> OpenRefusal | None:
         """Of those, the one that says most: a quarantine only follows from others, and an absence may be over."""
         found = [refusal for refusal in reversed(self.open) if refusal.peer == peer]

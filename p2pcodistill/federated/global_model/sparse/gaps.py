@@ -261,7 +261,7 @@ class Gaps:
                 self._storing.reject(stored.offer, error)
             self.needed = {self._site: 0}  # the next call tries again
             return None
-        self._storing.ask(Index(epoch=epoch, steps=wanted, is_checked=True))
+        self._storing.ask(Index(epoch=epoch, steps=wanted))
         return None
 
     def _is_stranded(self, kept: Cursor) -> bool:

@@ -98,7 +98,6 @@ class SparseSumService(Service[NodeConfig, SiteState]):
         self._rests_until_s: dict[str, float] = {}
         self._source: str | None = None  # of the last checkpoint
         self._source_number = 0
-        self._origin = FETCHED
 
     @classmethod
     def of(cls, config: NodeConfig, base_folder: Path) -> SparseSumService | None:
@@ -213,14 +212,11 @@ class SparseSumService(Service[NodeConfig, SiteState]):
         self._wanted_s = now_s
         with contextlib.suppress(MalformedError):
             self._needed = Index.decode(message.index)
-            self._origin = FETCHED if self._needed.is_checked else CHECKPOINT
-        if (
-            self._origin == FETCHED and not site.compaction.offers_all
-        ):  # the logs may do, once the ranks see all of them
+        if not site.compaction.offers_all:  # the logs may do, once the ranks see all of them
             site.compaction.offers_all = True
             await site.offer_checkpoint(FETCHED)
             return
-        if self._source is not None and site.compaction.index_of(self._origin) is None:
+        if self._source is not None and site.compaction.index_of(FETCHED) is None:
             if site.compaction.number < self._source_number:  # the ranks have refused it
                 self._rests_until_s[self._source] = now_s + SILENCE_S
             self._source = None
@@ -258,7 +254,7 @@ class SparseSumService(Service[NodeConfig, SiteState]):
         if now_s < self._rests_until_s.get(peer, -math.inf) or (stalled and stalled.peer == peer):
             return
         num_met = index.num_met(self._needed)
-        held = self.site.compaction.index_of(self._origin)
+        held = self.site.compaction.index_of(FETCHED)
         if num_met <= (0 if held is None else held.num_met(self._needed)):
             return
         if num_met == len(self._needed.steps) or now_s - self._waiting_s > PATIENCE_S:
@@ -299,7 +295,7 @@ class SparseSumService(Service[NodeConfig, SiteState]):
             manifest, run=role.run, codec=codec_words(CHECKPOINT, part), chunk_bytes=PIECE_BYTES
         )
         download.signed = world.sign(
-            in_checkpoint(manifest, download.number, download.position, self._origin), role.identity
+            in_checkpoint(manifest, download.number, download.position, FETCHED), role.identity
         )
         await world.aside(world.store.begin, download.signed)
         download.missing = dict.fromkeys(range(manifest.num_chunks))
@@ -339,7 +335,7 @@ class SparseSumService(Service[NodeConfig, SiteState]):
         self._silence_s = SILENCE_S
         await self._send(peer, "done")
         await self.site.report(SumFetched(peer, download.num_bytes))
-        await self.site.offer_checkpoint(self._origin)
+        await self.site.offer_checkpoint(FETCHED)
 
     async def observe(self, event: Event) -> None:
         """Requests end with their session. The download goes on when the peer is back."""

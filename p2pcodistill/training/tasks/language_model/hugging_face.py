@@ -87,12 +87,12 @@ def make_hugging_face_model(config: LanguageModelConfig, num_tokens: int) -> Hug
             "another, or make it causal in task.architecture_options (for many, is_decoder = true)"
         )
     model = HuggingFaceModel(network.float())
-    model.keeps_weights_file = True  # programs written for 0.2.0 read it
+    model.keeps_weights_file = True
     return model
 
 
 def _embedding_rows(config: LanguageModelConfig, stated: Any, num_tokens: int) -> int:
-    """Padding has to be asked for: sites of 0.3.0 disregard the `stated` size, and their model has to fit."""
+    """Padding to the `stated` size has to be asked for, since it changes the model of a run that has begun."""
     if config.keeps_vocab_size:
         if not isinstance(stated, int) or stated < num_tokens:
             raise ConfigError(

@@ -117,8 +117,7 @@ def _write(
     tensors = {"parameters": parameters_P.reshape(-1, len(described.design.terms)), "moments": moments_3M}
     tensors = {name: np.ascontiguousarray(each) for name, each in tensors.items()}
     save_file(tensors, folder / WEIGHTS_FILE, metadata={"sums": RELEASE})
-    unused = None if described.design.codes else {"design": {"codes"}}  # so that 0.3.0 opens the model
-    text = described.model_dump_json(indent=2, exclude=unused)
+    text = described.model_dump_json(indent=2)
     (folder / REGRESSION_FILE).write_text(text + "\n", encoding="utf-8")
     rows = [dict(_cells_of(each, described.design.family)) for each in coefficients]
     write_table(

@@ -4,17 +4,11 @@ import dataclasses
 import hashlib
 from typing import get_args
 
-import msgpack
-
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.group.job.messages import JOB_LINK_VERSION, JobMessage
 from p2pcodistill.core.group.link_messages import (
     _TYPES,
-    FrameOffered,
     ServiceAnswer,
     ServiceRequest,
-    Welcome,
-    encode_link_message,
 )
 from p2pcodistill.core.telemetry import training_events
 from p2pcodistill.federated.sums.asking import SumAnswered, SumAsked
@@ -84,10 +78,3 @@ def test_other_events_of_training_need_another_version():
         12,
         "8d93e936da66d766",
     )
-
-
-def test_an_offer_that_is_no_log_has_the_fields_that_a_job_of_0_4_0_reads():
-    offer = Offer("tokyo", 1, 20, "store", (ChainFile(1, 20, "first"),))
-    fields = ["tokyo", 1, 20, "store", [[1, 20, "first"]], 0]
-    assert msgpack.unpackb(encode_link_message(FrameOffered(offer))) == [9, fields]
-    assert msgpack.unpackb(encode_link_message(Welcome((offer,), ())))[:2] == [8, [fields]]

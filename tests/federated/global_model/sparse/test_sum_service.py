@@ -84,7 +84,7 @@ class Lab(Recorder):
 
     async def want(self, *others, seconds=20, num_pieces=None):
         for _ in range(seconds):
-            if self.site.compaction.index is None:
+            if not (self.sum() or self.site.compaction.index_of(FETCHED)):
                 await self.site.pass_to_services(
                     CheckpointWanted(Index(epoch="", steps={"berlin": 4}).encode())
                 )
@@ -162,7 +162,7 @@ async def test_a_download_outlasts_a_long_outage_and_a_newer_sum(labs):
     await tokyo.connect(berlin)
     await tokyo.want(berlin)
 
-    assert tokyo.sum() == first and len(tokyo.pieces) == NUM_PIECES
+    assert tokyo.sum(FETCHED) == first and len(tokyo.pieces) == NUM_PIECES
     assert len(berlin.steps(CHECKPOINT)) == 3
     (item,) = items_of(berlin.records)
     assert (item.kind, item.recipients, item.num_bytes) == (Kind.START, ("tokyo",), sum(map(len, first)))
@@ -180,11 +180,11 @@ async def test_another_member_steps_in(labs, fault):
         case "unreadable":
             berlin.store.read_chunk = Mock(side_effect=OSError(errno.EMFILE, "too many open files"))
         case "refused":
-            await tokyo.site.break_chain(ChainBroken(CHECKPOINT, *tokyo.store.held(CHECKPOINT)))
+            await tokyo.site.break_chain(ChainBroken(FETCHED, *tokyo.store.held(FETCHED)))
             await berlin.store_sum(berlin=7)
     await meet(tokyo, oslo)
     await tokyo.want(berlin, oslo, seconds=30)
-    assert tokyo.sum() == oslo.sum() and len(tokyo.steps(CHECKPOINT)) == 3
+    assert tokyo.sum(FETCHED) == oslo.sum() and len(tokyo.steps(FETCHED)) == 3
 
 
 async def test_a_fetched_sum_replaces_nothing_until_the_ranks_have_checked_it(labs):
@@ -192,9 +192,7 @@ async def test_a_fetched_sum_replaces_nothing_until_the_ranks_have_checked_it(la
     await tokyo.store_sum(berlin=1)
     own = tokyo.sum()
     for _ in range(5):
-        await tokyo.site.pass_to_services(
-            CheckpointWanted(Index(epoch="", steps={"berlin": 4}, is_checked=True).encode())
-        )
+        await tokyo.site.pass_to_services(CheckpointWanted(Index(epoch="", steps={"berlin": 4}).encode()))
         await run(tokyo, berlin, seconds=2)
     await tokyo.start()
     assert tokyo.sum() == own and tokyo.sum(FETCHED) == berlin.sum()
@@ -208,9 +206,9 @@ async def test_a_full_disk_is_told_and_only_delays_the_sum(labs, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(tokyo.store, "put_chunk", Mock(side_effect=OSError(errno.ENOSPC, "no space")))
         await tokyo.want(berlin)
-    assert "disk" in tokyo.names("refused")[0]["why"] and not tokyo.sum()
+    assert "disk" in tokyo.names("refused")[0]["why"] and not tokyo.sum(FETCHED)
     await tokyo.want(berlin, seconds=int(SILENCE_S))
-    assert tokyo.sum() == berlin.sum()
+    assert tokyo.sum(FETCHED) == berlin.sum()
 
 
 async def test_a_sum_of_the_ranks_ends_the_download(labs):
