@@ -15,8 +15,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, TypeAlias
 
 if TYPE_CHECKING:
-    from p2pcodistill.assembly.config import NodeConfig
+    from p2pcodistill.assembly.config import ExchangeSpec, NodeConfig
+    from p2pcodistill.assembly.joining import Joining
     from p2pcodistill.assembly.state import SiteState
+    from p2pcodistill.core.checkpoint.snapshot import Snapshot
+    from p2pcodistill.core.group.capacity import Capacity
     from p2pcodistill.core.node.service import ServiceFactory
     from p2pcodistill.core.telemetry.event import Event
     from p2pcodistill.core.telemetry.records import EventTypes
@@ -58,6 +61,10 @@ class Feature:
     state: type[StatePart] = StatePart
     services: Callable[[], Services] = tuple
     """Its part of a node."""
+    join: Callable[[Joining], None] = lambda joining: None
+    """Its part of the ranks."""
+    capacity: Callable[[Snapshot, ExchangeSpec], Capacity] | None = None
+    """What its exchange needs for a model, if that replaces the exchange with teachers."""
 
 
 FOLDERS: dict[str, tuple[str, ...]] = {
@@ -81,9 +88,11 @@ def feature(folder: str) -> Feature:
     return record
 
 
-def used_by(config: NodeConfig) -> list[Feature]:
-    """The features that a site's file switches on."""
-    return [feature(folder) for folder, keys in FOLDERS.items() if any(getattr(config, key) for key in keys)]
+def used_by(config: NodeConfig | ExchangeSpec) -> list[Feature]:
+    """The features that a site's file switches on, or what a node has told its ranks of it."""
+    return [
+        feature(folder) for folder, keys in FOLDERS.items() if any(getattr(config, key, None) for key in keys)
+    ]
 
 
 def each_feature() -> Iterator[Feature]:

@@ -1,25 +1,24 @@
-"""`p2pcodistill.join`: the core's `join`, with the global model, sums and privacy if the site's file asks for them."""
+"""`p2pcodistill.join`: the core's `join`, with what the features add that the site's file switches on."""
 
 from __future__ import annotations
 
 import inspect
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, TypeAlias, cast
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 import torch
 from torch import nn
 
 from p2pcodistill.assembly.config import ExchangeSpec, FormerMembers, GroupSpec
-from p2pcodistill.assembly.simulated import SimulatedCodistiller
+from p2pcodistill.assembly.features import feature, used_by
 from p2pcodistill.assembly.this_site import read_simulation
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.config.site import CoreSpec
-from p2pcodistill.core.diagnostics import note, warn
 from p2pcodistill.core.distributed.devices import on_gpu_of
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.group import joining as core
@@ -35,35 +34,22 @@ from p2pcodistill.core.models.local import patterns_of
 from p2pcodistill.core.models.part import ModelPart, Published, feature_names
 from p2pcodistill.core.models.sharding import has_shards
 from p2pcodistill.core.strategies.base import Strategy
-from p2pcodistill.core.strategies.counts import tokens_of
+from p2pcodistill.core.strategies.counts import counted_rows, tokens_of
 from p2pcodistill.core.strategies.optimizers import GivenOptimizers
 from p2pcodistill.core.strategies.shared_examples import Shared, predictions_of
 from p2pcodistill.core.teachers.generation import Write
 from p2pcodistill.core.telemetry.training_events import RowsCounted
 from p2pcodistill.core.validation.judge import Validate, check_validate
 from p2pcodistill.federated.codistiller import Codistiller
-from p2pcodistill.federated.global_model.collaboration import GlobalModel
-from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.history import Roster
-from p2pcodistill.federated.global_model.training.capacity import MemberCapacity
-from p2pcodistill.federated.global_model.training.local_training import LocalTraining
-from p2pcodistill.federated.privacy.config import PrivacySpec
-from p2pcodistill.federated.privacy.selection import private_global_model
-from p2pcodistill.federated.privacy.training import PrivateTraining
 from p2pcodistill.federated.results.testing import Test, Testing, check_test
-from p2pcodistill.federated.sums.link import connect_sums
-from p2pcodistill.federated.sums.summing import SumSetup, counted_rows
 
-MAX_OWN_MODEL_WEIGHTS = 500_000_000
-"""With more trained weights, a site only makes an own model if its file asks for one: that adds hours on GPUs."""
+if TYPE_CHECKING:
+    from p2pcodistill.federated.global_model.config import GlobalModelConfig
+    from p2pcodistill.federated.privacy.config import PrivacySpec
+    from p2pcodistill.federated.privacy.training import PrivateTraining
 
 WEIGHT_FOLLOWS = float(1)
 """This very object is the `weight` of a library's trainer that only sees its data later. It is no count of rows."""
-
-_UNWEIGHED = (
-    "this site has the weight 1 in the global model, which is only right if all sites do and are of one size: pass join "
-    "weight=, the number of training examples"
-)
 
 
 Join: TypeAlias = Callable[..., Codistiller]
@@ -183,11 +169,11 @@ def join(
     if (simulation := read_simulation()) is not None:
         num_tokens = simulation.budget(tokens_of(num_tokens))
     check_test(test)
-    training = LocalTraining(optimizer, weight, class_counts, num_steps, num_tokens)
+    script = Script(model, optimizer, weight, class_counts, num_steps, num_tokens, strategies, private, test)
     with on_gpu_of(model):
         joined = core.join(
             model,
-            extension=_Features(model, training, strategies, private, test),
+            extension=script,
             optimizer=optimizer,
             outputs=outputs,
             class_axis=class_axis,
@@ -206,7 +192,7 @@ def join(
             num_steps=num_steps,
             num_tokens=num_tokens,
         )
-    codistiller = cast("Codistiller", joined)  # `_Features.make` has made it
+    codistiller = cast("Codistiller", joined)  # `Script.make` has made it
     if weight is not WEIGHT_FOLLOWS:
         record_rows(codistiller, weight)
     return codistiller if private is None else private.begin(codistiller)
@@ -220,90 +206,70 @@ def record_rows(codistiller: Codistiller, num_rows: float | None) -> None:
 
 def capacity_of(state: Snapshot, spec: CoreSpec) -> Capacity:
     """What a site with this `spec` needs to exchange a model with this `state`."""
-    table = spec.global_model if isinstance(spec, ExchangeSpec) else None
-    return Capacity(state, spec) if table is None else MemberCapacity(state, spec, table)
+    assert isinstance(spec, ExchangeSpec), "it was read as `spec_type` or `launch_type`"
+    found = (each.capacity(state, spec) for each in used_by(spec) if each.capacity)
+    return next(found, None) or Capacity(state, spec)
 
 
 @dataclass
-class _Features(core.Extension):
-    """The features that the site's file switches on, for a script that has passed these arguments to `join`."""
+class Script(core.Extension):
+    """What a script has passed to `join` for the features."""
 
     spec_type = ExchangeSpec
     launch_type = GroupSpec
     capacity = staticmethod(capacity_of)
 
     model: nn.Module
-    training: LocalTraining
+    optimizer: GivenOptimizers | None
+    weight: float | None
+    class_counts: Sequence[float] | torch.Tensor | None
+    num_steps: int | None
+    num_tokens: int | None
     strategies: Sequence[Strategy]
     private: PrivateTraining | None
     test: Test | None = None
 
     def agree(self, ranks: Ranks, num_steps: int | None, num_tokens: int | None) -> None:
         """See `Extension`."""
-        self.training = replace(self.training, num_steps=num_steps, num_tokens=num_tokens)
+        self.num_steps, self.num_tokens = num_steps, num_tokens
         self.test = common_function(ranks, "test", self.test, is_sharded=has_shards(self.model))
 
     def make(
         self, part: ModelPart, config: CodistillationConfig, exchange: GroupExchange | None, **options: Any
     ) -> Codistiller:
         """See `Extension`."""
-        testing = Testing("alone", self.test)
-        if exchange is None:
-            options["collaboration"] = self.choose(None, None, roster_of("", [], None))
-        else:
-            spec = exchange.spec
-            assert isinstance(spec, ExchangeSpec), "it was read as `spec_type` or `launch_type`"
-            privacy = spec.privacy if isinstance(spec, GroupSpec) else None
-            unlike = [*options["teacher_models"].values()] if self.test else []
-            testing = Testing(spec.site, self.test, spec.cross_site, unlike)
-            options["result"] = spec.result
-            if spec.only_tests:
-                exchange.trains = False
-                options["teacher_models"] = {}  # it has no teachers
-            table = spec.global_model
-            needs_weight = (
-                table and table.weight is None and not table.has_outer_optimizer and privacy is None
-            )
-            num_rows = self.training.weight
-            if needs_weight and num_rows is None:
-                self.training = replace(self.training, weight=1.0)
-                warn(_UNWEIGHED)
-            roster = roster_of(spec.site, spec.teachers, spec.former)
-            options["collaboration"] = self.choose(privacy, spec.global_model, roster, spec.checkpoint_folder)
-            options["own_model_share"] = _own_model_share(
-                spec.global_model, part, is_asked_for=spec.asks_for_own_model
-            )
-            if spec.sums is not None:
-                options["sums"] = SumSetup(spec.sums, connect_sums(exchange), privacy is not None, num_rows)
-        options |= {"exchange": exchange, "strategies": self.strategies}
-        options["testing"] = testing if testing.test or testing.spec else None
+        spec = ExchangeSpec.model_construct(site="alone") if exchange is None else exchange.spec
+        assert isinstance(spec, ExchangeSpec), "it was read as `spec_type` or `launch_type`"
+        options |= {"exchange": exchange, "strategies": self.strategies, "result": spec.result}
+        Joining(self, spec, spec.privacy if isinstance(spec, GroupSpec) else None, exchange, options).extend()
         if (simulation := read_simulation()) is not None:
+            from p2pcodistill.assembly.simulated import SimulatedCodistiller  # late: no real run needs it
+
             return SimulatedCodistiller(simulation, part, config, **options)
         return Codistiller(part, config, **options)
 
-    def choose(
-        self,
-        privacy: PrivacySpec | None,
-        global_model: GlobalModelConfig | None,
-        roster: Roster,
-        checkpoint_folder: Path | None = None,
-    ) -> GlobalModel | None:
-        """The global model, if the site has that table; None for a site that learns from teachers. Raises ConfigError."""
-        private = private_global_model(
-            self.private, privacy, self.model, self.training.optimizer, self.strategies, global_model, roster
-        )
-        if global_model is None:
-            return None
-        chosen = private or GlobalModel(global_model, roster, self.training)
-        chosen.checkpoint_folder = checkpoint_folder
-        return chosen
 
+@dataclass(frozen=True)
+class Joining:
+    """What `Feature.join` gets on each rank."""
 
-def roster_of(site: str, schedule: Sequence[Mapping[str, float]], former: FormerMembers | None) -> Roster:
-    """The members of a global model as `site` sees them. Its `schedule` of teachers names the others."""
-    former = former or FormerMembers()
-    others = [name for table in schedule[:1] for name in table if name not in former.revoked]
-    return Roster(site, others, [name for name in others if name in former.retired], former.withdrawals)
+    script: Script
+    spec: ExchangeSpec
+    privacy: PrivacySpec | None
+    exchange: GroupExchange | None
+    """None without a node."""
+    options: dict[str, Any]
+    """The keywords of `Codistiller`, to which a feature adds."""
+
+    def extend(self) -> None:
+        """Let each feature add its part. Raises ConfigError."""
+        if self.script.test is not None:
+            self.options["testing"] = Testing(self.spec.site, self.script.test)
+        features = used_by(self.spec)
+        if self.privacy is not None or self.script.private is not None:  # it refuses one without the other
+            features = [*dict.fromkeys([*features, feature("federated.privacy")])]
+        for each in features:
+            each.join(self)
 
 
 def make_codistiller(
@@ -324,17 +290,22 @@ def make_codistiller(
     **options: Any,
 ) -> Codistiller:
     """What `join` does without a node. `options` are its other keywords, and those of `Codistiller` about the exchange."""
-    training = LocalTraining(**{field.name: options.pop(field.name, None) for field in fields(LocalTraining)})
-    extension = _Features(model, training, options.get("strategies", ()), private)
-    options["collaboration"] = extension.choose(
-        privacy, global_model, roster_of(site, options["teachers"], former), checkpoint_folder
-    )
-    options |= {
-        "progress": Progress(training.num_steps, training.num_tokens),
-        "optimizer": training.optimizer,
+    told = {
+        key: options.pop(key, None) for key in ("weight", "class_counts", "num_steps", "num_tokens", "test")
     }
-    if (test := options.pop("test", None)) is not None:
-        options["testing"] = Testing(site, test)
+    script = Script(
+        model, options.get("optimizer"), strategies=options.get("strategies", ()), private=private, **told
+    )
+    spec = ExchangeSpec.model_construct(
+        site=site,
+        teachers=options["teachers"],
+        global_model=global_model,
+        former=former or FormerMembers(),
+        checkpoint_folder=checkpoint_folder,
+        asks_for_own_model=global_model is not None and "own_model_share" in global_model.model_fields_set,
+    )
+    options["progress"] = Progress(script.num_steps, script.num_tokens)
+    Joining(script, spec, privacy, None, options).extend()
     if shared is not None:
         return Codistiller(
             model, config, shared=predictions_of(model, shared, options.get("forward")), **options
@@ -350,20 +321,8 @@ def make_codistiller(
         options["teacher_models"] = {
             name: part.of_teacher(other, published).meaning(**meaning) for name, other in unlike.items()
         }
-    is_asked_for = global_model is not None and "own_model_share" in global_model.model_fields_set
-    own_model_share = _own_model_share(global_model, part, is_asked_for=is_asked_for)
-    codistiller = Codistiller(part, config, own_model_share=own_model_share, **options)
+    codistiller = Codistiller(part, config, **options)
     return codistiller if private is None else private.begin(codistiller)
-
-
-def _own_model_share(config: GlobalModelConfig | None, part: ModelPart, *, is_asked_for: bool) -> float:
-    if config is None or not config.own_model_share:
-        return 0.0
-    num_trained = sum(weight.numel() for weight in part.module.parameters() if weight.requires_grad)
-    if is_asked_for or num_trained <= MAX_OWN_MODEL_WEIGHTS:
-        return config.own_model_share
-    note("a model of this size gets no own model, unless the site's file sets global_model.own_model_share")
-    return 0.0
 
 
 def check_options(options: Mapping[str, Any], caller: str) -> None:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 from collections.abc import Iterator, Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from torch import Tensor, nn
 
@@ -14,13 +15,15 @@ from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.averaging.strategy import Averaging
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.global_model.collaboration import GlobalModel
-from p2pcodistill.federated.global_model.events import GlobalModelFinished
 from p2pcodistill.federated.results.conclusion import WriteAndTest
 from p2pcodistill.federated.results.events import ModelTested, ResultSpec
 from p2pcodistill.federated.results.kept import KeptModel
 from p2pcodistill.federated.results.testing import Testing
-from p2pcodistill.federated.sums.summing import Sums, SumSetup
+
+if TYPE_CHECKING:
+    from p2pcodistill.federated.global_model.collaboration import GlobalModel
+    from p2pcodistill.federated.global_model.events import GlobalModelFinished
+    from p2pcodistill.federated.sums.summing import Sums, SumSetup
 
 
 class Codistiller(CoreCodistiller):
@@ -38,6 +41,7 @@ class Codistiller(CoreCodistiller):
         model: nn.Module | ModelPart,
         config: CodistillationConfig,
         *,
+        collaboration: GlobalModel | None = None,
         own_model_share: float = 0.0,
         sums: SumSetup | None = None,
         testing: Testing | None = None,
@@ -49,6 +53,7 @@ class Codistiller(CoreCodistiller):
         Args:
             model: The student, or the part of it that travels.
             config: When and how it learns from its teachers.
+            collaboration: The global model; None for a site that learns from teachers.
             own_model_share: That key of `[global_model]`.
             sums: What masked sums need; None without the table `[sums]`.
             testing: What is done with the kept model; None without `test` and `cross_site`.
@@ -56,13 +61,10 @@ class Codistiller(CoreCodistiller):
             options: Those of `core.codistill.wiring.Options`.
         """
         self._testing, self._result_spec = testing, result
-        collaboration = options.get("collaboration")
-        self._global = collaboration if isinstance(collaboration, GlobalModel) else None
-        super().__init__(model, config, **options)
+        self._global, self._sum_setup = collaboration, sums
+        super().__init__(model, config, collaboration=collaboration, **options)
         self._has_global_weights = False
         self._resumed_step = 0
-        self.sums = Sums(sums, self._ranks, self._stop_vote if self.is_connected else None, self._sleep)
-        """Masked sums across members, in the form that does not block; see `sum`."""
         self.own_model_share = own_model_share
         """That key of `[global_model]`; 0 without the table."""
         self.own_logit_shift: Tensor | None = None
@@ -75,7 +77,7 @@ class Codistiller(CoreCodistiller):
             self.context,
             self._result_spec,
             self._collaboration.attempt,
-            has_consensus=testing.spec is not None,
+            has_consensus=testing.has_consensus,
         )
         averaging = next((each for each in self._strategies if isinstance(each, Averaging)), None)
         made = WriteAndTest(
@@ -111,7 +113,7 @@ class Codistiller(CoreCodistiller):
 
     @property
     def _may_only_teach(self) -> bool:
-        return self.is_connected and not (self.only_tests or self.has_global_model or self.sums.is_allowed)
+        return self.is_connected and not (self.only_tests or self.has_global_model or self._sum_setup)
 
     @property
     def exchanging(self) -> GlobalModel | None:
@@ -201,6 +203,13 @@ class Codistiller(CoreCodistiller):
         if method == "step" and self._cross_site is not None:
             self._cross_site.note_update(self.num_steps + 1)
 
+    @functools.cached_property
+    def sums(self) -> Sums:
+        """Masked sums across members, in the form that does not block; see `sum`."""
+        from p2pcodistill.federated.sums.summing import Sums  # late: most scripts never sum
+
+        return Sums(self._sum_setup, self._ranks, self._stop_vote if self.is_connected else None, self._sleep)
+
     def sum(self, name: str, tensor: Tensor, *, num_rows: float | None = None, **options: Any) -> Tensor:
         """On every rank of every member: the sum of the members' tensors, each of which leaves its site masked.
 
@@ -229,10 +238,12 @@ class Codistiller(CoreCodistiller):
         return total.tensor
 
     def _further_entries(self) -> dict[str, Any]:
-        return {"masked_sums": self.sums.state_dict(), "start_checksums": self.kept.changes.start}
+        counts = self.sums.state_dict() if "sums" in vars(self) else {}
+        return {"masked_sums": counts, "start_checksums": self.kept.changes.start}
 
     def _load_further_entries(self, state: Mapping[str, Any]) -> None:
-        self.sums.load_state_dict(state.get("masked_sums", {}))
+        if counts := state.get("masked_sums"):
+            self.sums.load_state_dict(counts)
         self._resumed_step = self.num_steps
         self.kept.changes.start = state.get("start_checksums") or self.kept.changes.start
 

@@ -263,6 +263,11 @@ class ExchangeSpec(CoreSpec):
     result: ResultSpec | None = None
 
     @property
+    def has_cross_site(self) -> bool:
+        """Whether the site gets the members' kept weights."""
+        return self.cross_site is not None
+
+    @property
     def only_tests(self) -> bool:
         """Whether the site has that key."""
         return self.cross_site is not None and self.site not in self.cross_site.members

@@ -34,3 +34,8 @@ def _whole(number: object, most: int, meaning: str) -> int:
     if not isinstance(number, numbers.Real) or not 0 <= float(number) <= most or float(number) % 1:
         raise ConfigError(f"{meaning}, and cannot be {number}")
     return int(float(number))
+
+
+def counted_rows(num_rows: float | None) -> int | None:
+    """The rows that a script has told, as a number that events and messages can hold; None if they are no count."""
+    return round(float(num_rows)) if num_rows is not None and 0 <= num_rows < 1 << 62 else None

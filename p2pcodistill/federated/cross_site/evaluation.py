@@ -42,10 +42,9 @@ from p2pcodistill.federated.cross_site.folder import (
 from p2pcodistill.federated.global_model.checkpoints.store import digest_of_file
 from p2pcodistill.federated.results import weights
 from p2pcodistill.federated.results.events import CONSENSUS, GLOBAL, MEMBER
-from p2pcodistill.federated.results.testing import Tester
+from p2pcodistill.federated.results.testing import DIVERGED, Tester
 from p2pcodistill.federated.results.weights import Header, WeightsFile
 
-DIVERGED = "its weights are not finite, as its training has diverged"
 _NOT_ARRIVED = (
     "its weights have not come: it lacks --cross-site, has stopped, or is only linked through such members"
 )

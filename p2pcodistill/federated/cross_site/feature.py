@@ -1,9 +1,16 @@
 """All that `cross_site` and `only_tests` add to the product."""
 
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
 from p2pcodistill.assembly.features import Feature, Services
 from p2pcodistill.core.telemetry.records import EventTypes
 from p2pcodistill.federated.cross_site import events
 from p2pcodistill.federated.cross_site.status import CrossSiteStatus
+
+if TYPE_CHECKING:
+    from p2pcodistill.assembly.joining import Joining
 
 
 def _services() -> Services:
@@ -12,4 +19,10 @@ def _services() -> Services:
     return [CrossSiteService.of]
 
 
-FEATURE = Feature(events=EventTypes([events]), state=CrossSiteStatus, services=_services)
+def _join(joining: Joining) -> None:
+    from p2pcodistill.federated.cross_site.joining import join
+
+    join(joining)
+
+
+FEATURE = Feature(events=EventTypes([events]), state=CrossSiteStatus, services=_services, join=_join)

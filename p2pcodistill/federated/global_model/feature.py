@@ -1,9 +1,19 @@
 """All that `[global_model]` adds to the product."""
 
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
 from p2pcodistill.assembly.features import Feature, Services
 from p2pcodistill.core.telemetry.records import EventTypes
 from p2pcodistill.federated.global_model import events
 from p2pcodistill.federated.global_model.status import GlobalModelStatus
+
+if TYPE_CHECKING:
+    from p2pcodistill.assembly.config import ExchangeSpec
+    from p2pcodistill.assembly.joining import Joining
+    from p2pcodistill.core.checkpoint.snapshot import Snapshot
+    from p2pcodistill.core.group.capacity import Capacity
 
 
 def _services() -> Services:
@@ -13,4 +23,19 @@ def _services() -> Services:
     return StartService.of, SparseSumService.of
 
 
-FEATURE = Feature(events=EventTypes([events]), state=GlobalModelStatus, services=_services)
+def _join(joining: Joining) -> None:
+    from p2pcodistill.federated.global_model.joining import join
+
+    join(joining)
+
+
+def _capacity(state: Snapshot, spec: ExchangeSpec) -> Capacity:
+    from p2pcodistill.federated.global_model.training.capacity import MemberCapacity
+
+    assert spec.global_model is not None, "it switches the feature on"
+    return MemberCapacity(state, spec, spec.global_model)
+
+
+FEATURE = Feature(
+    events=EventTypes([events]), state=GlobalModelStatus, services=_services, join=_join, capacity=_capacity
+)

@@ -1,8 +1,22 @@
 """All that `[privacy]` adds to the product."""
 
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
 from p2pcodistill.assembly.features import Feature
 from p2pcodistill.core.telemetry.records import EventTypes
 from p2pcodistill.federated.privacy import events
 from p2pcodistill.federated.privacy.status import PrivacyStatus
 
-FEATURE = Feature(events=EventTypes([events]), state=PrivacyStatus)
+if TYPE_CHECKING:
+    from p2pcodistill.assembly.joining import Joining
+
+
+def _join(joining: Joining) -> None:
+    from p2pcodistill.federated.privacy.joining import join
+
+    join(joining)
+
+
+FEATURE = Feature(events=EventTypes([events]), state=PrivacyStatus, join=_join)

@@ -6,6 +6,7 @@ write it, offer it to the members, test it, and then test their models and the c
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import TYPE_CHECKING
 
 from torch import Tensor, nn
 from torch.nn.modules.loss import _Loss
@@ -20,11 +21,12 @@ from p2pcodistill.core.strategies.averaging.strategy import Averaging
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.strategies.divergence import has_diverged
 from p2pcodistill.core.telemetry.training_events import EvaluatingStarted
-from p2pcodistill.federated.cross_site.evaluation import DIVERGED, CrossSite
-from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.results import events, weights
 from p2pcodistill.federated.results.kept import KeptModel
-from p2pcodistill.federated.results.testing import Tester, Testing
+from p2pcodistill.federated.results.testing import DIVERGED, Tester, Testing
+
+if TYPE_CHECKING:
+    from p2pcodistill.federated.global_model.collaboration import GlobalModel
 
 
 class WriteAndTest(Conclusion):
@@ -44,11 +46,8 @@ class WriteAndTest(Conclusion):
         self._context, self._run, self._site, self._kept = context, run, testing.site, kept
         self._averaging, self._global = averaging, global_model
         self.tester = Tester(testing.test, context, kept, is_reported=is_connected)
-        self.cross_site = None
-        if testing.spec is not None:
-            self.cross_site = CrossSite(
-                testing.site, testing.spec, context, kept.attempt, self.tester, testing.unlike
-            )
+        self.cross_site = testing.across_sites(context, kept.attempt, self.tester)
+        if self.cross_site is not None:
             self.only_tests, self.needs_others = self.cross_site.only_tests, True
 
     def recall(self, step: int) -> bool:

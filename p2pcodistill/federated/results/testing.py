@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
 import torch
 
+from p2pcodistill.core.codistill.attempt import Attempt
 from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.distributed.meeting import has_any_failed
 from p2pcodistill.core.distributed.ranks import Ranks
@@ -19,7 +19,6 @@ from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.words import some_of
 from p2pcodistill.errors import ConfigError, MalformedError
-from p2pcodistill.federated.cross_site.folder import CrossSiteFolder, CrossSiteSpec
 from p2pcodistill.federated.results.dependence import scramble, watching
 from p2pcodistill.federated.results.events import (
     MAX_FIGURE_NAME_CHARS,
@@ -31,11 +30,15 @@ from p2pcodistill.federated.results.kept import KeptModel
 from p2pcodistill.federated.results.restoring import Backup
 from p2pcodistill.federated.results.status import model_in_words
 
+if TYPE_CHECKING:
+    from p2pcodistill.federated.cross_site.evaluation import CrossSite
+
 Test: TypeAlias = Callable[[Any], tuple[Mapping[str, Any], Any] | None]
 """`test(model)` returns named figures, and the number of rows that they were measured on."""
 Scores: TypeAlias = tuple[dict[str, float], int]
 
-_FORM = 'named figures and the number of rows, such as ({"auc": 0.91}, 200)'
+FORM = 'named figures and the number of rows, such as ({"auc": 0.91}, 200)'
+DIVERGED = "its weights are not finite, as its training has diverged"
 _INDEPENDENT = (
     "test= gives the same figures for random weights: let it score the model that it is given, and not a moving average "
     "or a checkpoint"
@@ -49,50 +52,32 @@ _MAX_ROWS = 1 << 53
 
 @dataclass(frozen=True, slots=True)
 class Testing:
-    """The `test` of the script at `site`, and what its node says of `cross_site`."""
+    """The `test` of the script at `site`. A subclass adds what a site with `cross_site` does."""
 
     site: str
     test: Test | None
-    spec: CrossSiteSpec | None = None
-    unlike: Sequence[ModelPart] = ()
-    """Instances of the other architectures that the script knows."""
+    has_consensus: ClassVar[bool] = False
 
     def check(self, ranks: Ranks, warn: Callable[[str], None], *, has_shared: bool) -> None:
         """On every rank: raise ConfigError if the site could not take its part after training, and `warn` of a gap."""
-        if self.spec is None:
-            return
-        if self.test is None and self.site not in self.spec.members:
-            raise ConfigError(
-                f"this site has only_tests: pass join test=, a function of the model that returns {_FORM}"
-            )
-        if has_shared:
-            raise ConfigError(
-                "cross_site exchanges weights, which shared= keeps at home: leave out one of the two"
-            )
-        if not ranks.broadcast_object(os.access(CrossSiteFolder(self.spec.run_folder).members, os.W_OK)):
-            raise ConfigError(
-                f"with cross_site, rank 0 has to write to the node's {self.spec.run_folder}: put run_folder on a disk "
-                "that both have under this path"
-            )
-        if self.test is None:
-            warn(
-                "cross_site has no test= to run, so this site sends its final weights, but tests no model: pass join "
-                f"test=, a function of the model that returns {_FORM}"
-            )
+
+    def across_sites(self, context: Context, attempt: Attempt, tester: Tester) -> CrossSite | None:
+        """What exchanges the kept models with the members, and tests theirs."""
+        return None
 
 
 def check_test(test: object) -> None:
     """Raise ConfigError unless this can be the `test` of `join`."""
     if test is not None and (not callable(test) or isinstance(test, torch.nn.Module)):
         raise ConfigError(
-            f"test= is a {type(test).__name__}: give a function of the model that returns {_FORM}"
+            f"test= is a {type(test).__name__}: give a function of the model that returns {FORM}"
         )
 
 
 def read_result(result: object) -> Scores:
     """The figures and the rows that `test` has returned. An undefined figure is NaN. Raises ConfigError."""
     if not (isinstance(result, tuple | list) and len(result) == 2 and isinstance(result[0], Mapping)):
-        raise ConfigError(f"test has returned a {type(result).__name__}: let it return {_FORM}")
+        raise ConfigError(f"test has returned a {type(result).__name__}: let it return {FORM}")
     figures, num_rows = result[0], _number("the number of rows", result[1])
     if not 0 < len(figures) <= MAX_FIGURES:
         raise ConfigError(f"test has returned {len(figures)} figures: let it return 1 to {MAX_FIGURES}")
@@ -102,7 +87,7 @@ def read_result(result: object) -> Scores:
                 f"test has called a figure {name!r}: choose a name of 1 to {MAX_FIGURE_NAME_CHARS} printable characters"
             )
     if not (num_rows.is_integer() and 0 < num_rows < _MAX_ROWS):
-        raise ConfigError(f"test has counted {num_rows:g} rows: let it return {_FORM}")
+        raise ConfigError(f"test has counted {num_rows:g} rows: let it return {FORM}")
     return {str(name): _number(repr(name), value) for name, value in figures.items()}, int(num_rows)
 
 

@@ -14,6 +14,7 @@ from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.distributed.stopping import StopVote
+from p2pcodistill.core.strategies.counts import counted_rows
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.sums import numbers as fixed_point
 from p2pcodistill.federated.sums.asking import UNTIL_ENOUGH, SumAnswered, SumAsked, SumLink
@@ -294,11 +295,6 @@ class Sums:
     def load_state_dict(self, counts: Mapping[str, int]) -> None:
         """Count on from there."""
         self._counts.update(counts)
-
-
-def counted_rows(num_rows: float | None) -> int | None:
-    """The rows that a script has told, as a number that events and messages can hold; None if they are no count."""
-    return round(float(num_rows)) if num_rows is not None and 0 <= num_rows < 1 << 62 else None
 
 
 def _is_number(number: object) -> bool:

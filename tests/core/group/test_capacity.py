@@ -14,7 +14,6 @@ import torch
 from helpers.wording import Naming
 from torch import nn
 
-from p2pcodistill.assembly import joining
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.joining import capacity_of, join
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
@@ -26,6 +25,7 @@ from p2pcodistill.core.models import device_memory
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.averaging import owners
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model import joining
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
 from p2pcodistill.federated.global_model.vectors import Amounts

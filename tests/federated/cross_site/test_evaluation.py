@@ -36,7 +36,8 @@ from p2pcodistill.federated.cross_site.folder import (
     read_note,
     write_note,
 )
-from p2pcodistill.federated.results import restoring, testing, weights
+from p2pcodistill.federated.cross_site.joining import CrossSiteTesting
+from p2pcodistill.federated.results import restoring, weights
 from p2pcodistill.federated.results.events import ModelNotTested, ModelTested, ResultSpec
 
 AVERAGING = EACH_STEP.model_copy(update={"averaging_share": "auto", "final_average_wait_s": 0.0})
@@ -77,7 +78,7 @@ class Member:
             sleep=None,
             run="trial",
             result=ResultSpec(run_folder=root / name, run="trial", site=name),
-            testing=testing.Testing(name, test, spec, [*map(ModelPart.of, unlike)]),
+            testing=CrossSiteTesting(name, test, spec, [*map(ModelPart.of, unlike)]),
             **options,
         )
 

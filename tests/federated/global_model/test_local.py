@@ -17,8 +17,8 @@ from safetensors.torch import load_file
 from torch import nn
 from torch.nn import functional
 
-from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.joining import make_codistiller, roster_of
+from p2pcodistill.assembly.config import FormerMembers, NodeConfig
+from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, WorkerWarned
@@ -26,6 +26,7 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.events import GlobalModelFinished, GlobalModelJoined
+from p2pcodistill.federated.global_model.joining import roster_of
 from p2pcodistill.federated.privacy.guard import GuardedGlobalModel
 from p2pcodistill.simulation.board import MemoryBoard
 
@@ -178,5 +179,7 @@ def test_privacy_and_sums_of_a_built_in_task_do_not_go_with_them() -> None:
             CodistillationConfig(local=("3.*",)),
             exchange=MemoryBoard().exchange("a", ["a"]),
             teachers=[{}],
-            collaboration=GuardedGlobalModel(GlobalModelConfig(), roster_of("a", [], None), PLAN, lambda: 0),
+            collaboration=GuardedGlobalModel(
+                GlobalModelConfig(), roster_of("a", [], FormerMembers()), PLAN, lambda: 0
+            ),
         )
