@@ -19,14 +19,15 @@ from typing import Any, Literal, NamedTuple, get_args, get_origin
 
 import p2pcodistill
 from p2pcodistill.assembly import config
-from p2pcodistill.assembly.config import tasks as task_configs
+from p2pcodistill.assembly.config.tasks.base import DataSource, SharedExamplesConfig
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.cards.config import CardsConfig
 from p2pcodistill.cli import commands as cli
+from p2pcodistill.consortium.config import ConsortiumConfig
 from p2pcodistill.consortium.study.config import StudyConfig
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.config.site import JobConfig, PeerConfig
-from p2pcodistill.core.config.strict import StrictModel
+from p2pcodistill.core.config.strict import Late, StrictModel
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.privacy.config import PrivacyConfig
 from p2pcodistill.federated.sums.config import SumsConfig
@@ -38,6 +39,7 @@ from p2pcodistill.simulation.scenario import model as scenario
 from p2pcodistill.simulation.scenario import search as search_config
 from p2pcodistill.simulation.scenario import synthetic as synthetic_config
 from p2pcodistill.simulation.scenario import tables as scenario_tables
+from p2pcodistill.training.config import TASKS
 
 ROOT = Path(__file__).parent.parent
 CONFIGURATION = "docs/reference/configuration.md"
@@ -46,13 +48,13 @@ TABLES: dict[str, dict[str, type[StrictModel]]] = {
     CONFIGURATION: {
         "The site": config.NodeConfig,
         "`[[peers]]`": PeerConfig,
-        "`[consortium]`": config.ConsortiumConfig,
+        "`[consortium]`": ConsortiumConfig,
         "`[study]`": StudyConfig,
         "`[group]`": config.GroupConfig,
         "`[job]`": JobConfig,
-        "`[task]`": task_configs.DataSource,
+        "`[task]`": DataSource,
         "`[task.format]`": TableFormat,
-        "`[task.shared]`": task_configs.SharedExamplesConfig,
+        "`[task.shared]`": SharedExamplesConfig,
         "`[training]`": config.TrainingConfig,
         "`[codistillation]`": CodistillationConfig,
         "`[global_model]`": GlobalModelConfig,
@@ -139,7 +141,7 @@ def with_tables(page: str) -> str:
 
 
 def _sections_of_tasks() -> Iterator[str]:
-    for name, model in task_configs.TASKS.items():
+    for name, model in TASKS.items():
         yield from (f'### `[task]` with `name = "{name}"`\n\n', *_tables_of(model), "\n")
 
 
@@ -265,9 +267,7 @@ def _tables_of(model: type[StrictModel]) -> Iterator[str]:
     explained = {}
     for key, field in model.model_fields.items():
         if (model in WITH_TABLES and _is_table(field.annotation)) or (
-            model is not task_configs.DataSource
-            and issubclass(model, task_configs.DataSource)
-            and key in task_configs.DataSource.model_fields
+            model is not DataSource and issubclass(model, DataSource) and key in DataSource.model_fields
         ):
             continue
         meaning, *more = (" ".join(part.split()) for part in _docstring_of(key, model).split("\n\n"))
@@ -299,7 +299,7 @@ def _statements_of(model: type) -> list[Any]:
 
 def _is_table(annotation: Any) -> bool:
     """Whether a key holds a table or a list of tables."""
-    if isinstance(annotation, type) and issubclass(annotation, StrictModel):
+    if isinstance(annotation, type) and issubclass(annotation, StrictModel | Late):
         return True
     return any(_is_table(argument) for argument in get_args(annotation))
 

@@ -15,7 +15,7 @@ from torch.distributed import ProcessGroup
 from torch.nn import functional
 from torch.profiler import record_function
 
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.codistill.exchange import Exchange, Inbox

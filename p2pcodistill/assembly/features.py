@@ -9,14 +9,15 @@ from __future__ import annotations
 
 import importlib
 import sys
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 if TYPE_CHECKING:
     from p2pcodistill.assembly.config import ExchangeSpec, NodeConfig
     from p2pcodistill.assembly.joining import Joining
+    from p2pcodistill.assembly.plan import SitePlan
     from p2pcodistill.assembly.state import SiteState
     from p2pcodistill.core.checkpoint.snapshot import Snapshot
     from p2pcodistill.core.group.capacity import Capacity
@@ -53,10 +54,18 @@ class StatePart:
         return []
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, eq=False)
 class Feature:
     """All that a feature adds to the product."""
 
+    tables: Mapping[str, Any] = field(default_factory=dict)
+    """The types of its tables, by the names under which `assembly.config` asks for them."""
+    check: Callable[[NodeConfig], None] = lambda config: None
+    """Sets the defaults that it brings to a site's file, and raises ConfigError for keys that do not go with it."""
+    plan: Callable[[SitePlan, NodeConfig], None] = lambda plan, config: None
+    """Adds to the plan what follows from the file."""
+    require_ready: Callable[[SitePlan, NodeConfig], None] = lambda plan, config: None
+    """Raises UserError if what the site has stored forbids a start."""
     events: EventTypes | None = None
     state: type[StatePart] = StatePart
     services: Callable[[], Services] = tuple
@@ -74,7 +83,7 @@ FOLDERS: dict[str, tuple[str, ...]] = {
     "federated.global_model": ("global_model",),
     "federated.sums": ("sums",),
     "federated.privacy": ("privacy",),
-    "training": ("uses_task",),
+    "training": ("has_task_keys",),
 }
 """The folder of each feature, and the attributes of `NodeConfig` of which any switches it on.
 

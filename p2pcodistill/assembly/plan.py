@@ -4,35 +4,31 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import json
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
-from p2pcodistill.assembly.config import ExchangeSpec, FormerMembers, GroupSpec, NodeConfig, Place
-from p2pcodistill.assembly.config.privacy import privacy_spec_of
-from p2pcodistill.assembly.config.sums import has_head
+from p2pcodistill.assembly.config import ExchangeSpec, FormerMembers, GroupSpec, NodeConfig, Place, ledger_of
 from p2pcodistill.assembly.config.tasks import TaskConfig
 from p2pcodistill.assembly.config.tasks.language_model import KEYS_OF_THE_TEXT
 from p2pcodistill.assembly.config.training import TrainingConfig
-from p2pcodistill.assembly.model_digest import digest_model
+from p2pcodistill.assembly.features import used_by
 from p2pcodistill.assembly.script import ignored_in_words
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.config.roster import Status
-from p2pcodistill.core.config.site import PeerConfig, identity_file_of, run_folder_of
+from p2pcodistill.core.config.site import PeerConfig, identity_file_of
 from p2pcodistill.core.config.strict import StrictModel, defaults_of, parse_model
 from p2pcodistill.core.files.private import FOLDER_MODE
 from p2pcodistill.core.gossip.handshake import MismatchAdvice
 from p2pcodistill.core.group.program import digest_script
 from p2pcodistill.core.node.plan import CorePlan, WorkersDescription
-from p2pcodistill.core.runfolder import CONFIG_FILE, RunFolder, RunPaths, has_learnt, stage_of
+from p2pcodistill.core.runfolder import RunFolder, RunPaths, has_learnt, stage_of
 from p2pcodistill.core.topology.flooded import FloodedTopology
 from p2pcodistill.core.topology.graph import Topology
-from p2pcodistill.errors import ConfigError, RunFolderError
-from p2pcodistill.federated.cross_site.folder import CrossSiteSpec
-from p2pcodistill.federated.global_model.config import GlobalModelConfig, Rollback
-from p2pcodistill.federated.privacy.config import ledger_of
-from p2pcodistill.federated.privacy.ledger import read_current, require_plan
-from p2pcodistill.federated.sums.config import with_sums
+from p2pcodistill.errors import ConfigError
+
+if TYPE_CHECKING:
+    from p2pcodistill.federated.cross_site.folder import CrossSiteSpec
+    from p2pcodistill.federated.privacy.config import PrivacySpec
 
 _INTERVALS = (
     "report_interval_steps",
@@ -69,16 +65,6 @@ class RunDescription(StrictModel):
     group: WorkersDescription
 
 
-def recorded_rollback(folder: Path) -> tuple[Rollback, list[str]]:
-    """The rollback and the withdrawals with which a run folder was last used; none if it does not say."""
-    try:
-        described = json.loads((folder / CONFIG_FILE).read_bytes())
-        rollback = Rollback(rollback=described["rollback"], checkpoint=described["checkpoint"])
-        return rollback, [*described["withdrawals"]]
-    except (OSError, ValueError, TypeError, KeyError, RecursionError):
-        return Rollback(), []
-
-
 class SitePlan(CorePlan[NodeConfig]):
     """The plan of a site with all features."""
 
@@ -93,22 +79,21 @@ class SitePlan(CorePlan[NodeConfig]):
         config.require_script_for_cross_site()
         if config.cross_site:  # any member may then pass the kept weights on to any other
             self.revocable_students = (*self.training_members, *config.testing_members)
-        if config.global_model is not None and not config.only_tests:
-            self.stage = config.global_model.stage
-            self.logged_at_start["has_global_model"] = True
-            self.revocable_students = ()  # withholding frames is not enough here; see `_digest_of`
         place = self.roster.names.index(config.name) if config.trains else 0
         self.task = config.task.located_in(base_folder).of_member(place, len(self.training_members))
         """This site's task, with absolute paths."""
-        if config.uses_task:
-            self.model_digest = digest_model(self.task)
         self.teacher_tasks = {
             peer.name: self._task_of(peer)
             for peer in config.peers
             if peer.task is not None and peer.name in self.teachers
         }
         """The tasks of teachers whose model is another one than this site's."""
-        self.privacy = privacy_spec_of(config, identity_file_of(config, base_folder))
+        self.identity_file = identity_file_of(config, base_folder)
+        self.privacy: PrivacySpec | None = None
+        self.cross_site: CrossSiteSpec | None = None
+        self.has_head_from_sums = False
+        for each in used_by(config):
+            each.plan(self, config)
 
     def _topology_on(self, graph: Topology) -> Topology:
         config = self._config
@@ -137,7 +122,7 @@ class SitePlan(CorePlan[NodeConfig]):
         """What hellos state of the topology. With a lead, it also stands for the run's settings and the members' keys, so
         that a site which has not agreed to a change exchanges nothing with those that have. In a global model, it stands for
         the members that the site has revoked itself, too: whoever still serves them would pass its contribution on."""
-        digest = topology.digest if self._config.sums is None else with_sums(topology.digest)
+        digest = topology.digest if self._config.sums is None else self._config.sums.stated(topology.digest)
         if self._config.global_model is not None and (revoked := self.roster.having(Status.REVOKED)):
             digest = hashlib.sha256(digest + " ".join(sorted(revoked)).encode()).digest()
         if self._config.consortium is None:
@@ -220,37 +205,15 @@ class SitePlan(CorePlan[NodeConfig]):
                 folder.checkpoints.mkdir(FOLDER_MODE, exist_ok=True)
         return folder
 
-    def _require_start(self, table: GlobalModelConfig) -> None:
-        """Raise UserError if nobody would give the initial weights, or if the file has missed a rollback."""
-        config = self._config
-        giver = table.initial_weights_from
-        if giver == config.name and not table.shares_initial_weights:
-            raise ConfigError(
-                f"all members are to get the initial weights of {giver}: to allow that, set shares_initial_weights = true "
-                "under [global_model] in this site's own file"
-            )
-        if giver not in (None, *self.training_members) and not config.may_gain_members:
-            raise ConfigError(
-                f"global_model.initial_weights_from has to be one of {', '.join(self.training_members)}"
-            )
-        last = recorded_rollback(self.run_folder)[0]
-        if table.rollback <= last.rollback and (table.rollback, table.checkpoint) != (
-            last.rollback,
-            last.checkpoint,
-        ):
-            raise RunFolderError(
-                f"{self.run_folder} has followed a rollback that the file lacks. To go on, the lead, or else this site, "
-                f"runs: p2pcodistill continue FILE --from {last.checkpoint or 'initial'} --rollback {last.rollback}"
-            )
-
     def _require_ready(self) -> None:
-        """Raise ConfigError unless a site with `[privacy]` has its current ledger, and one without has none for this run."""
-        config, identity_file = self._config, identity_file_of(self._config, self._base_folder)
-        if config.global_model is not None:
-            self._require_start(config.global_model)
-        if (spec := privacy_spec_of(config, identity_file)) is not None:
-            require_plan(read_current(spec.ledger, run_folder_of(config, self._base_folder)), spec)
-        elif (path := ledger_of(identity_file, config.name, config.hello_run)).exists():
+        """Raise UserError unless all features are ready. A run with a privacy ledger needs its table."""
+        config = self._config
+        for each in used_by(config):
+            each.require_ready(self, config)
+        if (
+            config.privacy is None
+            and (path := ledger_of(self.identity_file, config.name, config.hello_run)).exists()
+        ):
             raise ConfigError(
                 f"this run has the privacy ledger {path}, but the site's file has no table [privacy]: restore the table, or "
                 "begin a run with another name"
@@ -296,7 +259,7 @@ class SitePlan(CorePlan[NodeConfig]):
             rollback=0 if config.global_model is None else config.global_model.rollback,
             checkpoint=config.global_model.checkpoint if config.global_model else None,
             withdrawals=self.roster.withdrawn if config.global_model else (),
-            head_from_sums=has_head(config),
+            head_from_sums=self.has_head_from_sums,
             task=config.task,
             training=config.training,
         )
@@ -304,13 +267,7 @@ class SitePlan(CorePlan[NodeConfig]):
     def exchange_spec(self) -> ExchangeSpec:
         """See `CorePlan`."""
         config = self._config
-        told = dict(super().exchange_spec())
-        if config.has_cross_site:
-            told["cross_site"] = CrossSiteSpec(
-                run_folder=self.run_folder.resolve(),
-                members=self.training_members,
-                has_testing_members=bool(config.testing_members),
-            )
+        told = dict(super().exchange_spec()) | {"cross_site": self.cross_site}
         if config.only_tests:
             return ExchangeSpec(
                 **told | {"codistillation": CodistillationConfig(local=config.codistillation.local)}

@@ -1,6 +1,7 @@
 """What cards add to a node."""
 
 from p2pcodistill.assembly.features import Feature, Services
+from p2pcodistill.cards.config import CardsConfig
 
 
 def _services() -> Services:
@@ -9,4 +10,4 @@ def _services() -> Services:
     return [CardService.of]
 
 
-FEATURE = Feature(services=_services)
+FEATURE = Feature(tables={"cards": CardsConfig}, services=_services)

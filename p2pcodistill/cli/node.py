@@ -438,7 +438,7 @@ def _flags_of(options: argparse.Namespace) -> Flags:
 
 def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]:
     """All settings of a site, the folder from which their paths start, and what to call them in messages."""
-    from p2pcodistill.assembly.config.tasks import entry_in
+    from p2pcodistill.assembly.config.tasks.base import entry_in
     from p2pcodistill.consortium.membership import with_run_file
     from p2pcodistill.core.config.codistillation import CHOSEN_PACE, USUAL_MIN_EXCHANGES
     from p2pcodistill.core.config.site import parse_peer

@@ -1,6 +1,10 @@
 """All that a run with a lead, a study and `last_day` add to the product."""
 
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.features import Feature, Services
+from p2pcodistill.consortium.config import ConsortiumConfig
+from p2pcodistill.consortium.study.config import StudyConfig
+from p2pcodistill.errors import ConfigError
 
 
 def _services() -> Services:
@@ -10,4 +14,15 @@ def _services() -> Services:
     return LastDayService.of, MemberListService.of, cards_with_lead
 
 
-FEATURE = Feature(services=_services)
+def _check(config: NodeConfig) -> None:
+    if config.study is not None and config.job.listen is not None:
+        raise ConfigError("in a study, the node launches each run itself: replace [job] with group.script")
+    if config.study is not None and config.sums is not None:
+        raise ConfigError(
+            "a study cannot have [sums], since the totals of two runs could give a site's part away: remove that table"
+        )
+
+
+FEATURE = Feature(
+    tables={"consortium": ConsortiumConfig, "study": StudyConfig}, check=_check, services=_services
+)

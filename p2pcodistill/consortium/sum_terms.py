@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.config.length import budget_of
-from p2pcodistill.assembly.config.sums import has_head, is_of_use, is_regression, takes_head
-from p2pcodistill.assembly.config.tasks.common_keys import ReadsTables
 from p2pcodistill.federated.sums.config import SumsConfig
+from p2pcodistill.training.config.common_keys import ReadsTables
+from p2pcodistill.training.config.length import budget_of
+from p2pcodistill.training.config.sums import has_head, is_of_use, is_regression, takes_head
 
 NO_GUARANTEE = (
     "Exact totals carry no guarantee. Thresholds stop the known ways of reading a person out of them, but two runs on "

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.assembly.config.tasks import entry_in
+from p2pcodistill.assembly.config.tasks.base import entry_in
 from p2pcodistill.core.files.private import private
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.columns import ColumnNames

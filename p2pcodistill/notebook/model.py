@@ -11,12 +11,13 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from p2pcodistill.assembly.config.tasks import ImagesConfig, TextClassificationConfig
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.metrics.scores import Estimate, Scores, few_rows_caveat
 from p2pcodistill.notebook.frames import Data
 from p2pcodistill.notebook.grid import Grid, read_csv
 from p2pcodistill.notebook.settings import path_of
+from p2pcodistill.training.config.images import ImagesConfig
+from p2pcodistill.training.config.text_classification import TextClassificationConfig
 from p2pcodistill.training.tasks.folder import saved_module
 from p2pcodistill.training.tasks.model_folder import find_model
 

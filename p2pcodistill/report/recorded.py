@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal, TypeAlias
 
-from p2pcodistill.assembly.config.tasks import CustomTaskConfig, LanguageModelConfig, TaskConfig
-from p2pcodistill.assembly.config.tasks.table import TableConfig
+from p2pcodistill.assembly.config.tasks import TaskConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.core.runfolder import flatten
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.main_metric import LOG_LOSS, SQUARED_ERROR
@@ -99,18 +99,10 @@ def settings_of(table: Mapping[str, Any]) -> dict[str, str]:
     }
 
 
-def name_of_task(task: TaskConfig) -> str:
-    """What runs must have in common for their losses to be compared."""
-    return f"custom ({task.task})" if isinstance(task, CustomTaskConfig) else task.name
-
-
 def loss_unit_of_task(task: TaskConfig, *, has_pieces: bool = False) -> str:
     """The unit of held-out losses, or their name. `has_pieces`: text is in word pieces, whatever `task` says."""
     if not isinstance(task, LanguageModelConfig):
-        is_squared = isinstance(task, TableConfig) and task.chosen_family == "gaussian"
-        return (
-            "as logged" if isinstance(task, CustomTaskConfig) else SQUARED_ERROR if is_squared else LOG_LOSS
-        )
+        return "as logged" if not task.is_built_in else SQUARED_ERROR if task.has_squared_error else LOG_LOSS
     return "nats/token" if has_pieces or task.vocabulary or task.tokenizer else "nats/byte"
 
 

@@ -25,7 +25,6 @@ from p2pcodistill.report.recorded import (
     HeldOut,
     RecordedRun,
     loss_unit_of_task,
-    name_of_task,
     read_examples,
     settings_of,
 )
@@ -112,7 +111,7 @@ def read_site_run(folder: Path, name: str) -> RecordedRun:
         unfinished=[] if history.reached_end else [told],
         num_steps=num_steps,
         loss_unit="as logged" if described.group.script else loss_unit_of_task(described.task),
-        task=Path(described.group.script).name if described.group.script else name_of_task(described.task),
+        task=Path(described.group.script).name if described.group.script else described.task.full_name,
         clock="wall clock",
         held_out=HeldOut(
             None,

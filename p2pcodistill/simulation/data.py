@@ -12,7 +12,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig, TaskConfig
+from p2pcodistill.assembly.config.tasks import TaskConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.simulation.arms.kinds import POOLED_SITE
 from p2pcodistill.simulation.scenario.arms import ArmConfig

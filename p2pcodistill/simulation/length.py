@@ -7,12 +7,12 @@ from pathlib import Path
 from typing import TextIO
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.config.length import of_length, steps_for
 from p2pcodistill.simulation.data import task_of_site
 from p2pcodistill.simulation.files import SCENARIO_FILE, rewrite_scenario
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.virtual.specs import spec_of
+from p2pcodistill.training.config.length import of_length, steps_for
 
 
 def load_with_length(folder: Path, stream: TextIO) -> ScenarioConfig:

@@ -12,7 +12,6 @@ from p2pcodistill.report.recorded import (
     HeldOut,
     RecordedRun,
     digest_of,
-    name_of_task,
     read_examples,
     settings_of,
 )
@@ -77,7 +76,7 @@ def read_scenario_run(folder: Path, name: str) -> RecordedRun:
         unfinished=unfinished(scenario, results),
         num_steps=num_steps_of(scenario, results),
         loss_unit=loss_unit_of(scenario),
-        task=scenario.group.program.name if scenario.group.program else name_of_task(scenario.task),
+        task=scenario.group.program.name if scenario.group.program else scenario.task.full_name,
         clock="virtual" if scenario.mode == "virtual" else "wall clock",
         held_out=_held_out(scenario, folder),
         settings=_settings(scenario) | {f"made with {key}": v for key, v in read_run_record(folder).items()},

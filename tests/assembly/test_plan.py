@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.gossip.handshake import Handshake

@@ -8,7 +8,7 @@ from federated.privacy import wards
 from gpu.pretended import pretended_cuda
 from helpers import tiny_models
 
-from p2pcodistill.assembly.config.tasks import TASKS
+from p2pcodistill.training.config import TASKS
 from p2pcodistill.training.tasks.folder import saved_module
 from p2pcodistill.training.tasks.model_folder import find_model
 

@@ -10,7 +10,7 @@ from unittest import mock
 
 import torch
 
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.core.checkpoint.codec import encoder
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.manifest import Manifest, SignedManifest, Version, digest_chunks

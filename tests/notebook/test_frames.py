@@ -12,13 +12,13 @@ import pandas as pd
 import pytest
 
 import p2pcodistill
-from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.core.config.strict import override, parse_model
 from p2pcodistill.core.runfolder import lock_folder
 from p2pcodistill.errors import UserError
 from p2pcodistill.notebook.frames import Data
 from p2pcodistill.notebook.grid import Grid
 from p2pcodistill.notebook.settings import assignments_of
+from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.tasks.table.data import load_site_rows
 from p2pcodistill.training.tasks.table.features import find_features
 

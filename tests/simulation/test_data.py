@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import tomli_w
 
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.simulation.data import ScenarioText, prepare_data, task_of_site
 from p2pcodistill.simulation.outcome import loss_unit_of

@@ -11,7 +11,7 @@ import pytest
 import tomli_w
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.core.config.strict import load_toml, parse_model
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.topology.build import build_topology

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pcodistill.assembly.config.tasks import ClicksConfig
+from p2pcodistill.training.config.clicks import ClicksConfig
 from p2pcodistill.training.tasks.clicks.task import load_site_clicks
 from simulations import movielens
 

@@ -1,39 +1,58 @@
 """A site's whole file, and all that a node tells its ranks: the core's keys, joined with the tables of the features.
 
-`NodeConfig` lists those tables, and has the rules that concern several of them. `simulation/scenario/model.py` embeds the
-same tables in scenario files. One file describes a run completely. The names of fields include their unit, and
-`docs/reference/configuration.md` lists them with their docstrings.
+`NodeConfig` lists those tables, and each feature checks what its own mean for the others. `simulation/scenario/model.py`
+embeds the same tables in scenario files. One file describes a run completely. The names of fields include their unit,
+and `docs/reference/configuration.md` lists them with their docstrings.
 """
 
 from __future__ import annotations
 
 from datetime import date
 from pathlib import Path
-from typing import ClassVar, Self
+from typing import TYPE_CHECKING, ClassVar, Self
 
 from pydantic import Field, PrivateAttr, model_validator
 
-from p2pcodistill.assembly.config.length import choose_passes
-from p2pcodistill.assembly.config.privacy import fit_to_privacy
-from p2pcodistill.assembly.config.sums import check_sums, has_head
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig, TaskConfig, take_suggestions
+from p2pcodistill.assembly.config.tasks import TaskConfig
+from p2pcodistill.assembly.config.tasks.base import take_suggestions
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.assembly.config.training import TrainingConfig
-from p2pcodistill.cards.config import FIGURES, CardsConfig
-from p2pcodistill.consortium.config import ConsortiumConfig
-from p2pcodistill.consortium.study.config import PartOfStudy, StudyConfig
+from p2pcodistill.assembly.features import feature, used_by
 from p2pcodistill.core.config.site import CoreConfig, CoreSpec, GroupConfig, LaunchSpec
 from p2pcodistill.core.config.strict import (
     NonNegativeInt,
     PositiveInt,
     StrictModel,
+    late,
 )
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.cross_site import standing
-from p2pcodistill.federated.cross_site.folder import CrossSiteSpec
-from p2pcodistill.federated.global_model.config import MAX_MEMBERS, GlobalModelConfig
-from p2pcodistill.federated.privacy.config import NO_LOCAL_TENSORS, PrivacyConfig, PrivacySpec
 from p2pcodistill.federated.results.events import ResultSpec
-from p2pcodistill.federated.sums.config import SumsConfig
+
+
+def _table(folder: str, name: str) -> type:
+    """A type that imports the feature in `folder` when a file has a value for it."""
+    return late(lambda _: feature(folder).tables[name])
+
+
+if TYPE_CHECKING:
+    from p2pcodistill.cards.config import CardsConfig as _CardsConfig
+    from p2pcodistill.consortium.config import ConsortiumConfig as _ConsortiumConfig
+    from p2pcodistill.consortium.study.config import PartOfStudy
+    from p2pcodistill.consortium.study.config import StudyConfig as _StudyConfig
+    from p2pcodistill.federated.cross_site.folder import CrossSiteSpec as _CrossSiteSpec
+    from p2pcodistill.federated.global_model.config import GlobalModelConfig as _GlobalModelConfig
+    from p2pcodistill.federated.privacy.config import PrivacyConfig as _PrivacyConfig
+    from p2pcodistill.federated.privacy.config import PrivacySpec as _PrivacySpec
+    from p2pcodistill.federated.sums.config import SumsConfig as _SumsConfig
+else:
+    _CardsConfig = _table("cards", "cards")
+    _ConsortiumConfig = _table("consortium", "consortium")
+    _StudyConfig = _table("consortium", "study")
+    _CrossSiteSpec = _table("federated.cross_site", "spec")
+    _GlobalModelConfig = _table("federated.global_model", "global_model")
+    _PrivacyConfig = _table("federated.privacy", "privacy")
+    _PrivacySpec = _table("federated.privacy", "spec")
+    _SumsConfig = _table("federated.sums", "sums")
 
 
 class NodeConfig(CoreConfig):
@@ -48,14 +67,14 @@ class NodeConfig(CoreConfig):
     cross_site: bool = False
     """After the run, send the weights that this site has kept to all members that set this key or only test, also beyond
     the neighbours. The site then tests their models, and saves the mean of those that have averaged: the consensus."""
-    cards: CardsConfig | None = None
-    consortium: ConsortiumConfig | None = None
-    study: StudyConfig | None = None
+    cards: _CardsConfig | None = None
+    consortium: _ConsortiumConfig | None = None
+    study: _StudyConfig | None = None
     task: TaskConfig = LanguageModelConfig()
     training: TrainingConfig = TrainingConfig()
-    global_model: GlobalModelConfig | None = None
-    sums: SumsConfig | None = None
-    privacy: PrivacyConfig | None = None
+    global_model: _GlobalModelConfig | None = None
+    sums: _SumsConfig | None = None
+    privacy: _PrivacyConfig | None = None
 
     passes_cards_on: ClassVar[bool] = True
     """Even a site without `[cards]` passes on those of others, and shows them."""
@@ -63,72 +82,15 @@ class NodeConfig(CoreConfig):
     _part_of_study: PartOfStudy | None = PrivateAttr(None)
 
     _take_suggestions = model_validator(mode="after")(take_suggestions)
-    _choose_passes = model_validator(mode="after")(choose_passes)
-    _check_sums = model_validator(mode="after")(check_sums)
-    _fit_to_privacy = model_validator(mode="after")(fit_to_privacy)
 
     @model_validator(mode="after")
-    def _check_global_model(self) -> Self:
-        if self.global_model is None:
-            return self
-        if self.codistillation.written_text_weight:
+    def _check_features(self) -> Self:
+        if self.trains_baseline and (self.only_relays or self.job.listen is not None):
             raise ConfigError(
-                "codistillation.written_text_weight needs teachers, and [global_model] has none: remove one"
+                "trains_baseline needs a site whose node launches the training itself: remove it"
             )
-        if self.codistillation.wait_s:
-            raise ConfigError(
-                "with [global_model], wait_s belongs into that table: move it from [codistillation]"
-            )
-        if len(self.peers) >= MAX_MEMBERS:
-            raise ConfigError(
-                f"a global model can have at most {MAX_MEMBERS} members, since each holds the contributions of all: for "
-                "more sites, remove [global_model], and let neighbours codistil or average"
-            )
-        giver = self.global_model.initial_weights_from
-        if self.global_model.shares_initial_weights and giver != self.name:
-            raise ConfigError(
-                f'global_model.shares_initial_weights needs initial_weights_from = "{self.name}" at all sites: add that'
-            )
-        if giver is not None and has_head(self):
-            raise ConfigError("[sums] gives this model its start: remove global_model.initial_weights_from")
-        unfit = {
-            "task.shared": self.uses_task and self.task.exchanges_predictions,
-            "training.average_decay": self.uses_task and self.training.average_decay > 0,
-            "codistillation.published_average_decay": self.codistillation.published_average_decay > 0,
-            'averaging_share = "auto" (--average)': self.codistillation.averaging_share == "auto",
-            "the task of a peer": any(peer.task is not None for peer in self.peers),
-        }
-        for key, is_set in unfit.items():
-            if is_set:
-                raise ConfigError(
-                    f"{key} is for sites that keep models of their own, but with [global_model], all have the same: remove "
-                    "one of the two"
-                )
-        return self
-
-    @model_validator(mode="after")
-    def _check_local(self) -> Self:
-        if self.codistillation.local and self.privacy is not None:
-            raise ConfigError(NO_LOCAL_TENSORS)
-        if self.codistillation.local and self.uses_task and self.sums is not None:
-            raise ConfigError(
-                "with [sums], a built-in task needs the same whole model at all sites: remove [sums] or codistillation.local"
-            )
-        return self
-
-    @model_validator(mode="after")
-    def _check_cross_site(self) -> Self:
-        if self.only_tests and self.trains_baseline:
-            raise ConfigError("with only_tests, nothing trains here: remove trains_baseline (--baseline)")
-        if not self.has_cross_site:
-            return self
-        key = "only_tests" if self.only_tests else "cross_site"
-        if self.privacy is not None:
-            raise ConfigError(f"[privacy] does not cover the tests and files of {key}: set {key} = false")
-        if len(self.peers) >= standing.MAX_MEMBERS:
-            raise ConfigError(
-                f"{key} is for at most {standing.MAX_MEMBERS} members, since each stores all models"
-            )
+        for each in used_by(self):
+            each.check(self)
         return self
 
     def require_script_for_cross_site(self) -> None:
@@ -151,35 +113,6 @@ class NodeConfig(CoreConfig):
     def has_cross_site(self) -> bool:
         """Whether the site gets the members' kept weights."""
         return self.only_tests or (self.cross_site and not self.only_relays)
-
-    @model_validator(mode="after")
-    def _check_figures(self) -> Self:
-        if self.trains_baseline and (self.only_relays or self.job.listen is not None):
-            raise ConfigError(
-                "trains_baseline needs a site whose node launches the training itself: remove it"
-            )
-        if self.privacy is None:
-            return self
-        if self.trains_baseline:
-            raise ConfigError("trains_baseline would save a model that [privacy] does not cover: remove it")
-        if figures := [name for name in (self.cards.fields if self.cards else ()) if name in FIGURES]:
-            raise ConfigError(
-                f"cards.fields lists {', '.join(figures)}, but [privacy] does not cover figures of this site's data: "
-                "list only progress, links, waiting, failure and script"
-            )
-        return self
-
-    @model_validator(mode="after")
-    def _check_study(self) -> Self:
-        if self.study is not None and self.job.listen is not None:
-            raise ConfigError(
-                "in a study, the node launches each run itself: replace [job] with group.script"
-            )
-        if self.study is not None and self.sums is not None:
-            raise ConfigError(
-                "a study cannot have [sums], since the totals of two runs could give a site's part away: remove that table"
-            )
-        return self
 
     @property
     def part_of_study(self) -> PartOfStudy | None:
@@ -232,6 +165,11 @@ class NodeConfig(CoreConfig):
         return any(peer.task is None for peer in self.peers) and not (is_settled or is_unfit)
 
     @property
+    def has_task_keys(self) -> bool:
+        """Whether `task` and `training` apply, or the file has them all the same."""
+        return self.uses_task or not self.model_fields_set.isdisjoint(("task", "training"))
+
+    @property
     def uses_task(self) -> bool:
         """Whether the reference loop trains `task` here."""
         return not (self.has_own_training or self.only_relays)
@@ -251,15 +189,15 @@ class FormerMembers(StrictModel):
 class ExchangeSpec(CoreSpec):
     """What any ranks have to be told by their node, with the tables of the features that they take part in."""
 
-    sums: SumsConfig | None = None
-    global_model: GlobalModelConfig | None = None
+    sums: _SumsConfig | None = None
+    global_model: _GlobalModelConfig | None = None
     """If given, `teachers` names the other members of the global model."""
     former: FormerMembers = FormerMembers()
     checkpoint_folder: Path | None = None
     """Where the node keeps the checkpoints of the global model."""
     asks_for_own_model: bool = False
     """Whether the site's file sets `global_model.own_model_share` itself."""
-    cross_site: CrossSiteSpec | None = None
+    cross_site: _CrossSiteSpec | None = None
     result: ResultSpec | None = None
 
     @property
@@ -301,9 +239,14 @@ class GroupSpec(ExchangeSpec, LaunchSpec):
     training: TrainingConfig
     teacher_tasks: dict[str, TaskConfig] = Field(default_factory=dict)
     """The tasks of teachers whose model is another one, by their names."""
-    privacy: PrivacySpec | None = None
+    privacy: _PrivacySpec | None = None
     place: Place = Place()
     trains_baseline: bool = False
+
+
+def ledger_of(identity_file: Path, site: str, run: str) -> Path:
+    """Where the ledger of a run is: beside the site's identity, since run folders get deleted."""
+    return identity_file.with_name(f"{site}.ledgers") / f"{run}.ledger"
 
 
 MAY_DIVERGE_VARIABLE = "P2PCODISTILL_MAY_DIVERGE"

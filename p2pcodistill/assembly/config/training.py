@@ -7,9 +7,6 @@ from typing import Annotated, Literal, Self
 
 from pydantic import Field, model_validator
 
-from p2pcodistill.assembly.config.tasks.base import DataSource
-from p2pcodistill.assembly.config.tasks.common_keys import pretrained_of
-from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.core.config.strict import (
     NonNegativeFloat,
     NonNegativeInt,
@@ -18,15 +15,6 @@ from p2pcodistill.core.config.strict import (
     StrictModel,
 )
 from p2pcodistill.errors import ConfigError
-
-_PASSES_OF_PRETRAINED = {
-    "text-classification": 5.0,
-    "token-classification": 5.0,
-    "images": 5.0,
-    "chat": 3.0,
-    "language-model": 1.0,
-}
-_PASSES_OF_NEW_NETWORKS = 10.0
 
 MAX_PASSES = 10_000
 _DECAY_SHARE = 0.2
@@ -155,11 +143,3 @@ def _site_seed(seed: int, name: str) -> int:
     text = f"p2pcodistill-seed/{seed}/{name}"
     # Hashed (to 31 bits), because ranks add their number to it: sites with neighbouring seeds would overlap.
     return int.from_bytes(hashlib.sha256(text.encode()).digest()[:4], "big") >> 1
-
-
-def usual_passes(task: DataSource) -> float:
-    """The default of `training.num_passes` with `[sums]`; 0 for a task that has none."""
-    if pretrained_of(task):
-        return _PASSES_OF_PRETRAINED.get(task.name, 0.0)
-    is_network = task.name == "images" or (isinstance(task, TableConfig) and task.hidden_sizes)
-    return _PASSES_OF_NEW_NETWORKS if is_network else 0.0

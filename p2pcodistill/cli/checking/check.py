@@ -14,8 +14,6 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.config.sums import fits_exactly
-from p2pcodistill.assembly.config.tasks.common_keys import pretrained_of, trains_adapters
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.assembly.script import ignored_in_words
 from p2pcodistill.consortium.last_day import require_not_over
@@ -36,6 +34,8 @@ from p2pcodistill.core.words import counted, run_named
 from p2pcodistill.errors import AddressError, ConfigError, RunFolderError, UserError
 from p2pcodistill.federated.privacy.ledger import require_ledger
 from p2pcodistill.training.commands.memory import ModelSize, needed_bytes
+from p2pcodistill.training.config.common_keys import pretrained_of, trains_adapters
+from p2pcodistill.training.config.sums import fits_exactly
 from p2pcodistill.training.tasks.data_summary import ColumnOverview, example_of, overview_of, summarise_data
 from p2pcodistill.training.tasks.fine_tuning.hub import require_library
 from p2pcodistill.training.tasks.preflight import is_read_early, rehearse, require_own_data

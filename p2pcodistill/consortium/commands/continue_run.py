@@ -8,7 +8,6 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.plan import recorded_rollback
 from p2pcodistill.cli.output import tell
 from p2pcodistill.consortium.commands.rollback import INITIAL, WayBack
 from p2pcodistill.consortium.commands.signing import signing
@@ -20,6 +19,7 @@ from p2pcodistill.core.config.strict import load_toml, parse_model
 from p2pcodistill.core.runfolder import stage_of
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import Rollback
+from p2pcodistill.federated.global_model.rules import recorded_rollback
 
 
 def continue_run(options: argparse.Namespace) -> None:

@@ -13,9 +13,6 @@ from typing import Any
 import tomli_w
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.config.sums import fits_exactly, is_of_use, is_regression
-from p2pcodistill.assembly.config.tasks import TASKS
-from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.assembly.script import ignored_in_words
 from p2pcodistill.cli.output import tell
 from p2pcodistill.cli.parsing import SUGGESTED_WAIT_S, global_model_flag, with_way
@@ -40,6 +37,9 @@ from p2pcodistill.core.identity import Identity, check_site_name, is_site_name
 from p2pcodistill.core.topology.build import default_members
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.sums.config import SumsConfig
+from p2pcodistill.training.config import TASKS
+from p2pcodistill.training.config.sums import fits_exactly, is_of_use, is_regression
+from p2pcodistill.training.config.table import TableConfig
 
 _HEAD = """\
 # The site "{name}" of the run "{run}". In the folder of this file:

@@ -9,7 +9,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.config import NodeConfig, ledger_of
 from p2pcodistill.assembly.mirror.collisions import foreseen_collision
 from p2pcodistill.assembly.mirror.folders import own_folder
 from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.folds import REPLACED_FILE, STOPPED_FILE
@@ -22,7 +22,6 @@ from p2pcodistill.consortium.study.documents import Entry, run_name
 from p2pcodistill.core.config.site import identity_file_of, run_folder_of
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.errors import SeparationError, UserError
-from p2pcodistill.federated.privacy.config import ledger_of
 from p2pcodistill.federated.privacy.ledger import charged_before
 
 _DOUBTS = {

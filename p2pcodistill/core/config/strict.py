@@ -1,13 +1,13 @@
 """Strict, frozen models of files that users write, with a clear one-line error for every mistake in them.
 
-Errors about unknown keys name the nearest valid one. The models themselves are in `assembly/config/` and
-`simulation/scenario/model.py`.
+Errors about unknown keys name the nearest valid one. A site's file is `assembly.config.NodeConfig`.
 """
 
 from __future__ import annotations
 
 import contextlib
 import difflib
+import functools
 import json
 import re
 import tomllib
@@ -17,8 +17,8 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any, ClassVar, NamedTuple, TypeAlias, TypeVar
 
-from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, Tag, ValidationError
-from pydantic_core import PydanticCustomError, to_jsonable_python
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, Tag, TypeAdapter, ValidationError
+from pydantic_core import PydanticCustomError, core_schema, to_json, to_jsonable_python
 
 from p2pcodistill.core.config.windows_paths import ADVICE, windows_paths
 from p2pcodistill.core.files.encoding import decode
@@ -57,6 +57,30 @@ class StrictModel(BaseModel):
 
 
 Model = TypeVar("Model", bound=StrictModel)
+_adapter_of: Callable[[Any], TypeAdapter[Any]] = functools.cache(TypeAdapter)
+
+
+class Late:
+    """The type of a key whose real type is only imported when the key has a value; see `late`."""
+
+    type_of: ClassVar[Callable[[Any], Any]]
+
+    @classmethod
+    def __get_pydantic_core_schema__(cls, *_: object) -> core_schema.CoreSchema:
+        def validate(value: Any, info: core_schema.ValidationInfo) -> Any:
+            adapter = _adapter_of(cls.type_of(value))
+            return (
+                adapter.validate_json(to_json(value))
+                if info.mode == "json"
+                else adapter.validate_python(value)
+            )
+
+        return core_schema.with_info_plain_validator_function(validate)
+
+
+def late(type_of: Callable[[Any], Any]) -> type[Late]:
+    """A type that validates a value as `type_of(value)` does. `type_of(None)` allows for all values."""
+    return type("Late", (Late,), {"type_of": staticmethod(type_of)})
 
 
 def defaults_of(model: BaseModel) -> dict[str, Any]:
@@ -342,6 +366,8 @@ def _models_in(annotation: Any) -> dict[str, type[BaseModel]]:
     """The models that `annotation` allows, by the tag that selects each ("" if there is none)."""
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         return {"": annotation}
+    if isinstance(annotation, type) and issubclass(annotation, Late):
+        return _models_in(annotation.type_of(None))
     found: dict[str, type[BaseModel]] = {}
     arguments = typing.get_args(annotation)
     tag = next((part.tag for part in arguments if isinstance(part, Tag)), None)

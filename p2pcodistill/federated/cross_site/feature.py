@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING
 
 from p2pcodistill.assembly.features import Feature, Services
 from p2pcodistill.core.telemetry.records import EventTypes
-from p2pcodistill.federated.cross_site import events
+from p2pcodistill.federated.cross_site import events, rules
+from p2pcodistill.federated.cross_site.folder import CrossSiteSpec
 from p2pcodistill.federated.cross_site.status import CrossSiteStatus
 
 if TYPE_CHECKING:
@@ -25,4 +26,12 @@ def _join(joining: Joining) -> None:
     join(joining)
 
 
-FEATURE = Feature(events=EventTypes([events]), state=CrossSiteStatus, services=_services, join=_join)
+FEATURE = Feature(
+    tables={"spec": CrossSiteSpec},
+    check=rules.check,
+    plan=rules.plan,
+    events=EventTypes([events]),
+    state=CrossSiteStatus,
+    services=_services,
+    join=_join,
+)

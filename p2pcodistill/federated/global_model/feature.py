@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING
 
 from p2pcodistill.assembly.features import Feature, Services
 from p2pcodistill.core.telemetry.records import EventTypes
-from p2pcodistill.federated.global_model import events
+from p2pcodistill.federated.global_model import events, rules
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.status import GlobalModelStatus
 
 if TYPE_CHECKING:
@@ -37,5 +38,13 @@ def _capacity(state: Snapshot, spec: ExchangeSpec) -> Capacity:
 
 
 FEATURE = Feature(
-    events=EventTypes([events]), state=GlobalModelStatus, services=_services, join=_join, capacity=_capacity
+    tables={"global_model": GlobalModelConfig},
+    check=rules.check,
+    plan=rules.plan,
+    require_ready=rules.require_start,
+    events=EventTypes([events]),
+    state=GlobalModelStatus,
+    services=_services,
+    join=_join,
+    capacity=_capacity,
 )

@@ -35,11 +35,11 @@ def add_privacy(commands: Commands) -> None:
 
 def _privacy(options: argparse.Namespace) -> int:
     from p2pcodistill.assembly.config import NodeConfig
-    from p2pcodistill.assembly.config.privacy import privacy_spec_of
     from p2pcodistill.consortium.membership import among_members, with_run_file
     from p2pcodistill.core.config.site import identity_file_of, run_folder_of
     from p2pcodistill.core.config.strict import flags_of, load_toml, override, parse_model
     from p2pcodistill.federated.privacy.ledger import all_ledgers, read_ledger
+    from p2pcodistill.federated.privacy.rules import privacy_spec_of
     from p2pcodistill.federated.privacy.statement import describe
     from p2pcodistill.federated.privacy.traces import other_runs
     from p2pcodistill.training.tasks.guesses import refuse_guesses

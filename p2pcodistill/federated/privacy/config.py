@@ -89,11 +89,6 @@ class PrivacySpec(StrictModel):
     """In a study: how many steps earlier runs have charged, and how many this run may. None: the ledger is one run's."""
 
 
-def ledger_of(identity_file: Path, site: str, run: str) -> Path:
-    """Where the ledger of a run is: beside the site's identity, since run folders get deleted."""
-    return identity_file.with_name(f"{site}.ledgers") / f"{run}.ledger"
-
-
 def without_private_paths(config: GlobalModelConfig, num_units: int) -> GlobalModelConfig:
     """`config` for a site that tells neither its size nor its class frequencies, and distils nothing on its rows."""
     return config.model_copy(

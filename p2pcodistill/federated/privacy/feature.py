@@ -6,7 +6,8 @@ from typing import TYPE_CHECKING
 
 from p2pcodistill.assembly.features import Feature
 from p2pcodistill.core.telemetry.records import EventTypes
-from p2pcodistill.federated.privacy import events
+from p2pcodistill.federated.privacy import events, rules
+from p2pcodistill.federated.privacy.config import PrivacyConfig, PrivacySpec
 from p2pcodistill.federated.privacy.status import PrivacyStatus
 
 if TYPE_CHECKING:
@@ -19,4 +20,12 @@ def _join(joining: Joining) -> None:
     join(joining)
 
 
-FEATURE = Feature(events=EventTypes([events]), state=PrivacyStatus, join=_join)
+FEATURE = Feature(
+    tables={"privacy": PrivacyConfig, "spec": PrivacySpec},
+    check=rules.check,
+    plan=rules.plan,
+    require_ready=rules.require_current_ledger,
+    events=EventTypes([events]),
+    state=PrivacyStatus,
+    join=_join,
+)

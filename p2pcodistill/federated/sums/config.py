@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import hashlib
-from typing import Annotated, Literal
 
-from pydantic import Field
 
-from p2pcodistill.core.config.strict import PositiveInt, StrictModel
+from p2pcodistill.core.config.strict import PositiveInt
+from p2pcodistill.core.config.strict import StrictModel
 from p2pcodistill.federated.global_model.config import MAX_MEMBERS
+from pydantic import Field
+from typing import Annotated
+from typing import Literal
 
 EVALUATE_VARIABLE = "P2PCODISTILL_EVALUATE"
 """Set for the ranks by `node --evaluate`: the paths of the model and the data, in JSON."""
@@ -43,8 +45,7 @@ class SumsConfig(StrictModel):
     """If only two members of the run train, the site adds its part all the same, which the other member then learns.
     `new --lead` writes this beside its `min_members`. It lapses for a site that has its own `min_members`."""
 
-
-def with_sums(topology_digest: bytes) -> bytes:
-    """What the hellos of a site with `[sums]` state of the topology. So sites with and without the table refuse each other
-    at once, instead of waiting for each other."""
-    return hashlib.sha256(b"p2pcodistill-sums-1" + topology_digest).digest()
+    def stated(self, topology_digest: bytes) -> bytes:
+        """What the hellos of a site with `[sums]` state of the topology. So sites with and without the table refuse each
+        other at once, instead of waiting for each other."""
+        return hashlib.sha256(b"p2pcodistill-sums-1" + topology_digest).digest()

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.features import Feature, Services
 from p2pcodistill.core.telemetry.records import EventTypes
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.global_model.config import MAX_MEMBERS
 from p2pcodistill.federated.sums import events
+from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.federated.sums.status import SumsStatus
 
 if TYPE_CHECKING:
@@ -25,4 +29,16 @@ def _join(joining: Joining) -> None:
     join(joining)
 
 
-FEATURE = Feature(events=EventTypes([], [events]), state=SumsStatus, services=_services, join=_join)
+def _check(config: NodeConfig) -> None:
+    if len(config.peers) >= MAX_MEMBERS:
+        raise ConfigError(f"a sum can have at most {MAX_MEMBERS} members: remove [sums]")
+
+
+FEATURE = Feature(
+    tables={"sums": SumsConfig},
+    check=_check,
+    events=EventTypes([], [events]),
+    state=SumsStatus,
+    services=_services,
+    join=_join,
+)

@@ -7,12 +7,12 @@ from collections.abc import Callable, Sequence
 
 from torch import nn
 
-from p2pcodistill.assembly.config.sums import takes_head
 from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.simulation.arms.learner import Learner
 from p2pcodistill.simulation.arms.run import ArmRun
 from p2pcodistill.simulation.arms.weights import put, weights_of
 from p2pcodistill.simulation.lockstep_sums import sum_in_lockstep
+from p2pcodistill.training.config.sums import takes_head
 from p2pcodistill.training.trainer.from_sums.head import HeadStart
 
 

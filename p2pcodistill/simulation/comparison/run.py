@@ -14,9 +14,7 @@ from typing import Any, TextIO
 import tomli_w
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.config.sums import is_exact, is_of_use, is_regression
 from p2pcodistill.assembly.config.tasks import TaskConfig
-from p2pcodistill.assembly.config.tasks.common_keys import HasLabels, ReadsTables
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat, simplified
 from p2pcodistill.core.config.strict import flags_of, override, parse_model
 from p2pcodistill.errors import ConfigError, DataError
@@ -29,6 +27,8 @@ from p2pcodistill.simulation.files import create_run_folder
 from p2pcodistill.simulation.processes.run import simulate
 from p2pcodistill.simulation.scenario.file import load_scenario_table
 from p2pcodistill.simulation.scenario.loading import load_scenario
+from p2pcodistill.training.config.common_keys import HasLabels, ReadsTables
+from p2pcodistill.training.config.sums import is_exact, is_of_use, is_regression
 from p2pcodistill.training.tasks.folder import saved_module
 
 _OF_ONE_SITE = ("data", "held_out", "shards", "num_shards")

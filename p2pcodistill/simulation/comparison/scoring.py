@@ -20,7 +20,6 @@ from pathlib import Path
 
 import torch
 
-from p2pcodistill.assembly.config.sums import takes_head
 from p2pcodistill.cards.overview import metric_in_words
 from p2pcodistill.core.runfolder import OWN_MODEL_FILE, RunPaths
 from p2pcodistill.core.words import aligned_lines
@@ -32,6 +31,7 @@ from p2pcodistill.simulation.files import NodeFiles, node_files
 from p2pcodistill.simulation.jobs import make_jobs
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.virtual.specs import spec_of_node
+from p2pcodistill.training.config.sums import takes_head
 from p2pcodistill.training.tasks.folder import saved_module
 from p2pcodistill.training.tasks.model_folder import as_trained
 from p2pcodistill.training.trainer.home.later import codistil_saved, with_its_length

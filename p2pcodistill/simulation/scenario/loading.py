@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.assembly.config.tasks import entry_in
+from p2pcodistill.assembly.config.tasks.base import entry_in
 from p2pcodistill.core.config.strict import flags_of, override, parse_model
 from p2pcodistill.core.topology.build import default_members
 from p2pcodistill.errors import ConfigError, DataError, TopologyError

@@ -12,8 +12,9 @@ from typing import Annotated, Literal
 
 from pydantic import Field, model_validator
 
-from p2pcodistill.assembly.config.length import choose_passes
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig, TaskConfig, take_suggestions
+from p2pcodistill.assembly.config.tasks import TaskConfig
+from p2pcodistill.assembly.config.tasks.base import take_suggestions
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.config.site import GroupConfig
@@ -32,6 +33,7 @@ from p2pcodistill.simulation.scenario.script import check_script
 from p2pcodistill.simulation.scenario.search import SearchConfig, trial_arms
 from p2pcodistill.simulation.scenario.synthetic import MAX_SITES, SyntheticConfig
 from p2pcodistill.simulation.scenario.tables import DataConfig, ReportConfig, SiteConfig, VirtualConfig
+from p2pcodistill.training.config.length import choose_passes
 
 # Names that have another meaning in the run folder.
 _RESERVED_SITE_NAMES = {

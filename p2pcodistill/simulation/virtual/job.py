@@ -16,7 +16,6 @@ from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from p2pcodistill.assembly.config.tasks.common_keys import pretrained_of
 from p2pcodistill.core.group.orphans import die_with_parent
 from p2pcodistill.errors import UserError
 from p2pcodistill.simulation.faults import impostor_of
@@ -33,6 +32,7 @@ from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.gpus import only_gpus, visible_gpus
 from p2pcodistill.simulation.synthetic.job import run_synthetic_job
 from p2pcodistill.simulation.virtual.logs import VirtualLogs
+from p2pcodistill.training.config.common_keys import pretrained_of
 
 _FIRST_PORT = 5600
 """Nobody listens there, but node files need an address."""

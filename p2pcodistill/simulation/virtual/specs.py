@@ -5,9 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 
 from p2pcodistill.assembly.config import GroupSpec, NodeConfig
-from p2pcodistill.assembly.config.privacy import privacy_spec_of
 from p2pcodistill.core.config.strict import load_toml, parse_model
 from p2pcodistill.core.runfolder import RunPaths
+from p2pcodistill.federated.privacy.rules import privacy_spec_of
 from p2pcodistill.simulation.files import NodeFiles
 
 

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.config.tasks.table import DESCRIBE_VARIABLE, TableConfig
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.training.config.table import DESCRIBE_VARIABLE, TableConfig
 from p2pcodistill.training.regression.paper_table import (
     TABLE_ONE_FILE,
     TABLE_ONE_PAGE,

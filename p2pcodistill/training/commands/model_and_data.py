@@ -49,7 +49,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def data_of(options: argparse.Namespace) -> list[Path]:
     """The data of the command. Raises DataError if some are missing."""
-    from p2pcodistill.assembly.config.tasks import is_hub_source
+    from p2pcodistill.assembly.config.tasks.base import is_hub_source
 
     for path in options.data:
         if not is_hub_source(path) and not path.exists():
@@ -88,7 +88,7 @@ def load_model(options: argparse.Namespace) -> SavedModel:
 
 def tell_of_local_base(config: TaskConfig, path: Path, assignments: Sequence[str]) -> None:
     """Adapters that were trained on a folder's model remember where that is. Away from their run, they may be another's."""
-    from p2pcodistill.assembly.config.tasks.common_keys import pretrained_of
+    from p2pcodistill.training.config.common_keys import pretrained_of
 
     base = Path(pretrained_of(config) or "")
     is_chosen = any(each.partition("=")[0].strip() == "task.pretrained" for each in assignments)

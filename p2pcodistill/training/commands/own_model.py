@@ -179,7 +179,7 @@ def _spec_of(options: argparse.Namespace, task: TaskConfig, model: Path, *, is_e
 def _own_files(task: TaskConfig, model: Path) -> dict[str, str]:
     """The keys by which `task` reads no more than `predict` would: the folder `model`, and for adapters, their base at the
     commit that they record."""
-    from p2pcodistill.assembly.config.tasks.common_keys import pretrained_of
+    from p2pcodistill.training.config.common_keys import pretrained_of
     from p2pcodistill.training.tasks.model_folder import read_json
 
     if not pretrained_of(task):

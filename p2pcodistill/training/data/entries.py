@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import TypeAlias
 
-from p2pcodistill.assembly.config.tasks import is_hub_source
+from p2pcodistill.assembly.config.tasks.base import is_hub_source
 from p2pcodistill.training.data.folders import linked_folders
 from p2pcodistill.training.data.hub import HubSource
 

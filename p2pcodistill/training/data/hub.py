@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.assembly.config.tasks import HUB_PREFIX
+from p2pcodistill.assembly.config.tasks.base import HUB_PREFIX
 from p2pcodistill.errors import DataError, MachineError, UserError
 
 _MAX_SHOWN_CHARS = 200

@@ -12,8 +12,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pcodistill.assembly.config.tasks import TextClassificationConfig
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.text_classification import TextClassificationConfig
 from p2pcodistill.training.data.docstrings import read_docstrings
 from p2pcodistill.training.data.labels import ClassFinder
 from p2pcodistill.training.data.left_out import LeftOutRows

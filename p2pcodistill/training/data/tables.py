@@ -14,7 +14,7 @@ import re
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
-from p2pcodistill.assembly.config.tasks import is_hub_source
+from p2pcodistill.assembly.config.tasks.base import is_hub_source
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.columns import Columns

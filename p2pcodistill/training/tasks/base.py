@@ -15,8 +15,8 @@ from torch import Tensor, nn
 
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.tasks import TaskConfig
-from p2pcodistill.assembly.config.tasks.common_keys import TakesPretrained
 from p2pcodistill.core.models.forward import State
+from p2pcodistill.training.config.common_keys import TakesPretrained
 from p2pcodistill.training.tasks.fine_tuning.hub import kept_commit
 from p2pcodistill.training.tasks.folder import task_module
 

@@ -7,10 +7,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from p2pcodistill.assembly.config.tasks import (
-    TaskConfig,
-    is_hub_source,
-)
+from p2pcodistill.assembly.config.tasks import TaskConfig
+from p2pcodistill.assembly.config.tasks.base import is_hub_source
 from p2pcodistill.training.tasks.folder import check_module
 
 

@@ -14,11 +14,13 @@ from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.assembly.config.tasks import ImagesConfig, TaskConfig, TextClassificationConfig
-from p2pcodistill.assembly.config.tasks.chat import ChatConfig
-from p2pcodistill.assembly.config.tasks.table import TableConfig
-from p2pcodistill.assembly.config.tasks.token_classification import TokenClassificationConfig
+from p2pcodistill.assembly.config.tasks import TaskConfig
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.chat import ChatConfig
+from p2pcodistill.training.config.images import ImagesConfig
+from p2pcodistill.training.config.table import TableConfig
+from p2pcodistill.training.config.text_classification import TextClassificationConfig
+from p2pcodistill.training.config.token_classification import TokenClassificationConfig
 from p2pcodistill.training.data.columns import listed
 from p2pcodistill.training.data.tables import (
     MAYBE_DELIMITED,

@@ -11,11 +11,13 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.assembly.config.tasks import TASKS, DataSource, TaskConfig
+from p2pcodistill.assembly.config.tasks import TaskConfig
+from p2pcodistill.assembly.config.tasks.base import DataSource
 from p2pcodistill.core.config.strict import StrictModel, override, parse_model
 from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.migrations.run_folder import upgraded_model_task
+from p2pcodistill.training.config import TASKS
 from p2pcodistill.training.tasks.confinement import refuse_links
 from p2pcodistill.training.tasks.folder import saved_module
 

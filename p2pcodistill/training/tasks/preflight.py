@@ -7,15 +7,12 @@ from collections.abc import Iterable
 from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.config.tasks import (
-    TaskConfig,
-    is_hub_source,
-)
-from p2pcodistill.assembly.config.tasks.base import DATA_FRAME
-from p2pcodistill.assembly.config.tasks.table import TableConfig
+from p2pcodistill.assembly.config.tasks import TaskConfig
+from p2pcodistill.assembly.config.tasks.base import DATA_FRAME, is_hub_source
 from p2pcodistill.core.config.site import identity_file_of, run_folder_of
 from p2pcodistill.core.runfolder import RunPaths, blame_machine_if_trained
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.data.entries import have_overlap
 from p2pcodistill.training.data.folders import linked_folders
 from p2pcodistill.training.tasks.folder import check_module

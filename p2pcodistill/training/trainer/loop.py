@@ -22,9 +22,6 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.assembly.config import GroupSpec
-from p2pcodistill.assembly.config.length import budget_of, of_length
-from p2pcodistill.assembly.config.sums import takes_head
-from p2pcodistill.assembly.config.tasks import CustomTaskConfig
 from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.assembly.joining import Join as Join
 from p2pcodistill.assembly.joining import join
@@ -44,6 +41,9 @@ from p2pcodistill.core.telemetry.training_events import (
 )
 from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.codistiller import Codistiller
+from p2pcodistill.training.config.custom import CustomTaskConfig
+from p2pcodistill.training.config.length import budget_of, of_length
+from p2pcodistill.training.config.sums import takes_head
 from p2pcodistill.training.data.inventory import Inventory
 from p2pcodistill.training.tasks.base import Evaluation, Predictions
 from p2pcodistill.training.tasks.device import require_same_device

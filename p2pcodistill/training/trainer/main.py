@@ -16,7 +16,6 @@ import torch
 import torch.distributed as dist
 
 from p2pcodistill.assembly.config import MAY_DIVERGE_VARIABLE, GroupSpec
-from p2pcodistill.assembly.config.tasks.table import DESCRIBE_VARIABLE, TableConfig
 from p2pcodistill.assembly.joining import read_group_spec
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.distributed.ranks import COLLECTIVE_TIMEOUT, new_gloo_group
@@ -26,6 +25,7 @@ from p2pcodistill.core.runfolder import blame_machine_if_trained
 from p2pcodistill.errors import GroupError, UserError
 from p2pcodistill.federated.results.kept import save_all_deferred
 from p2pcodistill.federated.sums.config import EVALUATE_VARIABLE
+from p2pcodistill.training.config.table import DESCRIBE_VARIABLE, TableConfig
 from p2pcodistill.training.tasks.device import choose_device
 from p2pcodistill.training.trainer.home.after_run import finish_at_home
 from p2pcodistill.training.trainer.loop import Training

@@ -16,7 +16,7 @@ import torch
 from helpers.patience import GENEROUS_S
 
 from p2pcodistill.assembly.config import GroupSpec
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.assembly.events import EVENTS, from_record
 from p2pcodistill.core.checkpoint.offer import Offer

@@ -10,7 +10,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.core.models.copying import in_training_mode
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.models.precision import PackedTensor, Precision, pack_weights

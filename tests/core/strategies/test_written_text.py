@@ -13,7 +13,7 @@ from helpers.ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.config.codistillation import CodistillationConfig

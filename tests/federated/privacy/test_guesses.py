@@ -11,11 +11,12 @@ import pytest
 import tomli_w
 from federated.privacy.clinics import TABLE, Run, site_table
 
-from p2pcodistill.assembly.config.tasks import TASKS, TaskConfig
-from p2pcodistill.assembly.config.tasks.table import TableConfig
+from p2pcodistill.assembly.config.tasks import TaskConfig
 from p2pcodistill.cli import main
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config import TASKS
+from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.tasks.guesses import refuse_guesses
 from p2pcodistill.training.tasks.table.data import load_site_rows
 from p2pcodistill.training.tasks.table.features import find_features

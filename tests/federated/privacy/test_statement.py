@@ -12,10 +12,10 @@ from helpers.wording import Naming
 from scipy.stats import norm
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.config.privacy import privacy_spec_of
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.federated.privacy.accounting import epsilon_of_change
 from p2pcodistill.federated.privacy.ledger import Balance, Header
+from p2pcodistill.federated.privacy.rules import privacy_spec_of
 from p2pcodistill.federated.privacy.statement import describe
 
 

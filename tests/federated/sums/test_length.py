@@ -13,7 +13,6 @@ from helpers.tiny_models import write_rows
 from helpers.wording import Naming
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.config.length import steps_for
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.telemetry.training_events import (
     Evaluated,
@@ -36,6 +35,7 @@ from p2pcodistill.simulation.processes.run import simulate
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.simulation.virtual.training_job import ReferenceStudent
+from p2pcodistill.training.config.length import steps_for
 from p2pcodistill.training.trainer.from_sums.convergence import Convergence
 
 CLASSIFIER = {"name": "text-classification", "pretrained": "a/b", "classes": ["x", "y"], "data": ["t.csv"]}

@@ -14,10 +14,10 @@ from helpers.wording import Naming
 from training.trainer.test_at_home import run, site, weights
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.config.privacy import privacy_spec_of
 from p2pcodistill.cli.commands import main
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.runfolder import lock_folder
+from p2pcodistill.federated.privacy.rules import privacy_spec_of
 
 
 @pytest.fixture

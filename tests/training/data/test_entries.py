@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from p2pcodistill.assembly.config.tasks import ImagesConfig
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.images import ImagesConfig
 from p2pcodistill.training.data.entries import distinct_entries, have_overlap
 from p2pcodistill.training.tasks.preflight import require_data
 

@@ -12,10 +12,10 @@ import pandas as pd
 import pyreadstat
 import pytest
 
-from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.errors import DataError
 from p2pcodistill.notebook.frames import Data
+from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.data.tables import open_table
 from p2pcodistill.training.tasks.table.features import find_features
 

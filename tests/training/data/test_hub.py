@@ -10,8 +10,9 @@ from types import SimpleNamespace
 import datasets
 import pytest
 
-from p2pcodistill.assembly.config.tasks import ImagesConfig, is_hub_source
+from p2pcodistill.assembly.config.tasks.base import is_hub_source
 from p2pcodistill.errors import DataError, MachineError
+from p2pcodistill.training.config.images import ImagesConfig
 from p2pcodistill.training.data.hub import HubSource, load_hub_dataset, rows_of
 
 

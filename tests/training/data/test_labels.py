@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from helpers.wording import Naming
 
-from p2pcodistill.assembly.config.tasks import TextClassificationConfig
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.text_classification import TextClassificationConfig
 from p2pcodistill.training.data.labelled_texts import read_labelled_texts
 from p2pcodistill.training.data.labels import ClassFinder
 from p2pcodistill.training.data.tables import Table, open_table

@@ -11,8 +11,9 @@ import numpy as np
 import pytest
 from helpers.wording import Naming
 
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig, TextClassificationConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.text_classification import TextClassificationConfig
 from p2pcodistill.training.data.kept_split import SPLIT_FILE, KeptSplit
 from p2pcodistill.training.data.overlap import copies_beyond_chance
 from p2pcodistill.training.data.validation import group_key, key_of, sample_of_classes, split_validation

@@ -44,14 +44,12 @@ def test_check_simulate_and_the_reference_know_an_added_task(tmp_path: Path) -> 
         assert not (tmp_path / name).exists()
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(code)
-    listing = tmp_path / "p2pcodistill/assembly/config/tasks/__init__.py"
+    listing = tmp_path / "p2pcodistill/training/config/__init__.py"
     entry = listing.read_text().replace(
         "        CustomTaskConfig,\n", "        CircleConfig,\n        CustomTaskConfig,\n"
     )
     listing.write_text(
-        entry.replace(
-            "\nTASKS", "\nfrom p2pcodistill.assembly.config.tasks.circle import CircleConfig\nTASKS", 1
-        )
+        entry.replace("\nTASKS", "\nfrom p2pcodistill.training.config.circle import CircleConfig\nTASKS", 1)
     )
 
     path = os.pathsep.join([str(tmp_path), *filter(None, [os.environ.get("PYTHONPATH")])])

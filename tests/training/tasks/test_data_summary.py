@@ -9,8 +9,10 @@ import pytest
 from helpers.wording import Naming
 from PIL import Image
 
-from p2pcodistill.assembly.config.tasks import ClicksConfig, ImagesConfig, LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.clicks import ClicksConfig
+from p2pcodistill.training.config.images import ImagesConfig
 from p2pcodistill.training.tasks.data_summary import summarise_data
 
 

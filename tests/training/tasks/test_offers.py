@@ -12,7 +12,7 @@ import torch
 from federated.privacy import wards
 from helpers import lone_sites
 
-from p2pcodistill.assembly.config.tasks import TASKS
+from p2pcodistill.training.config import TASKS
 from p2pcodistill.training.tasks import folder
 from p2pcodistill.training.tasks.base import load_task
 from p2pcodistill.training.tasks.offers import Offers

@@ -11,9 +11,9 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.config.privacy import privacy_spec_of
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.privacy.rules import privacy_spec_of
 from p2pcodistill.training.trainer.accumulation import accumulate_gradient
 
 

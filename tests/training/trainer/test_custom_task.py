@@ -11,10 +11,10 @@ import pytest
 import torch
 
 from p2pcodistill.assembly.config import GroupSpec
-from p2pcodistill.assembly.config.tasks import CustomTaskConfig
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.training.config.custom import CustomTaskConfig
 from p2pcodistill.training.tasks.base import load_task
 from p2pcodistill.training.trainer.main import train
 

@@ -109,6 +109,16 @@ class DataSource(StrictModel):
         return self
 
     @property
+    def full_name(self) -> str:
+        """What runs must have in common for their losses to be compared."""
+        return self.name
+
+    @property
+    def has_squared_error(self) -> bool:
+        """Whether that is its loss."""
+        return False
+
+    @property
     def not_of_the_model(self) -> frozenset[str]:
         """The keys that say nothing about the model: those that all tasks have, and `local_keys`."""
         return self.local_keys.union(DataSource.model_fields)

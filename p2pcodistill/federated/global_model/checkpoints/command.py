@@ -53,10 +53,10 @@ def add_checkpoints(commands: Commands) -> None:
 
 
 def _checkpoints(options: argparse.Namespace) -> int:
-    from p2pcodistill.assembly.plan import recorded_rollback
     from p2pcodistill.core.runfolder import RunPaths
     from p2pcodistill.federated.global_model.checkpoints.retention import always_kept, unabandoned
     from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStore
+    from p2pcodistill.federated.global_model.rules import recorded_rollback
 
     run = RunPaths(options.run)
     if not (run.training.is_dir() or run.checkpoints.is_dir()):

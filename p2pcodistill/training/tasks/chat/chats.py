@@ -10,8 +10,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.assembly.config.tasks.chat import ChatConfig
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.chat import ChatConfig
 from p2pcodistill.training.data.columns import listed
 from p2pcodistill.training.data.left_out import LeftOutRows
 from p2pcodistill.training.data.tables import Table, open_table, table_files

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from p2pcodistill.assembly.config.tasks import is_hub_source
-from p2pcodistill.assembly.config.tasks.chat import ChatConfig
+from p2pcodistill.assembly.config.tasks.base import is_hub_source
+from p2pcodistill.training.config.chat import ChatConfig
 from p2pcodistill.training.tasks.chat.chats import read_chats
 from p2pcodistill.training.tasks.data_summary import noted_warnings
 

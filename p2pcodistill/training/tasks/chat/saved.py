@@ -9,11 +9,11 @@ from pathlib import Path
 import numpy as np
 import torch
 
-from p2pcodistill.assembly.config.tasks.chat import ChatConfig
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.metrics.clusters import score_groups
 from p2pcodistill.metrics.intervals import Array, bootstrap
 from p2pcodistill.metrics.scores import Scores
+from p2pcodistill.training.config.chat import ChatConfig
 from p2pcodistill.training.data.batches import row_batches
 from p2pcodistill.training.data.tables import table_files
 from p2pcodistill.training.tasks.chat.chats import Chat, ChatTable, read_chats

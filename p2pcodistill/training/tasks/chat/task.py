@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.assembly.config import GroupSpec
-from p2pcodistill.assembly.config.tasks.chat import ChatConfig
+from p2pcodistill.training.config.chat import ChatConfig
 from p2pcodistill.training.data.kept_split import KeptSplit
 from p2pcodistill.training.tasks.base import Evaluation
 from p2pcodistill.training.tasks.chat.chats import read_chats

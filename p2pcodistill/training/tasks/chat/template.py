@@ -16,9 +16,9 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.assembly.config.tasks.chat import ChatConfig
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.errors import ConfigError, DataError
+from p2pcodistill.training.config.chat import ChatConfig
 from p2pcodistill.training.data.hub import first_line
 from p2pcodistill.training.data.plain_text import read_text
 from p2pcodistill.training.tasks.chat.chats import Chat, Message

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from p2pcodistill.assembly.config.tasks import ClicksConfig
+from p2pcodistill.training.config.clicks import ClicksConfig
 
 
 def check_data(config: ClicksConfig, *, batch_size: int, num_ranks: int) -> None:

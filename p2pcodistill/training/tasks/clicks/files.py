@@ -22,10 +22,10 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pcodistill.assembly.config.tasks import ClicksConfig, MalformedRows
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.files.encoding import declared_encoding, packed_as
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.clicks import ClicksConfig, MalformedRows
 from p2pcodistill.training.data.folders import files_in, portable_name
 from p2pcodistill.training.data.unpacking import opened
 from p2pcodistill.training.tasks.clicks.rows import (

@@ -12,11 +12,11 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError
 from safetensors.torch import load_file
 
-from p2pcodistill.assembly.config.tasks import ClicksConfig
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.metrics.classification import score_classes
 from p2pcodistill.metrics.scores import Scores
+from p2pcodistill.training.config.clicks import ClicksConfig
 from p2pcodistill.training.tasks.clicks.files import (
     NUM_CHECKED_ROWS,
     Clicks,

@@ -21,10 +21,10 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.assembly.config import GroupSpec
-from p2pcodistill.assembly.config.tasks import ClicksConfig
 from p2pcodistill.core.strategies.shared_examples import Shared
 from p2pcodistill.errors import DataError
 from p2pcodistill.metrics.auc import area_under_curve
+from p2pcodistill.training.config.clicks import ClicksConfig
 from p2pcodistill.training.data.examples import ExampleOrder, half_of, split_examples, spread_evenly
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.training.tasks.clicks.files import (

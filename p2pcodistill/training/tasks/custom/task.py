@@ -9,8 +9,8 @@ from typing import Any
 import torch
 
 from p2pcodistill.assembly.config import GroupSpec
-from p2pcodistill.assembly.config.tasks import CustomTaskConfig
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.training.config.custom import CustomTaskConfig
 from p2pcodistill.training.tasks.base import Task
 
 

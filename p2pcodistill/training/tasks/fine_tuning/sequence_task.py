@@ -13,10 +13,10 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.assembly.config import GroupSpec
-from p2pcodistill.assembly.config.length import budget_of, steps_in_words
-from p2pcodistill.assembly.config.tasks.fine_tuning import SequenceTaskConfig
 from p2pcodistill.core.losses.criterion import IGNORED_CLASS, cross_entropy
 from p2pcodistill.metrics.paired import RowLosses
+from p2pcodistill.training.config.fine_tuning import SequenceTaskConfig
+from p2pcodistill.training.config.length import budget_of, steps_in_words
 from p2pcodistill.training.data.examples import ExampleOrder, spread_evenly
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Predictions
 from p2pcodistill.training.tasks.fine_tuning.sequences import Inputs, Sequences, judge

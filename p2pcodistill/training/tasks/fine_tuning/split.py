@@ -8,8 +8,8 @@ from typing import Protocol, TypeVar
 
 import numpy as np
 
-from p2pcodistill.assembly.config.tasks.fine_tuning import SequenceTaskConfig
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.fine_tuning import SequenceTaskConfig
 from p2pcodistill.training.data.examples import half_of, split_examples, spread_evenly
 from p2pcodistill.training.data.kept_split import NEW_SPLIT, KeptSplit
 from p2pcodistill.training.data.overlap import copied_texts, keep_apart, shared

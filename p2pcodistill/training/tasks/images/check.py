@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from p2pcodistill.assembly.config.tasks import ImagesConfig
+from p2pcodistill.training.config.images import ImagesConfig
 
 
 def describe_data(config: ImagesConfig, *, batch_size: int, num_ranks: int) -> str:

@@ -18,8 +18,9 @@ from numpy.typing import NDArray
 from PIL import Image
 from torch import Tensor
 
-from p2pcodistill.assembly.config.tasks import ImagesConfig, is_hub_source
+from p2pcodistill.assembly.config.tasks.base import is_hub_source
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.images import ImagesConfig
 from p2pcodistill.training.data.entries import distinct_entries
 from p2pcodistill.training.data.examples import (
     ExampleOrder,

@@ -14,7 +14,7 @@ from typing import TypeAlias
 
 from torch import Tensor, nn
 
-from p2pcodistill.assembly.config.tasks import ImagesConfig
+from p2pcodistill.training.config.images import ImagesConfig
 
 MAX_SMALL_EDGE_PIXELS = 64
 """For images up to this size, ResNets start with a single 3 x 3 convolution, as for CIFAR; above it, as for ImageNet."""

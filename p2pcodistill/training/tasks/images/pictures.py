@@ -21,8 +21,8 @@ from numpy.typing import NDArray
 from PIL import Image, ImageOps
 from torch import Tensor
 
-from p2pcodistill.assembly.config.tasks import ImagesConfig
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.images import ImagesConfig
 from p2pcodistill.training.data.folders import files_in, portable_name, portable_parts, unreadable
 from p2pcodistill.training.data.left_out import LeftOutRows, warn_of_left_out
 from p2pcodistill.training.data.validation import group_key, key_of

@@ -16,8 +16,8 @@ from PIL import Image
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 
-from p2pcodistill.assembly.config.tasks import ImagesConfig
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.training.config.images import ImagesConfig
 from p2pcodistill.training.data.hub import first_line
 from p2pcodistill.training.tasks.fine_tuning.hub import (
     MissingFileError,

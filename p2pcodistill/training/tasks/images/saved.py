@@ -17,11 +17,11 @@ from safetensors import SafetensorError
 from safetensors.torch import load_file
 from torch import Tensor, nn
 
-from p2pcodistill.assembly.config.tasks import ImagesConfig
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.metrics.classification import score_classes, score_labels
 from p2pcodistill.metrics.clusters import score_groups
 from p2pcodistill.metrics.scores import Scores
+from p2pcodistill.training.config.images import ImagesConfig
 from p2pcodistill.training.data.batches import row_batches
 from p2pcodistill.training.data.folders import portable_name
 from p2pcodistill.training.data.left_out import warn_of_left_out

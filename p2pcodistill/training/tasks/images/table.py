@@ -10,9 +10,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.assembly.config.tasks import ImagesConfig
 from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.images import ImagesConfig
 from p2pcodistill.training.data.columns import is_short
 from p2pcodistill.training.data.folders import portable_name
 from p2pcodistill.training.data.labels import ClassFinder

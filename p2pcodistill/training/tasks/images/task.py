@@ -15,11 +15,11 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.assembly.config import GroupSpec
-from p2pcodistill.assembly.config.length import steps_in_words
-from p2pcodistill.assembly.config.tasks import ImagesConfig
 from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.strategies.shared_examples import Shared
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.training.config.images import ImagesConfig
+from p2pcodistill.training.config.length import steps_in_words
 from p2pcodistill.training.data.examples import spread_evenly
 from p2pcodistill.training.data.kept_split import KeptSplit
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions

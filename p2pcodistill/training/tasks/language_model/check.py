@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 from pathlib import Path
 
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.errors import NotTextError
 from p2pcodistill.training.data.hub import HubSource
 from p2pcodistill.training.data.plain_text import read_text

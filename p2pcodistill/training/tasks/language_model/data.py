@@ -13,8 +13,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.assembly.config import GroupSpec
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
-from p2pcodistill.assembly.config.tasks.language_model import KEYS_OF_THE_TEXT
+from p2pcodistill.assembly.config.tasks.language_model import KEYS_OF_THE_TEXT, LanguageModelConfig
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.training.data.examples import half_of
 from p2pcodistill.training.tasks.language_model.hub_text import (

@@ -8,7 +8,7 @@ from typing import Any
 
 from torch import nn
 
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.training.tasks.fine_tuning.hub import import_transformers
 from p2pcodistill.training.tasks.language_model.pretrained import PretrainedVocabulary

@@ -9,7 +9,7 @@ from typing import Any
 
 from torch import nn
 
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.training.tasks.language_model.hugging_face import HuggingFaceModel
 from p2pcodistill.training.tasks.language_model.vocabulary import Vocabulary, load_vocabulary

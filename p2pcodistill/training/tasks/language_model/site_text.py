@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
 
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig, is_hub_source
+from p2pcodistill.assembly.config.tasks.base import is_hub_source
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.training.data.left_out import LeftOutRows, warn_of_left_out

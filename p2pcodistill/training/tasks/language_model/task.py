@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.assembly.config import GroupSpec
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.core.losses.criterion import cross_entropy
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions

@@ -14,7 +14,7 @@ from typing import NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.training.tasks.language_model.token_files import SiteShards
 from p2pcodistill.training.tasks.language_model.token_shards import ColumnShard, FlatShard, open_shard
 

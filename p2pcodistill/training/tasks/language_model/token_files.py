@@ -8,7 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig, is_hub_source
+from p2pcodistill.assembly.config.tasks.base import is_hub_source
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.training.data.folders import portable_name, unreadable
 from p2pcodistill.training.data.formats.parquet import open_arrow

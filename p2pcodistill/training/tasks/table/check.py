@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from contextlib import closing
 
-from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.data.formats.base import Table
 from p2pcodistill.training.data.labels import ClassFinder
 from p2pcodistill.training.tasks.data_summary import noted_warnings

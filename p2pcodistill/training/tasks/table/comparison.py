@@ -12,10 +12,10 @@ from dataclasses import dataclass
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.errors import DataError, escaped
+from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.tasks.table.categories import trained_answer, trained_code
 from p2pcodistill.training.tasks.table.drift import Drift
 from p2pcodistill.training.tasks.table.features import Features

@@ -13,8 +13,8 @@ from pathlib import Path
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.data.examples import half_of, split_examples, spread_evenly
 from p2pcodistill.training.data.kept_split import NEW_SPLIT, KeptSplit
 from p2pcodistill.training.data.overlap import MIN_DISTINCT_SHARE, copies_beyond_chance, keep_apart, shared

@@ -18,8 +18,8 @@ from typing import Any, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.errors import DataError, escaped
+from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.data.batches import RowBatch, row_batches
 from p2pcodistill.training.data.formats.base import Table
 from p2pcodistill.training.data.formats.blocks import Block

@@ -15,12 +15,12 @@ from pydantic import FiniteFloat
 from safetensors import SafetensorError, safe_open
 from safetensors.numpy import load_file, save_file
 
-from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.core.config.strict import StrictModel, parse_model
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE
 from p2pcodistill.core.words import counted
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.data.writing import write_table
 from p2pcodistill.training.regression.cohort import RELEASE, Cohort
 from p2pcodistill.training.regression.design import Design, shown

@@ -11,11 +11,11 @@ from typing import Any
 
 from pydantic import Field
 
-from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.assembly.config.tasks.table_format import category_of, simplified
 from p2pcodistill.core.config.strict import StrictModel
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.data.columns import listed
 from p2pcodistill.training.data.formats.base import SAMPLE_ROWS, Table
 from p2pcodistill.training.tasks.table.categories import SPELLING, listed_categories

@@ -14,9 +14,9 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.core.checkpoint.snapshot import column_mark
+from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.tasks.table.encoding import ROW_BITS, num_embeddings
 from p2pcodistill.training.tasks.table.features import Features
 from p2pcodistill.training.tasks.table.statistics import (

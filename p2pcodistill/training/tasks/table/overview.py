@@ -8,9 +8,9 @@ from collections.abc import Hashable, Iterator
 from contextlib import closing
 from itertools import islice
 
-from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.core.words import counted
+from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.data.columns import is_short, listed, shorten
 from p2pcodistill.training.data.labels import ClassFinder
 from p2pcodistill.training.tasks.data_summary import ColumnOverview

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.assembly.config.sums import fits_exactly
-from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.federated.sums.added_rows import AddedRows
+from p2pcodistill.training.config.sums import fits_exactly
+from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.data.columns import listed
 from p2pcodistill.training.data.kept_split import KeptSplit
 from p2pcodistill.training.regression.cohort import describe_cohort

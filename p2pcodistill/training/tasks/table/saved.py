@@ -16,7 +16,6 @@ from numpy.typing import NDArray
 from safetensors import SafetensorError
 from safetensors.torch import load_file, save_file
 
-from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.diagnostics import warn
@@ -27,6 +26,7 @@ from p2pcodistill.metrics.intervals import Array
 from p2pcodistill.metrics.regression import score_counts, score_numbers
 from p2pcodistill.metrics.scores import Scores
 from p2pcodistill.metrics.survival import score_survival
+from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.data.batches import RowBatch, row_batches
 from p2pcodistill.training.data.formats.base import Table
 from p2pcodistill.training.data.formats.data_frames import columns_of, index_advice, index_names

@@ -12,9 +12,9 @@ from dataclasses import dataclass, field
 import numpy as np
 from numpy.typing import NDArray
 
-from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.data.formats.base import Table
 from p2pcodistill.training.data.left_out import LeftOutRows
 

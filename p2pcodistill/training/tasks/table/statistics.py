@@ -17,9 +17,9 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.tasks.table.data import SiteRows
 from p2pcodistill.training.tasks.table.drift import Moments, is_rescaled, other_codes
 from p2pcodistill.training.tasks.table.features import Features

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from p2pcodistill.assembly.config.tasks import TextClassificationConfig, is_hub_source
+from p2pcodistill.assembly.config.tasks.base import is_hub_source
+from p2pcodistill.training.config.text_classification import TextClassificationConfig
 from p2pcodistill.training.data.labelled_texts import RowKeys, labelled_rows, read_labelled_texts, read_texts
 
 

@@ -13,9 +13,9 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from p2pcodistill.assembly.config.tasks import TextClassificationConfig
 from p2pcodistill.core.losses.criterion import IGNORED_CLASS
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.text_classification import TextClassificationConfig
 from p2pcodistill.training.data.examples import ExampleSplit, Indices, half_of, split_examples
 from p2pcodistill.training.data.kept_split import NEW_SPLIT, KeptSplit
 from p2pcodistill.training.data.labelled_texts import LabelledTexts, RowKeys, read_labelled_texts, read_texts

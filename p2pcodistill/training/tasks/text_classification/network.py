@@ -14,8 +14,8 @@ from safetensors.torch import load_file, save_file
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pcodistill.assembly.config.tasks.text_classification import Pooling
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.training.config.text_classification import Pooling
 from p2pcodistill.training.tasks.fine_tuning.network_model import NetworkModel
 
 HEAD_FILE = "head.safetensors"

@@ -10,11 +10,14 @@ from collections.abc import Sequence
 from typing import Any
 
 from p2pcodistill.assembly.config import GroupSpec
-from p2pcodistill.assembly.config.tasks import TextClassificationConfig
-from p2pcodistill.assembly.config.tasks.text_classification import USUAL_MAX_TOKENS, Pooling
 from p2pcodistill.core.config.strict import PositiveInt, StrictModel, parse_model
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.runfolder import RunPaths
+from p2pcodistill.training.config.text_classification import (
+    USUAL_MAX_TOKENS,
+    Pooling,
+    TextClassificationConfig,
+)
 from p2pcodistill.training.tasks.fine_tuning.hub import optional_file
 from p2pcodistill.training.tasks.model_folder import read_json
 from p2pcodistill.training.tasks.pretrained import load_config

@@ -15,13 +15,12 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from p2pcodistill.assembly.config.tasks import TextClassificationConfig
-from p2pcodistill.assembly.config.tasks.text_classification import USUAL_MAX_TOKENS
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.metrics.classification import score_classes, score_labels
 from p2pcodistill.metrics.clusters import score_groups
 from p2pcodistill.metrics.scores import Scores
+from p2pcodistill.training.config.text_classification import USUAL_MAX_TOKENS, TextClassificationConfig
 from p2pcodistill.training.data.batches import row_batches
 from p2pcodistill.training.data.labelled_texts import RowKeys, labelled_rows
 from p2pcodistill.training.data.tables import open_table, table_files

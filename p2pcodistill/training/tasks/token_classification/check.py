@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from p2pcodistill.assembly.config.tasks import is_hub_source
-from p2pcodistill.assembly.config.tasks.token_classification import TokenClassificationConfig
+from p2pcodistill.assembly.config.tasks.base import is_hub_source
+from p2pcodistill.training.config.token_classification import TokenClassificationConfig
 from p2pcodistill.training.tasks.token_classification.sentences import read_sentences
 
 

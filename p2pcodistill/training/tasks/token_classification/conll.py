@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import TypeAlias
 
-from p2pcodistill.assembly.config.tasks.token_classification import TokenClassificationConfig
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.token_classification import TokenClassificationConfig
 from p2pcodistill.training.data.formats.text import opened_text
 from p2pcodistill.training.tasks.token_classification.tags import TagReader, classes_of, looks_like_tag
 

@@ -15,12 +15,12 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from p2pcodistill.assembly.config.tasks.token_classification import TokenClassificationConfig
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.metrics.classification import f1_score
 from p2pcodistill.metrics.clusters import score_groups
 from p2pcodistill.metrics.intervals import Array, bootstrap
 from p2pcodistill.metrics.scores import Estimate, Scores, proportion
+from p2pcodistill.training.config.token_classification import TokenClassificationConfig
 from p2pcodistill.training.data.batches import row_batches
 from p2pcodistill.training.tasks.pretrained import load_saved_network
 from p2pcodistill.training.tasks.saved import PREDICTION, Predicted

@@ -11,10 +11,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.assembly.config.tasks import is_hub_source
+from p2pcodistill.assembly.config.tasks.base import is_hub_source
 from p2pcodistill.assembly.config.tasks.table_format import simplified
-from p2pcodistill.assembly.config.tasks.token_classification import TokenClassificationConfig
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.token_classification import TokenClassificationConfig
 from p2pcodistill.training.data.folders import files_in
 from p2pcodistill.training.data.formats.text import opened_text
 from p2pcodistill.training.data.left_out import LeftOutRows, warn_of_left_out

@@ -13,8 +13,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
 
-from p2pcodistill.assembly.config.tasks.token_classification import TokenClassificationConfig
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.training.config.token_classification import TokenClassificationConfig
 from p2pcodistill.training.tasks.fine_tuning.network_model import NetworkModel
 from p2pcodistill.training.tasks.fine_tuning.sequences import Judged, Labelled, Sequences, at_places, judge
 from p2pcodistill.training.tasks.pretrained import load_tokenizer, max_tokens_of

@@ -10,8 +10,8 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple, TypeAlias
 
 from p2pcodistill.assembly.config.tasks.table_format import simplified
-from p2pcodistill.assembly.config.tasks.token_classification import OUTSIDE, TokenClassificationConfig
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.token_classification import OUTSIDE, TokenClassificationConfig
 from p2pcodistill.training.data.columns import listed
 
 Tag: TypeAlias = tuple[str, int]

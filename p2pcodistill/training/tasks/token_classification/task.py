@@ -9,8 +9,8 @@ import torch
 from torch import nn
 
 from p2pcodistill.assembly.config import GroupSpec
-from p2pcodistill.assembly.config.tasks.token_classification import TokenClassificationConfig
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.token_classification import TokenClassificationConfig
 from p2pcodistill.training.data.kept_split import KeptSplit
 from p2pcodistill.training.tasks.base import Evaluation
 from p2pcodistill.training.tasks.fine_tuning.sequence_task import SequenceTask

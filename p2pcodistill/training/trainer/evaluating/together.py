@@ -10,7 +10,6 @@ from pathlib import Path
 import numpy as np
 
 from p2pcodistill.assembly.config import GroupSpec
-from p2pcodistill.assembly.config.tasks.common_keys import HasLabels, ReadsTables
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.stopping import StopVote
 from p2pcodistill.core.files.atomic import write_durably
@@ -22,6 +21,7 @@ from p2pcodistill.federated.sums.events import SCORES_SUM, RowsLacking
 from p2pcodistill.federated.sums.link import connect_sums
 from p2pcodistill.federated.sums.summing import Steps, Sums, SumSetup
 from p2pcodistill.metrics.scores import Scores
+from p2pcodistill.training.config.common_keys import HasLabels, ReadsTables
 from p2pcodistill.training.regression.columns import Columns
 from p2pcodistill.training.regression.summing import Summing
 from p2pcodistill.training.tasks.device import choose_device

@@ -10,7 +10,6 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.assembly.config import GroupSpec
-from p2pcodistill.assembly.config.sums import is_exact
 from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.core.telemetry.training_events import (
     TaskDescribed,
@@ -22,6 +21,7 @@ from p2pcodistill.federated.global_model.events import GlobalModelJoined
 from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.federated.sums.events import RowsLacking
 from p2pcodistill.federated.sums.summing import Steps
+from p2pcodistill.training.config.sums import is_exact
 from p2pcodistill.training.data.writing import write_table
 from p2pcodistill.training.regression.cohort import ODD, Cohort, describe_cohort, describe_site
 from p2pcodistill.training.regression.columns import Columns

@@ -15,7 +15,6 @@ from safetensors import SafetensorError
 from safetensors.numpy import load, save
 from torch import nn
 
-from p2pcodistill.assembly.config.sums import takes_head
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.interim import Interim
@@ -25,6 +24,7 @@ from p2pcodistill.federated.sums.summing import Steps
 from p2pcodistill.metrics.convergence import NUM_NUMBERS, SHARES, Curve
 from p2pcodistill.metrics.intervals import Array
 from p2pcodistill.metrics.paired import RowLosses
+from p2pcodistill.training.config.sums import takes_head
 from p2pcodistill.training.trainer.home.verdict import measure
 from p2pcodistill.training.trainer.learner import Learner
 from p2pcodistill.training.trainer.rng import random_states, restore_random_states

@@ -6,7 +6,6 @@ import functools
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from p2pcodistill.assembly.config.length import budget_of
 from p2pcodistill.assembly.joining import Join as Join
 from p2pcodistill.core.telemetry.training_events import (
     TaskDescribed,
@@ -14,6 +13,7 @@ from p2pcodistill.core.telemetry.training_events import (
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.sums.head import Head
 from p2pcodistill.federated.sums.summing import Steps
+from p2pcodistill.training.config.length import budget_of
 from p2pcodistill.training.trainer.from_sums.class_counts import (
     counts_to_add,
     enter_class_sum,

@@ -12,7 +12,6 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.assembly.config import GroupSpec
-from p2pcodistill.assembly.config.sums import takes_head
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.files.private import FOLDER_MODE
 from p2pcodistill.core.models.forward import State, map_tensors
@@ -20,6 +19,7 @@ from p2pcodistill.core.runfolder import OWN_MODEL_FILE
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.own_model.own_model import OwnModel
 from p2pcodistill.federated.own_model.own_training import Measured, student_of
+from p2pcodistill.training.config.sums import takes_head
 from p2pcodistill.training.tasks.fine_tuning.network_model import collect_router_losses
 from p2pcodistill.training.trainer.accumulation import accumulate_gradient
 from p2pcodistill.training.trainer.home.own_head import blend_in_own_head

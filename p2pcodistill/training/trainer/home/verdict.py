@@ -9,7 +9,6 @@ from pathlib import Path
 import numpy as np
 from torch import nn
 
-from p2pcodistill.assembly.config.tasks.common_keys import HasLabels
 from p2pcodistill.core.runfolder import (
     BASELINE_FOLDER,
     OWN_MODEL_FILE,
@@ -22,6 +21,7 @@ from p2pcodistill.federated.own_model.choice import GLOBAL, LONE, OWN, RowLosses
 from p2pcodistill.federated.own_model.events import ModelsCompared
 from p2pcodistill.federated.own_model.own_training import Measured
 from p2pcodistill.federated.own_model.recommendation import forget, forget_unless_for, recommend
+from p2pcodistill.training.config.common_keys import HasLabels
 from p2pcodistill.training.data.examples import spread_evenly
 from p2pcodistill.training.trainer.learner import Learner
 from p2pcodistill.training.trainer.model_file import saved_as

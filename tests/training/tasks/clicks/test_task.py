@@ -13,11 +13,11 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.assembly.config import GroupSpec
-from p2pcodistill.assembly.config.tasks import ClicksConfig
 from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.config.site import GroupConfig
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.clicks import ClicksConfig
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, load_task
 from p2pcodistill.training.tasks.clicks import task as clicks_module
 from p2pcodistill.training.tasks.clicks.files import NUM_CATEGORIES, NUM_DENSE, NUM_INTEGERS, Clicks

@@ -13,9 +13,9 @@ import transformers
 from helpers.tiny_models import CPU, save_encoder, save_image_model, train_and_load
 from helpers.wording import Naming
 
-from p2pcodistill.assembly.config.tasks import ImagesConfig
 from p2pcodistill.cli import main
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.training.config.images import ImagesConfig
 from p2pcodistill.training.tasks.folder import saved_module
 from p2pcodistill.training.tasks.images.pretrained import Preprocessing
 from p2pcodistill.training.tasks.model_folder import find_model

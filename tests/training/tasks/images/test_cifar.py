@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import torch
 
-from p2pcodistill.assembly.config.tasks import ImagesConfig
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.images import ImagesConfig
 from p2pcodistill.training.tasks.images import cifar
 from p2pcodistill.training.tasks.images.data import load_site_images
 

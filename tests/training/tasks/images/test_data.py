@@ -15,8 +15,8 @@ import pytest
 import torch
 from PIL import Image
 
-from p2pcodistill.assembly.config.tasks import ImagesConfig
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.images import ImagesConfig
 from p2pcodistill.training.tasks.images import data as image_data
 from p2pcodistill.training.tasks.images.data import (
     ImagesInMemory,

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from p2pcodistill.assembly.config.tasks import ImagesConfig
+from p2pcodistill.training.config.images import ImagesConfig
 from p2pcodistill.training.tasks.images.models import ResNet, make_image_model
 
 MODELS = ("cnn", "resnet-18", "resnet-50")

@@ -7,7 +7,7 @@ import pytest
 import torch
 from PIL import Image
 
-from p2pcodistill.assembly.config.tasks import ImagesConfig
+from p2pcodistill.training.config.images import ImagesConfig
 from p2pcodistill.training.data.kept_split import KeptSplit
 from p2pcodistill.training.tasks.images.data import LabelledImages, load_site_images
 

@@ -15,11 +15,11 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.assembly.config import GroupSpec
-from p2pcodistill.assembly.config.tasks import ImagesConfig
 from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.config.site import GroupConfig
 from p2pcodistill.errors import ConfigError, DataError
+from p2pcodistill.training.config.images import ImagesConfig
 from p2pcodistill.training.tasks.base import load_task
 from p2pcodistill.training.tasks.images import data as image_data
 from p2pcodistill.training.tasks.images import task as images_module

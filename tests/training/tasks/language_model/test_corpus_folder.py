@@ -12,7 +12,7 @@ import pytest
 from helpers.wording import Naming
 from training.tasks.language_model.test_token_shards import IDS, SIZES, read, write
 
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.plain_text import holds_rows
 from p2pcodistill.training.tasks.data_summary import example_of, summarise_data

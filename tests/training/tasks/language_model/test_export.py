@@ -11,7 +11,7 @@ from safetensors.torch import load_model
 from training.tasks.language_model.test_task import CPU, spec_of
 from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedTokenizerFast
 
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.training.tasks.language_model.pretrained import vocabulary_of
 from p2pcodistill.training.tasks.language_model.task import LanguageModelTask

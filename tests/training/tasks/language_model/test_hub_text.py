@@ -15,7 +15,7 @@ import pytest
 import torch
 from training.tasks.language_model.test_task import spec_of
 
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.hub import HubSource, rows_of

@@ -12,7 +12,7 @@ import pytest
 import torch
 from training.tasks.language_model.test_task import CPU, spec_of
 
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.training.tasks.language_model.hugging_face import make_hugging_face_model

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import nn
 
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.training.tasks.language_model.recurrent import LayerNormLSTMModel, LSTMModel
 
 SMALL = LanguageModelConfig(embedding_size=4, hidden_size=8)

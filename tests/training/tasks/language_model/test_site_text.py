@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.training.tasks.language_model.site_text import (
     comes_from_hub,

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.tasks.language_model.site_text import load_site_text
 

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.assembly.config import GroupSpec
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.checkpoint.snapshot import schema_of
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig

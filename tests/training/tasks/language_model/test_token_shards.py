@@ -16,7 +16,7 @@ import torch
 from training.tasks.language_model.test_task import CPU, spec_of
 
 from p2pcodistill.assembly.config import Place
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.errors import DataError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.training.tasks.language_model.check import check_data, describe_data

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import torch
 
-from p2pcodistill.assembly.config.tasks import LanguageModelConfig
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.training.tasks.language_model.transformer import TransformerModel
 

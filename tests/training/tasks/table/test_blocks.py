@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.data.formats import blocks, delimited
 from p2pcodistill.training.data.formats.base import Table
 from p2pcodistill.training.data.tables import open_table

@@ -17,10 +17,10 @@ import torch
 from training.tasks.table.test_exact import FORMULA, LOGISTIC, fit, patients
 
 from p2pcodistill import load_model, load_table_model
-from p2pcodistill.assembly.config.tasks.table import TableConfig
 from p2pcodistill.cli.commands import main
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.federated.sums.added_rows import AddedRows
+from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.regression.labels import Labels
 from p2pcodistill.training.tasks.table.changes import PURPOSE, views_of
 from p2pcodistill.training.tasks.table.exact_rows import ExactRows

@@ -9,9 +9,9 @@ from typing import Annotated, Any, Literal, Self
 from pydantic import Field, model_validator
 
 from p2pcodistill.assembly.config.tasks.base import require_distinct
-from p2pcodistill.assembly.config.tasks.fine_tuning import SequenceTaskConfig
 from p2pcodistill.core.config.strict import PositiveInt
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.training.config.fine_tuning import SequenceTaskConfig
 
 OUTSIDE = "O"
 """The tag of a word that is in no entity."""

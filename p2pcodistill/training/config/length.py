@@ -5,10 +5,22 @@ from __future__ import annotations
 import math
 from typing import Any, TypeVar
 
-from p2pcodistill.assembly.config.training import TrainingConfig, usual_passes
+from p2pcodistill.assembly.config.tasks.base import DataSource
+from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.config.strict import StrictModel, with_defaults
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.training.config.common_keys import pretrained_of
+from p2pcodistill.training.config.table import TableConfig
+
+_PASSES_OF_PRETRAINED = {
+    "text-classification": 5.0,
+    "token-classification": 5.0,
+    "images": 5.0,
+    "chat": 3.0,
+    "language-model": 1.0,
+}
+_PASSES_OF_NEW_NETWORKS = 10.0
 
 _Tables = TypeVar("_Tables", bound=StrictModel)
 
@@ -62,3 +74,11 @@ def steps_in_words(training: TrainingConfig) -> str:
 def of_length(training: TrainingConfig, num_steps: int) -> TrainingConfig:
     """`training` with exactly so many steps."""
     return training.model_copy(update={"num_steps": num_steps, "num_passes": 0.0})
+
+
+def usual_passes(task: DataSource) -> float:
+    """The default of `training.num_passes` with `[sums]`; 0 for a task that has none."""
+    if pretrained_of(task):
+        return _PASSES_OF_PRETRAINED.get(task.name, 0.0)
+    is_network = task.name == "images" or (isinstance(task, TableConfig) and task.hidden_sizes)
+    return _PASSES_OF_NEW_NETWORKS if is_network else 0.0

@@ -9,9 +9,9 @@ from typing import Any, Literal, Self
 from pydantic import model_validator
 
 from p2pcodistill.assembly.config.tasks.base import entry_in
-from p2pcodistill.assembly.config.tasks.fine_tuning import SequenceTaskConfig
 from p2pcodistill.core.config.strict import PositiveInt
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.training.config.fine_tuning import SequenceTaskConfig
 
 
 class ChatConfig(SequenceTaskConfig):

@@ -24,6 +24,11 @@ class CustomTaskConfig(DataSource):
     options: dict[str, Any] = Field(default_factory=dict)
     """A table that only your task reads."""
 
+    @property
+    def full_name(self) -> str:
+        """See `DataSource`."""
+        return f"custom ({self.task})"
+
     @model_validator(mode="after")
     def _check_task(self) -> Self:
         if not re.fullmatch(r"\w+(\.\w+)*:\w+", self.task):

@@ -103,6 +103,11 @@ class TableConfig(DataSource):
         return "poisson" if self.family == "poisson" or self.exposure_column else "gaussian"
 
     @property
+    def has_squared_error(self) -> bool:
+        """See `DataSource`."""
+        return self.chosen_family == "gaussian"
+
+    @property
     def follow_up_column(self) -> str | None:
         """The column that says for how long a row was observed: `time_column` or `exposure_column`, if there is one."""
         return self.time_column or self.exposure_column

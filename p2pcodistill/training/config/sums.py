@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from p2pcodistill.assembly.config.tasks import DataSource
-from p2pcodistill.assembly.config.tasks.common_keys import pretrained_of
-from p2pcodistill.assembly.config.tasks.table import TableConfig
-from p2pcodistill.assembly.config.training import usual_passes
+from p2pcodistill.assembly.config.tasks.base import DataSource
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.global_model.config import MAX_MEMBERS
 from p2pcodistill.federated.sums.config import SumsConfig
+from p2pcodistill.training.config.common_keys import pretrained_of
+from p2pcodistill.training.config.length import usual_passes
+from p2pcodistill.training.config.table import TableConfig
 
 if TYPE_CHECKING:
     from p2pcodistill.assembly.config import NodeConfig
@@ -50,10 +49,14 @@ def has_head(config: NodeConfig) -> bool:
     return config.sums is not None and config.uses_task and takes_head(config.task)
 
 
-def check_sums(config: NodeConfig) -> NodeConfig:
+def check_sums(config: NodeConfig) -> None:
     """Raise ConfigError if the rest of a site's file does not go with `[sums]`, or needs that table."""
-    if config.sums is not None and len(config.peers) >= MAX_MEMBERS:
-        raise ConfigError(f"a sum can have at most {MAX_MEMBERS} members: remove [sums]")
+    if has_head(config) and config.global_model and config.global_model.initial_weights_from is not None:
+        raise ConfigError("[sums] gives this model its start: remove global_model.initial_weights_from")
+    if config.codistillation.local and config.uses_task and config.sums is not None:
+        raise ConfigError(
+            "with [sums], a built-in task needs the same whole model at all sites: remove [sums] or codistillation.local"
+        )
     if has_head(config) and any(peer.task is not None for peer in config.peers):
         raise ConfigError(
             "a head from sums needs the same model at all sites: remove [sums], or the task of a peer"
@@ -67,4 +70,3 @@ def check_sums(config: NodeConfig) -> NodeConfig:
         if config.privacy is not None or config.codistillation.start == "teacher":
             other = "[privacy]" if config.privacy else 'codistillation.start = "teacher"'
             raise ConfigError(f"with {other}, a site adds nothing to sums: raise training.num_steps")
-    return config
