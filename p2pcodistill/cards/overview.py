@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import asdict, dataclass
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.cards.advice import Advice, difference_in_words
@@ -16,11 +16,13 @@ from p2pcodistill.core.telemetry.state.ending import tell_endings
 from p2pcodistill.core.telemetry.state.scores import MAIN_METRICS
 from p2pcodistill.core.telemetry.state.waits import wait_in_words
 from p2pcodistill.core.words import printable
-from p2pcodistill.federated.cross_site.events import ConsensusSaved
 from p2pcodistill.federated.own_model.events import BaselineAdvanced
 from p2pcodistill.federated.results.events import LONE
 from p2pcodistill.federated.results.status import result_news
 from p2pcodistill.metrics.scores import Estimate, few_rows_caveat, proportion, show
+
+if TYPE_CHECKING:
+    from p2pcodistill.federated.cross_site.events import ConsensusSaved
 
 OLD_CARD_S = 180.0
 """A site that runs renews its card more often than this, so that its age is only shown from then on."""

@@ -1,11 +1,14 @@
 """Where features join the core: what passes through the core unread, and what the core alone refuses."""
 
 from dataclasses import astuple
+from pathlib import Path
 
 import pytest
 
+import p2pcodistill
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.events import EVENTS
+from p2pcodistill.assembly.features import FOLDERS
 from p2pcodistill.core.config.site import CoreConfig
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.group.link_messages import (
@@ -55,3 +58,12 @@ def test_the_event_of_a_feature_passes_the_link_only_with_that_feature() -> None
 def test_the_core_alone_does_not_pass_over_the_key_of_a_feature(key: str) -> None:
     with pytest.raises(ConfigError, match=key):
         parse_model(CoreConfig, {"name": "oslo", key: {}}, source="the file")
+
+
+def test_the_list_names_attributes_of_a_site_s_file_and_all_records() -> None:
+    config = NodeConfig(name="oslo")
+    assert [key for keys in FOLDERS.values() for key in keys if not hasattr(config, key)] == []
+    package = Path(p2pcodistill.__file__).parent
+    assert {".".join(path.parent.relative_to(package).parts) for path in package.rglob("feature.py")} == {
+        *FOLDERS
+    }

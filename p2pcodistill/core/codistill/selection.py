@@ -11,8 +11,6 @@ from p2pcodistill.core.strategies.averaging.strategy import Averaging
 from p2pcodistill.core.strategies.base import Strategy, TeacherLoss
 from p2pcodistill.core.strategies.distillation import Distillation
 from p2pcodistill.core.strategies.shared_examples import SharedPredictions
-from p2pcodistill.core.strategies.shared_examples.strategy import SharedDistillation
-from p2pcodistill.core.strategies.written_text import WrittenText
 from p2pcodistill.errors import ConfigError
 
 Predictions: TypeAlias = SharedPredictions
@@ -21,13 +19,17 @@ Predictions: TypeAlias = SharedPredictions
 
 def teacher_strategies(config: CodistillationConfig, shared: Predictions | None) -> list[Strategy]:
     """The ways of learning from teachers that the settings ask for. Raises ConfigError if these do not go together."""
-    if shared is not None:
+    strategies: list[Strategy] = []
+    if shared is None:
+        strategies.append(Distillation(fits_weights=config.fits_weights))
+    else:
+        from p2pcodistill.core.strategies.shared_examples.strategy import SharedDistillation
+
         config.require_no_weights()
-    distillation = (
-        Distillation(fits_weights=config.fits_weights) if shared is None else SharedDistillation(shared)
-    )
-    strategies: list[Strategy] = [distillation]
+        strategies.append(SharedDistillation(shared))
     if config.written_text_weight > 0:
+        from p2pcodistill.core.strategies.written_text import WrittenText
+
         strategies.append(WrittenText())
     if config.averaging_share:
         strategies.append(Averaging(replaces_teaching=config.averaged_do_not_teach))

@@ -23,7 +23,7 @@ from concurrent.futures import Future
 from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.follower import EarlierChain, Follower
@@ -40,8 +40,6 @@ from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.distributed.shards import Cut
 from p2pcodistill.core.files.private import FILE_MODE
 from p2pcodistill.core.group.job.attach import Attachment
-from p2pcodistill.core.group.job.broadcast import FrameBroadcast
-from p2pcodistill.core.group.job.link import JobLink
 from p2pcodistill.core.group.link import RankLink
 from p2pcodistill.core.group.link_messages import (
     AttemptsKnown,
@@ -77,6 +75,10 @@ from p2pcodistill.core.series.base import Series
 from p2pcodistill.core.series.teachers import TeacherFragments
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import AttemptBegun, OnlyTeaches
+
+if TYPE_CHECKING:
+    from p2pcodistill.core.group.job.broadcast import FrameBroadcast
+    from p2pcodistill.core.group.job.link import JobLink
 
 CONNECT_TIMEOUT_S = 30.0
 CLOSE_TIMEOUT_S = 10.0
@@ -420,15 +422,19 @@ class GroupExchange(RankExchange):
         )
         self._link: RankLink | JobLink | None = None
         self._frame_broadcast: FrameBroadcast | None = None
+        own_source = None
         if isinstance(node, LaunchSpec):
             self._outbox = node.outbox_folder
             self._link = RankLink(node.link_address, node.link_token, self.obey) if is_rank_zero else None
         else:
+            from p2pcodistill.core.group.job.broadcast import FrameBroadcast  # late: only jobs need it
+
             self._outbox = Path(
                 tempfile.mkdtemp(prefix="p2pcodistill-outbox-") if is_rank_zero else os.devnull
             )
             self._link = node.link
             self._frame_broadcast = FrameBroadcast(node.group, node.link, max_frame_bytes)
+            own_source = FrameBroadcast(None, node.link, max_frame_bytes)
         self.folder = self._outbox
         if not isinstance(node, LaunchSpec):
             self.program = digest_program(Path(sys.argv[0]), None, sys.argv[1:])
@@ -445,9 +451,7 @@ class GroupExchange(RankExchange):
             cuts=cuts,
             pin_memory=pin_memory,
             source=self._frame_broadcast,
-            own_source=None
-            if isinstance(node, LaunchSpec)
-            else FrameBroadcast(None, node.link, max_frame_bytes),
+            own_source=own_source,
         )
         sender = FrameSender(self._outbox, self.spec.frames, send) if send else None
         super().__init__(sender, receiver, time.monotonic)
@@ -524,7 +528,7 @@ class GroupExchange(RankExchange):
         atexit.unregister(self._close_at_exit)
         if os.getpid() != self._pid:
             return  # a forked child has none of the threads to wait for, and link and outbox are its parent's
-        if isinstance(self._link, JobLink):
+        if not isinstance(self._link, RankLink | None):
             is_hasty = bool(why_unfinished) and not self._has_finished
             self._end_threads(CLOSE_TIMEOUT_S if is_hasty else RETURN_TIMEOUT_S)
             self._link.close(0 if is_hasty else CLOSE_TIMEOUT_S, why_unfinished)
@@ -537,7 +541,7 @@ class GroupExchange(RankExchange):
 
     def _greet_again(self, welcome: Welcome) -> None:
         """The node of a job is back, and may have forgotten everything."""
-        assert self._sender is not None and isinstance(self._link, JobLink)
+        assert self._sender is not None and not isinstance(self._link, RankLink | None)
         self.greet(welcome)
         if self._begun is not None:
             self.report(replace(self._begun, is_resumed=True))

@@ -82,3 +82,10 @@ class ModelNotTested(Event):
     kind: str
     owner: str
     reason: str
+
+
+def model_in_words(kind: str, owner: str) -> str:
+    """As the site that tests it calls it."""
+    if kind == MEMBER:
+        return f"the model of {owner}"
+    return {OWN: "its kept model", LONE: "its lone model"}.get(kind, f"the {kind} model")

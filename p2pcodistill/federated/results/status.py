@@ -13,13 +13,13 @@ from p2pcodistill.core.telemetry.training_events import TrainingRefused
 from p2pcodistill.core.words import counted, printable, whole
 from p2pcodistill.federated.results.events import (
     GLOBAL,
-    LONE,
     MEMBER,
     OWN,
     ModelNotSaved,
     ModelNotTested,
     ModelSaved,
     ModelTested,
+    model_in_words,
 )
 
 
@@ -88,13 +88,6 @@ class ResultStatus(CoreState):
         yield from (result_news(cell) for cell in self.tested.values() if cell.kind != MEMBER)
         if self.kept_model is not None:
             yield result_news(self.kept_model)
-
-
-def model_in_words(kind: str, owner: str) -> str:
-    """As the site that tests it calls it."""
-    if kind == MEMBER:
-        return f"the model of {owner}"
-    return {OWN: "its kept model", LONE: "its lone model"}.get(kind, f"the {kind} model")
 
 
 def figure_in_words(value: float | None) -> str:

@@ -25,10 +25,10 @@ from p2pcodistill.federated.results.events import (
     MAX_FIGURES,
     ModelNotTested,
     ModelTested,
+    model_in_words,
 )
 from p2pcodistill.federated.results.kept import KeptModel
 from p2pcodistill.federated.results.restoring import Backup
-from p2pcodistill.federated.results.status import model_in_words
 
 if TYPE_CHECKING:
     from p2pcodistill.federated.cross_site.evaluation import CrossSite

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import hashlib
+from typing import Annotated, Literal
 
-
-from p2pcodistill.core.config.strict import PositiveInt
-from p2pcodistill.core.config.strict import StrictModel
-from p2pcodistill.federated.global_model.config import MAX_MEMBERS
 from pydantic import Field
-from typing import Annotated
-from typing import Literal
+
+from p2pcodistill.core.config.strict import PositiveInt, StrictModel
+from p2pcodistill.federated.global_model.config import MAX_MEMBERS
 
 EVALUATE_VARIABLE = "P2PCODISTILL_EVALUATE"
 """Set for the ranks by `node --evaluate`: the paths of the model and the data, in JSON."""

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import timedelta
 from types import TracebackType
+from typing import TYPE_CHECKING
 
 import torch.distributed as dist
 
@@ -18,8 +19,10 @@ from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.consensus import WAIT_TOLD_S
 from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
 from p2pcodistill.core.group.job.key import read_job
-from p2pcodistill.core.group.job.link import JobLink
 from p2pcodistill.errors import AddressError, ConfigError, GroupError, IdentityError, MachineError, UserError
+
+if TYPE_CHECKING:
+    from p2pcodistill.core.group.job.link import JobLink
 
 MEETING_TIMEOUT = timedelta(minutes=30)
 """How long ranks wait for each other to call `join`: as long as torch does for a gloo collective."""
@@ -41,6 +44,8 @@ def attach(timeout_s: float, spec_type: type[CoreSpec] = CoreSpec) -> Attachment
 
     No other rank reads the key: if it failed before it has met the others, they would wait for it in vain.
     """
+    from p2pcodistill.core.group.job.link import JobLink  # late: ranks that a node launches need none
+
     num_ranks = dist.get_world_size() if dist.is_initialized() else 1
     group = _meet() if num_ranks > 1 else None
     link, failure, text = None, "", ""

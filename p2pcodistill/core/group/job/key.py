@@ -25,7 +25,6 @@ from p2pcodistill.core.identity import (
     is_site_name,
     tidy_address,
 )
-from p2pcodistill.core.transport.base import check_address
 from p2pcodistill.errors import AddressError, ConfigError, IdentityError
 
 _HOW = "write one at the node with `p2pcodistill node FILE --job-key KEY`"
@@ -127,6 +126,8 @@ def read_job() -> Job:
             f"{JOB_KEY_VARIABLE if address else NODE_VARIABLE} is not set: a job needs both {NODE_VARIABLE}="
             f"tcp://HOST:PORT and {JOB_KEY_VARIABLE}=FILE to attach to its node, or neither to train alone"
         )
+    from p2pcodistill.core.transport.base import check_address  # late: only jobs need it
+
     try:
         address = check_address(tidy_address(address), listen=False)
     except AddressError:
