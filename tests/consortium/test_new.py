@@ -15,13 +15,13 @@ from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import ConfigError, UserError
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", [*KINDS])
 def test_the_command_takes_each_kind(tmp_path: Path, kind: str) -> None:
     assert main(["new", str(tmp_path / "trial"), "--kind", kind]) == 0
     assert (tmp_path / "trial/north.toml").is_file()
 
 
-@pytest.mark.parametrize("kind", KINDS)
+@pytest.mark.parametrize("kind", [*KINDS])
 def test_each_site_gets_a_file_that_is_right_once_it_is_filled_in(tmp_path: Path, kind: str) -> None:
     names = ["north", "south", "west"]
     files = write_sites(tmp_path / "trial", names, kind)

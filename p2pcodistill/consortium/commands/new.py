@@ -60,7 +60,7 @@ name = "{name}"
 address = "tcp://{name}.example:5600"   # leave out if {name} cannot be reached: it then dials this site
 public_identity = "PASTE HERE"     # what 'p2pcodistill keygen {name}' prints at that site
 """
-_KINDS = {
+KINDS = {
     "classifier": """
 [task]
 name = "text-classification"
@@ -120,8 +120,6 @@ _MIN_MEMBERS = 3
 _MEMBERS_OF_A_SUM = """\
 min_members = {count}                     # in a sum of only two, each learns the other's part by subtracting its own
 """
-KINDS = tuple(_KINDS)
-"""What the sites of a new run can train."""
 
 _OF_PRETRAINING = {"outer_optimizer": "orthogonal"}
 _WITH_A_LEAD = (
@@ -154,7 +152,7 @@ def new(options: argparse.Namespace) -> None:
     names, kind = options.sites or ["north", "south"], options.kind or "classifier"
     for file in write_sites(options.folder, names, kind, averages=options.average):
         print(file)
-    if "[sums]" in _KINDS[kind] and not options.average:
+    if "[sums]" in KINDS[kind] and not options.average:
         tell(f"Sums are made {among_whom(SumsConfig(min_members=min(len(names), _MIN_MEMBERS)))}.")
     tell("Give each site its file. It says what to fill in, and what to type next.")
 
@@ -341,7 +339,7 @@ def write_sites(folder: Path, names: Sequence[str], kind: str, *, averages: bool
         if len(names) > 2:
             text += _TOPOLOGY.format(topology="ring")
         text += "".join(_PEER.format(name=peer) for peer in names if peer != name)
-        text += _KINDS[kind].partition("\n[global_model]")[0] + _AVERAGING if averages else _KINDS[kind]
+        text += KINDS[kind].partition("\n[global_model]")[0] + _AVERAGING if averages else KINDS[kind]
         if "[sums]" in text:
             text += _MEMBERS_OF_A_SUM.format(count=min(len(names), _MIN_MEMBERS))
         file.write_text(text, encoding="utf-8")

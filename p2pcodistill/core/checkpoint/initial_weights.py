@@ -31,8 +31,7 @@ _NEAR_SHARE = 0.25
 _TOLERANCE = 1e-4
 """Processors differ in the last bits of random numbers, and frames round."""
 _LAST_MARK = 0xA5
-"""The lowest byte of the last value of `START`, far below the tolerance, if a site has finished training. Earlier releases
-would refuse a tensor of its own. Their byte never changes: with one start in 256, all their versions count as the last."""
+"""The lowest byte of the last value of `START`, far below the tolerance, if a site has finished training."""
 
 
 class Start:

@@ -4,8 +4,8 @@ A delta frame is useless without its base, so frames are never skipped or reorde
 encodes the next frame, which limits the size of the outbox. A frame is signed under the incarnation that is current when it
 is announced, and dropped if the launch that made it is over.
 
-The first frame of a launch may build on the site's stored chain, although that has an earlier incarnation. Every release
-reads such frames. Where this is not sound, the frame is turned down, and the ranks send a keyframe instead.
+The first frame of a launch may build on the site's stored chain, although that has an earlier incarnation. Where this is
+not sound, the frame is turned down, and the ranks send a keyframe instead.
 
 Keyframes with which the ranks replace a teacher's chain take the same path, but only into the store. Those that are
 `copies` of a frame that is being fetched take the place of its chunks.

@@ -27,7 +27,7 @@ from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.core.distributed.ranks import Ranks as Ranks
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.batch import Batch as Batch
 from p2pcodistill.core.models.forward import Forward
 from p2pcodistill.core.models.part import ModelPart

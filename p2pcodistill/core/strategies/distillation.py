@@ -119,7 +119,7 @@ class Distillation(Teaching):
         """What the loop has done to the student's outputs in this batch, as far as a check has told."""
 
     def setup(self, context: Context) -> None:
-        self._student, self._config, self._schedule = context.model, context.config, context.schedule
+        self._config, self._schedule = context.config, context.schedule
         self._bank, self._gate, self._limits = context.teachers, context.gate, context.limits
         self._report = context.report
         if self._fits_weights and self._bank.teachers and context.link is not None:

@@ -30,8 +30,7 @@ from p2pcodistill.core.distributed.transfers import Transfers
 from p2pcodistill.core.models.changed_tensors import describe_change
 from p2pcodistill.core.models.copying import buffers_of, device_of, in_training_mode
 from p2pcodistill.core.models.device_memory import has_room, teacher_bytes
-from p2pcodistill.core.models.forward import Forward as Forward
-from p2pcodistill.core.models.forward import State, map_tensors, own_containers
+from p2pcodistill.core.models.forward import Forward, State, map_tensors, own_containers
 from p2pcodistill.core.models.hollow import HollowCopy
 from p2pcodistill.core.models.local import LentTensors
 from p2pcodistill.core.models.part import ModelPart

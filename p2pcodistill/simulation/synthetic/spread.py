@@ -12,7 +12,6 @@ class SpreadTracker:
     """Records when each member first learns from each other one. Its `update` is an `OnKnowledge`."""
 
     def __init__(self, members: tuple[str, ...]) -> None:
-        self._members = members
         self._row = {member: index for index, member in enumerate(members)}
         num_members = len(members)
         # By site and origin. A site knows itself from the start.

@@ -85,7 +85,7 @@ class Task(Protocol):
         """
 
     def forward(self, model: nn.Module, inputs: Any, state: State) -> tuple[Tensor, State]:
-        """Run a student or teacher; a `teachers.bank.Forward`.
+        """Run a student or teacher; a `models.forward.Forward`.
 
         This runs under autocast. On GPUs, that computes recurrent layers in float16, where small gradients vanish: run them
         under `torch.autocast("cuda", enabled=False)`.

@@ -152,7 +152,7 @@ def test_stored_initial_weights_give_the_stored_keyframe() -> None:
     assert decoded.step == 0 and torch.equal(decoded.tensors["weight"], own.tensor("weight").half())
 
 
-def test_older_releases_cannot_take_the_start_for_the_last_weights() -> None:
+def test_the_start_does_not_pass_for_the_last_weights() -> None:
     _, body, footer = _keyframe(1e-3)
     tensors = decode_frame(body + footer, None, max_bytes=MAX_BYTES).tensors
     assert not tells_last(tensors[START]) and Position.read_from(tensors[METADATA]) == (0, 0.5, False)

@@ -84,7 +84,7 @@ def test_fast_ranks_cause_no_flood_and_their_last_pace_is_sent():
     assert (sent + pacing.next_actions(11.0))[-1] == send("student", Pace(b"9999"))
 
 
-def test_the_pace_and_the_receipts_that_0_8_0_sends_are_understood() -> None:
+def test_the_pace_and_the_receipts_have_the_recorded_bytes() -> None:
     recorded = json.loads((Path(__file__).parent / "golden/version-11.json").read_bytes())
     payloads = [tuple(map(bytes.fromhex, parts)) for parts in recorded["messages"]]
     pace, *others = messages = [*map(decode_message, payloads)]

@@ -82,9 +82,7 @@ def test_a_site_without_a_tag_is_judged_by_its_digest() -> None:
         (torch.float16, "ca568893c3ffa281e52a4edf49c4915b"),
     ],
 )
-def test_earlier_releases_find_the_digest_and_the_start_that_they_expect(
-    dtype: torch.dtype, digest: str
-) -> None:
+def test_the_digest_and_the_start_stay_those_of_stored_frames(dtype: torch.dtype, digest: str) -> None:
     base = nn.Linear(4, 4).requires_grad_(False)
     base.weight.copy_(torch.arange(16.0).view(4, 4) / 7 + 1.0039)
     base.bias.fill_(1 + 2**-8 + 2**-14)

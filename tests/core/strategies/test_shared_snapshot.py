@@ -12,10 +12,11 @@ from torch import Tensor, nn
 from p2pcodistill import Codistiller, Strategy
 from p2pcodistill.core.checkpoint import fragments
 from p2pcodistill.core.checkpoint.host_copy import HostCopy
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.series.teachers import OwnFragments
 from p2pcodistill.core.strategies.averaging import moves, origins
 from p2pcodistill.core.strategies.averaging.moves import Move, Origin, distance_and_size
-from p2pcodistill.core.strategies.base import Context, Ranks
+from p2pcodistill.core.strategies.base import Context
 
 INPUTS = torch.ones(1, 200)
 

@@ -13,7 +13,6 @@ from torch.nn import functional
 from torch.nn.utils import prune
 
 from p2pcodistill import CodistillationConfig
-from p2pcodistill.core.checkpoint.position import WITHDRAWN, Pace
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.models.changed_tensors import describe_change
 from p2pcodistill.core.models.part import ModelPart
@@ -127,11 +126,6 @@ def test_a_head_of_another_shape_is_named_in_place_of_the_raw_error(
     monkeypatch.setattr(Pruner, "update", update_with_new_head)
     with pytest.raises(ConfigError, match=r"another shape: '2\.bias', '2\.weight'"):
         Pair({}, **keys)
-
-
-def test_earlier_releases_read_a_withdrawal_as_the_last_step() -> None:
-    pace = Pace.decode(WITHDRAWN)
-    assert pace is not None and pace.is_last and pace.progress == 0
 
 
 def test_buffers_that_get_their_shape_late_need_a_batch_before_join() -> None:

@@ -201,7 +201,7 @@ class ClicksTask:
         return (dense_BD, buckets_BK), labels_B.long()
 
     def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
-        """(logits_B2, state) of `model`; a `teachers.bank.Forward`."""
+        """(logits_B2, state) of `model`; a `models.forward.Forward`."""
         return model(*inputs), state
 
     def loss(self, logits_B2: Tensor, labels_B: Tensor) -> Tensor:

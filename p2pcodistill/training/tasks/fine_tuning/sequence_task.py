@@ -73,7 +73,7 @@ class SequenceTask:
         return self._held_out.read(indices_B.tolist(), self._device)
 
     def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
-        """Return (logits_BWK, the unchanged state) of `model`; a `teachers.bank.Forward`."""
+        """Return (logits_BWK, the unchanged state) of `model`; a `models.forward.Forward`."""
         return model(*inputs), state
 
     def loss(self, logits_BWK: Tensor, targets_BW: Tensor) -> Tensor:

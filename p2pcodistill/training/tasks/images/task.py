@@ -151,7 +151,7 @@ class ImagesTask:
         return self._normalised(held_out.images.read(indices_B)), self._targets(held_out.labels_N[indices_B])
 
     def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
-        """Return (logits_BK, the unchanged state) of `model`; a `teachers.bank.Forward`."""
+        """Return (logits_BK, the unchanged state) of `model`; a `models.forward.Forward`."""
         return model(inputs), state
 
     def loss(self, logits_BK: Tensor, labels_B: Tensor) -> Tensor:

@@ -122,7 +122,7 @@ class LanguageModelTask:
         return windows_BT[:, :-1], windows_BT[:, 1:]
 
     def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
-        """Return (logits_BTV, hidden) of `model`; a `teachers.bank.Forward`."""
+        """Return (logits_BTV, hidden) of `model`; a `models.forward.Forward`."""
         logits_BTV, hidden = model(inputs, state)
         return logits_BTV, hidden
 

@@ -103,7 +103,7 @@ class TableTask:
         return self._inputs(rows), to_device(self._targets(rows), self._device)
 
     def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
-        """(logits_BK, the unchanged state) of `model`; a `teachers.bank.Forward`."""
+        """(logits_BK, the unchanged state) of `model`; a `models.forward.Forward`."""
         outputs_BK = model(*inputs)
         return outputs_BK if self._config.classes else (outputs_BK - self._centre) / self._unit, state
 

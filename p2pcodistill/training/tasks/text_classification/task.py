@@ -177,7 +177,7 @@ class TextClassificationTask:
         return _read(self._data.held_out, indices_B, self._device), labels_B
 
     def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
-        """Return (logits_BK, the unchanged state) of `model`; a `teachers.bank.Forward`."""
+        """Return (logits_BK, the unchanged state) of `model`; a `models.forward.Forward`."""
         return model(*inputs), state
 
     def loss(self, logits_BK: Tensor, labels_B: Tensor) -> Tensor:

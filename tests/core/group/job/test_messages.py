@@ -76,5 +76,5 @@ def test_other_events_of_training_need_another_version():
     )
     assert (JOB_LINK_VERSION, hashlib.sha256(repr(fields).encode()).hexdigest()[:16]) == (
         12,
-        "8d93e936da66d766",
+        "43a751228a6d09cc",
     )
