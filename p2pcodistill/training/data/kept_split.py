@@ -2,13 +2,15 @@
 trained on it.
 
 The file has the `validation.key_of` the rows that have been `held` out, and of all that have been `seen`, unless these are
-very many.
+very many. For running text, which has no rows, it has the held-out pieces themselves.
 """
 
 from __future__ import annotations
 
+import io
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
@@ -18,6 +20,7 @@ from safetensors.numpy import load, save
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.runfolder import ASIDE_FOLDER, BASELINE_FOLDER
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.data.validation import Pieces
 
 SPLIT_FILE = "split.safetensors"
 _MAX_SEEN = 1 << 20
@@ -36,12 +39,10 @@ class KeptSplit:
     def held_out(self, keys_N: ArrayLike, chosen: NDArray[np.int64]) -> NDArray[np.int64]:
         """Ascending indices of the rows to validate on: those of earlier launches, and the new ones among those that a split
         has `chosen` now. All ranks get the same, whichever comes first. Raises DataError."""
-        if (folder := self.training_folder) is None or not folder.is_dir():
+        if self.training_folder is None:
             return chosen
-        is_baseline = folder.name == BASELINE_FOLDER  # it has to be judged on the same rows
-        path = (folder.parent if is_baseline else folder) / SPLIT_FILE
         keys_N, nothing = np.asarray(keys_N, np.uint64), np.empty(0, np.uint64)
-        earlier = _read(path)
+        earlier = self._read()
         held, seen = earlier.get("held", nothing), earlier.get("seen", nothing)
         is_held_N = np.isin(keys_N, held, kind="sort") if len(held) else np.zeros(len(keys_N), bool)
         if len(seen):
@@ -55,19 +56,41 @@ class KeptSplit:
             "held": np.union1d(held, keys_N[chosen]),
             "seen": np.union1d(seen, keys_N) if has_all else nothing,
         }
-        if not is_baseline and not all(np.array_equal(kept[name], earlier.get(name, ())) for name in kept):
-            write_durably(path, save(kept))
+        if not all(np.array_equal(kept[name], earlier.get(name, ())) for name in kept):
+            self._write(kept)
         return chosen
 
+    def pieces(self, kind: str, chosen: Pieces) -> Pieces:
+        """The text of this `kind` to validate on: that of earlier launches, or else what a split has `chosen` now. Raises
+        DataError."""
+        earlier, index = self._read(), f"{kind}_index"
+        if {kind, index} <= earlier.keys():
+            content = io.BytesIO(earlier[kind].tobytes())
+            return [(place, content.read(size)) for place, size in earlier[index].reshape(-1, 2).tolist()]
+        kept = {
+            kind: np.frombuffer(b"".join(piece for _, piece in chosen), np.uint8),
+            index: np.array([(place, len(piece)) for place, piece in chosen], np.uint64),
+        }
+        self._write(earlier | kept)
+        return chosen
 
-def _read(path: Path) -> dict[str, NDArray[np.uint64]]:
-    """Nothing counts before a model has been trained."""
-    if not path.exists() or not (any(path.parent.glob("step-*")) or path.with_name(ASIDE_FOLDER).exists()):
-        return {}
-    try:
-        return {name: keys.astype(np.uint64).ravel() for name, keys in load(path.read_bytes()).items()}
-    except (SafetensorError, KeyError, ValueError):
-        raise DataError(f"{path} is damaged: restore it, or delete it to split the data anew") from None
+    def _read(self) -> dict[str, NDArray[Any]]:
+        """Nothing counts before a model has been trained. A baseline has to be judged on the rows of its run."""
+        if (folder := self.training_folder) is None:
+            return {}
+        path = (folder.parent if folder.name == BASELINE_FOLDER else folder) / SPLIT_FILE
+        if not path.exists() or not (
+            any(path.parent.glob("step-*")) or path.with_name(ASIDE_FOLDER).exists()
+        ):
+            return {}
+        try:
+            return load(path.read_bytes())
+        except (SafetensorError, KeyError, ValueError):
+            raise DataError(f"{path} is damaged: restore it, or delete it to split the data anew") from None
+
+    def _write(self, arrays: dict[str, NDArray[Any]]) -> None:
+        if (folder := self.training_folder) and folder.is_dir() and folder.name != BASELINE_FOLDER:
+            write_durably(folder / SPLIT_FILE, save(arrays))
 
 
 NEW_SPLIT = KeptSplit()

@@ -6,7 +6,7 @@ from __future__ import annotations
 import hashlib
 from collections import defaultdict
 from collections.abc import Hashable, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeAlias
 
 from p2pcodistill.assembly.config.tasks.table_format import category_of
 from p2pcodistill.errors import DataError
@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from numpy.typing import ArrayLike, NDArray
 
 VALIDATION_SHARE = 1 / 8
+Pieces: TypeAlias = list[tuple[int, bytes]]
+"""Of running text that is held out. Each lies in one file, and comes after a number by which it is found there again."""
 
 
 def key_of(value: object) -> int:

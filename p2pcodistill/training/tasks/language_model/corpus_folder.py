@@ -9,8 +9,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
-from p2pcodistill.core.diagnostics import warn
-from p2pcodistill.errors import DataError, escaped
+from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.folders import files_in, unreadable
 from p2pcodistill.training.data.plain_text import NotText, is_documentation, text_size, why_not_text
 from p2pcodistill.training.data.unpacking import PACKED_SUFFIXES, unpacked_name
@@ -50,9 +49,9 @@ _MAX_STATE_BYTES = 1 << 24
 VALIDATION_WORDS = frozenset({"val", "valid", "validation"})
 HELD_OUT_WORDS = VALIDATION_WORDS | {"test"}
 _OTHER_SPLIT_WORDS = frozenset({"eval", "dev", "heldout", "holdout"})
-_DOUBTFUL_WORDS = _OTHER_SPLIT_WORDS | {"removed", "excluded", "unshuffled"}
+_APART_WORDS = _OTHER_SPLIT_WORDS | {"removed", "excluded", "unshuffled"}
 """Other names of validation data, and datatrove's for what its filters reject, and for shards before they are merged."""
-FOR_TESTS = "for validation or tests; name it to train on it"
+NOT_FOR_TRAINING = "for validation or tests, filtered out or a duplicate; name it to train on it"
 
 
 def list_corpus(path: Path, *, without: Collection[str] = ()) -> tuple[list[Path], dict[Path, str]]:
@@ -116,14 +115,10 @@ def beside_training(words: Mapping[Path, frozenset[str]]) -> set[Path]:
     return apart if rest and all(words[file] & {"train", "training"} for file in rest) else set()
 
 
-def warn_of_doubtful(words: Mapping[Path, frozenset[str]]) -> None:
-    """Say so if some shards, by the `words` in their names, seem less meant for training than the others."""
-    doubtful = [file for file in words if words[file] & _DOUBTFUL_WORDS]
-    if 0 < len(doubtful) < len(words):
-        warn(
-            f"{len(doubtful)} shard(s), such as {escaped(str(min(doubtful)))}, are trained on, although they seem to be "
-            "held out, filtered out or duplicates: if so, list only the training files in task.data"
-        )
+def beside_other_shards(words: Mapping[Path, frozenset[str]]) -> set[Path]:
+    """The shards that the `words` in their names set apart from those for training; none if that holds for all."""
+    apart = {file for file in words if words[file] & _APART_WORDS}
+    return apart if len(apart) < len(words) else set()
 
 
 def is_named_as_shard(file: Path) -> bool:

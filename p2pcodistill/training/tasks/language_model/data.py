@@ -6,6 +6,7 @@ import shutil
 import tempfile
 import weakref
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +17,7 @@ from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.tasks.language_model import KEYS_OF_THE_TEXT, LanguageModelConfig
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.training.data.examples import half_of
+from p2pcodistill.training.data.kept_split import KeptSplit
 from p2pcodistill.training.tasks.language_model.hub_text import (
     ShuffledDocuments,
     count_documents,
@@ -37,7 +39,7 @@ from p2pcodistill.training.tasks.language_model.site_text import (
     require_held_out,
 )
 from p2pcodistill.training.tasks.language_model.text import Documents
-from p2pcodistill.training.tasks.language_model.token_corpus import TokenCorpus, split_corpus_of_ids
+from p2pcodistill.training.tasks.language_model.token_corpus import split_corpus_of_ids
 from p2pcodistill.training.tasks.language_model.token_files import find_site_shards
 from p2pcodistill.training.tasks.language_model.token_streams import (
     DocumentStreams,
@@ -74,10 +76,11 @@ class LanguageData:
         self.num_windows: int | None = None
         """How many windows the text to train on has; None if it is streamed, and its length unknown."""
         self.description_lines: tuple[str, ...] = ()
-        held_out: Documents | TokenCorpus
-        files = find_site_shards(config)
+        held_out: Documents | Tokens
+        files, split = find_site_shards(config), KeptSplit(spec.training_folder)
         if files is not None:
-            corpus, ids = split_corpus_of_ids(files, config, vocabulary.size, self._unpacked_folder)
+            keep = partial(split.pieces, "ids")
+            corpus, ids = split_corpus_of_ids(files, config, vocabulary.size, self._unpacked_folder, keep)
             held_out = load_held_out(config) if ids is None else ids
             self.streams = passages = self._divide(corpus)
             self.num_windows = passages.num_windows
@@ -95,7 +98,7 @@ class LanguageData:
                 seed=training.seed,
             )
         else:
-            text = load_site_text(config)
+            text = load_site_text(config, partial(split.pieces, "text"))
             held_out = text.held_out_documents
             tokens = as_tensor(vocabulary.encode_documents(text.train_documents))
             self.streams = self._cut(tokens, config.data, training.batch_size, training.seed)
@@ -106,7 +109,7 @@ class LanguageData:
             is_divisible = config.sees_windows or self.num_windows >= MIN_WINDOWS_FOR_STATE
             if has_company and is_divisible and config.data and not config.shards:
                 self.streams = self._divide(TokensInMemory(tokens), takes_shards=False)
-        if isinstance(held_out, TokenCorpus):
+        if not isinstance(held_out, tuple):
             self.held_out = torch.from_numpy(held_out.read(0, len(held_out)))
             self.num_held_out_bytes = max(1, vocabulary.count_bytes(self.held_out.tolist()))
         else:
@@ -149,7 +152,7 @@ class LanguageData:
         warning = "this site has other data now, and reads them from their start; its learning rate's schedule goes on"
         if not self._config.held_out:
             warning += (
-                ". Without task.held_out, the validation text has changed, too: a jump of its loss is no reason to "
+                ". Without task.held_out, the validation text may have changed, too: a jump of its loss is no reason to "
                 "roll back"
             )
         warn(warning)

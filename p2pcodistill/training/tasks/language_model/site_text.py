@@ -3,7 +3,7 @@ Hugging Face data sets."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,13 +16,12 @@ from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.training.data.left_out import LeftOutRows, warn_of_left_out
 from p2pcodistill.training.data.plain_text import holds_rows, is_documentation, text_size, why_not_text
 from p2pcodistill.training.data.tables import Table, open_table, table_files, tables_among
-from p2pcodistill.training.data.validation import key_of
+from p2pcodistill.training.data.validation import Pieces, key_of
 from p2pcodistill.training.tasks.language_model.corpus_folder import (
-    FOR_TESTS,
+    NOT_FOR_TRAINING,
+    beside_other_shards,
     beside_training,
-    is_named_as_shard,
     list_corpus,
-    warn_of_doubtful,
     words_in,
 )
 from p2pcodistill.training.tasks.language_model.hub_text import document_of, hub_documents, split_stream
@@ -73,15 +72,17 @@ def split_corpus(
     format: TableFormat | None = None,
     group_column: str | None = None,
     is_trained: bool = True,
+    keep: Callable[[Pieces], Pieces] = list,
 ) -> TextSplit:
     """Split text into held-out text and shards. `paths` are files or `hf:` data sets; empty: the standard library.
 
     The text of tables is that in `text_column`, and rows with one value in `group_column` stay together. Of text that
-    `is_trained` on, a folder's splits for validation and tests are left out. Raises DataError for text that is missing or
-    too short, for a mixture of files and data sets, and for data sets and tables that are to be split by path.
+    `is_trained` on, a folder's splits for validation and tests are left out. For `keep`, see `split_text`; rows
+    stay on their side by themselves. Raises DataError for text that is missing or too short, for a mixture of files and data
+    sets, and for data sets and tables that are to be split by path.
     """
     is_hub = comes_from_hub(paths)
-    apart = _other_splits(paths) if is_trained else {}
+    apart = _other_splits(paths, format) if is_trained else {}
     if is_hub or are_tables(paths, format):
         if shard_by == "path":
             raise DataError(f"{paths[0]}: data sets have no paths to split by: remove data.shard_by")
@@ -103,6 +104,7 @@ def split_corpus(
         max_shard_bytes=max_shard_bytes,
         max_held_out_bytes=max_held_out_bytes,
         shard_by=shard_by,
+        keep=keep,
     )
 
 
@@ -163,7 +165,7 @@ def _separated(documents: Documents, task: LanguageModelConfig) -> Documents:
     return split_documents(documents) if task.has_documents else documents
 
 
-def load_site_text(task: LanguageModelConfig) -> SiteText:
+def load_site_text(task: LanguageModelConfig, keep: Callable[[Pieces], Pieces] = list) -> SiteText:
     """Load the text of one site into memory.
 
     Without `task.data`, it is from the sources of the standard library, which all sites with the same Python version split
@@ -179,6 +181,7 @@ def load_site_text(task: LanguageModelConfig) -> SiteText:
         max_held_out_bytes=0 if task.held_out else task.max_held_out_bytes,
         format=task.format,
         group_column=task.group_column,
+        keep=keep,
     )
     train = tuple(document for shard in shards for document in split.shard_documents[shard])
     held_out = load_held_out(task) if task.held_out else _separated(split.held_out_documents, task)
@@ -280,15 +283,15 @@ def text_tables(paths: Sequence[Path]) -> tuple[list[Path], dict[Path, str]]:
     return table_files(tables), {file: why for file, why in left_out.items() if file not in named}
 
 
-def _other_splits(paths: Sequence[Path]) -> dict[Path, str]:
-    """The files of folders that have splits for validation or tests beside one for training, as C4 has, each with why it is
-    left out. Elsewhere, such words may mean anything, as in a folder of source code."""
+def _other_splits(paths: Sequence[Path], format: TableFormat | None) -> dict[Path, str]:
+    """The files of folders that have splits for validation or tests beside one for training, as C4 has, and the tables that
+    a tool has set apart, each with why it is left out. Elsewhere, such words may mean anything, as in source code."""
     found: dict[Path, str] = {}
     for path in filter(Path.is_dir, paths):
         words = {file: words_in(file, path) for file in list_corpus(path)[0] if not is_documentation(file)}
-        apart = beside_training(words)
-        warn_of_doubtful({file: words[file] for file in words.keys() - apart if is_named_as_shard(file)})
-        found |= dict.fromkeys(sorted(apart - {*paths}), FOR_TESTS)
+        tables = {file: words[file] for file in words if holds_rows(file, format, is_named=False)}
+        apart = beside_training(words) | beside_other_shards(tables)
+        found |= dict.fromkeys(sorted(apart - {*paths}), NOT_FOR_TRAINING)
     return found
 
 

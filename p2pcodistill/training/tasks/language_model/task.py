@@ -14,6 +14,7 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 from torch import Tensor, nn
 
@@ -21,6 +22,7 @@ from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.core.losses.criterion import cross_entropy
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.metrics.paired import RowLosses
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.training.tasks.device import to_device
 from p2pcodistill.training.tasks.language_model.data import LanguageData
@@ -41,6 +43,8 @@ MAX_PREDICTION_BYTES = 64 << 20
 """Limits the probabilities that `predict` returns: with a large vocabulary, there are fewer than `MAX_PREDICTIONS` rows."""
 _STREAMS, _WINDOWS_PER_STREAM = 16, (8, 64)
 """How many streams held-out text is read as: fewer if they would be too short, more if too long."""
+_PASSAGES = 16
+"""A split takes the held-out text from at least so many places."""
 _MAX_LOGITS = 1 << 26
 """The logits that evaluation computes at once, unless a training batch has more."""
 _VOCABULARY_FILE = "vocabulary.json"
@@ -145,6 +149,15 @@ class LanguageModelTask:
         tokens_per_byte = len(self._data.held_out) / self._data.num_held_out_bytes
         metrics = {"bits_per_byte": loss / math.log(2) * tokens_per_byte}
         return Evaluation(loss, metrics | self._data.streams.progress())
+
+    @torch.no_grad()
+    def row_losses(self, model: nn.Module) -> RowLosses:
+        """The loss of each held-out token. Those of one document are not independent, so long passages are the groups."""
+        nats_BT = torch.zeros(self._held_out_BT[:, 1:].shape, device=self._device)
+        for place, logits_BTV, targets_BT in self._read_held_out(model):
+            nats_BT[place] = -logits_BTV.float().log_softmax(-1).gather(-1, targets_BT[..., None])[..., 0]
+        nats_N = nats_BT.flatten().cpu().numpy()
+        return RowLosses(nats_N, groups_N=np.arange(len(nats_N)) * _PASSAGES // len(nats_N))
 
     def count_passes(self) -> float | None:
         """See `Offers`. Short windows recur by chance, so they cannot show that."""

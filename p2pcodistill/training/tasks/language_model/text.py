@@ -16,7 +16,8 @@ import hashlib
 import itertools
 import os
 import sysconfig
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, TypeAlias
@@ -33,6 +34,7 @@ from p2pcodistill.training.data.plain_text import (
     why_not_text,
 )
 from p2pcodistill.training.data.unpacking import unpacked_name
+from p2pcodistill.training.data.validation import Pieces, key_of
 from p2pcodistill.training.tasks.language_model.corpus_folder import (
     is_named_as_shard,
     list_corpus,
@@ -185,6 +187,8 @@ def split_text(
     max_shard_bytes: int | None,
     max_held_out_bytes: int,
     shard_by: ShardBy = "hash",
+    keep: Callable[[Pieces], Pieces] = list,
+    without: Iterable[tuple[int, bytes]] = (),
 ) -> TextSplit:
     """Split the text of `files` into held-out text and `num_shards` disjoint shards.
 
@@ -193,11 +197,17 @@ def split_text(
     or, if `shard_by` is "path", in the order of their paths, so that each shard has folders of its own. If there are only a
     few files, or a few hold most of the text, they are cut, so that every part gets its share.
 
+    `keep` may replace the held-out pieces by those of earlier launches. The files are then read `without` these.
+
     Raises DataError if there is not enough text for every part.
     """
     left_out: dict[Path, str] = {}
-    read = functools.partial(_read, left_out=left_out)
+    by_name = defaultdict(list)
+    for name, piece in without:
+        by_name[name].append(piece)
+    read = functools.partial(_read, left_out=left_out, without=by_name)
     ordered = _in_hash_order(files)
+    pieces: Pieces = []
     held_out: Documents = ()
     max_files = len(ordered) // _HELD_OUT_SHARE
     if max_held_out_bytes and max_files:
@@ -208,6 +218,7 @@ def split_text(
         num_whole_bytes = _num_bytes(ordered[: len(held_out)])
         if shard_by == "hash" and num_whole_bytes > _MAX_HELD_OUT_RATIO * _num_bytes(ordered):
             held_out = ()  # too much would be lost for training
+        pieces = [(_name_of(file), piece) for file, piece in zip(ordered, held_out, strict=False) if piece]
         ordered, held_out = ordered[len(held_out) :], tuple(filter(None, held_out))
     min_files = num_shards if num_shards == 1 or shard_by == "path" else _MIN_DEALT_FILES * num_shards
     dealt = _deal(ordered, num_shards, shard_by)
@@ -215,12 +226,24 @@ def split_text(
     if len(ordered) >= min_files and is_fair and (held_out or not max_held_out_bytes):
         split = TextSplit(held_out, tuple(_take_shard(read, shard, max_shard_bytes) for shard in dealt))
     else:
-        text = b"".join(map(read, ordered))
+        texts = {file: read(file) for file in ordered}
+        text = b"".join(texts.values())
         split = _split_by_range(text, num_shards, max_shard_bytes, 0 if held_out else max_held_out_bytes)
+        pieces += _by_file(texts, text, split.held_out_documents)
         split = TextSplit(held_out or split.held_out_documents, split.shard_documents)
     if not all(split.shards) or (max_held_out_bytes and not split.held_out):
         num_parts = num_shards + (1 if max_held_out_bytes else 0)
         raise DataError(f"the text of {len(files)} file(s) is too short for {num_parts} parts: add more text")
+    if pieces and (kept := keep(pieces)) != pieces:
+        rest = split_text(
+            files,
+            num_shards=num_shards,
+            max_shard_bytes=max_shard_bytes,
+            max_held_out_bytes=0,
+            shard_by=shard_by,
+            without=kept,
+        )
+        return TextSplit(tuple(piece for _, piece in kept), rest.shard_documents)
     warn_of_left_out("the text", left_out)
     return split
 
@@ -228,15 +251,33 @@ def split_text(
 # --- files --------------------------------------------------------------------------------------------------
 
 
-def _read(path: Path, left_out: dict[Path, str] | None = None) -> bytes:
-    """The text of a file. If it turns out to be none only after its first bytes, it is left out, and `left_out` notes it."""
+def _read(path: Path, left_out: dict[Path, str], without: Mapping[int, Iterable[bytes]]) -> bytes:
+    """The text of a file, `without` the pieces for its `_name_of`. If it turns out to be no text only after its first
+    bytes, it is left out, and `left_out` notes it."""
     try:
-        return read_text(path)
+        text = read_text(path)
     except NotTextError:
-        if left_out is None:
-            raise
         left_out[path] = NotText.NOT_UTF8
         return b""
+    for piece in without.get(_name_of(path), ()):
+        text = text.replace(piece, b"", 1)
+    return text
+
+
+def _name_of(file: Path) -> int:
+    """It stays the same if the file is moved or packed."""
+    return key_of(unpacked_name(file.name))
+
+
+def _by_file(texts: Mapping[Path, bytes], joined: bytes, pieces: Documents) -> Iterator[tuple[int, bytes]]:
+    """Cut successive `pieces` of the `joined` texts where their files end."""
+    bounds, end = [0, *itertools.accumulate(map(len, texts.values()))], 0
+    for piece in pieces:
+        start = joined.index(piece, end)
+        end = start + len(piece)
+        for file, (first, last) in zip(texts, itertools.pairwise(bounds), strict=True):
+            if part := joined[max(first, start) : min(last, end)]:
+                yield _name_of(file), part
 
 
 def _num_bytes(files: Iterable[Path]) -> int:

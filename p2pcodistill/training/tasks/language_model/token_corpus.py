@@ -12,9 +12,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 import numpy as np
+import torch
 from numpy.typing import NDArray
 
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
+from p2pcodistill.training.data.validation import Pieces
+from p2pcodistill.training.tasks.language_model.passages import Tokens, TokensInMemory
 from p2pcodistill.training.tasks.language_model.token_files import SiteShards
 from p2pcodistill.training.tasks.language_model.token_shards import ColumnShard, FlatShard, open_shard
 
@@ -22,6 +25,7 @@ _MAX_CHECKED_TOKENS = 1 << 28
 """Of a larger corpus, this many are compared with the vocabulary before the start, and the others when they are read."""
 _NUM_PIECES = 16
 _HELD_OUT_SHARE = 8
+_KEPT_DTYPE, _COMPARED_TOKENS = "<u4", 256
 
 
 class _Span(NamedTuple):
@@ -65,6 +69,28 @@ class TokenCorpus:
             taken += self._within(cut, end)
         return TokenCorpus(rest), TokenCorpus(taken)
 
+    def pieces(self) -> Pieces:
+        """All ids, each range with its position in its shard. Raises like `read`."""
+        return [
+            (span.start, self.read(start, span.length).astype(_KEPT_DTYPE).tobytes())
+            for span, start in zip(self._spans, self._starts, strict=False)
+        ]
+
+    def without(self, pieces: Pieces) -> TokenCorpus:
+        """The rest of whole shards, some of which may have these `pieces` where they once were. Raises like `read`."""
+        rest = []
+        for (shard, _, length), offset in zip(self._spans, self._starts, strict=False):
+            start = 0
+            for place, piece in sorted(pieces):
+                ids_N = np.frombuffer(piece, _KEPT_DTYPE)
+                first_N = ids_N[:_COMPARED_TOKENS]
+                fits = start <= place <= length - len(ids_N)
+                if fits and np.array_equal(self.read(offset + place, len(first_N)), first_N):
+                    rest.append(_Span(shard, start, place - start))
+                    start = place + len(ids_N)
+            rest.append(_Span(shard, start, length - start))
+        return TokenCorpus(rest)
+
     def _within(self, start: int, end: int) -> Iterator[_Span]:
         index = bisect.bisect_right(self._starts, start) - 1
         while start < end:
@@ -79,7 +105,8 @@ def split_corpus_of_ids(
     task: LanguageModelConfig,
     vocabulary_size: int,
     unpacked_folder: Callable[[], Path] | None,
-) -> tuple[TokenCorpus, TokenCorpus | None]:
+    keep: Callable[[Pieces], Pieces] | None = None,
+) -> tuple[TokenCorpus, Tokens | None]:
     """Open and check a site's shards.
 
     Args:
@@ -87,6 +114,7 @@ def split_corpus_of_ids(
         task: The site's task.
         vocabulary_size: The number of tokens that the model knows.
         unpacked_folder: Returns where copies of Parquet files may be kept. Without it, their ids are only counted.
+        keep: Given the pieces that are held out now, returns those of earlier launches, which take their place.
 
     Returns:
         The ids to train on, and those to evaluate on; None if `task.held_out` is text.
@@ -113,4 +141,8 @@ def split_corpus_of_ids(
         return train, held_out if is_small else held_out.split(task.max_held_out_bytes)[1]
     if task.held_out:
         return train, None
-    return train.split(min(task.max_held_out_bytes, len(train) // _HELD_OUT_SHARE))
+    rest, held_out = train.split(min(task.max_held_out_bytes, len(train) // _HELD_OUT_SHARE))
+    if keep is None or (kept := keep(pieces := held_out.pieces())) == pieces:
+        return rest, held_out
+    ids_N = np.frombuffer(b"".join(piece for _, piece in kept), _KEPT_DTYPE)
+    return train.without(kept), TokensInMemory(torch.from_numpy(ids_N.astype(np.int64)))

@@ -16,13 +16,13 @@ from p2pcodistill.training.data.formats.parquet import open_arrow
 from p2pcodistill.training.data.left_out import warn_of_left_out
 from p2pcodistill.training.data.plain_text import NotText, is_documentation, text_size, why_not_text
 from p2pcodistill.training.tasks.language_model.corpus_folder import (
-    FOR_TESTS,
     HELD_OUT_WORDS,
     MIN_SHARD_RATIO,
+    NOT_FOR_TRAINING,
     VALIDATION_WORDS,
+    beside_other_shards,
     beside_training,
     list_corpus,
-    warn_of_doubtful,
     words_in,
 )
 
@@ -60,12 +60,13 @@ def find_site_shards(task: LanguageModelConfig) -> SiteShards | None:
     if task.max_data_bytes is not None:
         raise ConfigError("task.max_data_bytes is for text, and task.data holds token ids: remove it")
     train = [file for file, words in found.items() if words.isdisjoint(HELD_OUT_WORDS)] or [*found]
-    train = sorted({*train} - beside_training(found))
+    train = sorted(
+        {*train} - beside_training(found) - beside_other_shards({file: found[file] for file in train})
+    )
     apart = found.keys() - train
     validation = [] if task.held_out else [file for file in apart if found[file] & VALIDATION_WORDS]
-    unused = dict.fromkeys(sorted(apart - {*validation}), FOR_TESTS)
+    unused = dict.fromkeys(sorted(apart - {*validation}), NOT_FOR_TRAINING)
     warn_of_left_out(", ".join(map(str, task.data)), unused)
-    warn_of_doubtful({file: found[file] for file in train})
     return SiteShards(_in_order(train), _in_order([*held_out, *validation]))
 
 

@@ -49,7 +49,7 @@ def measure(learner: Learner, model: nn.Module) -> Measured:
         num_labels = len(task.classes) or 1  # each label of an example has been made a row of its own
         losses_N = np.bincount(np.arange(len(labels_N)) // num_labels, rows.losses_N) / num_labels
         rows = RowLosses(losses_N)
-    elif probabilities_NK.shape[1] > _MAX_KEPT_CLASSES or learner.spec.task.name == "language-model":
+    elif probabilities_NK.shape[1] > _MAX_KEPT_CLASSES:
         rows = RowLosses(rows.losses_N)
     return Measured(_in_groups(rows, offers.held_out_groups), evaluation.metrics)
 

@@ -164,15 +164,17 @@ def test_masks_and_lengths_are_no_ids(tmp_path: Path) -> None:
     assert np.array_equal(read(tmp_path), IDS)
 
 
-def test_shards_with_doubtful_names_are_not_trained_on_in_silence(
+def test_shards_that_are_named_apart_are_left_out_unless_they_are_listed(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    folder = fill(tmp_path / "text", {"output/0.jsonl": LINES, "removed/0.jsonl": LINES})
-    assert summarise_data(LanguageModelConfig(data=(folder,)), **SIZES)[1] == Naming(
-        "removed/0.jsonl", "task.data"
-    )
+    folder = fill(tmp_path / "text", {"output/0.jsonl": LINES, "removed/1.jsonl": LINES})
+    summary, left_out = summarise_data(LanguageModelConfig(data=(folder,)), **SIZES)
+    assert [summary] == summarise_data(LanguageModelConfig(data=(folder / "output",)), **SIZES)
+    assert left_out == Naming("left out", "1.jsonl", "name it")
+    [both] = summarise_data(LanguageModelConfig(data=(folder, folder / "removed/1.jsonl")), **SIZES)
+    assert both != summary
     (tmp_path / "ids").mkdir()
-    for name in ("train", "eval"):
+    for name in ("part", "eval", "excluded"):
         np.save(tmp_path / f"ids/{name}.npy", IDS)
-    read(tmp_path / "ids")
-    assert Naming("left out", "eval.npy") in caplog.messages
+    assert np.array_equal(read(tmp_path / "ids"), IDS)
+    assert Naming("left out", "eval.npy", "excluded.npy") in caplog.messages
