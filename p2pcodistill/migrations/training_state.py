@@ -1,5 +1,6 @@
-"""The codistiller's state, as `state_dict` returns it."""
+"""What training checkpoints hold: the codistiller's state, and a task's position in its data."""
 
+import json
 import math
 from collections.abc import Mapping
 from typing import Any
@@ -54,4 +55,27 @@ def _with_schedule(fit: dict[str, Any]) -> dict[str, Any]:
 def _of_member(member: dict[str, Any]) -> dict[str, Any]:
     """Up to 0.2.0, a member of a global model saved less of its start."""
     lacking = {"gone": [], "is_start_pooled": False, "head_members": []}
-    return lacking | member | {"samples": _OF_THE_START | member["samples"]}
+    own = member["own"] and _of_contribution(member["own"])
+    return lacking | member | {"samples": _OF_THE_START | member["samples"], "own": own}
+
+
+def _of_contribution(own: dict[str, Any]) -> dict[str, Any]:
+    """0.1.0 saved no history, and 0.2.0 no work. Up to 0.5.0, only sparse steps said which versions were those `before`."""
+    own = {"history": "{}", "before": {}, "work": "{}", "outer": None} | own
+    if "marks" not in own:
+        num_open = {name: counts[1] for name, counts in json.loads(own["history"]).get("apart", {}).items()}
+        own["marks"] = {
+            name: (
+                int(each) if own["amounts"] is None else max(0, own["num_exchanges"] - num_open.get(name, 0)),
+                None,
+            )
+            for name, each in own["before"].items()
+        }
+    return own
+
+
+def upgraded_position(position: Mapping[str, Any], step_batch_size: int) -> Mapping[str, Any]:
+    """Up to 0.2.0, a position in examples counted batches, in which all ranks read `step_batch_size` of them."""
+    return (
+        position if "num_read" in position else {**position, "num_read": position["batch"] * step_batch_size}
+    )

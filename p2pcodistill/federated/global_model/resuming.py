@@ -68,8 +68,8 @@ class Saved:
         metadata = replace(
             empty.metadata,
             **{key: state[key] for key in (*_COUNTERS, "weight") if key in state},
-            history=History.decode(state["history"].encode()) if "history" in state else History(),
-            work=Work.decode(state["work"].encode()) if "work" in state else Work(),
+            history=History.decode(state["history"].encode()),
+            work=Work.decode(state["work"].encode()),
         )
         own = replace(empty, metadata=metadata)
         density = empty.metadata.work.density
@@ -77,14 +77,12 @@ class Saved:
             raise other_kind(metadata, density)
         if state["amounts"] is not None:
             own = replace(own, amounts=amounts_of(state["amounts"]))
-        before = {}
-        for name, each in state.get("before", {}).items():
-            # Before 0.6.0, only sparse steps had the number of the version, in place of its amounts.
-            num_open = metadata.history.apart.get(name, Apart()).num_open
-            unmarked = int(each) if density else max(0, metadata.num_exchanges - num_open), None
-            num_exchanges, num_tokens = state.get("marks", {}).get(name, unmarked)
-            before[name] = Mark(num_exchanges, num_tokens, amounts_of(each) if each.ndim else each.cpu())
-        outer = state.get("outer")
+        marks = state["marks"]
+        before = {
+            name: Mark(marks[name][0], marks[name][1], amounts_of(each) if each.ndim else each.cpu())
+            for name, each in state["before"].items()
+        }
+        outer = state["outer"]
         return cls(own, unpublished, before, outer and (outer["velocity"], outer["share"]))
 
 

@@ -15,6 +15,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pcodistill.errors import DataError
+from p2pcodistill.migrations.training_state import upgraded_position
 
 Indices: TypeAlias = NDArray[np.int64]
 _SHARED_SHARE = 4
@@ -189,11 +190,8 @@ class ExampleOrder:
         Args:
             states: What `state_dict` has returned at each of those ranks.
         """
-        self._epoch = states[0]["epoch"]
-        if "num_read" in states[0]:
-            self._num_read = states[0]["num_read"]
-        else:  # earlier releases counted batches
-            self._num_read = states[0]["batch"] * self._batch_size * len(states)
+        position = upgraded_position(states[0], self._batch_size * len(states))
+        self._epoch, self._num_read = position["epoch"], position["num_read"]
         self._order = self._shuffle(self._epoch)
 
     def _shuffle(self, epoch: int) -> Tensor:
