@@ -19,10 +19,8 @@ from p2pcodistill.core.gossip.statements import Topic
 from p2pcodistill.core.telemetry.state.scores import LOSS, MAX_CURVE_POINTS, figures_of
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.own_model.events import ModelsCompared
-from p2pcodistill.federated.own_model.status import ComparedScores
 from p2pcodistill.federated.results.events import LONE, MAX_FIGURES, MEMBER
 from p2pcodistill.federated.results.status import Cell
-from p2pcodistill.metrics.scores import paired_difference
 
 TOPIC_NAME = "card"
 MAX_CARD_BYTES = 16 << 10
@@ -217,7 +215,6 @@ def full_card(state: SiteState, now_unix_s: float, *, has_failed: bool = False) 
             "own": _own_figures(state).get(metric),
         }
         parts["curve"] = {"metric": metric, "points": tuple(scores.curve)}
-        parts["gain"] = _earlier_gain_of(scores, metric)
     if scores.compared is not None:
         parts["gain"] = gain_of(scores.compared)
     elif state.script_compared is not None:
@@ -268,8 +265,7 @@ def _own_figures(state: SiteState) -> dict[str, float]:
     """On the same rows as the site's scores."""
     if (compared := state.scores.compared) is not None:
         return figures_of(compared.losses.get("own"), compared.metrics.get("own", {}))
-    earlier = state.global_model and state.global_model.own_model
-    return figures_of(earlier.loss, earlier.metrics) if earlier else {}
+    return {}
 
 
 def gain_of(compared: ModelsCompared) -> Gain | None:
@@ -289,19 +285,6 @@ def gain_of(compared: ModelsCompared) -> Gain | None:
         return Gain.model_validate(told)
     except ValidationError:
         return None
-
-
-def _earlier_gain_of(scores: ComparedScores, metric: str) -> dict[str, Any] | None:
-    """From the log of an earlier release."""
-    baseline = scores.baseline
-    alone = baseline and figures_of(baseline.loss, baseline.metrics).get(metric)
-    if baseline is None or not isinstance(alone, int | float):
-        return None
-    gain = {"num_rows": scores.num_rows, "metric": metric, "alone": alone}
-    if metric != "accuracy" or not baseline.num_paired:
-        return gain | {"difference": scores.figures[metric] - alone}
-    paired = paired_difference(baseline.num_won, baseline.num_lost, baseline.num_paired)
-    return gain | {"difference": paired.value, "interval": (paired.low, paired.high)}
 
 
 def rounded(card: Card) -> Card:

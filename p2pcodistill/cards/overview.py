@@ -345,7 +345,7 @@ class Overview:
     def outcome(self) -> str:
         """Whether this site has gained, and which model it should use; empty if it has compared none."""
         here = [member for member in self.members if member.is_here and member.verdict]
-        if self.advice is None:  # a script, or the log of an earlier release
+        if self.advice is None:  # a script
             return "".join(f"Against training alone: {of.verdict}, with {of.evidence}." for of in here)
         gain = "".join(f"Against training alone: {of.verdict}. " for of in here)
         return f"{gain}Use the {self.advice.name_of(self.advice.compared.recommended)} at {self.site}."

@@ -66,17 +66,6 @@ def proportion(num_hits: float, num_rows: int) -> Estimate:
     return Estimate(share, low, high, num_rows)
 
 
-def paired_difference(num_won: int, num_lost: int, num_rows: int) -> Estimate:
-    """One model's accuracy minus another's on the same rows, of which it alone has `num_won` right and `num_lost` wrong.
-
-    The interval is Wald's, after half a row has been added to each of the four outcomes, so that it also holds for few rows.
-    """
-    total, difference = num_rows + 2, num_won - num_lost
-    half = Z_95 * math.sqrt(num_won + num_lost + 1 - difference**2 / total) / total
-    centre = difference / total
-    return Estimate(difference / num_rows, max(-1.0, centre - half), min(1.0, centre + half), num_rows)
-
-
 @dataclass(frozen=True, slots=True)
 class CalibrationBin:
     """The rows whose predicted probability is in one range: what was predicted on average, and how often it came true."""

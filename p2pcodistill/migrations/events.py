@@ -1,6 +1,7 @@
 """The records of an event log."""
 
 from collections.abc import Iterable, Iterator
+from itertools import combinations
 from typing import Any
 
 _Record = dict[str, Any]
@@ -21,11 +22,19 @@ _SPOILING = (
 
 def upgraded(records: Iterable[_Record]) -> Iterator[_Record]:
     """The `records` of any release. An added event may repeat one that the log has."""
+    evaluated: _Record = {}
+    compared: _Record = {}
     for record in records:
+        name = str(record.get("event"))
         if words := record.get("last_line") or record.get("why"):
             yield from _told_in_words(record, str(words))
-        dropped = _DROPPED_FIELDS.get(str(record.get("event")))
-        yield {key: value for key, value in record.items() if key != dropped} if dropped else record
+        if name == "evaluated":
+            evaluated, compared = record, {}
+        elif name in ("own-model-compared", "baseline-compared"):
+            record = compared = _with_model(evaluated, compared, record)
+        elif dropped := _DROPPED_FIELDS.get(name):
+            record = {key: value for key, value in record.items() if key != dropped}
+        yield record
 
 
 def _told_in_words(record: _Record, words: str) -> Iterator[_Record]:
@@ -35,3 +44,29 @@ def _told_in_words(record: _Record, words: str) -> Iterator[_Record]:
         yield stamp | {"event": "training-refused", "step": 0}
     elif record.get("event") == "worker-warned" and words.startswith(_SPOILING):
         yield stamp | {"event": "comparison-spoilt", "why": words}
+
+
+def _with_model(evaluated: _Record, compared: _Record, record: _Record) -> _Record:
+    """0.1.0 told of the own and the lone model one by one, after the global one was `evaluated`, and of no interval."""
+    model = "own" if record["event"] == "own-model-compared" else "lone"
+    losses = {"global": record.get("global_loss", evaluated.get("val_loss")), **compared.get("losses", {})}
+    losses[model] = record.get("loss")
+    metrics = {
+        "global": evaluated.get("metrics", {}),
+        **compared.get("metrics", {}),
+        model: record.get("metrics", {}),
+    }
+    joint = "own" if record.get("is_clear") else compared.get("joint", "global")
+    finite = [name for name in ("own", "global", "lone") if losses.get(name) is not None]
+    differences = {f"{one}-{other}": [losses[one] - losses[other]] for one, other in combinations(finite, 2)}
+    return {
+        "event": "models-compared",
+        "time_unix_s": record.get("time_unix_s"),
+        "loss_name": "loss",
+        "losses": losses,
+        "metrics": metrics,
+        "differences": differences,
+        "joint": joint,
+        "recommended": "lone" if differences.get(f"{joint}-lone", [0])[0] > 0 else joint,
+        "num_rows": record.get("num_rows") or evaluated.get("num_rows"),
+    }

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import io
 import json
-import math
 import random
 from dataclasses import replace
 from pathlib import Path
@@ -43,7 +42,6 @@ from p2pcodistill.core.telemetry.training_events import Evaluated, TaskDescribed
 from p2pcodistill.errors import ConfigError, RefusedError
 from p2pcodistill.federated.results.events import ModelTested
 from p2pcodistill.federated.sums.events import SumAwaited, SumTaken
-from p2pcodistill.metrics.scores import paired_difference
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.summary import summarise
@@ -171,19 +169,6 @@ def test_a_verdict_needs_an_interval_that_leaves_out_zero(
     assert verdict_of(Gain(metric=metric, alone=0.5, difference=difference, interval=interval)) == verdict
 
 
-@pytest.mark.parametrize("num_rows", [7, 25, 100])
-def test_equally_good_models_rarely_get_a_verdict(num_rows: int) -> None:
-    """Exactly, for models that each have a tenth of the rows right that the other has not."""
-    chance = 0.0
-    for won in range(num_rows + 1):
-        for lost in range(num_rows + 1 - won):
-            estimate = paired_difference(won, lost, num_rows)
-            if not estimate.low <= 0 <= estimate.high:
-                ways = math.comb(num_rows, won) * math.comb(num_rows - won, lost)
-                chance += ways * 0.1 ** (won + lost) * 0.8 ** (num_rows - won - lost)
-    assert 0 < chance < 0.055
-
-
 @pytest.mark.parametrize(
     ("links", "doing"), [(("berlin", "lima"), "training"), (("berlin",), "out of reach")]
 )
@@ -265,7 +250,7 @@ def test_views_of_a_global_model_speak_of_members_and_contributions() -> None:
 
 def test_the_live_view_ends_with_the_verdict() -> None:
     lines = screen("run", {"run": {"tokyo": state_of("tokyo", training_events())}}, 160, 20)
-    assert any("against training alone: better: accuracy +0.068" in line.plain for line in lines)
+    assert any("against training alone: better: log loss 0.432" in line.plain for line in lines)
 
 
 def test_a_log_has_each_fact_of_the_data_once_and_on_a_line_of_its_own() -> None:

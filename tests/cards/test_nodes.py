@@ -146,9 +146,9 @@ async def test_a_member_with_cards_off_passes_on_those_of_others_and_sends_no_fi
     assert "Content-Security-Policy: default-src 'none'" in page and "better: berlin, lima" in page
     assert "&lt;img" in page and "<img" not in page and "\x1b" not in page + told
     assert "tokyo: connected, no card" in told
-    assert "gain     better: accuracy +0.068 (+0.046 to +0.090) against 0.796 alone" in told
+    assert "gain     better: log loss 0.432 against 0.568 alone" in told
     assert line.figures_sent_by("tokyo") == line.figures_sent_by("berlin") == set()
-    assert line.figures_sent_by("lima") == {0.7123, 0.4321, 0.8642, 0.7958}, "the search finds what is there"
+    assert line.figures_sent_by("lima") == {0.7123, 0.4321, 0.8642, 0.5678}, "the search finds what is there"
     statements = [each for sent in line.sent["tokyo"] if isinstance(each := decode_message(sent), Statement)]
     assert {(each.topic, each.signer) for each in statements} == {(TOPIC_NAME, "lima")}
 

@@ -1,12 +1,18 @@
-"""What spoils a comparison is an event, and the warnings of earlier releases become that event."""
+"""What the logs of earlier releases tell in other ways becomes today's events."""
 
 from contextlib import closing
+from pathlib import Path
 
 import pytest
 
-from p2pcodistill.core.telemetry.log import EventLog
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.assembly.state import read_state
+from p2pcodistill.cards.advice import Advice
+from p2pcodistill.core.run_state import is_new
+from p2pcodistill.core.telemetry.log import EventLog, EventTail
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.training_events import TeachersWeighed, WorkerWarned
 from p2pcodistill.federated.own_model.events import ComparisonSpoilt
+from p2pcodistill.migrations.events import upgraded
 from p2pcodistill.report.history import SiteHistory
 
 
@@ -24,3 +30,35 @@ def test_what_spoils_a_comparison(tmp_path, event, spoils):
     with closing(EventLog(tmp_path / "events.jsonl")) as log:
         log.write(event)
     assert SiteHistory.read(tmp_path / "events.jsonl").spoilers == [event.why] * spoils
+
+
+COMPARISONS = Path(__file__).with_name("stored-comparisons-0.1.0.jsonl")
+
+
+def test_the_models_that_0_1_0_has_compared_are_in_one_comparison():
+    advice = Advice.of(read_state(COMPARISONS))
+    assert advice.compared.losses == {"global": 0.5, "own": 0.4, "lone": 0.75}
+    assert [advice.compared.metrics[model]["accuracy"] for model in ("global", "own", "lone")] == [
+        0.8,
+        0.85,
+        0.7,
+    ]
+    assert advice.in_words.startswith(
+        "use the own model at this site: its loss on 731 validation rows is 0.400"
+    )
+    assert "no confidence interval" in advice.in_words
+
+
+@pytest.mark.parametrize(
+    ("is_clear", "lone_loss", "recommended"),
+    [(False, 0.75, "global"), (False, 0.45, "lone"), (True, 0.45, "own"), (False, None, "global")],
+)
+def test_an_own_model_of_0_1_0_is_only_recommended_if_it_was_clearly_better(is_clear, lone_loss, recommended):
+    evaluated, own, _, lone = EventTail(COMPARISONS).read()
+    *_, compared = upgraded([evaluated, own | {"is_clear": is_clear}, lone | {"loss": lone_loss}])
+    assert compared["recommended"] == recommended
+
+
+def test_an_event_with_a_dropped_field_still_shows_that_a_run_has_begun():
+    record = to_record(TeachersWeighed(20, {"lima": 1.0}, "validation")) | {"is_first_pass": False}
+    assert not is_new(upgraded([record]))

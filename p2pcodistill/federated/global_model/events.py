@@ -144,18 +144,3 @@ class GlobalModelFinished(Event):
     capped: dict[str, float] = field(default_factory=dict)
     has_unseen_data: bool = False
     has_recovered: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class OwnModelCompared(Event):
-    """What earlier releases wrote in place of `ModelsCompared`: the validation `loss` and `metrics` of the site's own model,
-    beside the loss of the global one. It `is_saved` if its loss is lower, and that `is_clear` if the site's `num_rows`
-    validation rows rule out chance."""
-
-    name: ClassVar[str] = "own-model-compared"
-    loss: float | None
-    global_loss: float | None
-    is_saved: bool
-    metrics: dict[str, float] = field(default_factory=dict)
-    is_clear: bool = False
-    num_rows: int | None = None

@@ -19,7 +19,6 @@ from p2pcodistill.federated.global_model.events import (
     GlobalModelJoined,
     MembersAwaited,
     MembersGivenUp,
-    OwnModelCompared,
     RolledBack,
     SetbackFound,
     TrainingBegunAgain,
@@ -34,7 +33,6 @@ GLOBAL_MODEL_EVENTS = (
     GlobalModelFinished,
     MembersAwaited,
     MembersGivenUp,
-    OwnModelCompared,
     RolledBack,
     SetbackFound,
     TrainingBegunAgain,
@@ -60,7 +58,6 @@ class GlobalModelState:
     num_dropped: int = 0
     troubles: dict[str, str] = field(default_factory=dict)
     finished: GlobalModelFinished | None = None
-    own_model: OwnModelCompared | None = None
     setback: SetbackFound | None = None
 
     def update(self, event: Event) -> None:
@@ -79,13 +76,11 @@ class GlobalModelState:
                 self.troubles = event.troubles
             case SetbackFound():
                 self.setback = event if event.checkpoint else None
-            case OwnModelCompared():
-                self.own_model = event
 
     def in_words(self, site: str) -> list[str]:
         """What holds for `site` now: whom it waits for or leaves out, and how it has ended."""
         troubles = TroublesChanged(0, self.troubles, [])
-        events = self.awaited, troubles, *self.left_out.values(), self.setback, self.finished, self.own_model
+        events = self.awaited, troubles, *self.left_out.values(), self.setback, self.finished
         return [told for event in events if event is not None and (told := event_in_words(event, site))]
 
 
@@ -180,18 +175,6 @@ def event_in_words(event: Event, site: str) -> str | None:
             if event.has_unseen_data:  # said now, as the node may serve for minutes before it ends
                 others += ". It has not trained on its changed data: see `p2pcodistill continue --help`"
             return f"ends with the global model {event.digest}, trained{stage} by {trained}{without}{others}"
-        case OwnModelCompared(float(loss), float(global_loss), True, is_clear=False):
-            plural = "" if event.num_rows == 1 else "s"
-            rows = f" on {event.num_rows} validation row{plural}" if event.num_rows else ""
-            return (
-                f"has also saved its own model, with {_against(loss, global_loss)}{rows}. That may be chance: use the "
-                "folder model, unless a test on other data shows that own-model is better"
-            )
-        case OwnModelCompared(float(loss), float(global_loss), True):
-            return (
-                f"has also saved its own model, which is better on its validation data: {_against(loss, global_loss)}. Use "
-                "own-model for data like this site's, and the folder model for data of all members"
-            )
     return None
 
 
@@ -279,9 +262,3 @@ def shortfalls_of(state: GlobalModelState, site: str) -> list[tuple[str, bool]]:
         evidence = f"the validation loss is {loss:.3f} with it, and {without:.3f} without"
         found.append((f"{name} makes the global model worse here: {evidence}; {advice}", False))
     return found
-
-
-def _against(loss: float, global_loss: float) -> str:
-    """With as many decimals as it takes to tell the two apart."""
-    decimals = next((count for count in range(3, 9) if round(loss, count) != round(global_loss, count)), 3)
-    return f"a loss of {loss:.{decimals}f} against the global model's {global_loss:.{decimals}f}"

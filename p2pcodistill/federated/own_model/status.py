@@ -10,7 +10,6 @@ from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.core.telemetry.training_events import Evaluated
 from p2pcodistill.federated.own_model.events import (
     BaselineAdvanced,
-    BaselineCompared,
     ModelsCompared,
     OwnModelAdvanced,
 )
@@ -20,15 +19,13 @@ from p2pcodistill.federated.own_model.events import (
 class ComparedScores(ScoreState):
     """The scores of the run's model, beside those of the site's other models."""
 
-    baseline: BaselineCompared | None = None
-    """In logs of earlier releases: how the model of the last evaluation compares with a model that was trained alone."""
     compared: ModelsCompared | None = None
     """How the model of the last evaluation compares with the site's other models."""
 
     def update(self, event: Evaluated) -> None:
         """An evaluation outdates the comparisons."""
         super().update(event)
-        self.baseline = self.compared = None
+        self.compared = None
 
 
 @dataclass
@@ -46,10 +43,7 @@ class ComparisonStatus(CoreState):
             case BaselineAdvanced() | OwnModelAdvanced() if self.state != "stopping":
                 self.state = "baseline" if isinstance(event, BaselineAdvanced) else "own model"
                 self.later_progress = event
-            case BaselineCompared() | ModelsCompared():
-                if isinstance(event, ModelsCompared):
-                    self.scores.compared = event
-                else:
-                    self.scores.baseline = event
+            case ModelsCompared():
+                self.scores.compared = event
                 if self.state in ("own model", "baseline"):
                     self.state = "serving" if self.neighbours else "finished"

@@ -66,7 +66,6 @@ from p2pcodistill.federated.cross_site.events import ConsensusSaved, KeptWeights
 from p2pcodistill.federated.global_model.status import GLOBAL_MODEL_EVENTS, event_in_words
 from p2pcodistill.federated.own_model.events import (
     BaselineAdvanced,
-    BaselineCompared,
     ModelsCompared,
     OwnModelAdvanced,
 )
@@ -301,7 +300,7 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return f"its workers {event.how} and start again in {delay_s:.3g} s{event.last_words}"
         case PrivacySpent() if event.num_charged in (0, event.num_steps):
             return f"privacy: {event.in_words}"
-        case BaselineCompared() | ModelsCompared() | ScriptCompared(why=None):
+        case ModelsCompared() | ScriptCompared(why=None):
             return gain_in_words(progress)
         case ConsensusSaved() | KeptWeightsAwaited(members=[_, *_]):
             return event.in_words

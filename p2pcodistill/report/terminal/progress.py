@@ -43,7 +43,7 @@ def gain_in_words(progress: SiteState) -> str | None:
     compared, of_script = progress.scores.compared, progress.script_compared
     if of_script is not None and of_script.why:
         return printable(f"against training alone: cannot tell, because {of_script.why}")
-    if not (of_script or progress.scores.baseline) and (compared is None or "lone" not in compared.losses):
+    if not of_script and (compared is None or "lone" not in compared.losses):
         return None
     here = Member(progress.site, True, full_card(progress, 0), "", 0)
     if not here.verdict:
