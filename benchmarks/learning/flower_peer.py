@@ -118,7 +118,7 @@ def train(site: str, folder: Path, address: str) -> None:
                 for _ in range(spec.codistillation.exchange_interval_steps):
                     training.compute_gradient()
                     training.update()
-            return self.get_parameters({}), int(training.num_examples or 1), {}
+            return self.get_parameters({}), int(training.learner.offers.num_examples or 1), {}
 
     flwr.client.start_client(server_address=address, client=Client().to_client(), insecure=True)
 

@@ -21,7 +21,7 @@ from p2pcodistill.core.losses import outputs
 from p2pcodistill.core.losses.distillation import distillation_loss
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.federated.global_model.finishing import Finisher
-from p2pcodistill.training.trainer import loop
+from p2pcodistill.training.trainer import resuming
 
 
 def read(capsys: pytest.CaptureFixture[str]) -> list[dict[str, Any]]:
@@ -65,7 +65,7 @@ def partly_frozen(model: Any, mesh: DeviceMesh) -> nn.Module:
             "distillation_loss",
             lambda *args, **kw: 1.001 * distillation_loss(*args, **kw),
         ),
-        ("reference_loop", loop, "restore_weights", lambda *_, **__: None),
+        ("reference_loop", resuming, "restore_weights", lambda *_, **__: None),
         ("global_model", Finisher, "_adopt", lambda *_: None),
         ("process_groups", values, "fully_shard", partly_frozen),
     ],

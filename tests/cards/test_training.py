@@ -95,7 +95,7 @@ def test_harm_is_measured_only_among_the_classes_that_the_site_has(tmp_path: Pat
     for parameter in training.model.parameters():  # it takes all three for equally likely
         parameter.detach().zero_()
     assert training.ending.measure_held_out_loss() == pytest.approx(math.log(2), abs=0.01)
-    assert training.evaluate(training.model).loss == pytest.approx(math.log(3), abs=0.01)
+    assert training.learner.evaluate(training.model).loss == pytest.approx(math.log(3), abs=0.01)
 
 
 @pytest.mark.timeout(3 * GENEROUS_S)

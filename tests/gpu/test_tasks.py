@@ -162,7 +162,7 @@ def test_a_head_comes_from_sums(sites, tmp_path):
     training = Training(spec, device, None, join=alone)
     training.run()
     assert all(weights.is_cuda for weights in training.model.parameters())
-    assert training.evaluate(training.model).metrics["accuracy"] == 1
+    assert training.learner.evaluate(training.model).metrics["accuracy"] == 1
 
 
 def train(sites, folder, case, **tables):

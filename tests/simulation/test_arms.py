@@ -220,7 +220,9 @@ def test_what_the_last_exchange_makes_worse_is_undone() -> None:
         SimpleNamespace(
             model=model,
             training=SimpleNamespace(
-                evaluate=lambda model: Evaluation(abs(model.weight.item() ** 2 - 1), {})
+                learner=SimpleNamespace(
+                    evaluate=lambda model: Evaluation(abs(model.weight.item() ** 2 - 1), {})
+                )
             ),
         )
         for model in models

@@ -102,7 +102,7 @@ def run(arm: ArmRun) -> None:
 
 
 def _size_of(learner: Learner) -> float:
-    size = learner.training.num_examples
+    size = learner.training.learner.offers.num_examples
     if size is None:
         raise ConfigError(
             'weighting = "size" needs a task with the attribute num_examples: add it, or remove the key'

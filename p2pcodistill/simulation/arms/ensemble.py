@@ -72,8 +72,8 @@ def run(arm: ArmRun) -> None:
     for site in arm.sites[: arm.config.num_members]:
         members.append(arm.learner(site, tell=hear(not members)))
     train_side_by_side(members)
-    together = MeanPrediction([member.training.kept_model for member in members])
-    save_predictions(members[0].training.predict(together), arm.folder / PREDICTIONS_FILE)
+    together = MeanPrediction([member.training.state.kept_model for member in members])
+    save_predictions(members[0].training.learner.predict(together), arm.folder / PREDICTIONS_FILE)
 
 
 def train_side_by_side(members: Sequence[Learner]) -> None:
@@ -88,8 +88,8 @@ def train_side_by_side(members: Sequence[Learner]) -> None:
 
 
 def _evaluated(members: Sequence[Learner], last: Evaluated, losses: Sequence[float]) -> Evaluated:
-    together = members[0].training.evaluate(
-        MeanPrediction([member.training.kept_model for member in members])
+    together = members[0].training.learner.evaluate(
+        MeanPrediction([member.training.state.kept_model for member in members])
     )
     metrics = {"mean_member_loss": sum(losses) / len(losses), "best_member_loss": min(losses)}
     return dataclasses.replace(last, val_loss=together.loss, metrics=together.metrics | metrics)

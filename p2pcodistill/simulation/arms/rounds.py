@@ -31,7 +31,7 @@ def _give_pooled_head(learners: Sequence[Learner], config: SumsConfig) -> None:
     starts = [HeadStart(learner.training.learner) for learner in learners]
     sum_in_lockstep({str(index): (config, start.fit) for index, start in enumerate(starts)})
     for learner in learners:
-        learner.training.note_replacement()
+        learner.training.state.note_replacement()
 
 
 def train_in_rounds(
@@ -68,7 +68,7 @@ def train_in_rounds(
             is_replaced = before is None or not before.return_if_better()
             if is_replaced and has_short_average:
                 for learner in learners:
-                    learner.training.note_replacement()
+                    learner.training.state.note_replacement()
         for learner in learners:
             learner.training.conclude_step()
     for learner in learners:
@@ -83,7 +83,7 @@ class ModelsBefore:
         self._learners = learners
         self._kept = [[tensor.clone() for tensor in weights_of(learner.model)] for learner in learners]
         self._loss = self._measure(
-            [learner.training.kept_model if have_average else learner.model for learner in learners]
+            [learner.training.state.kept_model if have_average else learner.model for learner in learners]
         )
 
     def return_if_better(self) -> bool:
@@ -99,4 +99,4 @@ class ModelsBefore:
 
     def _measure(self, models: Sequence[nn.Module]) -> float:
         pairs = zip(self._learners, models, strict=True)
-        return math.fsum(learner.training.evaluate(model).loss for learner, model in pairs)
+        return math.fsum(learner.training.learner.evaluate(model).loss for learner, model in pairs)

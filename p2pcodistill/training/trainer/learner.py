@@ -12,6 +12,7 @@ from torch import nn
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.core.checkpoint.snapshot import schema_of
 from p2pcodistill.core.models.copying import in_eval_mode
+from p2pcodistill.training.config.length import budget_of, of_length
 from p2pcodistill.training.tasks.base import Evaluation, Predictions, load_task
 from p2pcodistill.training.tasks.device import choose_precision
 from p2pcodistill.training.tasks.offers import Offers
@@ -49,6 +50,15 @@ class Learner:
         other = self.spec.task.with_other_half()
         with torch.random.fork_rng(devices=[]):
             return Offers.of(self._load_task(self.spec.model_copy(update={"task": other})))
+
+    @property
+    def has_budget(self) -> bool:
+        """Whether the run's length is a budget of tokens, and not a number of steps."""
+        return budget_of(self.spec.global_model) > 0
+
+    def take_length(self, num_steps: int) -> None:
+        """The run has turned out to have exactly `num_steps`."""
+        self.spec = self.spec.model_copy(update={"training": of_length(self.spec.training, num_steps)})
 
     def autocast(self) -> torch.autocast:
         """A context that computes in the precision of this training."""

@@ -93,8 +93,8 @@ class FinalMean(Phase):
         self.is_due = False
         if ending.has_changed:
             if not self._codistiller.has_global_model:  # which its members' frames hold
-                training.outdate_checkpoint()
-            training.report_evaluation()
+                training.restarts.outdate()
+            training.reporter.evaluation()
             training.save_results()
         self._afterwards()
 

@@ -211,7 +211,7 @@ def test_sites_that_lack_classes_are_killed_or_come_late_end_with_one_model(tmp_
     described = [json.loads((tmp_path / name / "model" / "global-model.json").read_text()) for name in specs]
     assert len(ends) >= 3 and {each["digest"] for each in described} == {end.digest for end in ends}
     training = copies.students["late"]._training
-    assert training.evaluate(training.model).metrics["accuracy"] > 0.9
+    assert training.learner.evaluate(training.model).metrics["accuracy"] > 0.9
 
 
 def test_without_steps_a_minority_and_a_site_with_other_rows_do_not_end_well(tmp_path):
@@ -288,7 +288,7 @@ def test_other_classifiers_are_good_without_a_step(tmp_path, kind):
         task = text_task(tmp_path, "a", "xyz", base, **keys)
     training = Training(spec_with_sums(task, tmp_path / "run", 0), torch.device("cpu"), None)
     training.run()
-    assert training.evaluate(training.model).metrics["accuracy"] > 0.9
+    assert training.learner.evaluate(training.model).metrics["accuracy"] > 0.9
     assert json.loads((tmp_path / "run" / "model" / "config.json").read_text())["id2label"]
 
 
@@ -450,7 +450,7 @@ def test_a_lone_site_keeps_its_head_if_the_steps_do_harm(tmp_path):
     training.run()
     adapters = load_file(tmp_path / "run" / "model" / "adapter_model.safetensors")
     assert not any(tensor.any() for key, tensor in adapters.items() if "lora_B" in key)
-    assert training.evaluate(training.model).metrics["accuracy"] > 0.9
+    assert training.learner.evaluate(training.model).metrics["accuracy"] > 0.9
 
 
 @pytest.mark.parametrize(

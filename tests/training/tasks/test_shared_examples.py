@@ -141,7 +141,7 @@ def test_unlike_models_learn_from_each_other_in_the_reference_loop(tmp_path: Pat
     for sent in board.newest.values():
         [(name, predictions)] = sent.tensors.items()
         assert name.startswith("shared_predictions_2_") and predictions.shape == (100, 2)
-    assert all(training._codistiller.last_distillation_loss is not None for training in trainings)
+    assert all(training.codistiller.last_distillation_loss is not None for training in trainings)
 
 
 # --- what does not fit ---------------------------------------------------------------------------------------

@@ -68,8 +68,8 @@ def test_other_data_are_read_from_their_start_while_the_schedule_goes_on(
     training = launch(tmp_path / data, tmp_path, events)
     train(training, 10)
     assert training.is_trained and rates_in(events) == pytest.approx([0.5, 1, 1, 1, 1, 1, 0.8, 0.6, 0.4, 0.2])
-    passes = training.evaluate(training.model).metrics["data_passes"]
-    assert passes * training.num_examples == pytest.approx(2 * num_batches, rel=0.02)
+    passes = training.learner.evaluate(training.model).metrics["data_passes"]
+    assert passes * training.learner.offers.num_examples == pytest.approx(2 * num_batches, rel=0.02)
     assert caplog.messages == [Naming("other data", "task.held_out")] * (num_batches == 5)
 
 

@@ -56,8 +56,8 @@ from p2pcodistill.training.tasks.device import (
 )
 from p2pcodistill.training.tasks.language_model.recurrent import LSTMModel
 from p2pcodistill.training.tasks.language_model.task import LanguageModelTask
-from p2pcodistill.training.trainer import loop as training_module
 from p2pcodistill.training.trainer import main as train_module
+from p2pcodistill.training.trainer import resuming
 from p2pcodistill.training.trainer.checkpoints import TrainingCheckpoints
 from p2pcodistill.training.trainer.loop import Training
 from p2pcodistill.training.trainer.main import main, train
@@ -164,8 +164,8 @@ def test_a_large_model_is_not_saved_most_of_the_time(
     kept: int | None,
     expected: list[int],
 ) -> None:
-    monkeypatch.setattr(training_module, "LARGE_MODEL_PARAMETERS", 0)
-    monkeypatch.setattr(training_module, "MAX_SAVING_RATIO", 0.0)  # whatever saving takes, it is too much
+    monkeypatch.setattr(resuming, "LARGE_MODEL_PARAMETERS", 0)
+    monkeypatch.setattr(resuming, "MAX_SAVING_RATIO", 0.0)  # whatever saving takes, it is too much
     run(with_training(spec, checkpoint_interval_steps=2, kept_checkpoint_interval_steps=kept))
     assert [event.step for event in stub_node.events if isinstance(event, TrainingCheckpointed)] == expected
 
@@ -495,10 +495,10 @@ def test_a_finished_run_that_is_to_have_more_steps_goes_on(spec: GroupSpec, run:
 def test_only_the_rank_that_reports_collects_measurements(spec: GroupSpec, launch: Launch) -> None:
     launch(with_training(spec, report_interval_steps=1000))
     training = Training(spec, torch.device("cpu"), None)
-    training._rank = 1
+    training.is_rank_zero, training.state.rank = False, 1
     training.run()
-    assert training._step == spec.training.num_steps
-    assert training._meter._losses == []
+    assert training.num_steps == spec.training.num_steps
+    assert training.reporter.meter._losses == []
 
 
 def test_a_crash_after_the_model_was_written_is_repaired(
@@ -609,11 +609,11 @@ def test_evaluating_leaves_every_module_in_its_mode(
             "pretrained models come in eval mode"
         )
         frozen = training.model.get_submodule("readout").eval()
-        training.evaluate(training.model)
-        training.predict(training.model)
+        training.learner.evaluate(training.model)
+        training.learner.predict(training.model)
         assert [module for module in training.model.modules() if not module.training] == [frozen]
     finally:
-        training._codistiller.close()
+        training.codistiller.close()
 
 
 def test_a_model_that_could_not_be_saved_is_refused_at_the_start(
@@ -648,7 +648,7 @@ def test_what_a_task_has_frozen_stays_frozen(
     try:
         assert training.model.training and not training.model.get_submodule("readout").training
     finally:
-        training._codistiller.close()
+        training.codistiller.close()
 
 
 @pytest.mark.parametrize(("number", "is_the_users"), [(errno.ENOENT, True), (errno.EIO, False)])

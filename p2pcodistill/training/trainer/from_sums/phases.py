@@ -81,7 +81,7 @@ class OpeningSums(_Summing):
             num_steps, has_company = yield from choose_length(
                 codistiller, training.spec, self._rows_and_batch
             )
-            training.take_length(num_steps)
+            training.learner.take_length(num_steps)
             if codistiller.exchanging is not None:
                 codistiller.exchanging.plan.describe(num_steps=num_steps)
         else:
@@ -92,7 +92,7 @@ class OpeningSums(_Summing):
                 self._tell_pooled_counts()
             else:
                 enter_class_sum(codistiller, counts, adds=head is not None and not self._tells_classes)
-        training.restart_meter()
+        training.reporter.restart_meter()
 
     def _take_head(self, head: Head) -> None:
         training = self._training
@@ -102,10 +102,10 @@ class OpeningSums(_Summing):
         training.report(TaskDescribed([*self._offers.description_lines, head.in_words]))
         if self._fallback is not None:
             self._fallback.keep_start(has_head=bool(head.members))
-        training.note_replacement()
-        training.report_evaluation()
+        training.state.note_replacement()
+        training.reporter.evaluation()
         if not has_steps:
-            training.ending.save_head(training.kept_model, head)
+            training.ending.save_head(training.state.kept_model, head)
 
     @property
     def _has_sums_and_steps(self) -> bool:
@@ -113,7 +113,9 @@ class OpeningSums(_Summing):
 
     @property
     def _rows_and_batch(self) -> tuple[int, int]:
-        return rows_and_batch(self._training.spec, self._training.num_examples, self._training.num_workers)
+        return rows_and_batch(
+            self._training.spec, self._training.learner.offers.num_examples, self._training.num_workers
+        )
 
     def _offer_rows(self) -> None:
         if self._has_sums_and_steps:
@@ -154,12 +156,12 @@ class ClosingSums(_Summing):
     def before_update(self) -> None:
         """Measure the model if a point of the curve is due."""
         if self._convergence is not None:
-            self._convergence.before_step(self._training.num_steps, self._training.kept_model)
+            self._convergence.before_step(self._training.num_steps, self._training.state.kept_model)
 
     def judge_alone(self) -> None:
         """After the last update of a site without a global model."""
         if self._convergence is not None:
-            self._convergence.judge_alone(self._training.kept_model)
+            self._convergence.judge_alone(self._training.state.kept_model)
 
     def judge_together(self) -> None:
         """Once the site has the global model, if it trains one: become due."""
@@ -177,5 +179,5 @@ class ClosingSums(_Summing):
         if self._fallback is None:
             return False
         if not self._codistiller.has_global_model:
-            self._fallback.judge_alone(self._training.kept_model)
+            self._fallback.judge_alone(self._training.state.kept_model)
         return self._fallback.conclude()

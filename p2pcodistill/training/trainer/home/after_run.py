@@ -21,13 +21,13 @@ def finish_at_home(training: Training) -> None:
     learner, codistiller = training.learner, training.codistiller
     spec, wants_own = learner.spec, codistiller.own_model_share > 0
     doubt = learner.offers.doubt_convergence
-    if doubt is not None and training.is_rank_zero and (warning := doubt(training.kept_model)):
+    if doubt is not None and training.is_rank_zero and (warning := doubt(training.state.kept_model)):
         codistiller.context.warn(warning)
     measured = {OWN: codistil_own_model(training)} if wants_own else {}
     if spec.trains_baseline and not codistiller.votes_to_stop():
         measured[LONE] = train_baseline(training) or Measured(math.nan, {})  # it has diverged, or was stopped
     if (wants_own or spec.trains_baseline) and not codistiller.votes_to_stop() and training.is_rank_zero:
-        measured[GLOBAL] = measure(learner, training.kept_model)
+        measured[GLOBAL] = measure(learner, training.state.kept_model)
         choice = choose(learner, {name: of for name, of in measured.items() if of is not None})
         announce(choice, spec.model_path.parent, _digest_of(training), codistiller.report)
 

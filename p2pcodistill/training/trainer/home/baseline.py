@@ -154,7 +154,7 @@ class _Best:
     def try_model(self) -> None:
         if not self._alone.is_rank_zero:
             return
-        learner, model = self._alone.learner, self._alone.kept_model
+        learner, model = self._alone.learner, self._alone.state.kept_model
         measured = measure(learner, model)
         if measured.loss < (math.inf if self.measured is None else self.measured.loss):
             self._file.unlink(missing_ok=True)  # a kill must not leave it with another model

@@ -340,4 +340,4 @@ def test_a_stored_run_keeps_the_spelling_that_it_was_trained_with(tmp_path: Path
     own = load_table_model(ours / "own-model").predict_proba(frame)
     assert np.abs(own - loaded.predict_proba(frame)).max() < 0.05
     told = json.loads((ours / "recommendation.json").read_text())["losses"]["global"]
-    assert told == pytest.approx(resumed.evaluate(resumed.model).loss, rel=1e-5)
+    assert told == pytest.approx(resumed.learner.evaluate(resumed.model).loss, rel=1e-5)

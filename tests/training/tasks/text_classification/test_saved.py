@@ -51,7 +51,7 @@ def test_a_saved_model_predicts_what_it_did_in_training(
         warmup_steps=5,
         learning_rate=1e-2,
     )
-    measured = training.evaluate(training.model)
+    measured = training.learner.evaluate(training.model)
     assert measured.metrics["accuracy"] > 0.6
 
     def evaluate(model: Path, *flags: str) -> list[float]:
