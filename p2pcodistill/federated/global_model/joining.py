@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 MAX_OWN_MODEL_WEIGHTS = 500_000_000
 """With more trained weights, a site only makes an own model if its file asks for one: that adds hours on GPUs."""
 _UNWEIGHED = (
-    "this site has the weight 1 in the global model, which is only right if all sites do and are of one size: pass join "
-    "weight=, the number of training examples"
+    "this site tells no size, so all sites count alike in the global model: to count by size, pass join weight=, the "
+    "number of training examples"
 )
 
 
@@ -30,12 +30,13 @@ def join(joining: Joining) -> None:
     spec, table, weight = joining.spec, joining.spec.global_model, joining.script.weight
     assert table is not None, "it switches the feature on"
     if joining.privacy is None and joining.script.private is None:
-        if joining.exchange and weight is None and table.weight is None and not table.has_outer_optimizer:
+        is_unweighed = weight is None and table.weight is None and not table.has_outer_optimizer
+        if is_unweighed:
             weight = 1.0
             warn(_UNWEIGHED)
         script = joining.script
         training = LocalTraining(
-            script.optimizer, weight, script.class_counts, script.num_steps, script.num_tokens
+            script.optimizer, weight, script.class_counts, script.num_steps, script.num_tokens, is_unweighed
         )
         chosen = GlobalModel(table, roster_of(spec.site, spec.teachers, spec.former), training)
         chosen.checkpoint_folder, joining.options["collaboration"] = spec.checkpoint_folder, chosen

@@ -139,7 +139,14 @@ class Launcher:
         )
         empty = replica.layout.nothing(metadata, start.buffers, replica.owners)
         spread = replica.layout, replica.weights.held, replica.owners
-        is_pooled, output_layer = start.fitted_to is not None, last_linear_of(replica.part, replica.layout)
         return Origin(
-            *spread, start.weights_N, start.samples, empty, num_spent, is_pooled, checkpoint, output_layer
+            *spread,
+            start.weights_N,
+            start.samples,
+            empty,
+            num_spent,
+            is_pooled=start.fitted_to is not None,
+            checkpoint=checkpoint,
+            output_layer=last_linear_of(replica.part, replica.layout),
+            is_unweighed=self._plan.is_unweighed,
         )

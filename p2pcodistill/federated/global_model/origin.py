@@ -32,6 +32,8 @@ class Origin:
     """The checkpoint of the global model that has these weights, after a rollback."""
     output_layer: str | None = None
     """The name of the matrix that seems to make the predictions."""
+    is_unweighed: bool = False
+    """See `LocalTraining`."""
 
     @property
     def num_tokens(self) -> int:

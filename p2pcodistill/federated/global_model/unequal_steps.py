@@ -12,6 +12,9 @@ from p2pcodistill.core.checks.run_length import FAR_OFF
 from p2pcodistill.core.config.codistillation import USUAL_MIN_EXCHANGES
 from p2pcodistill.federated.global_model.contribution import Metadata
 
+MAX_UNWEIGHED_RATIO = 2
+"""Members without weights count alike. If one plans more than this many times another's steps, they are not alike."""
+
 
 def common_interval(
     own: Metadata, others: Collection[Metadata], interval_steps: int, min_exchanges: int
@@ -44,6 +47,23 @@ def rare_exchanges_warning(own: Metadata, others: Collection[Metadata]) -> str |
         f"codistillation.min_exchanges = {USUAL_MIN_EXCHANGES} at all sites, which --wait sets unless the file has an "
         f"interval. This site would then send an update every {shorter} steps, instead of every {own.interval_steps}"
     )
+
+
+def why_weight_is_needed(own: Metadata, others: Mapping[str, Metadata]) -> str | None:
+    """Why a member that was given no weight cannot count like each of the `others`; None while nothing shows that."""
+    for name, told in sorted(others.items()):
+        shorter, longer = sorted((own.num_steps, told.num_steps))
+        if told.weight != 1:
+            why = f"{name} has the weight {told.weight:g}"
+        elif 0 < MAX_UNWEIGHED_RATIO * shorter < longer and not own.num_exchanges:
+            why = f"{name} makes {told.num_steps} steps to this site's {own.num_steps}"
+        else:
+            continue
+        return (
+            f"the global model needs to know how much this site counts, since {why}: pass its number of training "
+            "examples as weight= to p2pcodistill.join, or set global_model.weight in the site's file"
+        )
+    return None
 
 
 def wrong_length_warning(step: int, planned_steps: int) -> str | None:

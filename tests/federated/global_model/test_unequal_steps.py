@@ -10,6 +10,7 @@ from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.node_events import FramePublished
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.events import ContributionLeftOut, MembersGivenUp
@@ -18,12 +19,18 @@ from p2pcodistill.simulation.copies import Copies
 
 
 def train(
-    num_steps: Mapping[str, int], *, untold: str = "", instead: int | None = None, **codistillation: Any
+    num_steps: Mapping[str, int],
+    *,
+    untold: str = "",
+    instead: int | None = None,
+    unweighed: str = "",
+    **codistillation: Any,
 ) -> Run:
     names = [*num_steps]
 
     def make_student(name: str, join: Any) -> Student:
         hidden = {"num_steps": instead} if name in untold else {}
+        hidden |= {"weight": None} if name in unweighed else {}
         site = Site(classes=range(8), num_steps=num_steps[name])
         student = Student(names.index(name), site, lambda model, **told: join(model, **told | hidden))
         run.launched.append((name, student))
@@ -117,3 +124,13 @@ def test_all_are_warned_once_of_unequal_steps_that_are_not_told(untold: str, nam
 def test_equal_steps_need_not_be_told() -> None:
     run = train({"a": 40, "b": 40}, untold="ab", exchange_interval_steps=10)
     assert warnings_of(run, "a") == warnings_of(run, "b") == []
+
+
+def test_sites_without_weights_count_alike_unless_anything_shows_that_they_differ() -> None:
+    run = train({"a": 6, "b": 12}, unweighed="ab", exchange_interval_steps=3)
+    assert run.students["a"].codistiller.exchanging.result.weights == {"a": 1, "b": 1}
+
+    with pytest.raises(ConfigError, match=r"since b has the weight \d+: pass .* weight="):
+        train({"a": 6, "b": 6}, unweighed="a")
+    with pytest.raises(ConfigError, match=r"makes (6|13) steps to this site's (13|6)"):
+        train({"a": 6, "b": 13}, unweighed="ab")

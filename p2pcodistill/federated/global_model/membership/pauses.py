@@ -9,6 +9,7 @@ from p2pcodistill.federated.global_model.membership.greeting import Greeting
 from p2pcodistill.federated.global_model.membership.publishing import Publisher
 from p2pcodistill.federated.global_model.pace import Pace
 from p2pcodistill.federated.global_model.states import State, Trigger
+from p2pcodistill.federated.global_model.unequal_steps import why_weight_is_needed
 from p2pcodistill.federated.global_model.work import Interval
 
 
@@ -39,8 +40,8 @@ class Pauses:
     def must_wait(self, interval: Interval) -> bool:
         """Whether the update after this `interval` has to wait for other members.
 
-        Raises ConfigError if a run with an outer optimizer cannot end with a model at this site, or gains nothing
-        from it.
+        Raises ConfigError if the site needs a weight, or if a run with an outer optimizer cannot end with a model at
+        this site, or gains nothing from it.
         """
         member = self._member
         self._pace.interval = interval
@@ -56,6 +57,9 @@ class Pauses:
             why := member.vetting.why_hopeless(member.own.metadata, member.trusted, member.clock())
         ):
             raise ConfigError(f"this site stops, since it cannot end with a global model. {why}")
+        lacks_weight = member.origin.is_unweighed and not member.own.metadata.is_final
+        if lacks_weight and (why := why_weight_is_needed(member.own.metadata, member.others)):
+            raise ConfigError(why)
         if member.waste.why_stop:
             raise ConfigError(member.waste.why_stop)
         if member.state is State.SITTING_OUT and not self._pace.sits_out():

@@ -25,6 +25,8 @@ class LocalTraining:
     class_counts: Sequence[float] | Tensor | None = None
     num_steps: int | None = None
     num_tokens: int | None = None
+    is_unweighed: bool = False
+    """Whether the `weight` only stands in for one that neither the script nor the site's file gives."""
 
 
 class SitePlan:
@@ -32,6 +34,7 @@ class SitePlan:
 
     def __init__(self, config: GlobalModelConfig, local: LocalTraining) -> None:
         self._config, self._local = config, local
+        self.is_unweighed = local.is_unweighed
         self.has_local_head = False
         self.first_step = 0
         """Of the training checkpoint from outside the run with which the loop has begun. The member counts from there."""
