@@ -9,9 +9,11 @@ from federated.global_model import labs
 from hypothesis import given
 from hypothesis import strategies as st
 
+from p2pcodistill.federated.global_model import forks
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.forks import Verdict, Versions, decide, reverted
 from p2pcodistill.federated.global_model.history import Heard, History, Revert
+from p2pcodistill.federated.global_model.membership.greeting import Greeting
 from p2pcodistill.federated.global_model.outer import OuterOptimizer
 from p2pcodistill.federated.global_model.work import Work
 
@@ -115,6 +117,29 @@ def test_stored_histories_open() -> None:
         {"b": (Revert(9, 2),)},
         {"b": 4},
     )
+
+
+def test_a_contribution_that_was_stored_without_its_heard_tokens_goes_on_with_an_estimate(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    trained_on, greet = forks.trained_on, Greeting.greet
+    greetings: list[Metadata] = []
+
+    def watched(greeting: Greeting, *, has_others: bool) -> bool:
+        if has_greeted := greet(greeting, has_others=has_others):
+            greetings.append(greeting._member.own.metadata)
+        return has_greeted
+
+    monkeypatch.setattr(forks, "trained_on", lambda *told: trained_on(*told).with_history(heard_tokens={}))
+    monkeypatch.setattr(Greeting, "greet", watched)
+    faults = [
+        {"kind": kind, "sites": ("c",), "at_s": at_s} for kind, at_s in (("kill", 5.0), ("restart", 5.1))
+    ]
+    run = labs.train(names="ac", faults=faults, num_tokens=3000)
+
+    resumed = greetings[-1]
+    assert 0 < resumed.history.heard_tokens["a"] <= resumed.work.num_tokens
+    assert run.differ() == []
 
 
 def test_what_a_site_has_discarded_does_not_become_its_momentum_after_a_kill(

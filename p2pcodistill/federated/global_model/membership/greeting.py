@@ -16,8 +16,9 @@ from p2pcodistill.core.telemetry.training_events import TrainingRefused
 from p2pcodistill.errors import AbortedAttemptError, BeginAgainError, ConfigError, RefusedError
 from p2pcodistill.federated.global_model import resuming
 from p2pcodistill.federated.global_model.arrivals import OtherKindError, OtherStartError
-from p2pcodistill.federated.global_model.contribution import Contribution
+from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.events import TrainingBegunAgain
+from p2pcodistill.federated.global_model.history import name_of
 from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.membership.publishing import Publisher
 from p2pcodistill.federated.global_model.rejoining import Rejoining
@@ -25,6 +26,7 @@ from p2pcodistill.federated.global_model.resuming import Saved
 from p2pcodistill.federated.global_model.sparse.gaps import Gaps
 from p2pcodistill.federated.global_model.states import State, Trigger
 from p2pcodistill.federated.global_model.stepping import has_fixed_rate
+from p2pcodistill.migrations.contributions import heard_tokens
 
 
 class Greeting:
@@ -93,7 +95,7 @@ class Greeting:
             member.roster.site, origin.empty, saved, published, num_spent=origin.num_spent
         )
         has_importance = own.metadata.has_importance and member.config.uses_importance
-        member.own = replace(own, metadata=replace(own.metadata, has_importance=has_importance))
+        member.own = replace(own, metadata=replace(_upgraded(own.metadata), has_importance=has_importance))
         without = member.vetting.without(own.metadata, *also)
         if without == own.metadata.history.without:
             if saved is None and published is not None and published.metadata.is_final and own.metadata.step:
@@ -225,3 +227,14 @@ class Greeting:
         raise BeginAgainError(
             f"the members train again without {', '.join(sorted({*self._member.own.metadata.history.without}))}"
         )
+
+
+def _upgraded(own: Metadata) -> Metadata:
+    """With a budget, `forks` needs to know the tokens in each model that has been trained."""
+    history, work = own.history, own.work
+    if history.heard_tokens or not (work.budget_tokens and own.num_exchanges):
+        return own
+    heard = {name_of(alias): version.num_exchanges for alias, version in (history.heard or {}).items()}
+    return own.with_history(
+        heard_tokens=heard_tokens(heard, own.num_exchanges, work.num_tokens, work.budget_tokens)
+    )
