@@ -1,5 +1,4 @@
-"""Joins the core and the features into the product.
+"""A whole site: its file, its plan, its events, its state, and `join`.
 
-The core has base classes that know no feature. Each module here has the subclass or the list that adds all features: to a
-site's file, its plan, its events, its state, and `join`.
+Each extends a base class of the core, and asks the features that the site uses for their parts. Begin with `features`.
 """
