@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import functools
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -62,6 +61,7 @@ class Codistiller(CoreCodistiller):
         """
         self._testing, self._result_spec = testing, result
         self._global, self._sum_setup = collaboration, sums
+        self._sums: Sums | None = None
         super().__init__(model, config, collaboration=collaboration, **options)
         self._has_global_weights = False
         self._resumed_step = 0
@@ -203,12 +203,15 @@ class Codistiller(CoreCodistiller):
         if method == "step" and self._cross_site is not None:
             self._cross_site.note_update(self.num_steps + 1)
 
-    @functools.cached_property
+    @property
     def sums(self) -> Sums:
         """Masked sums across members, in the form that does not block; see `sum`."""
         from p2pcodistill.federated.sums.summing import Sums  # late: most scripts never sum
 
-        return Sums(self._sum_setup, self._ranks, self._stop_vote if self.is_connected else None, self._sleep)
+        if self._sums is None:
+            stop_vote = self._stop_vote if self.is_connected else None
+            self._sums = Sums(self._sum_setup, self._ranks, stop_vote, self._sleep)
+        return self._sums
 
     def sum(self, name: str, tensor: Tensor, *, num_rows: float | None = None, **options: Any) -> Tensor:
         """On every rank of every member: the sum of the members' tensors, each of which leaves its site masked.
@@ -238,7 +241,7 @@ class Codistiller(CoreCodistiller):
         return total.tensor
 
     def _further_entries(self) -> dict[str, Any]:
-        counts = self.sums.state_dict() if "sums" in vars(self) else {}
+        counts = {} if self._sums is None else self._sums.state_dict()
         return {"masked_sums": counts, "start_checksums": self.kept.changes.start}
 
     def _load_further_entries(self, state: Mapping[str, Any]) -> None:

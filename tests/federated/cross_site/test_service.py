@@ -8,10 +8,10 @@ from unittest.mock import Mock
 
 import pytest
 from core.node.worlds import BERLIN, IDENTITIES, Recorder
+from federated.global_model import test_start_service as test_start
 from federated.global_model.test_start_service import run
 from hypothesis import given
 from hypothesis import strategies as st
-from services import test_start
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.state import SiteState

@@ -96,7 +96,7 @@ class Remembering:
 def test_a_repeated_sum_with_other_numbers_is_refused_unless_lost_updates_are_repeated():
     codistiller = p2pcodistill.join(nn.Linear(1, 1))
     vote = SimpleNamespace(is_carried=False)
-    codistiller.sums = Sums(SumSetup(SumsConfig(), Remembering()), codistiller.sums.ranks, vote, None)
+    codistiller._sums = Sums(SumSetup(SumsConfig(), Remembering()), codistiller.sums.ranks, vote, None)
     for prepare in (
         lambda: None,
         codistiller.step,
