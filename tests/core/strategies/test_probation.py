@@ -77,14 +77,32 @@ def test_a_neighbour_whose_full_mean_does_harm_passes_by_a_short_step() -> None:
     assert len(site.told(WeightsKept)) == 1 and taken == [("validation", 0.125), ("rule", 0.5)]
 
 
+def test_a_neighbour_that_comes_closer_by_itself_does_not_pass_by_a_short_step() -> None:
+    """Both validations prefer a point close to the member's weights, which a short step would pass."""
+    board, model, other = MemoryBoard(), base(), base()
+    other[0].weight.data *= 1.2
+    best = torch.lerp(model[0].weight, other[0].weight, 0.04).detach()
+
+    def validate(each: nn.Module) -> torch.Tensor:
+        return (each[0].weight - best).square().sum()
+
+    member = Site(board, "a", "b", model=model, validate=validate)
+    newcomer = Site(board, "b", "a", model=other, validate=validate)
+    for each in member, newcomer:
+        each.optimizer.param_groups[0]["lr"] = 1e-4
+    train(35, member, newcomer)
+    assert len(newcomer.told(WeightsAveraged)) >= 3
+    assert len(member.told(WeightsKept)) >= 3 and not member.told(WeightsAveraged)
+
+
 @pytest.mark.parametrize(
     ("version", "count"), [(Version(1, 60), None), (Version(2, 60), None), (Version(2, 1), 0)]
 )
 def test_a_stored_pass_holds_unless_the_neighbour_has_begun_anew(version: Version, count: int | None) -> None:
     start = Start(Snapshot(0, {"weight": torch.ones(4, 4)}, {}))
     before, resumed, told = Probation(start), Probation(start), 1.1 * start.describe()
-    assert [before.count("b", Version(1, step), told) for step in range(5)] == [*range(5)]
+    assert [before.count("b", Version(1, step), told, 1.0) for step in range(5)] == [*range(5)]
     before.note_mean("b", Version(1, 50))
     assert before.state_dict() == {"passed": {"b": [1, 50]}}
     resumed.load_state_dict({"passed": {"b": [1, 50]}})
-    assert resumed.count("b", version, told) == count
+    assert resumed.count("b", version, told, 1.0) == count

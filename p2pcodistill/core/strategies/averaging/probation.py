@@ -12,27 +12,35 @@ from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.strategies.averaging.rule import MIN_PROBATION
 
 
+CATCHING_UP = 0.8
+"""A neighbour takes means with the site if its first checkpoints come this close, as a fraction of the very first's distance."""
+
+
 class Probation:
     """Of the teachers of a site with this `start`; see the `rule`. All ranks have to make the same calls."""
 
     def __init__(self, start: Start) -> None:
         self._start = start
         self._counts: dict[str, int] = {}
+        self._distances: dict[str, list[float]] = {}  # of each teacher's first checkpoints
         self._passed: dict[str, Version] = {}  # the last version with which the site has taken a mean
 
-    def count(self, name: str, version: Version, told: Tensor) -> int | None:
-        """Call this for each `version` of a teacher that has `told` a start like the site's. Returns how many have come
-        before it on probation; None if the teacher is not on probation."""
+    def count(self, name: str, version: Version, told: Tensor, distance: float) -> int | None:
+        """Call this for each `version` of a teacher that has `told` a start like the site's, with its `distance` from the
+        site's weights. Returns how many have come before it on probation; None if the teacher is not on probation."""
         passed = self._passed.get(name)
         if passed is not None and passed.incarnation != version.incarnation and version.step <= passed.step:
             del self._passed[name], self._counts[name]  # it has begun anew, perhaps from other weights
         count = self._counts[name] = self._counts.get(name, -1) + 1
+        if count < MIN_PROBATION:
+            self._distances[name] = [*self._distances.get(name, ())[:count], distance]
         is_equal = self._start.is_same(told) and not self._start.has_moved
         return None if is_equal or (count >= MIN_PROBATION and name in self._passed) else count
 
-    def has_passed(self, name: str) -> bool:
-        """Whether the site has taken a mean with this teacher."""
-        return name in self._passed
+    def is_in_deadlock(self, name: str) -> bool:
+        """Whether the site has taken no mean with this teacher, which does not seem to have taken one either."""
+        distances = self._distances.get(name)
+        return name not in self._passed and (not distances or min(distances) >= CATCHING_UP * distances[0])
 
     def note_mean(self, name: str, version: Version) -> None:
         """The site has taken a mean with this `version` of a teacher."""

@@ -9,7 +9,7 @@ is only asked once too little of the run is left to recover. The rest of the run
 A start that is only near the site's may be the untrained base of its model, to which full means would pull it back. So such
 a neighbour is on *probation*, for its first checkpoints and until one mean with it has been accepted. These first means have
 to lower the loss, so a newcomer takes them and a trained site does not. But sites with unlike data would often refuse each
-other for good. So the test gets milder once a newcomer has had the time to catch up.
+other for good. So the test gets milder for a neighbour that has not come closer by itself, as a newcomer does.
 """
 
 from __future__ import annotations
@@ -45,10 +45,10 @@ def decide(
     is_far_ahead: bool,
     may_have_diverged: bool,
     probation: int | None = None,
-    has_passed: bool = False,
+    is_in_deadlock: bool = False,
 ) -> Action:
     """What a site with this `progress` does. All other arguments describe the neighbour. If that is on `probation`, so
-    many of its checkpoints have come before, and it `has_passed` if a mean with one of them was accepted.
+    many of its checkpoints have come before, and it `is_in_deadlock` if neither site has taken a mean with the other.
 
     A mean of networks with different initial weights is no model. So the start that comes first in a fixed order spreads
     through the graph, and a latecomer takes the start of those that are ahead.
@@ -58,7 +58,7 @@ def decide(
             return Action.AVERAGE_IF_BETTER
         if probation is None:
             return Action.AVERAGE
-        if probation == 0 or has_passed:
+        if probation == 0 or not is_in_deadlock:
             return Action.AVERAGE_IF_BETTER
         return Action.PROBE if probation + 1 >= MIN_PROBATION else Action.KEEP
     if is_far_ahead or (has_first_start and not is_far_behind):

@@ -282,8 +282,9 @@ class MeanTrials:
             theirs = {each: state[each] for each in names}
             action, is_suspect, probation = None, not self.is_auto, None
             if self.is_auto:
-                probation = self._probation.count(name, version, told) if is_like else None
-                is_suspect = is_like and self._may_have_diverged(theirs, told, version, step)
+                if is_like:
+                    distance, is_suspect = self._compare(theirs, told, version, step)
+                    probation = self._probation.count(name, version, told, distance)
                 action = decide(
                     clock.progress(step),
                     has_same_start=is_like,
@@ -293,7 +294,7 @@ class MeanTrials:
                     is_far_ahead=is_far and lead < 0,
                     may_have_diverged=is_suspect,
                     probation=probation,
-                    has_passed=self._probation.has_passed(name),
+                    is_in_deadlock=self._probation.is_in_deadlock(name),
                 )
             (self.suspected.add if is_suspect else self.suspected.discard)(name)
             if action is not Action.KEEP:
@@ -321,10 +322,11 @@ class MeanTrials:
             self._told.add(name)
             self._report(WeightsKept(step, name, *version, why))
 
-    def _may_have_diverged(
+    def _compare(
         self, theirs: Mapping[str, Tensor], start: Tensor, version: Version, step: int
-    ) -> bool:
-        """Whether these tensors are further from the student's than zero is, or than `start` and their steps explain."""
+    ) -> tuple[float, bool]:
+        """How far these weights are from the student's, and whether they may have diverged: whether they are further than
+        zero is, or than `start` and their steps explain."""
         weights = [name for name in theirs if name not in self._buffers]
         with in_training_mode(self._student.module):
             own = floats_of(self._student)
@@ -338,7 +340,8 @@ class MeanTrials:
             limits = [(distance, min(size, explained))]
             if buffers := [name for name in theirs if name in self._buffers]:
                 limits.append(distance_and_size(own, theirs, buffers, self._ranks))
-        return self._ranks.min_max(not all(found < limit or found == 0 for found, limit in limits))[1] > 0
+        is_sound = all(found < limit or found == 0 for found, limit in limits)
+        return distance, self._ranks.min_max(not is_sound)[1] > 0
 
     # --- who judges it ---------------------------------------------------------------------------------------------------
 
