@@ -60,12 +60,13 @@ quick: $(TEST_READY) ## make test without its real nodes
 fuzz: $(TEST_READY) ## decode a million mutated frames (ARGS="--num 50000 --seed 7" for another number and seed)
 	$(BIN)/python tests/fuzz_frames.py $(ARGS)
 
-soak: $(TEST_READY) ## all fault scenarios, 2,000 random histories of a global model, 1,000 of averaging and 1,000 with aborts, 100 kill -9 in a ring of four, an hour of exchanges (ARGS="--kills 10 --minutes 5" for less)
+soak: $(TEST_READY) ## all fault scenarios, 2,000 random histories of a global model, 1,000 of averaging and 1,300 with aborts, 100 kill -9 in a ring of four, an hour of exchanges (ARGS="--kills 10 --minutes 5" for less)
 	$(BIN)/python -m pytest -m soak
 	PYTHONPATH=tests $(BIN)/python -m histories 70000 72000
 	PYTHONPATH=tests $(BIN)/python -m histories 1000 2000 --averaging
 	PYTHONPATH=tests $(BIN)/python -m histories 0 500 --attempts
 	PYTHONPATH=tests $(BIN)/python -m histories 0 500 --global-attempts
+	PYTHONPATH=tests $(BIN)/python -m histories 0 300 --cross-site
 	$(BIN)/python tests/soak.py $(ARGS)
 
 check: $(READY) site ## format, lint, types, layers, and the manual's site

@@ -19,7 +19,7 @@ from typing import Any, NamedTuple, TypeVar
 
 import torch
 from histories import checking, drawing, playing
-from histories.averaging import attempts
+from histories.averaging import attempts, cross_site
 from histories.averaging import checking as averaging_checking
 from histories.averaging import drawing as averaging_drawing
 from histories.averaging import playing as averaging_playing
@@ -55,6 +55,13 @@ GLOBAL_ATTEMPTS = Way(
     attempts.broken_in_global_model,
     attempts.notes_of_global_model,
 )
+CROSS_SITE = Way(cross_site.draw, cross_site.Play, cross_site.broken, cross_site.notes)
+WAYS = {
+    "averaging": AVERAGING,
+    "attempts": ATTEMPTS,
+    "global-attempts": GLOBAL_ATTEMPTS,
+    "cross-site": CROSS_SITE,
+}
 
 
 def shrunk(history: History, fails: Callable[[History], bool]) -> History:
@@ -72,12 +79,10 @@ def main() -> int:
     parser.add_argument("end", type=int)
     parser.add_argument("--tell", action="store_true")
     parser.add_argument("--no-shrink", action="store_true")
-    parser.add_argument("--averaging", action="store_true")
-    parser.add_argument("--attempts", action="store_true")
-    parser.add_argument("--global-attempts", action="store_true")
+    for name, each in WAYS.items():
+        parser.add_argument(f"--{name}", dest="way", action="store_const", const=each)
     options = parser.parse_args()
-    way = ATTEMPTS if options.attempts else AVERAGING if options.averaging else GLOBAL_MODEL
-    way = GLOBAL_ATTEMPTS if options.global_attempts else way
+    way = options.way or GLOBAL_MODEL
     torch.set_num_threads(1)
     gc.freeze()
     gc.set_threshold(50_000)

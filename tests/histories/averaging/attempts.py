@@ -92,14 +92,19 @@ def loaded(play: Play, launch: Launch) -> list[tuple[float, Launch]]:
     return [(at_s, makers[event.teacher, event.incarnation]) for at_s, event in swaps]
 
 
+def is_aborted(play: Play, maker: Launch, launch: Launch, at_s: float) -> bool:
+    """Whether the attempt of the `maker` has neither finished nor run between the beginning of the `launch` and `at_s`."""
+    since_s = launch.begin_s - _slack_s(play, maker)
+    return not any(
+        each.begin_s <= at_s and (each.end_s is not None or each.seen_s >= since_s)
+        for each in play.launches[maker.number :]
+        if each.attempt == maker.attempt
+    )
+
+
 def _aborted(play: Play, launch: Launch) -> Iterator[tuple[str, str]]:
     for at_s, maker in loaded(play, launch) if launch.attempt == launch.number else ():
-        since_s = launch.begin_s - _slack_s(play, maker)
-        if not any(
-            each.begin_s <= at_s and (each.end_s is not None or each.seen_s >= since_s)
-            for each in play.launches[maker.number :]
-            if each.attempt == maker.attempt
-        ):
+        if is_aborted(play, maker, launch, at_s):
             yield "aborted", f"loads at {at_s:.1f} s what {maker.site} has aborted at {maker.seen_s:.1f} s"
 
 

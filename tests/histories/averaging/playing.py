@@ -201,6 +201,11 @@ class _Script:
 class Play:
     """Creating it plays the `history`. If it `tells`, it prints what happens."""
 
+    told: tuple[str, ...] = _TOLD
+    """The events that launches keep."""
+    ending_s = 0.0
+    """How long the sites may take for what follows their final means."""
+
     def __init__(self, history: History, *, tells: bool = False) -> None:
         self.history = history
         self._tells = tells
@@ -266,6 +271,7 @@ class Play:
             len(self._nodes) * self.history.wait_s
             + OLD_FINAL_WAIT_S
             + PATIENCE_S * self.history.has_global_model
+            + self.ending_s
         )
         while self.unfinished or self._is_command_due:
             updated_s = (launch.updates[-1][0] for launch in self._latest.values() if launch.updates)
@@ -298,7 +304,7 @@ class Play:
         return POLL_S if self._latest[name].is_held else self.history.site(name).step_s
 
     def _hear(self, time_s: float, name: str, event: Any) -> None:
-        if event.name not in _TOLD:
+        if event.name not in self.told:
             return
         launch = self._latest[name]
         launch.events.append((time_s, event))

@@ -11,9 +11,8 @@ from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.strategies.averaging.rule import MIN_PROBATION
 
-
 CATCHING_UP = 0.8
-"""A neighbour takes means with the site if its first checkpoints come this close, as a fraction of the very first's distance."""
+"""A neighbour takes means with the site if its distance shrinks to this fraction within its first checkpoints."""
 
 
 class Probation:
