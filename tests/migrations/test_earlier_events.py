@@ -9,6 +9,7 @@ from p2pcodistill.assembly.state import read_state
 from p2pcodistill.cards.advice import Advice
 from p2pcodistill.core.run_state import is_new
 from p2pcodistill.core.telemetry.log import EventLog, EventTail
+from p2pcodistill.core.telemetry.node_events import GroupExited
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import TeachersWeighed, WorkerWarned
 from p2pcodistill.federated.own_model.events import ComparisonSpoilt
@@ -62,3 +63,10 @@ def test_an_own_model_of_0_1_0_is_only_recommended_if_it_was_clearly_better(is_c
 def test_an_event_with_a_dropped_field_still_shows_that_a_run_has_begun():
     record = to_record(TeachersWeighed(20, {"lima": 1.0}, "validation")) | {"is_first_pass": False}
     assert not is_new(upgraded([record]))
+
+
+def test_the_last_words_of_a_refused_training_become_its_event(tmp_path):
+    words = "the run has finished, and a training from step 0 would inherit its weights: to train anew, ..."
+    with closing(EventLog(tmp_path / "events.jsonl")) as log:
+        log.write(GroupExited(2, None, last_line=words))
+    assert read_state(tmp_path / "events.jsonl").is_refused

@@ -84,7 +84,7 @@ class Launcher:
         `Syncer.connect` takes; see `Origin` for `num_spent`."""
         replica, state, weights = self._replica, self._replica.state, self._replica.weights
         self.is_launched = True
-        history = None if state.own is None else state.own.get("history", "{}")
+        history = None if state.own is None else state.own["history"]
         if self.run_start.enter(
             history,
             weights,
