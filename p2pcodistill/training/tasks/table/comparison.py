@@ -6,7 +6,7 @@ Axes of arrays: B rows, D columns of numbers, M the same with any label that is 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -17,12 +17,14 @@ from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.errors import DataError, escaped
 from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.tasks.table.categories import trained_answer, trained_code
-from p2pcodistill.training.tasks.table.drift import Drift
+from p2pcodistill.training.tasks.table.drift import MIN_VALUES, Drift
 from p2pcodistill.training.tasks.table.features import Features
 
 _MIN_COMPARED_ROWS = 30
 """Smaller files are held against training together."""
 _MAX_WARNINGS = 30
+_MAX_CATEGORIES = 12
+"""More are rather names, of which new rows have others."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,18 +37,25 @@ class Trained:
 
 
 class Comparison:
-    """Collects warnings while an `Encoder` reads. Raises DataError for a file whose codes are not those of training."""
+    """Collects warnings while an `Encoder` reads. Raises DataError for a file whose codes, units or spellings are clearly
+    not those of training."""
 
     def __init__(self, features: Features, config: TableConfig, trained: Trained) -> None:
         self._trained, self._names = trained, list(features.numbers)
         self._lets_differ = config.lets_differ
-        has_label = not config.classes and trained.moments_3M.shape[1] > len(self._names)
+        self._given = {*map(simplified, config.scales)}
+        """The columns whose moments were not measured, and so prove nothing."""
+        is_comparable = not (config.classes or config.exposure_column)  # a count depends on its exposure
+        has_label = is_comparable and trained.moments_3M.shape[1] > len(self._names)
         self._label = simplified(config.label_column) if has_label else None
         self._drift: Drift | None = None
         self._sources: list[object] = []
         self._warnings: dict[str, None] = {}
         self._unknown: dict[str, set[int]] = {name: set() for name in features.categories}
         self._num_unknown: Counter[str] = Counter()
+        self._gap_codes: dict[str, int] = {}
+        self._counts: dict[str, Counter[int]] = {name: Counter() for name in features.categories}
+        """By column and code, the rows of the present sources."""
 
     def as_trained(self, column: str, spellings: Sequence[str], code_of: Callable[[str], int]) -> str:
         """The category that the model knows for a cell with these `spellings`; the first of them if it knows none."""
@@ -65,6 +74,8 @@ class Comparison:
 
     def meet(self, column: str, category: str, code: int) -> None:
         """Tell of a category before its first row is added."""
+        if not category:
+            self._gap_codes[column] = code
         if not self._trained.has_category(column, category, code):
             self._unknown[column].add(code)
 
@@ -87,6 +98,7 @@ class Comparison:
         self._drift.add(numbers_BD)
         for (name, unknown), codes_B in zip(self._unknown.items(), codes_BC.T, strict=True):
             self._num_unknown[name] += sum(map(unknown.__contains__, codes_B.tolist())) if unknown else 0
+            self._counts[name].update(codes_B[codes_B != self._gap_codes.get(name)].tolist())
 
     def warn(self) -> None:
         """Log the warnings, and begin anew."""
@@ -107,10 +119,18 @@ class Comparison:
         drift, sources, self._drift, self._sources = self._drift, self._sources, None, []
         if drift is not None:
             source = f"{sources[0]} and {len(sources) - 1} more" if sources[1:] else str(sources[0])
-            for name, (found, trained) in drift.other_codes():
-                if not self._lets_differ(name):
+            for name, what in [*drift.contradictions(), *self._other_spellings()]:
+                if not (self._lets_differ(name) or name in self._given):
                     raise DataError(
-                        f"{source}: {name!r} has the codes {found}, but had {trained} in training: recode it, map them in "
-                        "task.format.values, or if they are right, list the column in task.may_differ"
+                        f"{source}: {name!r} {what}: correct its values, map them in task.format.values, or if they are "
+                        "right, list the column in task.may_differ"
                     )
             self._warnings |= dict.fromkeys(f"{escaped(source)}: {warning}" for warning in drift.warnings())
+
+    def _other_spellings(self) -> Iterator[tuple[str, str]]:
+        """The columns with a few categories, none of which the model knows. It begins to count anew."""
+        for name, counts in self._counts.items():
+            has_few = 2 <= len(counts) <= _MAX_CATEGORIES and counts.total() >= MIN_VALUES
+            if has_few and counts.keys() <= self._unknown[name]:
+                yield name, "has none of the categories that the model was trained on"
+            counts.clear()

@@ -20,7 +20,10 @@ _CODES_G = np.array(sorted(GAP_CODES), np.float64)
 _MAX_DEVIATIONS = 20.0
 """Skewed columns, such as most of a laboratory's, reach ten."""
 _MAX_RATIO = 3.0
-_MIN_VALUES_FOR_SPREAD = 20
+_SURE_RATIO = 8.0
+"""Other people may have three times the mean and the spread, as adults have beside children, but hardly so many times."""
+MIN_VALUES = 20
+"""Fewer tell too little of a column's spread, codes or categories."""
 _CHANCE = 1e-3
 _RECODE = "task.format.values"
 
@@ -73,6 +76,19 @@ def is_rescaled(one: Moments, other: Moments) -> bool:
     )
 
 
+def has_other_unit(one: Moments, other: Moments) -> bool:
+    """Whether that is beyond doubt: the mean and the spread of one are about the same large multiple of the other's, or are
+    these in degrees Fahrenheit."""
+    small, large = sorted([one, other], key=lambda each: abs(each.mean))
+    # The means of rare events and of centred columns differ by any factor.
+    if any(each.has_only(0) or not 0 < each.deviation < 2 * abs(each.mean) for each in (one, other)):
+        return False
+    ratio = large.mean / small.mean
+    if abs(1.8 * small.mean + 32 - large.mean) < large.deviation < (large.mean - small.mean) / 10:
+        return True
+    return ratio >= _SURE_RATIO and ratio / 2 < large.deviation / small.deviation < 2 * ratio
+
+
 class Drift:
     """Holds rows against training. `moments_3D` are those of the columns `names` there."""
 
@@ -103,13 +119,15 @@ class Drift:
         self._range_2D[0] = np.fmin(self._range_2D[0], np.fmin.reduce(others_BD, axis=0, initial=math.inf))
         self._range_2D[1] = np.fmax(self._range_2D[1], np.fmax.reduce(others_BD, axis=0, initial=-math.inf))
 
-    def other_codes(self) -> Iterator[tuple[str, tuple[str, str]]]:
-        """The columns that clearly have two other codes than in training, each with these and those."""
+    def contradictions(self) -> Iterator[tuple[str, str]]:
+        """The columns that clearly have other codes or another unit than in training, each with a phrase on that."""
         for name, trained, sums_3 in zip(self._names, self._trained, self._sums_3D.T, strict=True):
-            if sums_3[0] >= _MIN_VALUES_FOR_SPREAD:
+            if sums_3[0] >= MIN_VALUES:
                 found = Moments.of(*(sums_3 / self.num_rows).tolist())
                 if found.deviation and trained.deviation and (codes := other_codes(found, trained)):
-                    yield name, codes
+                    yield name, f"has the codes {codes[0]}, but had {codes[1]} in training"
+                elif has_other_unit(found, trained):
+                    yield name, f"is {found}, but was {trained} in training, as in another unit"
 
     def warnings(self) -> Iterator[str]:
         """One for each column that is unlike it was in training."""
@@ -145,7 +163,7 @@ class Drift:
             return f"had only 0 and 1 in training, but has other values: recode it, or map them in {_RECODE}"
         is_far = abs(found.mean - trained.mean) > (2 + 3 / num_values) * trained.deviation
         if (is_far and not trained.has_only(0)) or (
-            num_values >= _MIN_VALUES_FOR_SPREAD and not trained.has_only(0) and is_rescaled(found, trained)
+            num_values >= MIN_VALUES and not trained.has_only(0) and is_rescaled(found, trained)
         ):
             return f"is {found}, but was {trained} in training: check its unit, and how it writes gaps"
         if (num_far := self._num_far_D[place]) and not trained.has_only(0):

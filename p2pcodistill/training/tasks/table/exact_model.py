@@ -232,8 +232,8 @@ class Regression:
         _write(described, parameters_P, self.moments_3M, coefficients, folder)
 
     def has_category(self, column: str, category: str, code: int) -> bool:
-        """Whether it has a term of its own, or is the reference."""
-        return category in self._levels[column]
+        """Whether it has a term of its own, or is the reference. In a column without terms, none is amiss."""
+        return category in self._levels[column] or len(self.design.categories[column]) < 2
 
     def outputs(self, numbers_BM: Array, codes_BC: Array, names: Mapping[str, Mapping[int, str]]) -> Array:
         """For each row: the probabilities of the classes; or a number, a count at an exposure of 1, or the hazard

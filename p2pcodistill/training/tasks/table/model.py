@@ -83,7 +83,7 @@ class TableNetwork(nn.Module):
     def pool_buffers(self, members: Mapping[str, tuple[float, Mapping[str, Tensor]]]) -> list[str]:
         """From now on, scale as on the pooled data of all `members` of a global model, given the weight and the buffers of
         each. Returns warnings about columns that seem to mean something else at a new member, and raises DataError for
-        other codes."""
+        one that clearly does."""
         own = Statistics(self.own_moments.cpu(), self.own_frequent.cpu())
         told = {
             name: (weight, Statistics(buffers["own_moments"], buffers["own_frequent"]))
@@ -91,18 +91,19 @@ class TableNetwork(nn.Module):
             if {"own_moments", "own_frequent"} <= buffers.keys()  # they may be local
             and bool(buffers["own_moments"].isfinite().all())
         }
+        warnings = [
+            line
+            for name, (_, theirs) in told.items()
+            if name not in self._compared
+            for line in [*differences(own, theirs, self._features, self._config, name)][:_MAX_WARNINGS]
+        ]
+        self._compared.update(told)
         if told:
             total, (_, first) = sum(weight for weight, _ in told.values()), next(iter(told.values()))
             # As differences, so that scales that all sites were given stay the same to the bit.
             parts = [weight / total * (each.moments_3M - first.moments_3M) for weight, each in told.values()]
             self.moments.copy_(first.moments_3M + torch.stack(parts).sum(dim=0))
-        new = [name for name in told if name not in self._compared]
-        self._compared.update(new)
-        return [
-            line
-            for name in new
-            for line in [*differences(own, told[name][1], self._features, self._config, name)][:_MAX_WARNINGS]
-        ]
+        return warnings
 
     def changes_since(self, saved: Mapping[str, Tensor]) -> list[str]:
         """Warnings about columns that meant something else when the state of a model with the same columns was `saved`."""

@@ -341,11 +341,12 @@ class TableModel:
         return self._saved.outputs_for(frame)
 
 
-def load_table_model(path: str | Path) -> TableModel:
+def load_table_model(path: str | Path, *, may_differ: Sequence[str] = ()) -> TableModel:
     """Load what the task `table` has trained.
 
     Args:
         path: A run folder, or the model's folder.
+        may_differ: Further columns for `task.may_differ`, whose values are right though unlike those of training.
 
     Returns:
         The model, with `predict` and `predict_proba` for data frames, like an estimator of scikit-learn.
@@ -362,4 +363,5 @@ def load_table_model(path: str | Path) -> TableModel:
     config, folder = find_model(Path(path))
     if not isinstance(config, TableConfig):
         raise ConfigError(f"{path} has a model of the task {config.name}, and not of a table")
+    config = config.model_copy(update={"may_differ": (*config.may_differ, *may_differ)})
     return TableModel(SavedTableModel(config, folder, torch.device("cpu")))

@@ -27,6 +27,7 @@ from p2pcodistill.simulation.virtual.training_job import ReferenceStudent
 from p2pcodistill.training.tasks.base import load_task
 from p2pcodistill.training.tasks.data_summary import overview_of
 from p2pcodistill.training.tasks.table.data import load_site_rows
+from p2pcodistill.training.tasks.table.drift import Moments, has_other_unit
 from p2pcodistill.training.tasks.table.features import find_features
 from p2pcodistill.training.trainer.loop import Training
 
@@ -168,10 +169,11 @@ def test_new_accept_and_check_show_the_columns(
 @pytest.mark.parametrize(
     ("column", "cells", "warning"),
     [
-        ("ef", lambda f: f["ef"] / 100, "check its unit"),
         ("ef", lambda f: f["ef"] * 2.2, "check its unit"),
-        ("crp", lambda f: f["crp"] * 10, "check its unit"),
-        ("crp", lambda f: f["crp"] / 10, "check its unit"),
+        ("crp", lambda f: f["crp"] * 5, "check its unit"),
+        ("crp", lambda f: f["crp"] / 5, "check its unit"),
+        ("smokes", lambda f: "unknown", "60 row(s) have a category or gap"),
+        ("procedure", lambda f: f.index + 1000, "60 row(s) have a category or gap"),
         ("ef", lambda f: every_tenth(f["ef"], 999), "is 999 in 6 row(s)"),
         ("ef", lambda f: every_tenth(f["ef"], 0), "is 0 in 6 row(s)"),
         ("crp", lambda f: every_tenth(f["crp"], -1), "is -1 in 6 row(s)"),
@@ -190,24 +192,58 @@ def test_a_file_is_held_against_training(
         assert warning in said
 
 
-def test_a_file_with_other_codes_gets_no_figures_unless_they_are_called_right(
-    model: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+CLEARLY_OTHER = [
+    ("angina", lambda f: f["angina"] + 1),
+    ("ef", lambda f: f["ef"] / 100),
+    ("crp", lambda f: f["crp"] * 18),
+    ("smokes", lambda f: every_tenth(f["smokes"].map({"yes": "smoker", "no": "never"}), None)),
+]
+
+
+@pytest.mark.parametrize(("column", "cells"), CLEARLY_OTHER)
+def test_a_file_with_other_values_gets_no_figures_unless_they_are_called_right(
+    model: Path, column: str, cells: Change, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    [path] = table(patients(60, seed=1).assign(angina=lambda f: f["angina"] + 1), tmp_path)["data"]
+    frame = patients(60, seed=1).assign(**{column: cells})
+    [path] = table(frame, tmp_path)["data"]
     for command in (["evaluate"], ["predict", "--out", str(tmp_path / "out.csv")]):
         assert main([*command, str(model), path]) == 2 and not (tmp_path / "out.csv").exists()
-        assert capsys.readouterr().err == Naming("'angina' has the codes 1 and 2", "task.may_differ")
-        assert main([*command, str(model), path, "--set", 'task.may_differ=["Angina"]']) == 0
+        assert capsys.readouterr().err == Naming(repr(column), "task.may_differ")
+        assert main([*command, str(model), path, "--set", f'task.may_differ=["{column.title()}"]']) == 0
+        capsys.readouterr()
+    with pytest.raises(DataError, match="may_differ"):
+        load_table_model(model).predict(frame)
+    assert len(load_table_model(model, may_differ=[column]).predict(frame)) == 60
 
 
-@pytest.mark.parametrize("may_differ", [[], ["angina"]])
-def test_sites_that_train_by_steps_stop_at_other_codes(tmp_path: Path, may_differ: list[str]) -> None:
+@pytest.mark.parametrize(
+    ("one", "other", "is_clear"),
+    [
+        ((37, 0.7), (98.9, 1.2), True),  # Celsius and Fahrenheit
+        ((1.7, 0.1), (168, 11), True),  # metres and centimetres
+        ((5, 4), (62, 15), False),  # the ages of children and adults
+        ((1.46, 0.17), (5.55, 0.55), False),  # petals of two species
+        ((0.02, 0.16), (0.3, 1.5), False),  # counts of a rare event
+        ((2011, 1), (2024, 0.5), False),  # years
+        ((40, 0), (900, 0), False),  # the beds of a hospital
+    ],
+)
+def test_other_rows_are_no_other_unit(
+    one: tuple[float, float], other: tuple[float, float], is_clear: bool
+) -> None:
+    both = Moments(1, *one), Moments(1, *other)
+    assert has_other_unit(*both) == has_other_unit(*both[::-1]) == is_clear
+
+
+@pytest.mark.parametrize("may_differ", [[], ["*"]])
+@pytest.mark.parametrize(("column", "cells"), CLEARLY_OTHER)
+def test_sites_that_train_by_steps_stop_at_other_values(
+    tmp_path: Path, column: str, cells: Change, may_differ: list[str]
+) -> None:
     specs = {}
-    for name, shift in (("a", 0), ("b", 1)):
+    for name, frame in (("a", patients()), ("b", patients(seed=1).assign(**{column: cells}))):
         (folder := tmp_path / name / "training").mkdir(parents=True)
-        task = table(
-            patients(seed=shift).assign(angina=lambda f, shift=shift: f["angina"] + shift), folder.parent
-        )
+        task = table(frame, folder.parent)
         spec = spec_of(task | {"may_differ": may_differ}, folder.parent, num_steps=30)
         specs[name] = spec.model_copy(
             update={"site": name, "global_model": GlobalModelConfig(own_model_share=0)}
@@ -217,9 +253,7 @@ def test_sites_that_train_by_steps_stop_at_other_codes(tmp_path: Path, may_diffe
         lambda name, join: ReferenceStudent(specs[name], join, clock=lambda: 0.0),
         global_model=specs["a"].global_model,
     )
-    with (
-        nullcontext() if may_differ else pytest.raises(DataError, match=r"'angina' has the codes.*may_differ")
-    ):
+    with nullcontext() if may_differ else pytest.raises(DataError, match=f"'{column}'.*may_differ"):
         copies.run()
 
 
@@ -284,7 +318,7 @@ def test_rows_of_other_forms_get_no_prediction(
 @pytest.mark.parametrize(
     ("column", "cells", "warning"),
     [
-        ("crp", lambda f: f["crp"] * 10, "the same unit"),
+        ("crp", lambda f: f["crp"] * 5, "the same unit"),
         ("ef", lambda f: every_tenth(f["ef"], 999), "missing value"),
         ("procedure", lambda f: f["procedure"].str.lstrip("0"), "other categories"),
         ("smokes", lambda f: f["smokes"] == "yes", None),
@@ -341,3 +375,8 @@ def test_a_stored_run_keeps_the_spelling_that_it_was_trained_with(tmp_path: Path
     assert np.abs(own - loaded.predict_proba(frame)).max() < 0.05
     told = json.loads((ours / "recommendation.json").read_text())["losses"]["global"]
     assert told == pytest.approx(resumed.learner.evaluate(resumed.model).loss, rel=1e-5)
+
+
+def test_scales_that_were_given_stop_no_prediction(tmp_path: Path) -> None:
+    train_alone(table(patients(), tmp_path, scales={"EF": [550, 90]}), tmp_path, num_steps=5)
+    assert len(load_table_model(tmp_path).predict(patients())) == 300

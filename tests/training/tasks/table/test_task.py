@@ -225,7 +225,7 @@ def test_sites_are_told_which_column_differs(tmp_path: Path) -> None:
 
 def test_sites_scale_as_on_pooled_data_and_notice_other_units(tmp_path: Path) -> None:
     frames = {"a": patients(300), "b": patients(60, seed=1).replace({"Süd": "S", "north": "N", "east": "E"})}
-    frames["b"]["platelets"] /= 1000
+    frames["b"]["platelets"] /= 4
     held_out = {"held_out": saved(patients(9, seed=2), tmp_path / "test.csv")["data"]}
     models = {
         name: task_of(saved(frame, tmp_path / "a.csv") | CLASSES | held_out).make_model()
