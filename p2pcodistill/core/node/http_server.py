@@ -15,7 +15,6 @@ from urllib.parse import urlsplit
 
 import p2pcodistill
 from p2pcodistill.core.config.site import CoreConfig
-from p2pcodistill.core.node.prometheus import metrics_of, render
 from p2pcodistill.core.telemetry.state.site import ENDED, CoreState
 from p2pcodistill.core.transport.base import is_ip_literal
 from p2pcodistill.core.transport.sockets import explain_bind_error
@@ -43,6 +42,7 @@ def open_metrics(
     """The server that `config` asks for, if any. It tells of `state` as it is at each request. Raises AddressError."""
     if config.metrics_port is None:
         return None
+    from p2pcodistill.core.node.prometheus import metrics_of, render  # other nodes start without its library
 
     def metrics() -> str:
         try:

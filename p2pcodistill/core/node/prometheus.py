@@ -1,15 +1,12 @@
-"""A site's state as metrics, in the text format that Prometheus reads.
-
-That format is so simple that its client library, which keeps counters of its own, would not make this shorter: everything
-here is read from the site's state when somebody asks.
-"""
+"""A site's state as metrics for Prometheus. They are read from the state when somebody asks, so nothing is counted here."""
 
 from __future__ import annotations
 
-import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import Literal
+
+from prometheus_client import generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from p2pcodistill.core.telemetry.state.site import CoreState
 
@@ -17,28 +14,28 @@ PREFIX = "p2pcodistill_"
 
 
 @dataclass(frozen=True, slots=True)
-class Metric:
-    """One metric, with a value for each set of labels. Values that are not known (None) are left out."""
+class _Collected:
+    metrics: Iterable[Metric]
 
-    name: str
-    kind: Literal["gauge", "counter"]
-    help: str
-    values: Mapping[tuple[tuple[str, str], ...], float | None]
+    def collect(self) -> Iterable[Metric]:
+        return (metric for metric in self.metrics if metric.samples)
 
 
-def render(metrics: Iterator[Metric]) -> str:
+def render(metrics: Iterable[Metric]) -> str:
     """The metrics in text format 0.0.4."""
-    lines: list[str] = []
-    for metric in metrics:
-        name = PREFIX + metric.name
-        samples = [
-            f"{name}{_labels(labels)} {_number(value)}"
-            for labels, value in metric.values.items()
-            if value is not None
-        ]
-        if samples:
-            lines += [f"# HELP {name} {metric.help}", f"# TYPE {name} {metric.kind}", *samples]
-    return "\n".join(lines) + "\n"
+    return generate_latest(_Collected(metrics)).decode()
+
+
+def _metric(
+    name: str, text: str, labels: list[str], values: Mapping[tuple[str, ...], float | None]
+) -> Metric:
+    """A counter if its name says so, and otherwise a gauge. Values that are not known (None) are left out."""
+    family = CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily
+    metric = family(PREFIX + name, text, labels=labels)
+    for keys, value in values.items():
+        if value is not None:
+            metric.add_metric(keys, value)
+    return metric
 
 
 def metrics_of(
@@ -47,14 +44,13 @@ def metrics_of(
     """The metrics of a site. `now_s` is the time since the epoch, `free_bytes` what its disk has left."""
 
     def single(name: str, text: str, value: float | None) -> Metric:
-        return Metric(name, "counter" if name.endswith("_total") else "gauge", text, {(): value})
+        return _metric(name, text, [], {(): value})
 
     def for_each(label: str, name: str, text: str, values: Mapping[str, float | None]) -> Metric:
-        kind: Literal["gauge", "counter"] = "counter" if name.endswith("_total") else "gauge"
-        return Metric(name, kind, text, {((label, key),): value for key, value in values.items()})
+        return _metric(name, text, [label], {(key,): value for key, value in values.items()})
 
-    about = (("site", state.site), ("run", run), ("version", version))
-    yield Metric("info", "gauge", "The site, its run and its release.", {about: 1})
+    about = (state.site, run, version)
+    yield _metric("info", "The site, its run and its release.", ["site", "run", "version"], {about: 1})
     yield for_each("state", "state", "1 for what the site is doing now.", {state.state: 1})
     yield single("step", "Steps trained.", state.step)
     yield single("planned_steps", "Steps after which training ends.", state.num_steps)
@@ -69,11 +65,11 @@ def metrics_of(
         peer: float(peer in state.peers.connected) for peer in {*state.neighbours, *state.peers.connected}
     }
     yield for_each("peer", "peer_connected", "Whether the peer is connected (1) or not (0).", peers)
-    yield Metric(
+    yield _metric(
         "member_trouble",
-        "gauge",
         "1 for each member that does not contribute as it should.",
-        {(("member", name), ("trouble", trouble)): 1 for name, trouble in state.troubles.items()},
+        ["member", "trouble"],
+        dict.fromkeys(state.troubles.items(), 1),
     )
     teachers = state.learning.teachers
     in_use = {name: teacher for name, teacher in teachers.items() if teacher.in_use is not None}
@@ -115,18 +111,3 @@ def metrics_of(
     refused = {reason: float(count) for reason, count in state.refusals.by_reason.items()}
     yield for_each("reason", "refusals_total", "What the site refused, or was refused.", refused)
     yield single("disk_free_bytes", "Space left on the disk with the run folder.", free_bytes)
-
-
-def _labels(labels: tuple[tuple[str, str], ...]) -> str:
-    quoted = [f'{name}="{_escape(value)}"' for name, value in labels]
-    return f"{{{','.join(quoted)}}}" if quoted else ""
-
-
-def _escape(value: str) -> str:
-    return value.replace("\\", r"\\").replace('"', r"\"").replace("\n", r"\n")
-
-
-def _number(value: float) -> str:
-    if math.isinf(value):
-        return "+Inf" if value > 0 else "-Inf"
-    return "NaN" if math.isnan(value) else repr(value)

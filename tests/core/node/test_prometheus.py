@@ -66,7 +66,7 @@ def test_the_state_has_names_that_do_not_change(state: SiteState) -> None:
     text = render(metrics_of(state, run='a "run"\\', version="1.0", now_s=1060.0, free_bytes=5))
 
     told = samples(text)
-    assert told['p2pcodistill_info{site="berlin",run="a \\"run\\"\\\\",version="1.0"}'] == 1
+    assert told['p2pcodistill_info{run="a \\"run\\"\\\\",site="berlin",version="1.0"}'] == 1
     assert told['p2pcodistill_state{state="starting"}'] == 1
     assert told['p2pcodistill_peer_connected{peer="tokyo"}'] == 1
     assert told['p2pcodistill_peer_connected{peer="lima"}'] == 0
