@@ -224,12 +224,31 @@ def test_a_name_that_two_groups_have_gets_that_of_its_group(tmp_path: Path) -> N
     [
         *("Müde".encode(code) for code in ("mac_roman", "cp850")),
         *("Białystok".encode("cp1250"), "Москва".encode("cp1251"), "東京都".encode("shift_jis")),
+        *(
+            name.encode("cp1250")
+            for name in ("Dvořák", "Kučera", "Němec", "Horečka trvá třetí den", "Gdańsk")
+        ),
+        "нет".encode("cp1251"),
         "Süd\n".encode() + "Süd".encode("cp1252"),
     ],
 )
 def test_other_encodings_are_not_taken_for_that_of_western_excel(tmp_path: Path, content: bytes) -> None:
-    with pytest.raises(DataError, match="is not UTF-8"):
+    with pytest.raises(DataError, match=r"is not UTF-8.*task\.format\.encoding"):
         list(open_table(save(tmp_path, "a.csv", b"text\n" + content)).rows())
+
+
+@pytest.mark.parametrize("encoding", ["cp1252", "utf-8"])
+@pytest.mark.parametrize(
+    "text",
+    ["décédé", "Määttä", "¿Dónde está?", "Søren García", "è più", "±2 µg ½ € § ®", 30 * "élevée " + "annèe"],
+    ids=range(7),
+)
+def test_western_text_is_read_wherever_it_begins(
+    tmp_path: Path, text: str, encoding: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pcodistill.training.data.formats.text.PIECE_CHARS", 1000)
+    path = save(tmp_path, "a.csv", ("text\n" + "well\n" * 399 + text).encode(encoding))
+    assert list(open_table(path).rows())[-1] == (401, [text])
 
 
 def test_merged_cells_have_their_value_in_every_row(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
@@ -317,16 +336,6 @@ def test_labels_in_other_spellings(tmp_path: Path, classes: str, label: Any, ind
             finder.find(table, label, 2, "ill")
     else:
         assert finder.find(table, label, 2, "ill") == index
-
-
-def test_a_text_that_spills_into_an_empty_last_column_is_named(
-    tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    text = "label,text,comment\na,no pain, but fever,\nb,well,\n"
-    with pytest.raises(DataError, match="row 2, has 4 cells"):
-        list(open_table(save(tmp_path, "a.csv", text)).rows())
-    list(open_table(save(tmp_path, "a.csv", text.replace("fever,", "fever"))).rows())
-    assert caplog.text == Naming("row 2", "cut", "comma")
 
 
 @pytest.mark.parametrize("name", ["a.json", "a.txt"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import math
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,6 +20,12 @@ _NOT_WESTERN = re.compile(
     rb"|[\xc0-\xff]{4}|(?<=[a-z])[\x80-\x91\x93-\x95\xa2-\xaa\xb2\xb3\xb9\xbe\xbf][a-z]"
 )
 """What western text in Windows-1252 hardly has, but UTF-8, Mac Roman, DOS and other alphabets do."""
+_MISREAD = re.compile(
+    "[èÈò][aou]|[èÈ][eik]|[ìù][a-zà-ÿ]|[áíäå][àèìòùø]|[øèì][a-z]{0,9}[áíý]|[pP]ø[ei]|ñ[cks]".encode("cp1252")
+)
+"""What Czech, Polish and short Russian words look like in Windows-1252. In western text, these are slips of the pen."""
+_MAX_MISREAD_SHARE = 0.02
+"""Of the bytes that are not ASCII."""
 
 
 @contextmanager
@@ -40,19 +47,29 @@ def opened_text(path: Path, encoding: str | None) -> Iterator[io.TextIOWrapper]:
 
 
 def is_western(path: Path) -> bool:
-    """Whether a file is not UTF-8, and looks like the Windows-1252 of Excel's plain "CSV" in western Europe and America.
-    This takes a pass over it. Raises DataError if it cannot be read."""
-    try:
-        for piece in _pieces(path):
-            if not piece.isascii():
-                piece.decode()
-    except UnicodeDecodeError:
-        return not any(map(_NOT_WESTERN.search, _pieces(path)))
-    return False
+    """Whether a file is not UTF-8, but the Windows-1252 of Excel's plain "CSV" in western Europe and America. The first
+    piece that is not ASCII decides, and the others must not contradict it. Raises DataError if it cannot be read."""
+    first = next(_pieces(path), None)
+    if first is None:
+        return False
+    from charset_normalizer import from_bytes  # late, since most files are ASCII
+
+    # Its usual threshold refuses French and Finnish for their accents, and takes UTF-8 with many signs for Windows-1252.
+    matches = from_bytes(first, cp_isolation=["utf_8", "cp1252"], threshold=math.inf)
+    return [match.encoding for match in matches] == ["cp1252"] and not any(map(_is_garbled, _pieces(path)))
+
+
+def _is_garbled(piece: bytes) -> bool:
+    """Whether text in Windows-1252 makes no sense. Almost any bytes are valid in it, and the library lets Czech pass."""
+    num_other_bytes = len(piece.translate(None, bytes(range(128))))
+    return (
+        bool(_NOT_WESTERN.search(piece))
+        or len(_MISREAD.findall(piece)) > _MAX_MISREAD_SHARE * num_other_bytes
+    )
 
 
 def _pieces(path: Path) -> Iterator[bytes]:
-    """The bytes of a file that may be in any encoding, never cut within a character of UTF-8; none if it says what it is."""
+    """The pieces of a file that are not ASCII, never cut within a character of UTF-8; none if it says what it is."""
     with opened_table(path) as file:
         head = file.peek(_HEAD_BYTES)[:_HEAD_BYTES]
         if declared_encoding(head)[0] or packed_as(head) or 0 in head:
@@ -60,7 +77,8 @@ def _pieces(path: Path) -> Iterator[bytes]:
         while piece := file.read(PIECE_CHARS):
             for _ in range(3):
                 piece += file.read(1) if b"\x80" <= file.peek(1)[:1] < b"\xc0" else b""
-            yield piece
+            if not piece.isascii():
+                yield piece
 
 
 def _require_text(head: bytes, encoding: str, path: Path) -> None:
