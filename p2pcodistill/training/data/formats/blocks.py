@@ -37,8 +37,6 @@ class Layout:
     decimal: str
     missing: Collection[str]
     odd_starts: Sequence[str]
-    may_hide_spills: bool
-    """Whether the reader looks for texts that were cut at a comma."""
 
 
 def read_blocks(
@@ -72,7 +70,7 @@ def read_blocks(
         if len(rest) == _PIECE_CHARS or "\ufeff" in piece or "\ufeff" in rest:
             return 0
         data = (piece + rest).encode(errors="replace")
-        if (layout.may_hide_spills and b", " in data) or not (num_rows := lines.count(data)):
+        if not (num_rows := lines.count(data)):
             return 0
         try:
             parsed = csv.read_csv(pa.BufferReader(data), **options)

@@ -35,6 +35,8 @@ from p2pcodistill.training.data.formats.text import PIECE_CHARS, is_western, ope
 
 _NO_SEPARATOR = "\x1f"
 """Occurs in no text: for tables with a single column, whose texts need no quotes."""
+_DOUBLED = re.compile(r'(?:^|\t)"[^"\t]*+(?:""[^"\t]*+)++"(?:\t|\r?$)')
+"""A cell in quotes with doubled ones in it, which is no accident."""
 _DIGITS = re.compile(r"\d+")
 _MAX_SHAPE_CHARS = 40
 _MIN_BLOCK_BYTES = 1 << 18
@@ -125,9 +127,6 @@ class DelimitedTable(GridTable):
         self._usual_width = max(len(header.names), *(width for width, _ in widths.most_common(1)), 0)
         if widths[len(header.names)]:  # so not every row ends with a further separator
             self._usual_width = len(header.names)
-        last_cells = [cells[self._num_named - 1] for _, cells in top if len(cells) >= self._num_named > 1]
-        self._may_hide_spills = separator == "," and 2 * last_cells.count("") >= len(last_cells) > 0
-        """A text can spill into a last column that is mostly empty, and leave the number of cells as it is."""
         self._shapes = {
             (index, _shape(cells[index]))
             for _, cells in top
@@ -172,9 +171,7 @@ class DelimitedTable(GridTable):
             # With an index, the header begins with an empty cell, and is known by its second.
             first = header.names[0] or f'"{separator}"{header.names[1]}'
             starts = [*TOTALS, first, first.replace('"', "")]
-            layout = Layout(
-                separator, len(header.names), decimal, self._missing, starts, self._may_hide_spills
-            )
+            layout = Layout(separator, len(header.names), decimal, self._missing, starts)
             self._note_encoding()
             with opened_text(self._path, self.format.encoding) as text:
                 if header.row:
@@ -199,7 +196,7 @@ class DelimitedTable(GridTable):
             return
         self._note_encoding()
         width, header = self._num_named, self._header
-        quotes, first_name, may_hide_spills = self._quotes, header.names[0], self._may_hide_spills
+        quotes, first_name = self._quotes, header.names[0]
         lone_rows: list[int] = []  # with a single cell: a footer, unless more rows follow
         short = (0, 0)  # the number and the cells of the last row that had too few
         with opened_text(self._path, self.format.encoding) as text:
@@ -232,12 +229,6 @@ class DelimitedTable(GridTable):
                             raise self._broken(*short)
                         short = (number, len(cells))
                         cells += [""] * (width - len(cells))
-                    elif may_hide_spills and _seems_cut(records.lines[0], cells):
-                        may_hide_spills = False
-                        self.note(
-                            f"{self.place(number)}: a text seems to be cut at its comma, and to go on in "
-                            f"{header.names[width - 1]!r}: if so, put it in double quotes"
-                        )
                     yield number, cells
             except csv.Error as error:
                 raise self._badly_quoted(records, error) from None
@@ -305,54 +296,44 @@ class DelimitedTable(GridTable):
 
     @cached_property
     def _quotes(self) -> str:
-        """How quotes are written. R and databases put a backslash before them, and files with tabs often have no rule."""
+        """The first way of writing quotes that fits the file. R and databases put a backslash before them, and files with
+        tabs often have no rule."""
         if self.format.quotes is not None:
             return self.format.quotes
-        has_quotes = has_escapes = False
+        ways = ["backslash"] if self._has('\\"') else []
+        if self._separator == "\t" and self._has('"'):
+            ways.append("none")
+        return next(filter(self._fits, ["doubled", *ways] if ways else []), "doubled")
+
+    def _has(self, part: str) -> bool:
+        """Whether one or two characters occur in the file."""
         with opened_text(self._path, self.format.encoding) as text:
             last = ""
-            while not has_escapes and (piece := text.read(PIECE_CHARS)):
-                has_quotes, has_escapes = (
-                    has_quotes or '"' in piece,
-                    ("\\" in piece or last == "\\") and '\\"' in last + piece,
-                )
+            while piece := text.read(PIECE_CHARS):
+                if part[0] in last + piece and part in last + piece:  # one character is found much faster
+                    return True
                 last = piece[-1]
-        if not has_escapes and not (has_quotes and self._separator == "\t"):
-            return "doubled"
-        num_for, num_against = self._votes("doubled")
-        if num_against and has_escapes and not self._votes("backslash")[1]:
-            return "backslash"
-        return "none" if self._separator == "\t" and num_against > num_for else "doubled"
+        return False
 
-    def _votes(self, quotes: str) -> tuple[int, int]:
-        """How many rows show that `quotes` enclose cells, and how many cannot be read so."""
-        num_for = num_against = 0
+    def _fits(self, quotes: str) -> bool:
+        """Whether these `quotes` leave every row whole, and apart from the others."""
         with opened_text(self._path, self.format.encoding) as text:
             records = Records(text, self._separator, quotes)
             records.skip(self._header.row)
-            while True:
-                try:
-                    for _, cells in records:
-                        lines = records.lines
-                        if len(lines) > 1 and self._separator == "\t" and self._are_rows(lines, cells):
-                            num_against += 1
-                        elif any(map(str.strip, cells[self._num_named :])):
-                            num_against += '\\"' in lines[0]
-                        elif '"' in lines[0] and (len(lines) > 1 or _has_doubled_quotes(lines[0], cells)):
-                            num_for += 1
-                    return num_for, num_against
-                except csv.Error:
-                    num_against += 1
-
-
-def _seems_cut(line: str, cells: Sequence[str]) -> bool:
-    """Whether only the last comma of a row is followed by a space, as in prose."""
-    is_prose = len(cells) > 2 and cells[-1][:1].isalpha() and cells[-2][-1:].isalpha()
-    return is_prose and line.count(", ") == 1 and line.rstrip("\r\n").endswith(f"{cells[-2]}, {cells[-1]}")
-
-
-def _has_doubled_quotes(line: str, cells: Sequence[str]) -> bool:
-    return any('"' in cell and '"' + cell.replace('"', '""') + '"' in line for cell in cells)
+            lines = records.lines
+            try:
+                return not any(
+                    (len(lines) > 1 and self._separator == "\t" and self._are_rows(lines, cells))
+                    or (
+                        quotes != "none"
+                        and '\\"' in lines[0]
+                        and any(map(str.strip, cells[self._num_named :]))
+                    )
+                    or (quotes == "none" and _DOUBLED.search(lines[0]))
+                    for _, cells in records
+                )
+            except csv.Error:
+                return False
 
 
 def _shape(cell: str) -> str:

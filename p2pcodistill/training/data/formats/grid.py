@@ -108,13 +108,9 @@ class GridTable(Table):
 
     def _instead_of(self, name: str, key: str) -> str:
         if not self._header.is_data:
-            rival = self._header.rival_row
-            later = (
-                ""
-                if rival is None
-                else f"; if row {rival} is the header, set task.format.header_row = {rival}"
-            )
-            return super()._instead_of(name, key) + later
+            fix = super()._instead_of(name, key)
+            may_be_note = self._header.row and not self.format.header_row and not self._header.has_wanted
+            return f"{fix}; if a later row is the header, set task.format.header_row" if may_be_note else fix
         named = f"set {key} to a name in it" if key else "rename a column"
         return (
             f"row {self._header.row} looks like data, so it is not shown: add a header, or name the columns in "

@@ -47,8 +47,6 @@ class Header:
     """See `Table.unnamed`."""
     begins_with_numbers: bool = False
     """Whether the first column has numbers or dates in the first rows."""
-    rival_row: int | None = None
-    """A later row that looks like a header, if this row lacks the wanted columns and so may be a note."""
 
 
 def top_of(records: Iterable[Record], format: TableFormat) -> list[Record]:
@@ -110,7 +108,6 @@ def find_header(top: Sequence[Record], wanted: Columns, format: TableFormat, sou
         is_joined,
         tuple(sorted(unnamed)),
         all(_is_value(cells[0]) for _, cells in below[:_MIN_NUMBERS]),
-        _rival_row(below, extent) if needed and found is None else None,
     )
 
 
@@ -236,15 +233,6 @@ def _heads_columns(cells: Sequence[str], below: Sequence[Record]) -> bool:
         repeats = len(column) >= _MIN_REPEATS * len({*column}) > 0
         num_unlike += (has_numbers or repeats) and name not in column
     return len(names) > 1 and 2 * num_unlike > len(names)
-
-
-def _rival_row(below: Sequence[Record], extent: int) -> int | None:
-    """The number of the last of the rows `below` a header that looks like a header, too."""
-    rival = None
-    for place, (number, cells) in enumerate(below[:_HEADER_ROWS]):
-        if _is_full(cells, extent) and not _is_data(cells, below[place + 1 :]):
-            rival = number if _heads_columns(cells, below[place + 1 :]) else rival
-    return rival
 
 
 def _is_filled(cell: str) -> bool:
