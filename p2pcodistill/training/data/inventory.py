@@ -1,4 +1,4 @@
-"""An inventory of a site's data, by which it notices that they have grown or changed. It never leaves the site."""
+"""An inventory and a digest of a site's data, by which it notices that they have changed. Neither leaves the site."""
 
 from __future__ import annotations
 
@@ -77,6 +77,24 @@ class Inventory:
         return "same" if is_same else "grown"
 
 
+def digest_of_data(entries: Iterable[Path]) -> str:
+    """Of the files among `entries`, their size and first 256 MiB count, whatever they are called. Of folders, the names and
+    sizes of their files count. What is neither, such as a data set of the hub, is passed over. Raises OSError."""
+    digest = blake3()
+    for entry in entries:
+        if entry.is_dir():
+            files = sorted(
+                path for path in entry.rglob("*") if path.is_file() and not path.name.startswith(".")
+            )
+            digest.update(
+                ascii([(str(path.relative_to(entry)), path.stat().st_size) for path in files]).encode()
+            )
+        elif entry.is_file():
+            digest.update(b"%d:" % entry.stat().st_size)
+            _feed(digest, entry, _MAX_READ_BYTES)
+    return digest.hexdigest(16)
+
+
 def _files_of(entry: Path, run_folder: Path, label: str) -> Iterator[tuple[str, Path]]:
     if entry.is_file():
         yield label, entry
@@ -103,8 +121,11 @@ def _size(path: Path) -> int:
 
 
 def _digest(path: Path, num_bytes: int) -> str:
-    digest = blake3()
+    return _feed(blake3(), path, num_bytes).hexdigest(16)
+
+
+def _feed(digest: blake3, path: Path, num_bytes: int) -> blake3:
     with path.open("rb") as file:
         while piece := file.read(min(_PIECE_BYTES, num_bytes - file.tell())):
             digest.update(piece)
-    return digest.hexdigest(16)
+    return digest

@@ -10,104 +10,31 @@ from typing import Any, Self
 
 from p2pcodistill.assembly.config.tasks.table_format import simplified
 
-MISSING = frozenset(
-    (
-        *("NA", "N/A", "n/a", "<NA>", "NULL", "null", "NaN", "nan", "NaT", "\\N", "?", "."),
-        *("#N/A", "#NULL!", "#DIV/0!", "#VALUE!", "#REF!", "#NAME?", "#NUM!", "#SPILL!", "#CALC!"),
-        *(
-            "#NV",
-            "#WERT!",
-            "#BEZUG!",
-            "#ZAHL!",
-            "#VALEUR!",
-            "#NOM?",
-            "#NOMBRE!",
-            "#NUL!",
-            "#N/D",
-            "#N/B",
-            "#WAARDE!",
-        ),
-        *(
-            "#¡VALOR!",
-            "#¡DIV/0!",
-            "#¡REF!",
-            "#¡NUM!",
-            "#¿NOMBRE?",
-            "#VALOR!",
-            "#VALORE!",
-            "#RIF!",
-            "#NOME?",
-            "#NÚM!",
-        ),
-        *(
-            "#DEEL/0!",
-            "#VERW!",
-            "#NAAM?",
-            "#GETAL!",
-            "#I/T",
-            "#SAKNAS!",
-            "#PUUTTUU!",
-            "#Н/Д",
-            "#ЗНАЧ!",
-            "#ДЕЛ/0!",
-        ),
-    )
-)
-"""What R, pandas, databases, SAS and Excel, in several languages, write for a missing value.
- Not `None` and `-`: these may be answers."""
+MISSING = frozenset((
+    "NA", "N/A", "n/a", "<NA>", "NULL", "null", "NaN", "nan", "NaT", "\\N", "?", ".",
+    "#N/A", "#NULL!", "#DIV/0!", "#VALUE!", "#REF!", "#NAME?", "#NUM!", "#SPILL!", "#CALC!",
+    "#NV", "#WERT!", "#BEZUG!", "#ZAHL!",  # German
+    "#VALEUR!", "#NOM?", "#NOMBRE!", "#NUL!",  # French
+    "#N/D", "#¡VALOR!", "#¡DIV/0!", "#¡REF!", "#¡NUM!", "#¿NOMBRE?",  # Spanish
+    "#VALOR!", "#VALORE!", "#RIF!", "#NOME?", "#NÚM!",  # Portuguese and Italian
+    "#N/B", "#WAARDE!", "#DEEL/0!", "#VERW!", "#NAAM?", "#GETAL!",  # Dutch
+    "#I/T", "#SAKNAS!", "#PUUTTUU!",  # Nordic
+    "#Н/Д", "#ЗНАЧ!", "#ДЕЛ/0!",  # Russian
+))  # fmt: skip
+"""What R, pandas, databases, SAS and Excel write for a missing value. Not `None` and `-`: these may be answers."""
 
-GAP_CODES = frozenset(
-    (
-        0,
-        -1,
-        -7,
-        -8,
-        -9,
-        9,
-        77,
-        88,
-        98,
-        99,
-        -77,
-        -88,
-        -98,
-        -99,
-        777,
-        888,
-        998,
-        999,
-        -888,
-        -999,
-        8888,
-        9998,
-        9999,
-        -9999,
-        99999,
-        999999,
-    )
-)
+GAP_CODES = frozenset((
+    0, 9, 77, 88, 98, 99, 777, 888, 998, 999, 8888, 9998, 9999, 99999, 999999,
+    -1, -7, -8, -9, -77, -88, -98, -99, -888, -999, -9999,
+))  # fmt: skip
 """Numbers that often stand for a missing value."""
 ANSWERS = (
-    *(
-        ("true", "false"),
-        ("yes", "no"),
-        ("y", "n"),
-        ("ja", "nein"),
-        ("wahr", "falsch"),
-        ("ja", "nee"),
-        ("ja", "nej"),
-    ),
-    *(
-        ("oui", "non"),
-        ("vrai", "faux"),
-        ("si", "no"),
-        ("sí", "no"),
-        ("sì", "no"),
-        ("sim", "não"),
-        ("sim", "nao"),
-    ),
-    *(("verdadero", "falso"), ("vero", "falso"), ("checked", "unchecked")),
-)
+    ("true", "false"), ("yes", "no"), ("y", "n"),
+    ("ja", "nein"), ("wahr", "falsch"), ("ja", "nee"), ("ja", "nej"),
+    ("oui", "non"), ("vrai", "faux"),
+    ("si", "no"), ("sí", "no"), ("sì", "no"), ("sim", "não"), ("sim", "nao"),
+    ("verdadero", "falso"), ("vero", "falso"), ("checked", "unchecked"),
+)  # fmt: skip
 """Yes and no."""
 ANSWERS_IF_ASKED = (("1", "0"), ("t", "f"), ("j", "n"))
 """These only say yes and no where nothing else can be meant."""

@@ -17,21 +17,9 @@ from p2pcodistill.training.data.values import is_number
 
 TOTALS = (
     *("total", "totals", "grand total", "sum", "average", "mean"),
-    *(
-        "summe",
-        "gesamt",
-        "gesamtergebnis",
-        "insgesamt",
-        "mittelwert",
-        "somme",
-        "moyenne",
-        "totale",
-        "totaal",
-        "suma",
-    ),
+    *("summe", "gesamt", "gesamtergebnis", "insgesamt", "mittelwert"),
+    *("somme", "moyenne", "totale", "totaal", "suma"),
 )
-
-
 _TOTAL = re.compile(rf"\s*(?:{'|'.join(TOTALS)})\s*(?:\(.{{0,20}}\))?[\s:]*", re.IGNORECASE)
 _MAX_FOOTER_ROWS = 20
 

@@ -20,7 +20,7 @@ from p2pcodistill.federated.sums.head import Head, Rows, fit_head
 from p2pcodistill.federated.sums.last_layer import LastLayer
 from p2pcodistill.federated.sums.rules import scope_of
 from p2pcodistill.federated.sums.summing import Steps, Sums
-from p2pcodistill.training.data.digest import digest_of_data
+from p2pcodistill.training.data.inventory import digest_of_data
 from p2pcodistill.training.tasks.offers import ClassifyingTask
 from p2pcodistill.training.trainer.from_sums.head_rows import HeadRows
 from p2pcodistill.training.trainer.learner import Learner

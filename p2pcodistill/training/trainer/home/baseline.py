@@ -25,7 +25,7 @@ from p2pcodistill.federated.own_model.events import BaselineAdvanced
 from p2pcodistill.federated.own_model.own_training import Measured
 from p2pcodistill.federated.own_model.recommendation import forget
 from p2pcodistill.metrics.paired import RowLosses
-from p2pcodistill.training.data.digest import digest_of_data
+from p2pcodistill.training.data.inventory import digest_of_data
 from p2pcodistill.training.tasks.base import pinned
 from p2pcodistill.training.trainer.home.verdict import measure
 from p2pcodistill.training.trainer.learner import Learner
