@@ -3,11 +3,14 @@
 A feature is a folder whose module `feature` has the record `FEATURE`. It is imported when a site's file switches it on, when
 a log has one of its events, or when the user calls one of its names. Nodes and ranks both import that module, so what only
 one of them needs is imported inside a function of the record.
+
+A feature's own commands are in its module `commands`, beside the record, so that `--help` need not import any table.
 """
 
 from __future__ import annotations
 
 import importlib
+import importlib.util
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -21,6 +24,8 @@ if TYPE_CHECKING:
     from p2pcodistill.assembly.state import SiteState
     from p2pcodistill.core.checkpoint.snapshot import Snapshot
     from p2pcodistill.core.group.capacity import Capacity
+    from p2pcodistill.cli.hooks import CommandHooks
+    from p2pcodistill.cli.parsing import Commands
     from p2pcodistill.core.node.service import ServiceFactory
     from p2pcodistill.core.telemetry.event import Event
     from p2pcodistill.core.telemetry.records import EventTypes
@@ -74,6 +79,8 @@ class Feature:
     """Its part of the ranks."""
     capacity: Callable[[Snapshot, ExchangeSpec], Capacity] | None = None
     """What its exchange needs for a model, if that replaces the exchange with teachers."""
+    command_hooks: Callable[[], CommandHooks] | None = None
+    """Its part of `node`, and of the commands of other features."""
 
 
 FOLDERS: dict[str, tuple[str, ...]] = {
@@ -84,6 +91,7 @@ FOLDERS: dict[str, tuple[str, ...]] = {
     "federated.sums": ("sums",),
     "federated.privacy": ("privacy",),
     "training": ("has_task_keys",),
+    "simulation": (),
 }
 """The folder of each feature, and the attributes of `NodeConfig` of which any switches it on.
 
@@ -107,6 +115,13 @@ def used_by(config: NodeConfig | ExchangeSpec) -> list[Feature]:
 def each_feature() -> Iterator[Feature]:
     """All features, each of which is imported when its turn comes."""
     return map(feature, FOLDERS)
+
+
+def command_adders() -> Iterator[Callable[[Commands], None]]:
+    """The function `add_commands` of each feature that has commands. Each is imported when its turn comes."""
+    for folder in FOLDERS:
+        if importlib.util.find_spec(module := f"p2pcodistill.{folder}.commands"):
+            yield importlib.import_module(module).add_commands
 
 
 def folder_of_event(name: str) -> str | None:

@@ -19,6 +19,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
+from p2pcodistill.assembly.features import command_adders
 from p2pcodistill.cli.frame_arguments import add_frame
 from p2pcodistill.cli.keygen import add_keygen
 from p2pcodistill.cli.node import add_node
@@ -27,38 +28,11 @@ from p2pcodistill.cli.parsing import CommandParser
 from p2pcodistill.cli.report import add_report
 from p2pcodistill.cli.status import add_status
 from p2pcodistill.cli.topology_arguments import add_topology
-from p2pcodistill.consortium.commands.arguments import add_consortium
 from p2pcodistill.errors import MachineError, UserError, escaped, may_pass
-from p2pcodistill.federated.global_model.checkpoints.command import add_checkpoints
-from p2pcodistill.federated.privacy.command import add_privacy
-from p2pcodistill.simulation.commands.compare import add_compare
-from p2pcodistill.simulation.commands.simulate import add_simulate
-from p2pcodistill.training.commands.evaluate import add_evaluate
-from p2pcodistill.training.commands.job import add_job
-from p2pcodistill.training.commands.own_model import add_own_model
-from p2pcodistill.training.commands.predict import add_predict
-from p2pcodistill.training.commands.vocabulary import add_vocabulary
 
 USER_ERROR_STATUS = UserError.exit_status
-_COMMANDS = (
-    add_keygen,
-    add_consortium,
-    add_node,
-    add_simulate,
-    add_evaluate,
-    add_predict,
-    add_own_model,
-    add_privacy,
-    add_compare,
-    add_job,
-    add_status,
-    add_checkpoints,
-    add_report,
-    add_topology,
-    add_vocabulary,
-    add_frame,
-)
-"""In the order of `--help`."""
+_COMMANDS = (add_keygen, add_node, add_status, add_report, add_topology, add_frame)
+"""In the order of `--help`. Those of the features follow."""
 
 _DESCRIPTION = """\
 Peer-to-peer federated learning, without a server. Each site trains on its own
@@ -104,11 +78,9 @@ def run(
 ) -> int:
     """Like `main`, with the values of some parsed options `replaced`. What the user has to fix goes to `tell`."""
     arguments = list(sys.argv[1:] if arguments is None else arguments)
-    if arguments[:1] == ["admit"]:
-        from p2pcodistill.consortium.commands.admit import escape_pieces
-
-        arguments = escape_pieces(arguments)
-    parser = _parser()
+    parser = _parser(*arguments[:1])
+    if escape := parser.get_default("escape"):
+        arguments = escape(arguments)
     options, unknown = parser.parse_known_args(arguments)
     if unknown:
         parser.error(f"unrecognized arguments: {' '.join(unknown)}{getattr(options, 'if_unknown', '')}")
@@ -133,7 +105,8 @@ def run(
     return status
 
 
-def _parser() -> argparse.ArgumentParser:
+def _parser(first_word: str = "") -> argparse.ArgumentParser:
+    """It has the command of this name, or all if there is no such one. Only the features before that command are loaded."""
     parser = argparse.ArgumentParser(
         prog="p2pcodistill",
         description=_DESCRIPTION,
@@ -146,6 +119,11 @@ def _parser() -> argparse.ArgumentParser:
     )
     for add in _COMMANDS:
         add(commands)
+    adders = command_adders()
+    while first_word not in (*commands.choices, "--version") and (add_more := next(adders, None)):
+        add_more(commands)
+    if first_word in commands.choices:  # the words of a command may look like options to this parser, too
+        parser.set_defaults(escape=commands.choices[first_word].get_default("escape"))
     return parser
 
 

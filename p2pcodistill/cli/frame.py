@@ -28,6 +28,7 @@ from p2pcodistill.core.checkpoint.codec.frames import FrameHeader, read_header
 from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS, BLOCK_ELEMENTS, Alphabet
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED
+from p2pcodistill.core.checkpoint.log import MAGIC as SPARSE_MAGIC
 from p2pcodistill.core.checkpoint.manifest import Manifest, Part, Version, digest_chunks
 from p2pcodistill.core.checkpoint.position import POSITION_BYTES
 from p2pcodistill.core.checkpoint.snapshot import METADATA, dtype_name
@@ -37,7 +38,6 @@ from p2pcodistill.core.files.private import make_private
 from p2pcodistill.core.series.teachers import SeriesReader
 from p2pcodistill.core.words import aligned_lines
 from p2pcodistill.errors import RefusedError, UserError
-from p2pcodistill.federated.global_model.sparse.entries import MAGIC as SPARSE_MAGIC
 
 _SPARE_BYTES = 1 << 30
 _SPARSE = "sparse steps, which make no checkpoint: get the model with `p2pcodistill checkpoints RUN --export`"

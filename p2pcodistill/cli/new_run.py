@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import shlex
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from p2pcodistill.cli.hooks import hooks_of
 from p2pcodistill.cli.parsing import command_with
 from p2pcodistill.core.words import named, next_run_name
 from p2pcodistill.errors import GroupError
@@ -51,8 +51,9 @@ def earlier_training_lines(
 def _new_run(words: Sequence[str], config: NodeConfig, base_folder: Path) -> str:
     """It ends with a command, on a line of its own."""
     run = next_run_name(config.run)
-    if config.consortium is not None:
-        return _with_a_lead(run, config, base_folder, words)
+    for hooks in hooks_of(config):
+        if advice := hooks.new_run_advice(run, config, base_folder, words):
+            return advice
     end = words.index("--") if "--" in words else len(words)
     kept = [
         word
@@ -61,21 +62,3 @@ def _new_run(words: Sequence[str], config: NodeConfig, base_folder: Path) -> str
     ]
     folder = ["--run-folder", f"{base_folder / config.run_folder}-{run}"] if config.run_folder else []
     return f"Here, that is:\n  {command_with([*kept, *words[end:]], '--run', run, *folder)}"
-
-
-def _with_a_lead(run: str, config: NodeConfig, base_folder: Path, words: Sequence[str]) -> str:
-    """How the same members get a run with this name."""
-    from p2pcodistill.consortium.membership import MembershipState
-
-    membership = MembershipState(config, base_folder)
-    listed, copy = membership.listed, membership.path
-    folder = "This site then needs another run_folder. " if config.run_folder else ""
-    if listed.lead_name != config.name:
-        command = shlex.join(["p2pcodistill", "accept", copy.name, "--name", config.name])
-        return f"{folder}Save the new file of {listed.lead_name} as {copy}, and in that folder, run:\n  {command}"
-    file = next((word for word in words if word.endswith(".toml")), str(base_folder / f"{config.name}.toml"))
-    key = "" if listed.keys[-1] == membership.identity.public else " --key KEY_FILE"
-    return (
-        f'{folder}Set run = "{run}" in {copy}. Sign that file as follows, and send it to the sites, which accept it '
-        f"again:\n  p2pcodistill invite {shlex.quote(file)}{key}"
-    )

@@ -11,13 +11,14 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from p2pcodistill.assembly.features import feature, used_by
+from p2pcodistill.cli.hooks import CommandHooks
 from p2pcodistill.cli.new_run import advising_new_run
 from p2pcodistill.cli.node_ranks import GROUP_KEYS, add_ranks, ranks_in_words, use_device, with_group_flags
 from p2pcodistill.cli.parsing import (
     Commands,
     add_set,
     add_ways,
-    command_with,
     global_model_flag,
     require_file_first,
     seconds,
@@ -42,6 +43,7 @@ _KEYS_OF_FLAGS: dict[str, tuple[str, ...]] = {
     "outer_optimizer": ("global_model", "outer_optimizer"),
     **{name: ("group", key) for name, key in GROUP_KEYS.items() if name != "arguments"},
 }
+_FEATURES_OF_FLAGS = {"follow": "consortium", "describe": "training", "evaluate": "training"}
 _COULD_AVERAGE = (
     "This site learns from its neighbours' predictions only. Sites with the same architecture often gain more if all "
     "pass --average, or train a global model; codistillation.averaging_share = 0 hides this line."
@@ -200,35 +202,21 @@ def _node(options: argparse.Namespace) -> int:
         from p2pcodistill.report.terminal.progress import gain_in_words
         from p2pcodistill.report.terminal.tee import echoing
         from p2pcodistill.report.terminal.view import make_view
-        from p2pcodistill.training.commands.describe import describing, print_table_one, require_describable
-        from p2pcodistill.training.commands.evaluate_together import (
-            evaluating,
-            print_evaluation,
-            require_evaluable,
-        )
-        from p2pcodistill.training.tasks.data_summary import overview_of
-        from p2pcodistill.training.tasks.preflight import require_own_data
 
     if (options.check or options.check_peers) and options.job_key is None:
         return _check_node(options)
-    config, base_folder = _node_config(options)
+    with _importing_quickly():
+        config, base_folder = _node_config(options)
+        all_hooks = _hooks_of(config, options)
     if options.job_key is not None:
         return _write_job_key(config, base_folder, options.job_key)
     use_device(options.device, config.group.num_ranks)
-    if options.follow or config.study is not None:
-        from p2pcodistill.consortium.commands.follow import Following
-
-        following = Following(lambda: _study_config(options), options.file or Path(), tees=options.tee)
-        return asyncio.run(following.run())
-    if options.describe:
-        require_describable(config)
-    if options.evaluate:
-        require_evaluable(config, options.evaluate)
-    elif config.uses_task:
-        require_own_data(config, base_folder)
-        for warning in overview_of(config.task.located_in(base_folder)).warnings:
-            print(f"p2pcodistill: {escaped(warning)}", file=sys.stderr)
-    elif config.trains:
+    for hooks in all_hooks:
+        if (status := hooks.run_instead(options, config, lambda: _node_config(options))) is not None:
+            return status
+    for hooks in all_hooks:
+        hooks.prepare(options, config, base_folder)
+    if config.trains and not config.uses_task:
         require_program(config.group, RunPaths(run_folder_of(config, base_folder)).group_spec, base_folder)
 
     baseline = None
@@ -290,14 +278,9 @@ def _node(options: argparse.Namespace) -> int:
                     node = node.successor()
                     if baseline is not None:
                         baseline.follow(node.trust.config)
-        if outcome.reason == "finished" and options.evaluate:
-            print_evaluation(node.run_folder)
-            lacking = node.state.sums and node.state.sums.rows_lacking
-            for told in (*node.state.warnings, *([lacking.in_words] if lacking else ())):
-                print(f"p2pcodistill: {escaped(told)}", file=sys.stderr)
-            return 0 if lacking is None else ConfigError.exit_status
-        if outcome.reason == "finished" and options.describe:
-            print_table_one(node.run_folder)
+        for hooks in all_hooks if outcome.reason == "finished" else ():
+            if (status := hooks.show_result(options, node.state, node.run_folder)) is not None:
+                return status
         if config.group.program is not None:
             from p2pcodistill.report.site_baseline import set_outdated_aside
 
@@ -308,12 +291,19 @@ def _node(options: argparse.Namespace) -> int:
         _show_result(options, config, started_in / base_folder)
         return status or _status_of_result(config, node.run_folder)
 
-    with (
-        describing(options.describe),
-        evaluating(options.evaluate),
-        baseline.comparing() if baseline else contextlib.nullcontext(),
-    ):
+    with contextlib.ExitStack() as contexts:
+        for hooks in all_hooks:
+            contexts.enter_context(hooks.launching(options))
+        if baseline is not None:
+            contexts.enter_context(baseline.comparing())
         return asyncio.run(run())
+
+
+def _hooks_of(config: NodeConfig, options: argparse.Namespace) -> list[CommandHooks]:
+    """A feature also answers for its flags if the site's file lacks it."""
+    flagged = [feature(folder) for name, folder in _FEATURES_OF_FLAGS.items() if getattr(options, name)]
+    made = dict.fromkeys(each.command_hooks for each in (*used_by(config), *flagged))
+    return [make() for make in made if make]
 
 
 def _status_of_result(config: NodeConfig, run_folder: Path) -> int:
@@ -392,36 +382,12 @@ def _check_node(options: argparse.Namespace) -> int:
 
 def _node_config(options: argparse.Namespace) -> tuple[NodeConfig, Path]:
     from p2pcodistill.assembly.config import NodeConfig
-    from p2pcodistill.consortium.membership import among_members
+    from p2pcodistill.cli.site_file import completed
     from p2pcodistill.core.config.strict import parse_model
 
     table, base_folder, source = _node_table(options)
     config = parse_model(NodeConfig, table, source=source, flags=_flags_of(options))
-    return among_members(config, base_folder), base_folder
-
-
-def _study_config(options: argparse.Namespace) -> NodeConfig:
-    """Raises ConfigError unless the site can follow a study, and is asked to."""
-    from p2pcodistill.consortium.study.membership import StudyMembership, require_placed
-
-    config, base_folder = _node_config(options)
-    if config.study is None or config.consortium is None:
-        raise ConfigError(
-            "--follow and [study] need a study that a lead has signed: the lead begins one by adding --max-runs to "
-            "`p2pcodistill new --lead`"
-        )
-    if options.describe or options.evaluate:
-        raise ConfigError("a study makes no sums: leave out --describe and --evaluate")
-    if not options.follow:
-        command = command_with(options.words, "--follow")
-        raise ConfigError(f"{config.run} is a study, whose runs the lead submits. To take part: {command}")
-    is_moved = ("run_folder",) in _flags_of(options)
-    if is_moved and StudyMembership(config, base_folder).listed.lead_name == config.name:
-        raise ConfigError(
-            "`submit` has to find the lead's folder: set run_folder in its file, and not by a flag"
-        )
-    require_placed(config)
-    return config
+    return completed(config, base_folder), base_folder
 
 
 def _flags_of(options: argparse.Namespace) -> Flags:
@@ -439,7 +405,7 @@ def _flags_of(options: argparse.Namespace) -> Flags:
 def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]:
     """All settings of a site, the folder from which their paths start, and what to call them in messages."""
     from p2pcodistill.assembly.config.tasks.base import entry_in
-    from p2pcodistill.consortium.membership import with_run_file
+    from p2pcodistill.cli.site_file import completed_table
     from p2pcodistill.core.config.codistillation import CHOSEN_PACE, USUAL_MIN_EXCHANGES
     from p2pcodistill.core.config.site import parse_peer
     from p2pcodistill.core.config.strict import load_toml, override
@@ -480,7 +446,7 @@ def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]
         raise ConfigError("a node needs a name: pass --name NAME, or a FILE that has one")
     source = str(options.file) if options.file else "the command line"
     both = f"{source} with --set" if options.file and options.set else source
-    table = with_run_file(table, base_folder, source=both)
+    table = completed_table(table, base_folder, both)
     if (flag := global_model_flag(options)) and "global_model" not in table:
         raise ConfigError(f"the lead has signed this run without a global model: leave out {flag}")
     group = table.get("group")

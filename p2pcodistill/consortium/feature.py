@@ -1,10 +1,17 @@
 """All that a run with a lead, a study and `last_day` add to the product."""
 
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.features import Feature, Services
 from p2pcodistill.consortium.config import ConsortiumConfig
 from p2pcodistill.consortium.study.config import StudyConfig
 from p2pcodistill.errors import ConfigError
+
+if TYPE_CHECKING:
+    from p2pcodistill.cli.hooks import CommandHooks
 
 
 def _services() -> Services:
@@ -23,6 +30,12 @@ def _check(config: NodeConfig) -> None:
         )
 
 
+
+def _command_hooks() -> CommandHooks:
+    from p2pcodistill.consortium.commands.hooks import ConsortiumHooks
+
+    return ConsortiumHooks()
+
+
 FEATURE = Feature(
-    tables={"consortium": ConsortiumConfig, "study": StudyConfig}, check=_check, services=_services
-)
+    tables={"consortium": ConsortiumConfig, "study": StudyConfig}, check=_check, services=_services, command_hooks=_command_hooks)

@@ -283,7 +283,7 @@ def test_a_run_that_is_all_burn_in_is_told_so_at_once_and_may_start(
 def test_a_check_says_what_it_loads_before_it_does(folder, capsys, monkeypatch):
     told = []
     monkeypatch.setattr(
-        "p2pcodistill.cli.checking.check._check_workers",
+        "p2pcodistill.training.commands.check._check_workers",
         lambda *_, **__: told.append(capsys.readouterr().out) or ([], ""),
     )
     monkeypatch.setattr("p2pcodistill.training.tasks.preflight.require_data", lambda *_, **__: None)
@@ -405,7 +405,7 @@ def test_a_node_and_its_workers_load_nothing_of_the_laboratory() -> None:
     program = (
         "import sys, p2pcodistill.cli, p2pcodistill.core.node, p2pcodistill.report.terminal.live\n"
         "import p2pcodistill.training.trainer.main\n"
-        "p2pcodistill.cli.commands._parser(), p2pcodistill.core.node.Node, p2pcodistill.join\n"
+        "p2pcodistill.cli.commands._parser('node'), p2pcodistill.core.node.Node, p2pcodistill.join\n"
         "print([name for name in sys.modules if name.startswith('p2pcodistill.simulation')])"
     )
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "[]\n"

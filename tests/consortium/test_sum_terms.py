@@ -10,12 +10,12 @@ from consortium.memberships import config_of
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import SitePlan
-from p2pcodistill.consortium.sum_terms import what_is_missed, what_is_summed
 from p2pcodistill.consortium.terms import _what_leaves
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.federated.sums.service import SumService
+from p2pcodistill.training.config.sum_terms import what_is_missed, what_is_summed
 
 TASK = {"name": "text-classification", "pretrained": "some/model", "classes": ["no", "yes"]}
 

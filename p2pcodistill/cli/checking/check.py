@@ -7,7 +7,6 @@ import copy
 import difflib
 import functools
 import os
-import shutil
 import socket
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -16,13 +15,10 @@ from typing import Any
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.assembly.script import ignored_in_words
-from p2pcodistill.consortium.last_day import require_not_over
-from p2pcodistill.consortium.membership import MembershipState, among_members
-from p2pcodistill.consortium.study.membership import require_placed
-from p2pcodistill.consortium.sum_terms import how_long, what_is_missed, what_is_summed
+from p2pcodistill.cli.hooks import hooks_of
+from p2pcodistill.cli.site_file import completed
 from p2pcodistill.core.config.site import PeerConfig, identity_file_of, run_folder_of
 from p2pcodistill.core.config.strict import Flags, parse_or_list
-from p2pcodistill.core.group.host_memory import require_memory
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.node.plan import UNKNOWN_MODEL
 from p2pcodistill.core.node.workers.program import require_program
@@ -30,23 +26,10 @@ from p2pcodistill.core.runfolder import RunPaths, is_bound, is_locked, require_a
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.transport.base import check_address, split_address
 from p2pcodistill.core.transport.sockets import explain_bind_error
-from p2pcodistill.core.words import counted, run_named
+from p2pcodistill.core.words import run_named
 from p2pcodistill.errors import AddressError, ConfigError, RunFolderError, UserError
-from p2pcodistill.federated.privacy.ledger import require_ledger
-from p2pcodistill.training.commands.memory import ModelSize, needed_bytes
-from p2pcodistill.training.config.common_keys import pretrained_of, trains_adapters
-from p2pcodistill.training.config.sums import fits_exactly
-from p2pcodistill.training.tasks.data_summary import ColumnOverview, example_of, overview_of, summarise_data
-from p2pcodistill.training.tasks.fine_tuning.hub import require_library
-from p2pcodistill.training.tasks.preflight import is_read_early, rehearse, require_own_data
 
 _MAX_LISTED = 50
-_CHECKPOINT_BYTES = 3 * 12
-"""Three training checkpoints, per parameter: with Adam, each has the weights and two moments in float32."""
-_GLOBAL_MODEL_BYTES = 3 * 6 + 4
-"""In each of those, the common start in float32 and the site's contribution in float16; and the start that is in use."""
-_FRAME_BYTES = 4
-"""Two keyframes of fp16 per parameter and site: a new one is stored before the old one is removed."""
 
 
 def require_all(
@@ -68,8 +51,8 @@ def require_all(
 
     if config is not None:
         site = config
-        if passes(lambda: among_members(site, base_folder)):
-            config = among_members(site, base_folder)
+        if passes(lambda: completed(site, base_folder)):
+            config = completed(site, base_folder)
         for check in _checks(config, base_folder, doubtful):
             passes(check)
     if config is not None and not faults:
@@ -125,7 +108,6 @@ def _checks(
     run_folder = run_folder_of(config, base_folder)
     if "identity" not in doubtful:
         yield lambda: Identity.load(identity_file_of(config, base_folder))
-    yield lambda: require_not_over(config)
     if "topology" not in doubtful:
         yield lambda: build_topology(config.topology, config.roster.placed, base_folder=base_folder)
     for peer in config.peers:
@@ -135,14 +117,9 @@ def _checks(
             yield functools.partial(check_address, listen, listen=True)
         elif "listen" not in doubtful:
             yield functools.partial(_require_free_port, listen)
-    if config.uses_task and not {"task", "group", "job"}.intersection(doubtful):
-        yield lambda: require_own_data(config, base_folder)
-        if pretrained_of(config.task) is not None:
-            yield lambda: require_library("transformers")
-        if trains_adapters(config.task):
-            yield lambda: require_library("peft")
+    for hooks in hooks_of(config):
+        yield from hooks.requirements(config, base_folder, doubtful)
     yield lambda: require_program(config.group, RunPaths(run_folder).group_spec, base_folder)
-    yield lambda: require_placed(config)
     yield lambda: _require_folder(run_folder)
     if not doubtful:
         yield lambda: SitePlan(config, base_folder=base_folder).check_run_folder()
@@ -159,47 +136,21 @@ def _require_address(peer: PeerConfig) -> None:
 def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterator[str]:
     """What there is to know of a site that has passed `require_all`, a line each. Raises UserError or OSError if its workers
     could not start."""
-    is_running = is_locked(plan.run_folder)
-    is_own = not config.uses_task
-    if not is_own and config.task.starts_alike:
-        yield f"loading {pretrained_of(config.task) or 'the model'} and the data, which takes a while ..."
-    data, training = ([], "") if is_own else _check_workers(config, plan, is_running=is_running)
-    columns = ColumnOverview([], []) if is_own else overview_of(plan.task)
-    summary = data[:1] + ([] if is_own else example_of(plan.task))
-    if is_own:
-        yield f"{config.name} can start: its settings and key are in order."
-    elif columns.doubts:
-        yield f"{config.name} can start: its settings and key are in order, but see the warnings about its data."
-    elif data or is_read_early(config.task):
-        yield f"{config.name} can start: its settings, key and data are in order."
-    else:
-        yield f"{config.name} can start: its settings and key are in order. Its data will only be read then."
-    if is_running:
+    all_hooks = hooks_of(config)[::-1]  # the task comes first
+    yield from (line for hooks in all_hooks for line in hooks.delays(config))
+    found = [hooks.findings(config, plan, base_folder) for hooks in all_hooks]
+    in_order = next((each.in_order for each in found if each.in_order), "its settings and key are in order.")
+    yield f"{config.name} can start: {in_order}"
+    if is_locked(plan.run_folder):
         yield "its node is running now: stop it first, or restart it for changes to take effect"
-    if summary:
-        yield "; ".join(summary)
-    yield from (*data[1:], *columns.lines, *columns.warnings)
-    if config.consortium is not None:
-        membership = MembershipState(config, base_folder)
-        names = ", ".join(member.name for member in membership.listed.members)
-        yield f"members, by list {membership.statement.serial} of {membership.listed.lead_name}: {names}"
-        if membership.awaited is not None:
-            yield f"it {membership.awaited}"
+    yield from (line for each in found for line in each.of_site)
     is_known = is_bound(plan.run_folder)
     held = "whose run it continues" if is_known else "with a new run"
     yield f"run folder: {plan.run_folder}, {'with a folder for each run of the study' if config.study else held}"
-    if training:
-        yield training
-    if plan.privacy is not None:
-        from p2pcodistill.federated.privacy.accounting import import_opacus
-
-        import_opacus()
-        yield f"privacy: {require_ledger(plan.privacy).spent.in_words}"
-    yield from (f"sums: {line}" for line in what_is_summed(config))
-    yield from filter(None, (how_long(config), what_is_missed(config)))
+    yield from (line for each in found for line in each.of_run)
     if config.job.listen is not None:
         yield f"launches nothing, and waits for a job at {config.job.listen}; --job-key writes the key that this needs"
-    if not is_own and plan.task.exchanges_predictions:
+    if config.uses_task and plan.task.exchanges_predictions:
         yield "only predictions on the shared examples leave this site, and no weights"
     if config.only_relays:
         yield f"trains nothing, and passes on the connections between {', '.join(plan.neighbours)}, which it cannot read"
@@ -262,72 +213,3 @@ def _require_free_port(listen: str) -> None:
             probe.listen(1)
         except OSError as error:
             raise AddressError(explain_bind_error(listen, error)) from None
-
-
-def _check_workers(config: NodeConfig, plan: SitePlan, *, is_running: bool) -> tuple[list[str], str]:
-    """What there is to know of the data, and what the workers will train on. (Of the latter nothing while they are running,
-    because finding out would take memory that they need.) Raises UserError if they could not start, or if the disk or
-    the memory is too small."""
-    from p2pcodistill.assembly.joining import capacity_of
-    from p2pcodistill.core.models.part import ModelPart
-    from p2pcodistill.training.tasks.base import make_model
-    from p2pcodistill.training.tasks.device import choose_device, choose_precision
-    from p2pcodistill.training.tasks.offers import Offers
-
-    is_exact = fits_exactly(config)
-    task = _load_whole_task(config, plan) if config.task.starts_alike and not is_exact else None
-    if is_exact:
-        data = rehearse(config, plan.task, plan.run_folder)
-    elif task is None:
-        sizes = {"batch_size": config.training.batch_size, "num_ranks": config.group.num_ranks}
-        data = summarise_data(plan.task, **sizes)
-    else:
-        data = list(Offers.of(task).description_lines)
-    if is_running:
-        return data, ""
-    device = choose_device(config.group, num_local_ranks=config.group.num_ranks, local_rank=0)
-    choose_precision(config.training, device)
-    if is_exact:
-        return data, ""
-    num_ranks = config.group.num_ranks
-    where = "the CPU" if device.type == "cpu" else counted(num_ranks, "GPU")
-    model = make_model(plan.task) if task is None else task.make_model()
-    if model is None:
-        return data, f"trains on {where}"
-    num_parameters = sum(parameter.numel() for parameter in model.parameters() if parameter.requires_grad)
-    if num_parameters and config.training.num_steps and not plan.task.exchanges_predictions:
-        published = "trained" if task is None else Offers.of(task).published
-        capacity_of(ModelPart.of(model, published).read(), plan.exchange_spec()).require_frames_fit()
-    _require_space(config, plan, num_parameters)
-    num_others = 0 if plan.task.exchanges_predictions else len(plan.teachers)
-    size = ModelSize.of(model)
-    require_memory(
-        needed_bytes(config, size, num_others=num_others, is_on_cpu=device.type == "cpu"), size.num_trained
-    )
-    return data, f"trains {num_parameters:,} parameters on {where}"
-
-
-def _load_whole_task(config: NodeConfig, plan: SitePlan) -> Any:
-    """The task of sites that start alike. This reads the data as the workers do, and gets the tokenizer from the hub."""
-    import torch
-
-    from p2pcodistill.training.tasks.base import load_task
-
-    spec = plan.group_spec(RunPaths(plan.run_folder), link_address="", link_token="")
-    return load_task(spec, rank=0, num_ranks=config.group.num_ranks, device=torch.device("cpu"))
-
-
-def _require_space(config: NodeConfig, plan: SitePlan, num_parameters: int) -> None:
-    """Raise RunFolderError if the disk has no room for the checkpoints of a model."""
-    parent = next(folder for folder in (plan.run_folder, *plan.run_folder.parents) if folder.exists())
-    held_bytes = sum(file.stat().st_size for file in plan.run_folder.rglob("*") if file.is_file())
-    per_parameter = _CHECKPOINT_BYTES + _FRAME_BYTES * (1 + len(plan.teachers))
-    if config.global_model is not None and config.training.num_steps:
-        per_parameter += _GLOBAL_MODEL_BYTES
-    needed_bytes = num_parameters * per_parameter - held_bytes
-    free_bytes = shutil.disk_usage(parent).free
-    if free_bytes < needed_bytes:
-        raise RunFolderError(
-            f"the disk with the run folder {plan.run_folder} has {free_bytes / 1e9:.2g} GB left, but checkpoints of "
-            f"{num_parameters:,} parameters need about {needed_bytes / 1e9:.2g} GB: make room, or choose another run_folder"
-        )

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import argparse
 import importlib
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from p2pcodistill.cli.parsing import Commands, add_set, add_ways
@@ -41,7 +41,7 @@ _CHANGE = (
 )
 
 
-def add_consortium(commands: Commands) -> None:
+def add_commands(commands: Commands) -> None:
     """Add these commands to those of the command line."""
     _add_new(commands)
     _add_accept(commands)
@@ -58,7 +58,7 @@ def add_consortium(commands: Commands) -> None:
         nargs="+",
         help="the line that 'accept' printed at a site, or a file that holds it",
     )
-    admit.set_defaults(call=_calling("admit", "admit"))
+    admit.set_defaults(call=_calling("admit", "admit"), escape=_escape_pieces)
 
     revoke = commands.add_parser(
         "revoke",
@@ -365,6 +365,12 @@ def add_lead_file(
 
 def _add_file(parser: argparse.ArgumentParser, whose: str) -> None:
     parser.add_argument("file", metavar="FILE", type=Path, help=f"{whose}, such as berlin.toml")
+
+
+def _escape_pieces(arguments: Sequence[str]) -> list[str]:
+    from p2pcodistill.consortium.commands.admit import escape_pieces
+
+    return escape_pieces(arguments)
 
 
 def _calling(module: str, function: str) -> Callable[[argparse.Namespace], int]:

@@ -30,7 +30,6 @@ from p2pcodistill.consortium.run_file import SUFFIX, RunFile
 from p2pcodistill.consortium.settings import check_settings, split_settings
 from p2pcodistill.consortium.site_file import write_site_file
 from p2pcodistill.consortium.study.config import read_choice, read_value
-from p2pcodistill.consortium.sum_terms import among_whom
 from p2pcodistill.core.config.site import identity_file_of
 from p2pcodistill.core.config.strict import override, parse_model
 from p2pcodistill.core.identity import Identity, check_site_name, is_site_name
@@ -40,6 +39,7 @@ from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.training.config import TASKS
 from p2pcodistill.training.config.sums import fits_exactly, is_of_use, is_regression
 from p2pcodistill.training.config.table import TableConfig
+from p2pcodistill.federated.sums.terms import among_whom
 
 _HEAD = """\
 # The site "{name}" of the run "{run}". In the folder of this file:

@@ -20,6 +20,8 @@ from p2pcodistill.errors import MalformedError
 if TYPE_CHECKING:
     from p2pcodistill.core.checkpoint.chain import ChainFrame
 
+MAGIC = b"P2PS\x01"
+"""What a frame of a log begins with. The last byte is the version of its format."""
 CHECKPOINT = "(checkpoint)"
 """No site can have this name. It is also the encoding by which the ranks mark the frames of a checkpoint."""
 FETCHED = "(fetched)"

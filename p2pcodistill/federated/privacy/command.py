@@ -8,18 +8,21 @@ import textwrap
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from p2pcodistill.cli.hooks import CommandHooks, Findings, hooks_of
 from p2pcodistill.cli.parsing import Commands, add_set
 from p2pcodistill.core.words import run_named
 from p2pcodistill.errors import ConfigError, escaped
 
 if TYPE_CHECKING:
+    from p2pcodistill.assembly.config import NodeConfig
+    from p2pcodistill.assembly.plan import SitePlan
     from p2pcodistill.federated.privacy.config import PrivacySpec
     from p2pcodistill.federated.privacy.ledger import Balance
 
 _WIDTH = 100
 
 
-def add_privacy(commands: Commands) -> None:
+def add_commands(commands: Commands) -> None:
     """Add the command to the parser."""
     parser = commands.add_parser(
         "privacy",
@@ -33,36 +36,40 @@ def add_privacy(commands: Commands) -> None:
     parser.set_defaults(call=_privacy)
 
 
+class PrivacyHooks(CommandHooks):
+    """What `[privacy]` adds to `node --check`."""
+
+    def findings(self, config: NodeConfig, plan: SitePlan, base_folder: Path) -> Findings:
+        """What the ledger has spent."""
+        from p2pcodistill.federated.privacy.accounting import import_opacus
+        from p2pcodistill.federated.privacy.ledger import require_ledger
+
+        if plan.privacy is None:
+            return Findings()
+        import_opacus()
+        return Findings(of_run=[f"privacy: {require_ledger(plan.privacy).spent.in_words}"])
+
+
 def _privacy(options: argparse.Namespace) -> int:
-    from p2pcodistill.assembly.config import NodeConfig
-    from p2pcodistill.consortium.membership import among_members, with_run_file
+    from p2pcodistill.cli.site_file import read_site_file
     from p2pcodistill.core.config.site import identity_file_of, run_folder_of
-    from p2pcodistill.core.config.strict import flags_of, load_toml, override, parse_model
     from p2pcodistill.federated.privacy.ledger import all_ledgers, read_ledger
     from p2pcodistill.federated.privacy.rules import privacy_spec_of
     from p2pcodistill.federated.privacy.statement import describe
     from p2pcodistill.federated.privacy.traces import other_runs
-    from p2pcodistill.training.tasks.guesses import refuse_guesses
-    from p2pcodistill.training.tasks.preflight import require_own_data
 
     base_folder, source = options.file.parent, str(options.file)
-    table = with_run_file(override(load_toml(options.file), options.set), base_folder, source=source)
-    config = among_members(
-        parse_model(NodeConfig, table, source=source, flags=flags_of(options.set)), base_folder
-    )
+    config = read_site_file(options.file, options.set)
     spec = privacy_spec_of(config, identity_file_of(config, base_folder))
     if spec is None:
         raise ConfigError(
             f"{source} has no table [privacy], so nothing is guaranteed of what {config.name} sends: see "
             "docs/how-to/differential-privacy.md"
         )
-    if config.uses_task and not (spec.ledger.exists() and read_ledger(spec.ledger).num_charged):
+    if not (spec.ledger.exists() and read_ledger(spec.ledger).num_charged):
         # The workers check this as well, but by then, the run folder holds on to the task's settings.
-        task = config.task.located_in(base_folder)
-        if all(path.exists() for path in (*task.data, *task.held_out)):
-            require_own_data(config, base_folder)
-        else:  # the officer may want the statement before the data are there
-            refuse_guesses(task, [path for path in task.data if path.exists()])
+        for hooks in hooks_of(config):
+            hooks.require_private_data(config, base_folder)
     run_folder = run_folder_of(config, base_folder)
     balance = _open_ledger(spec, run_folder)
     logged = [*other_runs(run_folder, config.name, config.run)]

@@ -11,6 +11,7 @@ from p2pcodistill.federated.privacy.config import PrivacyConfig, PrivacySpec
 from p2pcodistill.federated.privacy.status import PrivacyStatus
 
 if TYPE_CHECKING:
+    from p2pcodistill.cli.hooks import CommandHooks
     from p2pcodistill.assembly.joining import Joining
 
 
@@ -20,6 +21,13 @@ def _join(joining: Joining) -> None:
     join(joining)
 
 
+
+def _command_hooks() -> CommandHooks:
+    from p2pcodistill.federated.privacy.commands import PrivacyHooks
+
+    return PrivacyHooks()
+
+
 FEATURE = Feature(
     tables={"privacy": PrivacyConfig, "spec": PrivacySpec},
     check=rules.check,
@@ -27,5 +35,4 @@ FEATURE = Feature(
     require_ready=rules.require_current_ledger,
     events=EventTypes([events]),
     state=PrivacyStatus,
-    join=_join,
-)
+    join=_join, command_hooks=_command_hooks)

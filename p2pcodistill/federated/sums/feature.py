@@ -14,6 +14,7 @@ from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.federated.sums.status import SumsStatus
 
 if TYPE_CHECKING:
+    from p2pcodistill.cli.hooks import CommandHooks
     from p2pcodistill.assembly.joining import Joining
 
 
@@ -34,11 +35,17 @@ def _check(config: NodeConfig) -> None:
         raise ConfigError(f"a sum can have at most {MAX_MEMBERS} members: remove [sums]")
 
 
+
+def _command_hooks() -> CommandHooks:
+    from p2pcodistill.federated.sums.hooks import SumsHooks
+
+    return SumsHooks()
+
+
 FEATURE = Feature(
     tables={"sums": SumsConfig},
     check=_check,
     events=EventTypes([], [events]),
     state=SumsStatus,
     services=_services,
-    join=_join,
-)
+    join=_join, command_hooks=_command_hooks)

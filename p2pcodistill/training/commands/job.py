@@ -41,16 +41,12 @@ def add_job(commands: Commands) -> None:
 
 
 def _job(options: argparse.Namespace) -> int:
-    from p2pcodistill.assembly.config import NodeConfig
-    from p2pcodistill.consortium.membership import among_members, with_run_file
+    from p2pcodistill.cli.site_file import read_site_file
     from p2pcodistill.core.config.site import RUN_FOLDER_VARIABLE, run_folder_of
-    from p2pcodistill.core.config.strict import load_toml, parse_model
     from p2pcodistill.training.trainer.job import prepare_job
     from p2pcodistill.training.trainer.main import run_and_exit, train
 
-    base_folder, source = options.file.parent, str(options.file)
-    table = with_run_file(load_toml(options.file), base_folder, source=source)
-    config = among_members(parse_model(NodeConfig, table, source=source), base_folder)
+    config, base_folder = read_site_file(options.file), options.file.parent
     folder = (
         options.folder or os.environ.get(RUN_FOLDER_VARIABLE) or f"{run_folder_of(config, base_folder)}-job"
     )

@@ -6,7 +6,6 @@ import shutil
 from pathlib import Path
 
 import torch
-from safetensors.torch import save_file
 
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.core.config.strict import parse_model
@@ -20,27 +19,16 @@ from p2pcodistill.training.trainer.learner import Learner
 from p2pcodistill.training.trainer.model_file import save_model, saved_as
 
 
-def export_checkpoint(run: RunPaths, digest: str, folder: Path) -> Path:
-    """Write a checkpoint of `run` into a new `folder`, and return the path of the model. A built-in task that the node has
-    launched saves it as it saves its final model. Any other model becomes one safetensors file, and so does one
-    that lacks its local tensors. Raises UserError."""
+def export_checkpoint(run: RunPaths, digest: str, folder: Path) -> Path | None:
+    """Write a checkpoint of `run` into a new `folder`, as its task saves its final model, and return the path of the model.
+    None unless the node has launched a built-in task without local tensors. Raises UserError."""
+    if not run.group_spec.is_file():
+        return None
+    spec = parse_model(GroupSpec, read_json(run.group_spec), source=str(run.group_spec))
+    if spec.group.script or spec.group.module or spec.codistillation.local or not spec.task.is_built_in:
+        return None
     tensors = read_tensors(CheckpointStore(run.checkpoints), digest)
     path = RunPaths(folder).model
-    spec = None
-    if run.group_spec.is_file():
-        spec = parse_model(GroupSpec, read_json(run.group_spec), source=str(run.group_spec))
-    if (
-        spec is None
-        or spec.group.script
-        or spec.group.module
-        or spec.codistillation.local
-        or not spec.task.is_built_in
-    ):
-        folder.mkdir(FOLDER_MODE, parents=True)
-        save_file(
-            {name: each for name, each in tensors.items() if not name.startswith("p2pcodistill.")}, path
-        )
-        return path
     places = {"training_folder": run.training, "model_path": run.model, "task": spec.task.located_in(Path())}
     learner = Learner(spec.model_copy(update=places), torch.device("cpu"))
     part = ModelPart.of(learner.model, learner.offers.published)

@@ -10,12 +10,17 @@ from collections.abc import Container, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from p2pcodistill.assembly.features import each_feature
+from p2pcodistill.cli.hooks import CommandHooks, Findings
 from p2pcodistill.cli.output import tell
 from p2pcodistill.cli.parsing import Commands
 from p2pcodistill.core.words import aligned_lines
 from p2pcodistill.errors import ConfigError, escaped
 
 if TYPE_CHECKING:
+    from p2pcodistill.assembly.config import NodeConfig
+    from p2pcodistill.assembly.plan import SitePlan
+    from p2pcodistill.core.runfolder import RunPaths
     from p2pcodistill.federated.global_model.checkpoints.store import Checkpoint
 
 _EPILOG = """\
@@ -27,7 +32,7 @@ To go back to a checkpoint, see 'p2pcodistill continue --help'.
 """
 
 
-def add_checkpoints(commands: Commands) -> None:
+def add_commands(commands: Commands) -> None:
     """Add this command to those of the command line."""
     parser = commands.add_parser(
         "checkpoints",
@@ -52,6 +57,19 @@ def add_checkpoints(commands: Commands) -> None:
     parser.set_defaults(call=_checkpoints)
 
 
+class GlobalModelHooks(CommandHooks):
+    """What `[global_model]` adds to `node --check`."""
+
+    def findings(self, config: NodeConfig, plan: SitePlan, base_folder: Path) -> Findings:
+        """The budget of tokens, if it has one."""
+        if config.global_model is None or not (budget := config.global_model.num_tokens):
+            return Findings()
+        is_overruled = config.uses_task and "num_steps" in config.training.model_fields_set
+        unused = "; training.num_steps is not used" if is_overruled else ""
+        told = f"length: {budget:,} tokens of all members together, and nobody waits for a slow or absent site{unused}"
+        return Findings(of_run=[told])
+
+
 def _checkpoints(options: argparse.Namespace) -> int:
     from p2pcodistill.core.runfolder import RunPaths
     from p2pcodistill.federated.global_model.checkpoints.retention import always_kept, unabandoned
@@ -67,10 +85,7 @@ def _checkpoints(options: argparse.Namespace) -> int:
     if options.export is not None:
         if options.out.exists():
             raise ConfigError(f"--out {options.out} exists: name a new folder")
-        digest = store.find(options.export.strip().lower()).digest
-        from p2pcodistill.training.trainer.export import export_checkpoint
-
-        print(export_checkpoint(run, digest, options.out))
+        print(_export(run, store.find(options.export.strip().lower()).digest, options.out))
         return 0
     listed = store.listed()
     present, withdrawals = recorded_rollback(run.path)
@@ -105,6 +120,24 @@ def _checkpoints(options: argparse.Namespace) -> int:
         "saved are yours to delete. A saved model stays until the run ends with a new one."
     )
     return 0
+
+
+def _export(run: RunPaths, digest: str, folder: Path) -> Path:
+    """A model that no feature knows becomes one safetensors file."""
+    from safetensors.torch import save_file
+
+    from p2pcodistill.core.runfolder import RunPaths
+    from p2pcodistill.core.files.private import FOLDER_MODE
+    from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStore
+    from p2pcodistill.federated.global_model.checkpoints.tensors import read_tensors
+
+    for each in each_feature():
+        if each.command_hooks and (path := each.command_hooks().export(run, digest, folder)):
+            return path
+    tensors, path = read_tensors(CheckpointStore(run.checkpoints), digest), RunPaths(folder).model
+    folder.mkdir(FOLDER_MODE, parents=True)
+    save_file({name: each for name, each in tensors.items() if not name.startswith("p2pcodistill.")}, path)
+    return path
 
 
 def _print_json(listed: Sequence[Checkpoint], remarks: Mapping[str, list[str]]) -> None:

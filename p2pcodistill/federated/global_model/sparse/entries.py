@@ -20,12 +20,12 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.base_tag import BaseTag
 from p2pcodistill.core.checkpoint.codec.reference import raw_bytes
+from p2pcodistill.core.checkpoint.log import MAGIC
 from p2pcodistill.core.checkpoint.snapshot import Schema
 from p2pcodistill.errors import ChecksumError, MalformedError, NonFiniteError, SchemaMismatchError
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.sparse.coding import unpacked
 
-MAGIC = b"P2PS\x01"
 MAX_SHARED_BYTES = 64 << 20
 """Bodies share a frame up to this size."""
 _ID_BYTES = 8

@@ -18,10 +18,10 @@ from training.tasks.table.test_for_a_paper import NEW, assert_like, visits_of_pa
 
 from p2pcodistill import load_table_model
 from p2pcodistill.cli.commands import main
-from p2pcodistill.consortium.sum_terms import NO_GUARANTEE
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.sums.config import SumsConfig
+from p2pcodistill.training.config.sum_terms import NO_GUARANTEE
 from p2pcodistill.training.regression.cohort import agree_on_thresholds, describe_cohort
 from p2pcodistill.training.trainer.exact.fit import ExactFit
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.federated.sums.terms import how_it_sums
 from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.training.config.common_keys import ReadsTables
 from p2pcodistill.training.config.length import budget_of
@@ -16,21 +17,21 @@ NO_GUARANTEE = (
 )
 
 
-def what_is_summed(config: NodeConfig) -> Iterator[str]:
+def what_is_summed(config: NodeConfig) -> list[str]:
     """What the site adds to sums, and what masks do not hide; nothing without the table."""
+    return [*what_the_task_sums(config), *how_it_sums(config)]
+
+
+def what_the_task_sums(config: NodeConfig) -> Iterator[str]:
+    """Nothing unless the site has a built-in task, and adds to sums."""
     sums = config.sums
-    if sums is None or not config.trains:
-        return
-    if config.privacy is not None:
-        yield "nothing, because of [privacy]: it only receives the totals of the others"
+    if sums is None or not config.uses_task or config.privacy is not None:
         return
     if has_head(config):
         yield (
             "its rows of each class, the sum of their embeddings, and their loss; if the members have enough rows, also the "
             "products of all embeddings, and the gradients of a logistic regression on them"
         )
-    elif not config.uses_task:
-        yield "whatever its own code passes to codistiller.sum"
     elif config.task.name == "table":
         only = "" if is_regression(config.task) else "if it runs `node --describe`, "
         yield (
@@ -46,7 +47,7 @@ def what_is_summed(config: NodeConfig) -> Iterator[str]:
             yield f"the loss, gradient and Hessian of a regression{border}"
             if isinstance(config.task, ReadsTables) and config.task.group_column:
                 yield "for each coefficient, the squared influence of its people, which clustered standard errors need"
-    if config.uses_task and config.training.num_steps:
+    if config.training.num_steps:
         by_steps = "if it trains by steps, " if is_regression(config.task) else ""
         yield f"{by_steps}its number of training rows, and how many a step reads"
         yield f"{by_steps}its number of validation rows, and their loss at five points of the run, with its variance"
@@ -57,28 +58,7 @@ def what_is_summed(config: NodeConfig) -> Iterator[str]:
             and not has_head(config)
         ):
             yield f"{by_steps}how often each class occurs, if its task has classes"
-    if config.uses_task:
-        yield "if it runs `node --evaluate`, a model's scores on its rows, and each class's rows, predictions and hits"
-    yield f"masked, from at least {sums.min_rows} rows, and {among_whom(sums)}"
-    yield (
-        "every member sees the totals; masks do not hide a part from all others together, nor a class that only this site "
-        "has, nor the difference between two totals, as after a revocation"
-    )
-
-
-def among_whom(sums: SumsConfig) -> str:
-    """How many members a sum needs, and what two would learn of each other."""
-    pair = "learns the other's part, such as its counts and means, by subtracting its own from the total"
-    if sums.min_members is None:
-        return f"among at least 3 members, unless only two can add: then each {pair}, which sums.min_members = 3 prevents"
-    if sums.min_members == 2:
-        return f"among at least 2 members; of two, each {pair}, which sums.min_members = 3 prevents"
-    if sums.allows_pair:
-        return (
-            f"among at least {sums.min_members} members, unless the run has only two: then each {pair}, which "
-            "sums.allows_pair = false refuses"
-        )
-    return f"among at least {sums.min_members} members, since of two, each {pair}"
+    yield "if it runs `node --evaluate`, a model's scores on its rows, and each class's rows, predictions and hits"
 
 
 def what_is_left_open(sums: SumsConfig) -> str:
@@ -112,22 +92,6 @@ def what_is_defended(config: NodeConfig) -> Iterator[str]:
         "knows is here, and do not cover weights."
     )
     yield f"{NO_GUARANTEE} The table [privacy] switches that on."
-
-
-def how_long(config: NodeConfig) -> str | None:
-    """How the length of the site's run is found; None if its file gives that."""
-    training = config.training
-    if budget := budget_of(config.global_model):
-        is_overruled = config.uses_task and "num_steps" in training.model_fields_set
-        unused = "; training.num_steps is not used" if is_overruled else ""
-        return f"length: {budget:,} tokens of all members together, and nobody waits for a slow or absent site{unused}"
-    if not config.uses_task or not training.num_passes:
-        return None
-    passes = "pass" if training.num_passes == 1 else "passes"
-    return (
-        f"length: {training.num_passes:g} {passes} over the training rows of all members, "
-        f"which are summed at the start, and at least {training.num_steps} steps; training.num_steps sets another"
-    )
 
 
 def what_is_missed(config: NodeConfig) -> str | None:
