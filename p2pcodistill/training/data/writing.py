@@ -24,7 +24,9 @@ Part: TypeAlias = Mapping[str, Sequence[Any]]
 
 _SIGN = r'[\s"]*[=+\-@＝＋－＠]'
 _FORMULA = re.compile(rf"[\t\r]|{_SIGN}")
-_HAS_FORMULA = re.compile(rf"\0(?:{_FORMULA.pattern})")
+_NEGATIVE = r"-[0-9]{1,20}(?:\.[0-9]{0,30})?(?:[eE][+-]?[0-9]{1,3})?"
+_HAS_FORMULA = re.compile(rf"\0(?!{_NEGATIVE}(?:\0|\Z))(?:{_FORMULA.pattern})")
+"""For cells that each follow a NUL, so that a column of plain numbers is judged by one search."""
 _BEFORE_SIGN = re.compile(r'([;\t\r\n,][\s",;]*)([=+\-@＝＋－＠])?')
 _FIGURES = re.compile(r"-\d[\d,.]* \(\d[\d,.]*\)")
 """A negative mean with its deviation. Digits alone call nothing, and name no cell."""
@@ -115,7 +117,7 @@ def _harmless(cells: Iterable[Any], splits: str) -> list[str]:
 
     texts = [cell if type(cell) is str else _text_of(cell) for cell in cells]
     joined = "\0" + "\0".join(texts)
-    if _HAS_FORMULA.search(joined):
+    if _HAS_FORMULA.search(joined) or joined.count("\0") > len(texts):
         texts = [f"'{text}" if _may_run(text) else text for text in texts]
     if any(split in joined for split in splits):
         texts = [_BEFORE_SIGN.sub(defused, text) for text in texts]

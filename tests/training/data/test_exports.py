@@ -59,6 +59,16 @@ def numbers(folder: Path, text: str, **keys: Any) -> list[float | None]:
     return [-1 if number is not None and math.isnan(number) else number for number in found]
 
 
+@pytest.mark.parametrize("last", ["2", "1" + "0" * 400, "true"])
+@pytest.mark.parametrize("missing", [None, ("-9",)])
+def test_typed_numbers_are_read_together_as_one_by_one(tmp_path: Path, last: str, missing: Any) -> None:
+    text = "".join(f'{{"x": {value}}}\n' for value in ("1.5", "null", "-9", last))
+    table = open_table(save(tmp_path, "a.jsonl", text), TableFormat(missing=missing))
+    [batch] = row_batches(table)
+    found = table.as_numbers(batch.cells("x"), batch.rows, "x")
+    assert repr(found) == repr([table.as_number(cell, row, "x") for row, (cell,) in table.rows(["x"])])
+
+
 def save(folder: Path, name: str, content: str | bytes) -> Path:
     (folder / name).write_bytes(content.encode() if isinstance(content, str) else content)
     return folder / name

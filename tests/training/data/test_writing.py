@@ -34,3 +34,9 @@ def test_numbers_and_ordinary_texts_are_kept(tmp_path: Path) -> None:
     columns = {"a": ["-1.5", "-1", "-1"], "b": ["x; y, -z\n1-2", "-", "2+f()"]}
     write_table(tmp_path / "out.csv", [columns])
     assert (tmp_path / "out.csv").read_text() == 'a,b\n-1.5,"x; y, -z\n1-2"\n-1,-\n -1,2+f()\n'
+
+
+@pytest.mark.parametrize("formula", ["-1+f()", "-1e", "-1\0a+f()", "=1"])
+def test_a_formula_among_negative_numbers_is_found(tmp_path: Path, formula: str) -> None:
+    write_table(tmp_path / "out.csv", [{"a": ["x", "y", "z"], "b": ["-1.5", formula, "-2e-05"]}])
+    assert (tmp_path / "out.csv").read_text() == f"a,b\nx,-1.5\ny,'{formula}\nz,-2e-05\n"

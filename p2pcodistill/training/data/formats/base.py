@@ -248,7 +248,11 @@ class Table(ABC):
 
     def as_numbers(self, values: Sequence[Any], rows: Sequence[int], column: str) -> list[float | None]:
         """`as_number` for many values of a column. Plain ones take a fraction of the time."""
-        if self.format.missing is None and {*map(type, values)} == {str} and self._decimal != ",":
+        types = {*map(type, values)}
+        if self.format.missing is None and types <= {float, int, type(None)}:
+            with suppress(OverflowError):
+                return [math.nan if value is None else float(value) for value in values]
+        if self.format.missing is None and types == {str} and self._decimal != ",":
             with suppress(ValueError):
                 if "_" not in "".join(values) and not self._has_open_points(column):
                     return [float(value) if value else math.nan for value in values]

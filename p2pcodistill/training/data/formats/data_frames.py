@@ -70,8 +70,9 @@ def columns_of(frame: object, source: str, is_needed: Callable[[str], bool] = bo
 
 def _cells_of(cells: Any, name: str, source: str) -> list[Any]:
     if isinstance(cells, _Series):  # pandas has several values for gaps
-        known = iter(_values_of(cells.dropna()))
-        return [None if is_gap else plain(next(known)) for is_gap in cells.isna().tolist()]
+        values = _values_of(cells.dropna())
+        known = iter([each if type(each) is float and each == each else plain(each) for each in values])
+        return [None if is_gap else next(known) for is_gap in cells.isna().tolist()]
     if isinstance(cells, str | bytes | Mapping) or not isinstance(cells, Iterable):
         raise DataError(f"the column {name!r} of {source} is no list: give it a value for every row")
     return [*map(plain, cells)]
