@@ -22,10 +22,10 @@ if TYPE_CHECKING:
     from p2pcodistill.assembly.joining import Joining
     from p2pcodistill.assembly.plan import SitePlan
     from p2pcodistill.assembly.state import SiteState
-    from p2pcodistill.core.checkpoint.snapshot import Snapshot
-    from p2pcodistill.core.group.capacity import Capacity
     from p2pcodistill.cli.hooks import CommandHooks
     from p2pcodistill.cli.parsing import Commands
+    from p2pcodistill.core.checkpoint.snapshot import Snapshot
+    from p2pcodistill.core.group.capacity import Capacity
     from p2pcodistill.core.node.service import ServiceFactory
     from p2pcodistill.core.telemetry.event import Event
     from p2pcodistill.core.telemetry.records import EventTypes

@@ -30,7 +30,6 @@ def _check(config: NodeConfig) -> None:
         )
 
 
-
 def _command_hooks() -> CommandHooks:
     from p2pcodistill.consortium.commands.hooks import ConsortiumHooks
 
@@ -38,4 +37,8 @@ def _command_hooks() -> CommandHooks:
 
 
 FEATURE = Feature(
-    tables={"consortium": ConsortiumConfig, "study": StudyConfig}, check=_check, services=_services, command_hooks=_command_hooks)
+    tables={"consortium": ConsortiumConfig, "study": StudyConfig},
+    check=_check,
+    services=_services,
+    command_hooks=_command_hooks,
+)

@@ -14,8 +14,8 @@ from p2pcodistill.consortium.members import fingerprint
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.core.runfolder import flatten
 from p2pcodistill.training.config.common_keys import pretrained_of
-from p2pcodistill.training.config.sums import is_exact
 from p2pcodistill.training.config.sum_terms import what_is_defended, what_is_summed
+from p2pcodistill.training.config.sums import is_exact
 
 
 def describe_terms(run_file: RunFile, config: NodeConfig) -> Iterator[tuple[str, str]]:

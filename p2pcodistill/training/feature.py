@@ -14,8 +14,8 @@ from p2pcodistill.training.config.privacy import fit_to_privacy
 from p2pcodistill.training.config.sums import check_sums, has_head
 
 if TYPE_CHECKING:
-    from p2pcodistill.cli.hooks import CommandHooks
     from p2pcodistill.assembly.plan import SitePlan
+    from p2pcodistill.cli.hooks import CommandHooks
 
 
 def _check(config: NodeConfig) -> None:
@@ -30,14 +30,10 @@ def _plan(plan: SitePlan, config: NodeConfig) -> None:
         plan.model_digest = digest_model(plan.task)
 
 
-
 def _command_hooks() -> CommandHooks:
     from p2pcodistill.training.commands.hooks import TaskHooks
 
     return TaskHooks()
 
 
-FEATURE = Feature(
-    tables={"task": one_of(TASKS)},
-    check=_check,
-    plan=_plan, command_hooks=_command_hooks)
+FEATURE = Feature(tables={"task": one_of(TASKS)}, check=_check, plan=_plan, command_hooks=_command_hooks)

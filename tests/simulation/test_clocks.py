@@ -100,8 +100,8 @@ def test_nothing_but_logs_and_the_names_of_run_folders_depends_on_a_wall_clock()
             "report/federation.py": 1,
             "consortium/study/report/results.py": 1,  # the age of a card, as there
             "report/outgoing.py": 1,  # only shows the times of events
-            "federated/global_model/checkpoints/command.py": 1,  # likewise
-            "federated/privacy/command.py": 1,  # the date of a statement
+            "federated/global_model/commands.py": 1,  # likewise
+            "federated/privacy/commands.py": 1,  # the date of a statement
             "training/data/formats/base.py": 2,  # the types of cells
             "training/data/formats/r_frame.py": 6,  # likewise
             "training/data/formats/data_frames.py": 3,  # likewise

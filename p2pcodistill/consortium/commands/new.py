@@ -36,10 +36,10 @@ from p2pcodistill.core.identity import Identity, check_site_name, is_site_name
 from p2pcodistill.core.topology.build import default_members
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.sums.config import SumsConfig
+from p2pcodistill.federated.sums.terms import among_whom
 from p2pcodistill.training.config import TASKS
 from p2pcodistill.training.config.sums import fits_exactly, is_of_use, is_regression
 from p2pcodistill.training.config.table import TableConfig
-from p2pcodistill.federated.sums.terms import among_whom
 
 _HEAD = """\
 # The site "{name}" of the run "{run}". In the folder of this file:

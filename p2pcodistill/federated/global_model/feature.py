@@ -11,9 +11,9 @@ from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.status import GlobalModelStatus
 
 if TYPE_CHECKING:
-    from p2pcodistill.cli.hooks import CommandHooks
     from p2pcodistill.assembly.config import ExchangeSpec
     from p2pcodistill.assembly.joining import Joining
+    from p2pcodistill.cli.hooks import CommandHooks
     from p2pcodistill.core.checkpoint.snapshot import Snapshot
     from p2pcodistill.core.group.capacity import Capacity
 
@@ -38,7 +38,6 @@ def _capacity(state: Snapshot, spec: ExchangeSpec) -> Capacity:
     return MemberCapacity(state, spec, spec.global_model)
 
 
-
 def _command_hooks() -> CommandHooks:
     from p2pcodistill.federated.global_model.commands import GlobalModelHooks
 
@@ -54,4 +53,6 @@ FEATURE = Feature(
     state=GlobalModelStatus,
     services=_services,
     join=_join,
-    capacity=_capacity, command_hooks=_command_hooks)
+    capacity=_capacity,
+    command_hooks=_command_hooks,
+)

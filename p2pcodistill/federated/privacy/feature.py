@@ -11,15 +11,14 @@ from p2pcodistill.federated.privacy.config import PrivacyConfig, PrivacySpec
 from p2pcodistill.federated.privacy.status import PrivacyStatus
 
 if TYPE_CHECKING:
-    from p2pcodistill.cli.hooks import CommandHooks
     from p2pcodistill.assembly.joining import Joining
+    from p2pcodistill.cli.hooks import CommandHooks
 
 
 def _join(joining: Joining) -> None:
     from p2pcodistill.federated.privacy.joining import join
 
     join(joining)
-
 
 
 def _command_hooks() -> CommandHooks:
@@ -35,4 +34,6 @@ FEATURE = Feature(
     require_ready=rules.require_current_ledger,
     events=EventTypes([events]),
     state=PrivacyStatus,
-    join=_join, command_hooks=_command_hooks)
+    join=_join,
+    command_hooks=_command_hooks,
+)

@@ -14,8 +14,8 @@ from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.federated.sums.status import SumsStatus
 
 if TYPE_CHECKING:
-    from p2pcodistill.cli.hooks import CommandHooks
     from p2pcodistill.assembly.joining import Joining
+    from p2pcodistill.cli.hooks import CommandHooks
 
 
 def _services() -> Services:
@@ -35,7 +35,6 @@ def _check(config: NodeConfig) -> None:
         raise ConfigError(f"a sum can have at most {MAX_MEMBERS} members: remove [sums]")
 
 
-
 def _command_hooks() -> CommandHooks:
     from p2pcodistill.federated.sums.hooks import SumsHooks
 
@@ -48,4 +47,6 @@ FEATURE = Feature(
     events=EventTypes([], [events]),
     state=SumsStatus,
     services=_services,
-    join=_join, command_hooks=_command_hooks)
+    join=_join,
+    command_hooks=_command_hooks,
+)

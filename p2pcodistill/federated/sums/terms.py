@@ -36,5 +36,3 @@ def among_whom(sums: SumsConfig) -> str:
             "sums.allows_pair = false refuses"
         )
     return f"among at least {sums.min_members} members, since of two, each {pair}"
-
-

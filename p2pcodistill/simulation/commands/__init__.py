@@ -1,8 +1,8 @@
 """The commands `simulate` and `compare`."""
 
 from p2pcodistill.cli.parsing import Commands
-from p2pcodistill.simulation.commands.simulate import add_simulate
 from p2pcodistill.simulation.commands.compare import add_compare
+from p2pcodistill.simulation.commands.simulate import add_simulate
 
 
 def add_commands(commands: Commands) -> None:

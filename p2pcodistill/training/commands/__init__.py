@@ -2,9 +2,9 @@
 
 from p2pcodistill.cli.parsing import Commands
 from p2pcodistill.training.commands.evaluate import add_evaluate
-from p2pcodistill.training.commands.predict import add_predict
-from p2pcodistill.training.commands.own_model import add_own_model
 from p2pcodistill.training.commands.job import add_job
+from p2pcodistill.training.commands.own_model import add_own_model
+from p2pcodistill.training.commands.predict import add_predict
 from p2pcodistill.training.commands.vocabulary import add_vocabulary
 
 

@@ -6,15 +6,15 @@ import shutil
 from typing import Any
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.training.config.sums import fits_exactly
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.cli.hooks import Findings
 from p2pcodistill.core.group.host_memory import require_memory
 from p2pcodistill.core.runfolder import RunPaths, is_locked
 from p2pcodistill.core.words import counted
 from p2pcodistill.errors import RunFolderError
-from p2pcodistill.training.config.sum_terms import what_is_missed, what_the_task_sums
 from p2pcodistill.training.commands.memory import ModelSize, needed_bytes
+from p2pcodistill.training.config.sum_terms import what_is_missed, what_the_task_sums
+from p2pcodistill.training.config.sums import fits_exactly
 from p2pcodistill.training.tasks.data_summary import example_of, overview_of, summarise_data
 from p2pcodistill.training.tasks.preflight import is_read_early, rehearse
 
@@ -38,7 +38,9 @@ def check_task(config: NodeConfig, plan: SitePlan) -> Findings:
         in_order = "its settings, key and data are in order."
     of_site = [*filter(None, [summary]), *data[1:], *columns.lines, *columns.warnings]
     summed = (f"sums: {line}" for line in what_the_task_sums(config))
-    return Findings(of_site, [*filter(None, [training, _length(config), *summed, what_is_missed(config)])], in_order)
+    return Findings(
+        of_site, [*filter(None, [training, _length(config), *summed, what_is_missed(config)])], in_order
+    )
 
 
 def _length(config: NodeConfig) -> str | None:

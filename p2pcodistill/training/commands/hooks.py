@@ -9,7 +9,6 @@ from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.training.config.common_keys import pretrained_of, trains_adapters
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.cli.hooks import CommandHooks, Findings
@@ -18,6 +17,7 @@ from p2pcodistill.errors import ConfigError, escaped
 from p2pcodistill.training.commands.check import check_task
 from p2pcodistill.training.commands.describe import describing, print_table_one, require_describable
 from p2pcodistill.training.commands.evaluate_together import evaluating, print_evaluation, require_evaluable
+from p2pcodistill.training.config.common_keys import pretrained_of, trains_adapters
 from p2pcodistill.training.tasks.data_summary import overview_of
 from p2pcodistill.training.tasks.fine_tuning.hub import require_library
 from p2pcodistill.training.tasks.guesses import refuse_guesses

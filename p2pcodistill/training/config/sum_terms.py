@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.federated.sums.terms import how_it_sums
 from p2pcodistill.federated.sums.config import SumsConfig
+from p2pcodistill.federated.sums.terms import how_it_sums
 from p2pcodistill.training.config.common_keys import ReadsTables
 from p2pcodistill.training.config.length import budget_of
 from p2pcodistill.training.config.sums import has_head, is_of_use, is_regression, takes_head

@@ -126,8 +126,8 @@ def _export(run: RunPaths, digest: str, folder: Path) -> Path:
     """A model that no feature knows becomes one safetensors file."""
     from safetensors.torch import save_file
 
-    from p2pcodistill.core.runfolder import RunPaths
     from p2pcodistill.core.files.private import FOLDER_MODE
+    from p2pcodistill.core.runfolder import RunPaths
     from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStore
     from p2pcodistill.federated.global_model.checkpoints.tensors import read_tensors
 
