@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from p2pcodistill.core.telemetry.event import Event
     from p2pcodistill.core.telemetry.records import EventTypes
     from p2pcodistill.core.telemetry.state.site import Shortfall
+    from p2pcodistill.report.part import ReportPart
 
 Services: TypeAlias = "Sequence[ServiceFactory[NodeConfig, SiteState]]"
 
@@ -81,6 +82,8 @@ class Feature:
     """What its exchange needs for a model, if that replaces the exchange with teachers."""
     command_hooks: Callable[[], CommandHooks] | None = None
     """Its part of `node`, and of the commands of other features."""
+    report: Callable[[], ReportPart] | None = None
+    """Its part of the live view, the last screen, `status` and `report`."""
 
 
 FOLDERS: dict[str, tuple[str, ...]] = {

@@ -431,8 +431,9 @@ def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]
     table |= {key: value for key, value in flags.items() if value is not None}
     if options.peers is not None:
         table["peers"] = [parse_peer(text).model_dump() for text in options.peers]
-    task = table.setdefault("task", {})
-    if isinstance(task, dict):
+    if (options.task, options.data) != (None, None) and isinstance(
+        task := table.setdefault("task", {}), dict
+    ):
         if options.task is not None:
             task["name"] = options.task
         if options.data is not None:

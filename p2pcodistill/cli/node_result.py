@@ -16,7 +16,7 @@ from p2pcodistill.core.words import whole
 from p2pcodistill.report.federation import read_overview
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.model_files import model_lines, task_model_lines, unsaved_lines
-from p2pcodistill.report.regression import estimate_lines
+from p2pcodistill.report.part import estimates_of
 from p2pcodistill.report.site_baseline import baseline_lines, compare_with_baseline
 from p2pcodistill.report.site_result import figure_lines, gain_lines, site_warnings
 from p2pcodistill.report.terminal.last_screen import LastScreen
@@ -35,8 +35,7 @@ def show_result(
     tables, result = list[str](), list[str]()
     if state.has_finished and has_model and not config.only_relays:
         result += [*figure_lines(state, str(file or "FILE")), *time_lines(state, config)]
-        if state.regression is not None:
-            tables.append("\n".join(estimate_lines(state.regression, _MAX_ESTIMATE_LINES)))
+        tables += filter(None, ["\n".join(estimates_of(state, _MAX_ESTIMATE_LINES))])
         if state.tested or state.consensus:
             overview = read_overview(folder, state)
             tables += ["\n".join(models.brief_lines())] if (models := overview.model_table) else []

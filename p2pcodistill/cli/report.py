@@ -59,6 +59,6 @@ def add_report(commands: Commands) -> None:
 
 
 def _report(options: argparse.Namespace) -> int:
-    from p2pcodistill.simulation.reporting import report_runs
+    from p2pcodistill.report.runs import report_runs
 
     return report_runs(options.runs, baseline=options.baseline, out=options.out, stream=sys.stdout)

@@ -6,6 +6,7 @@ import argparse
 import sys
 from pathlib import Path
 
+from p2pcodistill.assembly.features import each_feature
 from p2pcodistill.cli.parsing import Commands
 
 _EPILOG = """\
@@ -43,14 +44,11 @@ def add_status(commands: Commands) -> None:
 
 def _status(options: argparse.Namespace) -> int:
     from p2pcodistill.core.runfolder import STUDY_FILE
+    from p2pcodistill.report.part import parts_of
     from p2pcodistill.report.terminal.status import show_status
 
-    if (options.run / STUDY_FILE).is_file():
-        from p2pcodistill.consortium.study.report.results import StudyResults
-        from p2pcodistill.consortium.study.report.views import show_study
-        from p2pcodistill.consortium.study.runs import read_study
-
-        show_study(StudyResults.of(read_study(options.run)), as_json=options.json, stream=sys.stdout)
+    features = each_feature() if (options.run / STUDY_FILE).is_file() else ()
+    if any(part.show_status(options.run, options.json, sys.stdout) for part in parts_of(features)):
         return 0
     if options.all:
         from p2pcodistill.report.federation import show_federation

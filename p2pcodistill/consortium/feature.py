@@ -12,6 +12,7 @@ from p2pcodistill.errors import ConfigError
 
 if TYPE_CHECKING:
     from p2pcodistill.cli.hooks import CommandHooks
+    from p2pcodistill.report.part import ReportPart
 
 
 def _services() -> Services:
@@ -36,9 +37,16 @@ def _command_hooks() -> CommandHooks:
     return ConsortiumHooks()
 
 
+def _report() -> ReportPart:
+    from p2pcodistill.consortium.study.report.part import StudyReport
+
+    return StudyReport()
+
+
 FEATURE = Feature(
     tables={"consortium": ConsortiumConfig, "study": StudyConfig},
     check=_check,
     services=_services,
     command_hooks=_command_hooks,
+    report=_report,
 )

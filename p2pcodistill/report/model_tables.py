@@ -9,10 +9,10 @@ from statistics import fmean
 from typing import TypeAlias
 
 from p2pcodistill.cards.model_table import TABLE_FILE, ModelTable
+from p2pcodistill.core.files.spreadsheets import write_csv
 from p2pcodistill.federated.results.events import LONE
 from p2pcodistill.federated.results.status import Cell
 from p2pcodistill.report.arms import ArmResult
-from p2pcodistill.training.data.writing import write_table
 
 Cells: TypeAlias = Mapping[str, Sequence[Cell]]
 """What each site has tested in one run."""
@@ -70,7 +70,7 @@ def write_tables(tables: Mapping[str, ModelTable], heading: str, folder: Path) -
         return []
     sites = tuple(dict.fromkeys(site for table in tables.values() for site in table.sites))
     parts = {key: replace(table, sites=sites).columns() for key, table in tables.items()}
-    write_table(
+    write_csv(
         folder / TABLE_FILE, [{heading: [key] * len(part["model"]), **part} for key, part in parts.items()]
     )
     return [f"The test figures are in {folder / TABLE_FILE}"]

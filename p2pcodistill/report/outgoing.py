@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import codecs
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from enum import StrEnum
 from pathlib import Path
 
-from p2pcodistill.assembly.events import from_record
+from p2pcodistill.assembly.events import EVENTS, from_record
+from p2pcodistill.assembly.features import feature, folder_of_event
 from p2pcodistill.core.files.foreign import require_room
+from p2pcodistill.core.files.spreadsheets import write_csv
 from p2pcodistill.core.telemetry.log import read_events
 from p2pcodistill.core.telemetry.node_events import (
     FramePublished,
@@ -23,9 +25,7 @@ from p2pcodistill.core.telemetry.node_events import (
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.training_events import FramesDescribed, RowsCounted, TrainingStarted
 from p2pcodistill.core.words import printable
-from p2pcodistill.federated.global_model.events import GlobalModelJoined
-from p2pcodistill.federated.sums.events import PartPublished, SumTaken
-from p2pcodistill.training.data.writing import write_table
+from p2pcodistill.report.part import ReportPart, parts_of
 
 OUTGOING_FILE = "outgoing.csv"
 _HEADINGS = b"time,kind,name,rows,bytes,for,summed with"
@@ -36,13 +36,10 @@ _EVENTS = frozenset(
     for event in (
         NodeStarted,
         MemberTrustChanged,
-        GlobalModelJoined,
         FramesDescribed,
         RowsCounted,
         TrainingStarted,
         FramePublished,
-        PartPublished,
-        SumTaken,
         StartServed,
         SumServed,
         KeptWeightsServed,
@@ -127,7 +124,7 @@ class Outgoing:
     def write(self, path: Path) -> None:
         """Write all items as a table. There has to be one."""
         rows = [item.cells for item in self.items]
-        write_table(path, [{heading: [row[heading] for row in rows] for heading in rows[0]}])
+        write_csv(path, [{heading: [row[heading] for row in rows] for heading in rows[0]}])
 
 
 def require_room_for_record(folder: Path) -> None:
@@ -139,64 +136,67 @@ def require_room_for_record(folder: Path) -> None:
     require_room(folder, [OUTGOING_FILE])
 
 
+@dataclass
+class Sender:
+    """What the events so far say of the site and of whom it sends to."""
+
+    site: str = ""
+    students: set[str] = field(default_factory=set)
+    distrusted: set[str] = field(default_factory=set)
+    frame_kind: Kind = Kind.FRAME
+
+    def others(self, names: Iterable[str]) -> tuple[str, ...]:
+        """Without the site itself, and in order."""
+        return tuple(sorted({*names} - {self.site}))
+
+
 def items_of(records: Iterable[Record]) -> Iterator[Item]:
-    """What has left the site with these `records`. Logs of 0.2.0 tell of a sum only when its total is taken."""
-    site, students, distrusted = "", set[str](), set[str]()
-    frame_kind, num_rows = Kind.FRAME, None
+    """What has left the site with these `records`."""
+    sender, num_rows, parts = Sender(), None, dict[str, list[ReportPart]]()
     past_end = None  # the last checkpoint may be numbered one past the last step
-    published: set[tuple[str, int]] = set()
     for record in records:
-        if record.get("event") not in _EVENTS:
+        name = str(record.get("event"))
+        folder = None if name in EVENTS.by_name else folder_of_event(name)
+        if name not in _EVENTS and folder is None:
             continue
         try:
             event = from_record(record)
         except ValueError:
             continue
         time_s = float(record.get("time_unix_s") or 0.0)
+        recipients = sender.others(sender.students - sender.distrusted)
         match event:
+            case _ if folder is not None:
+                for part in parts.setdefault(folder, [*parts_of([feature(folder)])]):
+                    yield from part.sent(event, time_s, sender)
             case NodeStarted():
-                site, distrusted, num_rows = event.site, set(), None
                 students = set(event.students if event.students or event.teachers else event.neighbours)
-                frame_kind = Kind.CONTRIBUTION if event.has_global_model else Kind.FRAME
+                kind = Kind.CONTRIBUTION if event.has_global_model else Kind.FRAME
+                sender, num_rows = Sender(event.site, students, frame_kind=kind), None
             case MemberTrustChanged(is_trusted=True):
-                distrusted.discard(event.member)
+                sender.distrusted.discard(event.member)
             case MemberTrustChanged():
-                distrusted.add(event.member)
-            case GlobalModelJoined():
-                students.update(event.members)
-                frame_kind = Kind.CONTRIBUTION
-            case FramesDescribed() if frame_kind is not Kind.CONTRIBUTION:
-                frame_kind = Kind.PREDICTIONS if event.has_predictions else Kind.WEIGHTS
+                sender.distrusted.add(event.member)
+            case FramesDescribed() if sender.frame_kind is not Kind.CONTRIBUTION:
+                sender.frame_kind = Kind.PREDICTIONS if event.has_predictions else Kind.WEIGHTS
             case RowsCounted():
                 num_rows = event.num_rows
             case TrainingStarted():
                 past_end = event.num_steps + 1 if event.num_steps else None
-            case FramePublished(is_start=True) if students - distrusted:
-                recipients = _others(students - distrusted, site)
+            case FramePublished(is_start=True) if recipients:
                 yield Item(time_s, Kind.INITIAL, "step 0", None, event.num_bytes, recipients)
-            case FramePublished() if students - distrusted:
+            case FramePublished() if recipients:
                 title = f"{event.kind} of step {event.step - (event.step == past_end)}"
-                recipients = _others(students - distrusted, site)
-                yield Item(time_s, frame_kind, title, num_rows, event.num_bytes, recipients)
+                yield Item(time_s, sender.frame_kind, title, num_rows, event.num_bytes, recipients)
             case StartServed():
                 yield Item(time_s, Kind.START, event.digest, None, event.num_bytes, (event.peer,))
             case KeptWeightsServed():
-                rows = num_rows if event.member == site else None
+                rows = num_rows if event.member == sender.site else None
                 yield Item(time_s, Kind.KEPT, f"of {event.member}", rows, event.num_bytes, (event.peer,))
             case SumServed():
                 yield Item(
                     time_s, Kind.START, "sum of all members' steps", None, event.num_bytes, (event.peer,)
                 )
-            case PartPublished():
-                published.add((event.title, event.number))
-                recipients, partners = _others(event.recipients, site), _others(event.members, site)
-                title = f"{event.title} #{event.number}"
-                yield Item(time_s, Kind.PART, title, event.num_rows, event.num_bytes, recipients, partners)
-            case SumTaken() if site in event.members and (event.title, event.number) not in published:
-                if partners := _others(event.members, site):
-                    recipients = _others({*partners, *event.absent, *students} - distrusted, site)
-                    title = f"{event.title} #{event.number}"
-                    yield Item(time_s, Kind.PART, title, None, event.num_bytes, recipients, partners)
 
 
 def _group_in_words(items: list[Item], examples: str) -> str:
@@ -206,10 +206,6 @@ def _group_in_words(items: list[Item], examples: str) -> str:
     start, end = _time_in_words(first.time_unix_s), _time_in_words(items[-1].time_unix_s)
     when = f"at {start}" if start == end else f"from {start} to {end}"
     return f"{len(items):,} × {first.kind.value}{rows}, for {_listed(first.recipients)}, {when}"
-
-
-def _others(names: Iterable[str], site: str) -> tuple[str, ...]:
-    return tuple(sorted({*names} - {site}))
 
 
 def _listed(names: Iterable[str]) -> str:

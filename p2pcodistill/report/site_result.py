@@ -8,7 +8,7 @@ from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.state.diagnosis import kept_neighbour
 from p2pcodistill.core.telemetry.state.ending import has_declined_all, tell_endings
 from p2pcodistill.core.words import named, printable
-from p2pcodistill.report.convergence import convergence_in_words
+from p2pcodistill.report.part import verdicts_of
 from p2pcodistill.report.teaching import ONLY_TAUGHT, never_averaged
 from p2pcodistill.report.terminal import troubles
 from p2pcodistill.report.terminal.progress import advice_in_words, describe, gain_in_words
@@ -45,10 +45,7 @@ def figure_lines(state: SiteState, file: str) -> Iterator[str]:
             why = f": here, they have a held-out loss of {kept.loss:.3f}, and its own had {kept.student_loss:.3f}"
         yield printable(f"{site} has kept the weights of {named(kept.teacher)} in place of its own{why}.")
     yield from (f"{site} {told}." for told in never_averaged(state))
-    if state.sums and state.sums.convergence:
-        yield _capitalised(convergence_in_words(state.sums.convergence, file))
-    if state.sums and state.sums.steps_judged:
-        yield _capitalised(state.sums.steps_judged.in_words)
+    yield from (_capitalised(words) for _, words in verdicts_of(state, file))
 
 
 def gain_lines(state: SiteState) -> list[str]:

@@ -7,6 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any, TextIO
 
+from p2pcodistill.assembly.features import each_feature
 from p2pcodistill.assembly.plan import RunDescription
 from p2pcodistill.assembly.script import unread_by_scripts
 from p2pcodistill.core.config.strict import parse_model
@@ -21,6 +22,7 @@ from p2pcodistill.report.model_files import model_lines
 from p2pcodistill.report.model_tables import write_tables
 from p2pcodistill.report.notes import step_in_words
 from p2pcodistill.report.outgoing import OUTGOING_FILE, Outgoing
+from p2pcodistill.report.part import parts_of
 from p2pcodistill.report.recorded import (
     HeldOut,
     RecordedRun,
@@ -28,7 +30,6 @@ from p2pcodistill.report.recorded import (
     read_examples,
     settings_of,
 )
-from p2pcodistill.report.regression import RegressionResults
 from p2pcodistill.report.results import REPORT_FILE, tell, write_summary
 from p2pcodistill.report.site_baseline import baseline_lines, compare_with_baseline, lone_arm
 from p2pcodistill.report.site_result import site_warnings
@@ -149,7 +150,8 @@ def report_site(run: RecordedRun, out: Path, stream: TextIO) -> None:
     summary = summarise(run.name, run.results, run.num_steps, loss_unit=run.loss_unit, is_compared=False)
     (history,) = run.results[0].sites.values()
     overview = replace(read_overview(run.folder, history.state), examples=run.examples)
-    regression = RegressionResults.read(run.folder, history.state) if history.state.is_exact else None
+    found = (part.regression(run.folder, history.state) for part in parts_of(each_feature()))
+    regression = next(filter(None, found)) if history.state.is_exact else None
     outgoing = Outgoing.read(run.folder / EVENTS_FILE, run.examples)
     gain = compare_with_baseline(run.folder, history)
     files = [*model_lines(run.folder, history.state, gain)]

@@ -16,6 +16,7 @@ from p2pcodistill.training.config.sums import check_sums, has_head
 if TYPE_CHECKING:
     from p2pcodistill.assembly.plan import SitePlan
     from p2pcodistill.cli.hooks import CommandHooks
+    from p2pcodistill.report.part import ReportPart
 
 
 def _check(config: NodeConfig) -> None:
@@ -36,4 +37,12 @@ def _command_hooks() -> CommandHooks:
     return TaskHooks()
 
 
-FEATURE = Feature(tables={"task": one_of(TASKS)}, check=_check, plan=_plan, command_hooks=_command_hooks)
+def _report() -> ReportPart:
+    from p2pcodistill.training.report import TaskReport
+
+    return TaskReport()
+
+
+FEATURE = Feature(
+    tables={"task": one_of(TASKS)}, check=_check, plan=_plan, command_hooks=_command_hooks, report=_report
+)

@@ -12,7 +12,7 @@ from pathlib import Path
 from integration.conftest import free_ports
 
 from p2pcodistill.cli import commands as cli
-from p2pcodistill.simulation.reporting import report_runs
+from p2pcodistill.report.runs import report_runs
 
 COMMON = """
 import torch, p2pcodistill

@@ -16,8 +16,8 @@ from p2pcodistill.core.config.site import JOB_KEY_VARIABLE, NODE_VARIABLE
 from p2pcodistill.core.group.job.key import JobKey
 from p2pcodistill.report.federation import read_overview
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.runs import report_runs
 from p2pcodistill.report.terminal.status import SiteStatus
-from p2pcodistill.simulation.reporting import report_runs
 
 TRAIN = """
 import pathlib, sys, time, torch, p2pcodistill

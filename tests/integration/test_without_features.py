@@ -103,6 +103,8 @@ def test_a_pair_codistils_without_any_feature(tmp_path: Path) -> None:
     assert "finished" in subprocess.check_output(
         [*COMMAND, "status", "runs/run-tokyo"], cwd=tmp_path, text=True
     )
+    subprocess.check_output([*COMMAND, "report", "runs/run-tokyo"], cwd=tmp_path)
+    assert "berlin" in (tmp_path / "runs" / "run-tokyo" / "outgoing.csv").read_text()
     assert [*tmp_path.glob("*.wanted")] == []
 
 

@@ -20,7 +20,7 @@ from p2pcodistill.errors import RunFolderError
 from p2pcodistill.federated.sums.events import PartPublished, SumTaken
 from p2pcodistill.federated.sums.records import Part, decode
 from p2pcodistill.report.outgoing import OUTGOING_FILE, Kind, Outgoing, items_of
-from p2pcodistill.simulation.reporting import report_runs
+from p2pcodistill.report.runs import report_runs
 
 STORED_RUN = Path(__file__).parent / "stored-run"
 OTHERS = ["lima", "tokyo"]

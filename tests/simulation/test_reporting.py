@@ -27,10 +27,10 @@ from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.node_events import TrafficMeasured
 from p2pcodistill.core.telemetry.training_events import Evaluated, WorkerWarned
 from p2pcodistill.errors import ConfigError, RunFolderError
+from p2pcodistill.report.runs import report_runs
 from p2pcodistill.simulation import run_record
 from p2pcodistill.simulation.processes.run import simulate
 from p2pcodistill.simulation.recorded import load_recorded_scenario
-from p2pcodistill.simulation.reporting import report_runs
 from p2pcodistill.simulation.scenario.file import scenario_digest
 
 NUM_STEPS = 20

@@ -12,6 +12,7 @@ from p2pcodistill.federated.cross_site.status import CrossSiteStatus
 
 if TYPE_CHECKING:
     from p2pcodistill.assembly.joining import Joining
+    from p2pcodistill.report.part import ReportPart
 
 
 def _services() -> Services:
@@ -26,6 +27,12 @@ def _join(joining: Joining) -> None:
     join(joining)
 
 
+def _report() -> ReportPart:
+    from p2pcodistill.federated.cross_site.report import CrossSiteReport
+
+    return CrossSiteReport()
+
+
 FEATURE = Feature(
     tables={"spec": CrossSiteSpec},
     check=rules.check,
@@ -34,4 +41,5 @@ FEATURE = Feature(
     state=CrossSiteStatus,
     services=_services,
     join=_join,
+    report=_report,
 )

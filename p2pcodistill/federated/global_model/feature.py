@@ -16,6 +16,7 @@ if TYPE_CHECKING:
     from p2pcodistill.cli.hooks import CommandHooks
     from p2pcodistill.core.checkpoint.snapshot import Snapshot
     from p2pcodistill.core.group.capacity import Capacity
+    from p2pcodistill.report.part import ReportPart
 
 
 def _services() -> Services:
@@ -44,6 +45,12 @@ def _command_hooks() -> CommandHooks:
     return GlobalModelHooks()
 
 
+def _report() -> ReportPart:
+    from p2pcodistill.federated.global_model.report import GlobalModelReport
+
+    return GlobalModelReport()
+
+
 FEATURE = Feature(
     tables={"global_model": GlobalModelConfig},
     check=rules.check,
@@ -55,4 +62,5 @@ FEATURE = Feature(
     join=_join,
     capacity=_capacity,
     command_hooks=_command_hooks,
+    report=_report,
 )

@@ -13,6 +13,7 @@ from p2pcodistill.federated.privacy.status import PrivacyStatus
 if TYPE_CHECKING:
     from p2pcodistill.assembly.joining import Joining
     from p2pcodistill.cli.hooks import CommandHooks
+    from p2pcodistill.report.part import ReportPart
 
 
 def _join(joining: Joining) -> None:
@@ -27,6 +28,12 @@ def _command_hooks() -> CommandHooks:
     return PrivacyHooks()
 
 
+def _report() -> ReportPart:
+    from p2pcodistill.federated.privacy.report import PrivacyReport
+
+    return PrivacyReport()
+
+
 FEATURE = Feature(
     tables={"privacy": PrivacyConfig, "spec": PrivacySpec},
     check=rules.check,
@@ -36,4 +43,5 @@ FEATURE = Feature(
     state=PrivacyStatus,
     join=_join,
     command_hooks=_command_hooks,
+    report=_report,
 )

@@ -16,6 +16,7 @@ from p2pcodistill.federated.sums.status import SumsStatus
 if TYPE_CHECKING:
     from p2pcodistill.assembly.joining import Joining
     from p2pcodistill.cli.hooks import CommandHooks
+    from p2pcodistill.report.part import ReportPart
 
 
 def _services() -> Services:
@@ -41,6 +42,12 @@ def _command_hooks() -> CommandHooks:
     return SumsHooks()
 
 
+def _report() -> ReportPart:
+    from p2pcodistill.federated.sums.report import SumsReport
+
+    return SumsReport()
+
+
 FEATURE = Feature(
     tables={"sums": SumsConfig},
     check=_check,
@@ -49,4 +56,5 @@ FEATURE = Feature(
     services=_services,
     join=_join,
     command_hooks=_command_hooks,
+    report=_report,
 )

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from statistics import fmean
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from markupsafe import Markup
 from matplotlib.figure import Figure
@@ -45,13 +45,15 @@ from p2pcodistill.report.html.traffic import traffic
 from p2pcodistill.report.link_words import link_rows
 from p2pcodistill.report.main_metric import figure_in_words, loss_in_words
 from p2pcodistill.report.outgoing import Outgoing
-from p2pcodistill.report.regression import RegressionResults
 from p2pcodistill.report.site_baseline import baseline_lines
 from p2pcodistill.report.summary import Summary
 from p2pcodistill.report.table import has_pooled_read_less, headline, site_table, time_lost
 from p2pcodistill.report.teaching import ONLY_TAUGHT, teaching_of_arms
 from p2pcodistill.report.terminal.progress import duration
 from p2pcodistill.report.time_shares import shares_in_words
+
+if TYPE_CHECKING:
+    from p2pcodistill.training.report import RegressionResults
 
 
 def write_report(

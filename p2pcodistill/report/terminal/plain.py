@@ -12,6 +12,7 @@ from datetime import datetime
 from types import TracebackType
 from typing import Self, TextIO
 
+from p2pcodistill.assembly.events import EVENTS
 from p2pcodistill.assembly.script_events import CardNoticed, FiguresAwaited, ScriptCompared
 from p2pcodistill.assembly.simulation_events import FaultInjected, SyntheticMeasured
 from p2pcodistill.assembly.state import SiteState
@@ -62,25 +63,14 @@ from p2pcodistill.core.telemetry.training_events import (
     WorkerWarned,
 )
 from p2pcodistill.core.words import named, printable
-from p2pcodistill.federated.cross_site.events import ConsensusSaved, KeptWeightsAwaited
-from p2pcodistill.federated.global_model.status import GLOBAL_MODEL_EVENTS, event_in_words
 from p2pcodistill.federated.own_model.events import (
     BaselineAdvanced,
     ModelsCompared,
     OwnModelAdvanced,
 )
-from p2pcodistill.federated.privacy.events import PrivacySpent
 from p2pcodistill.federated.results.events import ModelNotTested, ModelTested
 from p2pcodistill.federated.results.status import result_news
-from p2pcodistill.federated.sums.events import (
-    LengthChosen,
-    RegressionFitted,
-    RowsLacking,
-    SumAwaited,
-    SumTaken,
-    sum_in_words,
-)
-from p2pcodistill.report.regression import estimate_lines
+from p2pcodistill.report.part import estimates_of, parts_of
 from p2pcodistill.report.terminal import troubles
 from p2pcodistill.report.terminal.averaging import (
     adoption_in_words,
@@ -166,8 +156,8 @@ class PlainView:
             self._print(f"{group} {site}: {awaited_in_words(event)}")
         if isinstance(event, TaskDescribed):
             self._print_facts(f"{group} {site}", event.facts)
-        if isinstance(event, RegressionFitted) and len(self._sites) == 1:  # simulated sites would repeat it
-            for line in estimate_lines(event):
+        if event is not None and event is shown.progress.regression and len(self._sites) == 1:
+            for line in estimates_of(shown.progress):  # simulated sites would repeat them
                 self._print(f"{group} {site}: {line}")
         if event is not None and (news := _news(event, shown.progress)) is not None:
             self._print(f"{group} {site}: {printable(news, max_characters=MAX_NEWS_CHARACTERS)}")
@@ -298,12 +288,8 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return f"its workers failed while stopping (status {event.exit_status}): see group.log in the run folder"
         case GroupExited(restart_in_s=float(delay_s)):
             return f"its workers {event.how} and start again in {delay_s:.3g} s{event.last_words}"
-        case PrivacySpent() if event.num_charged in (0, event.num_steps):
-            return f"privacy: {event.in_words}"
         case ModelsCompared() | ScriptCompared(why=None):
             return gain_in_words(progress)
-        case ConsensusSaved() | KeptWeightsAwaited(members=[_, *_]):
-            return event.in_words
         case ModelTested():
             return result_news(event)
         case ModelNotTested():
@@ -318,12 +304,6 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return "only teaches, since its script has called finish() before any step"
         case StudentsAwaited() if progress.awaited_students:
             return f"stays until its model has reached {', '.join(map(named, progress.awaited_students))}"
-        case LengthChosen():
-            return event.in_words
-        case SumAwaited() | SumTaken():
-            return sum_in_words(event, is_exact=progress.is_exact)
-        case RowsLacking() if event.members or event.retired:
-            return f"warning: {event.in_words}"
         case WorkerWarned():
             return f"warning: {event.why}"
         case WarningWithdrawn():
@@ -347,8 +327,6 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return wait_in_words(event)
         case FinalMeanTried():
             return final_mean_in_words(event)
-        case _ if isinstance(event, GLOBAL_MODEL_EVENTS):
-            return event_in_words(event, progress.site)
         case PeerSuspected():
             return f"{event.peer} has not answered for {event.silent_s:.0f} s: others are asked first"
         case PeerRecovered():
@@ -369,4 +347,8 @@ def _news(event: Event, progress: SiteState) -> str | None:
             return f"relays {published_in_words(progress)}s of {event.origin} to {event.student}"
         case RelayStopped():
             return f"no longer relays {published_in_words(progress)}s of {event.origin}"
+        case _ if event.name not in EVENTS.by_name:
+            return next(
+                filter(None, (part.news(event, progress) for part in parts_of(progress.features))), None
+            )
     return None

@@ -18,7 +18,7 @@ from p2pcodistill.core.words import counted, named, printable
 from p2pcodistill.metrics.scores import FEW_ROWS, show
 from p2pcodistill.report.figure_words import ABSENT, byte_count, number, speed, times
 from p2pcodistill.report.link_words import link_sentence, rate_mbit
-from p2pcodistill.report.regression import estimate_lines
+from p2pcodistill.report.part import estimates_of
 from p2pcodistill.report.terminal import troubles
 from p2pcodistill.report.terminal.averaging import awaited_in_words, partner_in_words
 from p2pcodistill.report.terminal.progress import (
@@ -349,9 +349,9 @@ def _lacking_lines(groups: Groups) -> list[Text]:
 def _estimate_lines(groups: Groups, max_lines: int) -> list[Text]:
     """Those of a single site's regression."""
     progresses = [progress for _, progress in _named(groups)]
-    if len(progresses) != 1 or progresses[0].regression is None or not _unfinished(groups):
+    if len(progresses) != 1 or not _unfinished(groups):
         return []
-    lines = estimate_lines(progresses[0].regression, max_lines)
+    lines = estimates_of(progresses[0], max_lines)
     return [Text(line, style="" if index else "dim") for index, line in enumerate(lines)]
 
 

@@ -22,10 +22,9 @@ from p2pcodistill.core.telemetry.state.site import ENDED
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
 from p2pcodistill.core.words import aligned_lines, counted, printable
 from p2pcodistill.errors import RunFolderError, SchemaMismatchError
-from p2pcodistill.report.convergence import convergence_in_words
 from p2pcodistill.report.figure_words import byte_count, number
 from p2pcodistill.report.link_words import bottleneck_sentence, link_sentence
-from p2pcodistill.report.regression import estimate_lines
+from p2pcodistill.report.part import estimates_of, verdicts_of
 from p2pcodistill.report.sample import lone_advice
 from p2pcodistill.report.teaching import never_averaged, teaching_table
 from p2pcodistill.report.terminal import troubles
@@ -213,10 +212,7 @@ class SiteStatus:
             yield "time", f"{shares} (of {duration(state.times.total_s)} measured)"
         if metric := main_metric_in_words(state):
             yield "metric", metric
-        if state.sums and state.sums.convergence:
-            yield "length", convergence_in_words(state.sums.convergence)
-        if state.sums and state.sums.steps_judged:
-            yield "steps", state.sums.steps_judged.in_words
+        yield from verdicts_of(state)
         if gain := gain_in_words(state):
             yield "gain", gain
         yield from (("result", told) for told in state.tests_in_words())
@@ -228,7 +224,7 @@ class SiteStatus:
             yield "use", f"{advice}; it is in {BASELINE_FOLDER}/ of the run folder"
         if state.regression is not None:
             yield "fit", printable(state.regression.summary, max_characters=1000)
-            yield from (("", line) for line in estimate_lines(state.regression))
+            yield from (("", line) for line in estimates_of(state))
         for name, teacher in self.teachers.items():
             kind = "neighbour" if teacher.idle else "teacher"
             yield (

@@ -15,7 +15,7 @@ from p2pcodistill.training.commands.model_and_data import add_arguments, data_of
 from p2pcodistill.training.commands.threshold import add_threshold, apply_threshold
 
 if TYPE_CHECKING:
-    from p2pcodistill.training.data.writing import Part
+    from p2pcodistill.core.files.spreadsheets import Part
     from p2pcodistill.training.tasks.saved import Predicted
 
 _EPILOG = """\

@@ -3,34 +3,21 @@ is written runs as a formula in a spreadsheet."""
 
 from __future__ import annotations
 
-import csv
 import json
-import math
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator
 from decimal import Decimal
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import Any
 
 from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.core.files.atomic import replacing
+from p2pcodistill.core.files.spreadsheets import Part, json_value, text_of, write_delimited
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.training.data.columns import listed
 from p2pcodistill.training.data.formats.base import needs_library
 from p2pcodistill.training.data.values import is_number
 
-Part: TypeAlias = Mapping[str, Sequence[Any]]
-"""Some rows: the cells of each column, by its name."""
-
-_SIGN = r'[\s"]*[=+\-@＝＋－＠]'
-_FORMULA = re.compile(rf"[\t\r]|{_SIGN}")
-_NEGATIVE = r"-[0-9]{1,20}(?:\.[0-9]{0,30})?(?:[eE][+-]?[0-9]{1,3})?"
-_HAS_FORMULA = re.compile(rf"\0(?!{_NEGATIVE}(?:\0|\Z))(?:{_FORMULA.pattern})")
-"""For cells that each follow a NUL, so that a column of plain numbers is judged by one search."""
-_BEFORE_SIGN = re.compile(r'([;\t\r\n,][\s",;]*)([=+\-@＝＋－＠])?')
-_FIGURES = re.compile(r"-\d[\d,.]* \(\d[\d,.]*\)")
-"""A negative mean with its deviation. Digits alone call nothing, and name no cell."""
-_CALL = re.compile(r"[(|]")
 _NOT_IN_XML = re.compile("[\0-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]")
 _MAX_SHEET_ROWS, _MAX_SHEET_COLUMNS, _MAX_SHEET_CHARS = 1 << 20, 1 << 14, 32_767
 _ROW_GROUP_BYTES = 16 << 20
@@ -73,73 +60,8 @@ def _alike(parts: Iterator[Part], path: Path) -> Iterator[Part]:
         yield part
 
 
-def _text_of(cell: Any) -> str:
-    match cell:
-        case str():
-            return cell
-        case None:
-            return ""
-        case bool() | list() | tuple() | dict():
-            return json.dumps(_plain(cell), ensure_ascii=False)
-        case bytes():
-            return cell.decode(errors="backslashreplace")
-    return "" if cell != cell else str(cell)
-
-
-def _plain(cell: Any) -> Any:
-    """A cell as JSON can hold it."""
-    match cell:
-        case float():
-            return cell if math.isfinite(cell) else None
-        case None | str() | int():
-            return cell
-        case list() | tuple():
-            return [*map(_plain, cell)]
-        case dict():
-            return {str(key): _plain(value) for key, value in cell.items()}
-    return _text_of(cell)
-
-
-def _may_run(text: str) -> bool:
-    return bool(_FORMULA.match(text)) and text != "-" and not is_number(text) and not _FIGURES.fullmatch(text)
-
-
-def _harmless(cells: Iterable[Any], splits: str) -> list[str]:
-    """The cells as texts, with an apostrophe before all that a spreadsheet would run. Negative numbers stay numbers.
-
-    One that expects another separator does not see the quotes around a cell, so any of `splits` may begin a new cell there.
-    """
-
-    def defused(found: re.Match[str]) -> str:
-        gap, sign = found.groups()
-        last = max(map(gap.rfind, splits)) + 1
-        return f"{gap[:last]}'{gap[last:]}{sign}" if sign and last else found[0]
-
-    texts = [cell if type(cell) is str else _text_of(cell) for cell in cells]
-    joined = "\0" + "\0".join(texts)
-    if _HAS_FORMULA.search(joined) or joined.count("\0") > len(texts):
-        texts = [f"'{text}" if _may_run(text) else text for text in texts]
-    if any(split in joined for split in splits):
-        texts = [_BEFORE_SIGN.sub(defused, text) for text in texts]
-    return texts
-
-
 def _write_delimited(partial: Path, parts: Iterator[Part], path: Path) -> None:
-    separator, splits = ("\t", ",;\t\r\n") if path.suffix.lower() == ".tsv" else (",", ";\t\r\n")
-    with partial.open("w", encoding="utf-8", errors="replace", newline="") as file:
-        writer = csv.writer(file, delimiter=separator)
-        for index, part in enumerate(_alike(parts, path)):
-            if index == 0:
-                writer.writerow(_as_one_cell(_harmless(part, splits)))
-            columns = [_harmless(cells, splits) for cells in part.values()]
-            writer.writerows(map(_as_one_cell, zip(*columns, strict=True)))
-
-
-def _as_one_cell(row: Sequence[str]) -> Sequence[str]:
-    """The row, harmless even if it is not split: with a decimal comma, `-1,2+f()` is a formula, but not after a space."""
-    if row[0].startswith(("-", "+")) and _CALL.search("".join(row)):
-        return [f" {row[0]}", *row[1:]]
-    return row
+    write_delimited(partial, _alike(parts, path), "\t" if path.suffix.lower() == ".tsv" else ",", is_number)
 
 
 def _write_json_lines(partial: Path, parts: Iterator[Part], path: Path) -> None:
@@ -147,7 +69,8 @@ def _write_json_lines(partial: Path, parts: Iterator[Part], path: Path) -> None:
         for part in parts:
             for cells in zip(*part.values(), strict=True):
                 file.write(
-                    json.dumps(dict(zip(part, map(_plain, cells), strict=True)), ensure_ascii=False) + "\n"
+                    json.dumps(dict(zip(part, map(json_value, cells), strict=True)), ensure_ascii=False)
+                    + "\n"
                 )
 
 
@@ -206,7 +129,7 @@ def _write_workbook(partial: Path, parts: Iterator[Part], path: Path) -> None:
             return value
         if hasattr(value, "isoformat") and getattr(value, "tzinfo", None) is None:
             return value
-        if len(text := _NOT_IN_XML.sub("\ufffd", _text_of(value))) > _MAX_SHEET_CHARS:
+        if len(text := _NOT_IN_XML.sub("\ufffd", text_of(value))) > _MAX_SHEET_CHARS:
             raise too_large
         cell = WriteOnlyCell(sheet, text)
         cell.data_type = "s"  # or it would be a formula if it begins with =

@@ -27,9 +27,9 @@ from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model import launching
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
 from p2pcodistill.federated.sums.events import ConvergenceJudged, LengthChosen, SumAwaited
+from p2pcodistill.federated.sums.report import convergence_in_words
 from p2pcodistill.metrics.convergence import Curve
 from p2pcodistill.metrics.paired import RowLosses
-from p2pcodistill.report.convergence import convergence_in_words
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.processes.run import simulate
 from p2pcodistill.simulation.scenario.faults import FaultConfig

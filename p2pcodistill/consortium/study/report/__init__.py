@@ -1,1 +1,1 @@
-"""What `status` and `report` show of a study. Begin with `views`."""
+"""What `status` and `report` show of a study. Begin with `part`."""

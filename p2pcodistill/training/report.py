@@ -7,11 +7,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from rich.cells import cell_len, set_cell_size
+from markupsafe import Markup
 
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.words import printable
 from p2pcodistill.federated.sums.events import RegressionFitted
+from p2pcodistill.federated.sums.report import estimate_lines
+from p2pcodistill.report.html.page import render
+from p2pcodistill.report.part import ReportPart
 from p2pcodistill.training.regression.paper_table import (
     TABLE_ONE_FILE,
     read_table_one,
@@ -20,7 +23,6 @@ from p2pcodistill.training.regression.paper_table import (
 )
 
 _FOREST_FILE = "model/forest.png"
-_MAX_LABEL_CELLS = 48
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,6 +54,11 @@ class RegressionResults:
         """See the function of this name, which escapes all cells."""
         return table_one_html(self.table_one, compares_site=compares_site)
 
+    @property
+    def html(self) -> Markup:
+        """The sections with which the page begins."""
+        return Markup(render(Path(__file__).with_name("regression.html"), regression=self))
+
     def lines(self) -> list[str]:
         """For a terminal, with an empty line after each part."""
         lines = []
@@ -62,30 +69,9 @@ class RegressionResults:
         return lines
 
 
-def estimate_lines(fitted: RegressionFitted, max_lines: int | None = None) -> list[str]:
-    """The estimates in columns below their headings, in at most `max_lines`; none if those hold no estimate."""
-    rows = fitted.rows
-    if max_lines is not None and 1 + len(rows) + bool(fitted.num_more) > max_lines:
-        rows = rows[: max(0, max_lines - 2)]
-    if not rows:
-        return []
-    cells = [("", fitted.heading, "p" if fitted.has_tests else "")]
-    cells += [
-        ("  " * depth + printable(label), printable(estimate), printable(p))
-        for depth, label, estimate, p in rows
-    ]
-    label_width = min(_MAX_LABEL_CELLS, max(cell_len(row[0]) for row in cells))
-    width = max(len(row[1]) for row in cells)
-    lines = [
-        f"{_fitted(label, label_width)}  {estimate:<{width}}  {p:>6}".rstrip() for label, estimate, p in cells
-    ]
-    num_more = fitted.num_more + len(fitted.rows) - len(rows)
-    return [*lines, f"and {num_more} more lines; model/coefficients.csv has all"] if num_more else lines
+class TaskReport(ReportPart):
+    """See `ReportPart`."""
 
-
-def _fitted(label: str, width: int) -> str:
-    """`label` in so many cells. It loses its middle, since its end says what the estimate is for."""
-    if cell_len(label) > width:
-        end = label[-(width // 3) :]
-        label = f"{set_cell_size(label, width - 1 - cell_len(end))}…{end}"
-    return set_cell_size(label, width)
+    def regression(self, folder: Path, state: SiteState) -> RegressionResults:
+        """Of the task `table`."""
+        return RegressionResults.read(folder, state)
