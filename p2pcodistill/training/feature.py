@@ -7,9 +7,9 @@ from typing import TYPE_CHECKING
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.config.tasks import one_of
 from p2pcodistill.assembly.features import Feature
+from p2pcodistill.assembly.model_digest import digest_model
 from p2pcodistill.training.config import TASKS
 from p2pcodistill.training.config.length import choose_passes
-from p2pcodistill.training.config.model_digest import digest_model
 from p2pcodistill.training.config.privacy import fit_to_privacy
 from p2pcodistill.training.config.sums import check_sums, has_head
 

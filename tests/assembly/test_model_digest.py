@@ -9,9 +9,9 @@ import pytest
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
+from p2pcodistill.assembly.model_digest import digest_model
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.training.config.clicks import ClicksConfig
-from p2pcodistill.training.config.model_digest import digest_model
 
 
 def test_only_what_decides_the_model_counts(tmp_path: Path) -> None:

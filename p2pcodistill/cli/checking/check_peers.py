@@ -16,6 +16,7 @@ from enum import IntEnum
 from typing import TextIO
 
 from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.model_digest import digest_model
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.core.checkpoint.manifest import MAX_INCARNATION
 from p2pcodistill.core.config.proxy import FROM_ENVIRONMENT, proxy_variable
@@ -37,7 +38,6 @@ from p2pcodistill.core.transport.sockets import Timing, resolve_address
 from p2pcodistill.core.transport.tunnels import Tunnels
 from p2pcodistill.core.transport.zeromq import ZeroMQTransport
 from p2pcodistill.errors import HelloMismatchError, ProxyError, RefusedError, UnansweredError, UnresolvedError
-from p2pcodistill.training.config.model_digest import digest_model
 
 ANSWER_TIMEOUT_S = 8.0
 """How long to wait for a peer. One that dials this site tries at least every five seconds."""
