@@ -1,5 +1,7 @@
 """Where features join the core: what passes through the core unread, and what the core alone refuses."""
 
+import subprocess
+import sys
 from dataclasses import astuple
 from pathlib import Path
 
@@ -67,3 +69,10 @@ def test_the_list_names_attributes_of_a_site_s_file_and_all_records() -> None:
     assert {".".join(path.parent.relative_to(package).parts) for path in package.rglob("feature.py")} == {
         *FOLDERS
     }
+
+
+def test_the_records_need_nothing_that_only_nodes_or_only_ranks_have() -> None:
+    code = "import sys; from p2pcodistill.assembly.features import each_feature; [*each_feature()]; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert "p2pcodistill.training.feature" in loaded
+    assert not {"torch", "numpy", "zmq", "p2pcodistill.core.node"} & {*loaded}
