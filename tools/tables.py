@@ -154,7 +154,7 @@ def _once(rows: list[str], link: str, first_in: dict[str, str]) -> Iterator[str]
     for row in rows:
         if first_in.setdefault(row, link) != link:
             repeated.setdefault(first_in[row], []).append(row)
-    repeated = {earlier: same for earlier, same in repeated.items() if len(same) > 2}
+    repeated = {earlier: same for earlier, same in repeated.items() if len(same) > 1}
     yield from (row for row in rows if first_in[row] not in repeated)
     for earlier, same in repeated.items():
         names = ", ".join(row.split(" | ")[0].removeprefix("| ") for row in same)
