@@ -67,7 +67,7 @@ class KeptSplit:
         if {kind, index} <= earlier.keys():
             content = io.BytesIO(earlier[kind].tobytes())
             return [(place, content.read(size)) for place, size in earlier[index].reshape(-1, 2).tolist()]
-        kept = {
+        kept: dict[str, NDArray[Any]] = {
             kind: np.frombuffer(b"".join(piece for _, piece in chosen), np.uint8),
             index: np.array([(place, len(piece)) for place, piece in chosen], np.uint64),
         }

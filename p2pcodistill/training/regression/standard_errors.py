@@ -47,8 +47,8 @@ def independent_errors(family: str, fit: Fit, to_own_units_PP: Array) -> Errors:
 
 
 def _implied_errors(fit: Fit, to_own_units_PP: Array) -> Array:
-    variances_P: Array = ((to_own_units_PP @ fit.covariance_PP) * to_own_units_PP).sum(axis=1)
-    return np.sqrt(variances_P.clip(0))
+    errors_P: Array = np.sqrt(((to_own_units_PP @ fit.covariance_PP) * to_own_units_PP).sum(axis=1).clip(0))
+    return errors_P
 
 
 def clustered_errors(

@@ -215,9 +215,11 @@ def _choose_images(
         [examples[index] for index in part] for part in (split.train, split.held_out, split.shared)
     )
     held_out = given or held_out
-    keys = _content_keys(train, held_out)
-    if given or not shared_keys(*keys).all():  # else the same few pictures recur, as coarse rows do
-        rows, held = keep_apart(copied_texts, *keys, task.held_out or task.data, is_private=kept.is_private)
+    keys_N, held_keys_N = _content_keys(train, held_out)
+    if given or not shared_keys(keys_N, held_keys_N).all():  # else the same few pictures just recur
+        rows, held = keep_apart(
+            copied_texts, keys_N, held_keys_N, task.held_out or task.data, is_private=kept.is_private
+        )
         train, held_out = [train[index] for index in rows], [held_out[index] for index in held]
     if task.shared is not None and task.shared.data:
         known = [open_source(entry, task) for entry in distinct_entries(task.shared.data)]
