@@ -19,6 +19,7 @@ from p2pcodistill.report.model_files import model_lines, task_model_lines, unsav
 from p2pcodistill.report.part import estimates_of
 from p2pcodistill.report.site_baseline import baseline_lines, compare_with_baseline
 from p2pcodistill.report.site_result import figure_lines, gain_lines, site_warnings
+from p2pcodistill.report.teaching import sources_in_words
 from p2pcodistill.report.terminal.last_screen import LastScreen
 from p2pcodistill.report.time_shares import time_lines
 
@@ -34,7 +35,8 @@ def show_result(
     state = read_state(folder / EVENTS_FILE)
     tables, result = list[str](), list[str]()
     if state.has_finished and has_model and not config.only_relays:
-        result += [*figure_lines(state, str(file or "FILE")), *time_lines(state, config)]
+        result += [*figure_lines(state, str(file or "FILE")), *sources_in_words(state)]
+        result += time_lines(state, config)
         tables += filter(None, ["\n".join(estimates_of(state, _MAX_ESTIMATE_LINES))])
         if state.tested or state.consensus:
             overview = read_overview(folder, state)

@@ -27,6 +27,16 @@ from p2pcodistill.report.main_metric import NAMED_LOSSES, loss_in_words
 from p2pcodistill.report.notes import of_seed, seeds_without_gap, step_in_words
 from p2pcodistill.report.summary import Summary
 
+_IN_FULL = {
+    "contri-\nbutions": "contributions taken in",
+    "teacher\nupdates": "teachers' checkpoints loaded",
+    "stale\nsteps": "mean staleness, in steps",
+    "time\nlost": "time not spent on training",
+    "re-\nceived": "received",
+    "vs\nfp16": "checkpoints smaller than fp16",
+    "steps\n/s": "steps per second",
+}
+
 
 def headline(summary: Summary) -> str:
     """The outcome in a few plain sentences."""
@@ -221,4 +231,9 @@ def table(summary: Summary, *, follows_story: bool = False) -> FittedTable:
     is_one_fit = summary.get("is_exact") and not summary["is_compared"]
     length = "exact fit" if is_one_fit else f"{summary['num_steps']} steps"
     shown = site_table(summary, summary["arms"], columns)
+    if not summary["is_compared"]:  # a single site has room for a line for each figure
+        known = [column for column in columns if column.has_values]
+        names = [_IN_FULL.get(column.heading, column.heading.replace("\n", " ")) for column in known]
+        figures = Column(shown.columns[0].cells[0], [column.cells[0] for column in known])
+        shown = replace(shown, columns=[Column("", names, is_text=True), figures])
     return replace(shown, title=f"{summary['scenario']}: {length}", caption=shown.caption + caption)

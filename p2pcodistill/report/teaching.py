@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.core.telemetry.state.ending import has_declined_all
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
-from p2pcodistill.core.words import named, printable
+from p2pcodistill.core.words import counted, named, printable
 from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.figure_words import ABSENT
 
@@ -17,6 +18,7 @@ if TYPE_CHECKING:
 
 ONLY_TAUGHT = "has only taught: it has offered its model as it was, and trained nothing."
 """Follows the name of such a site."""
+_MAX_NAMED = 3
 _CAPTIONS = {
     "steps taught": "Steps taught: those in which the site learnt from the neighbour's predictions, of those in which it "
     "could have.",
@@ -50,6 +52,29 @@ def teaching_of_arms(arms: Sequence[ArmResult], *, is_compared: bool) -> FittedT
     seed = f" Seed {arms[0].seed}." if len(first) < len(arms) else ""
     columns = [*(whose if is_compared else ()), *table.columns, why]
     return replace(table, columns=columns, caption=table.caption + seed)
+
+
+def sources_in_words(state: SiteState) -> Iterator[str]:
+    """From whose predictions the site has learnt, and with whom it has averaged: a sentence for each of the two."""
+    loaded = {} if has_declined_all(state) else _loaded(state)
+    cells = {name: _cells(state, name, teacher) for name, teacher in loaded.items()}
+    taught = {
+        name: f" in {cells[name]['steps taught']} steps"
+        for name, teacher in loaded.items()
+        if state.learning.num_taught_steps(teacher)
+    }
+    averaged = {
+        name: f" ({counted(num_means, 'mean')})"
+        for name, teacher in loaded.items()
+        if (num_means := teacher.num_averaged + _is_in_final_mean(state, name))
+    }
+    for verb, found in (("learnt from the predictions of", taught), ("averaged with", averaged)):
+        if len(found) > _MAX_NAMED:
+            yield f"{state.site} has {verb} {len(found)} sites."
+        elif found:
+            yield printable(
+                f"{state.site} has {verb} {', '.join(named(name) + how for name, how in found.items())}."
+            )
 
 
 def never_averaged(state: SiteState) -> list[str]:

@@ -233,7 +233,9 @@ def status_of(*events: Event) -> str:
     return "\n".join(told for _, told in status.lines())
 
 
-@pytest.mark.parametrize(("phase", "why"), [("start", "start"), ("pace", "catch up"), ("end", "finish")])
+@pytest.mark.parametrize(
+    ("phase", "why"), [("start", "send a first checkpoint"), ("pace", "catch up"), ("end", "finish")]
+)
 def test_all_views_say_for_whom_a_site_waits_while_it_does(phase: str, why: str) -> None:
     waits = [*MET, at(400), TeachersAwaited(410, ["lagos"], phase, 600.0)]
     for view in (screen_of, status_of, lambda *events: describe(state_of(*events))):
@@ -256,7 +258,7 @@ def test_waits_at_every_exchange_do_not_flood_the_log() -> None:
     for event in (*LAUNCH, *start, *paced):
         view.update("run", "berlin", to_record(event))
     told = stream.getvalue()
-    assert told.count("to start, or until 600 s") == told.count("goes on without tokyo") == 1
+    assert told.count("first checkpoint, or until 600 s") == told.count("goes on without tokyo") == 1
     assert told.count("slow link") == 1 and "catch up" not in told
 
 

@@ -64,9 +64,10 @@ def test_a_site_that_has_tied_is_told_why_and_how_to_load_the_lone_model() -> No
     log("averaged", WorkerWarned("the labels differ"))
     *lines, last = screen_of("averaged", SCRIPT).splitlines()
     assert last == "run folder: averaged (for a report: p2pcodistill report averaged)"
-    assert lines[10].startswith("Warning: the link to tokyo is too slow") and lines[:10] == [
+    assert lines[11].startswith("Warning: the link to tokyo is too slow") and lines[:11] == [
         "",
         "berlin: finished, step 60/60, held-out 0.398, sent 36.0 kB, received 34.5 kB",
+        "berlin has averaged with tokyo (9 means).",
         "At the end: val_loss 0.3983 (alone 0.3660).",
         "By the validation loss, site berlin tied with training alone.",
         "That rests on 200 rows, so few that chance may explain the gap.",

@@ -18,7 +18,7 @@ from p2pcodistill.core.telemetry.training_events import (
     WeightsKept,
 )
 from p2pcodistill.report.site_result import figure_lines
-from p2pcodistill.report.teaching import never_averaged, teaching_table
+from p2pcodistill.report.teaching import never_averaged, sources_in_words, teaching_table
 from p2pcodistill.report.terminal.progress import _others_in_words, describe
 from p2pcodistill.report.terminal.screen import _weight_lines
 
@@ -148,3 +148,12 @@ def test_a_teacher_has_not_taught_in_more_steps_than_the_run_has() -> None:
     state.learning.update(TeacherSwapped(400, "tokyo", 1, 401))
     state.learning.step = 400
     assert rows_of(state)[0]["steps taught"] == "347 of 347"
+
+
+def test_the_last_screen_says_who_taught_and_who_was_averaged_with() -> None:
+    assert [*sources_in_words(taught_with(0.0))] == []
+    state = taught_with(1.0, 1.0)
+    steps = rows_of(state)[0]["steps taught"]
+    state.learning.update(WeightsAveraged(25, "tokyo", 1, 25, 1.0, 1.1, 0.3, "validation"))
+    taught, averaged = sources_in_words(state)
+    assert f"predictions of tokyo in {steps} steps" in taught and "averaged with tokyo (1 mean)" in averaged

@@ -78,7 +78,10 @@ def test_a_long_wait_for_the_first_checkpoint_is_blamed_on_the_link() -> None:
     for mbit, expected in ((None, []), (WEAKER / 4, ["waits for b to send a first, whole checkpoint"])):
         waits = Run({"a": 5, "b": 5}, mbit=mbit, wait_s=600.0).told("a", TeachersAwaited)
         lines = [awaited_in_words(each, is_brief=True) for each in waits if each.step == 1]
-        assert lines == ["waits for b to start", *(f"{each} over a slow link" for each in expected)]
+        assert lines == [
+            "waits for b to send a first checkpoint",
+            *(f"{each} over a slow link" for each in expected),
+        ]
 
 
 def test_only_the_checkpoint_of_the_first_update_is_a_draft(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -6,6 +6,7 @@ from p2pcodistill.core.words import named
 
 WAITS = {
     "start": "to start",
+    "first": "to send a first checkpoint",
     "keyframe": "to send a first, whole checkpoint over a slow link",
     "present": "to send the present model",
     "checkpoint": "to send a checkpoint in place of pruned steps",
