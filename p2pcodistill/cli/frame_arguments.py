@@ -39,7 +39,6 @@ def add_frame(commands: Commands) -> None:
         description="Convert a checkpoint to a safetensors file. Give the keyframe and delta frames that lead to\n"
         "it, or a run folder, from which a site's newest checkpoint is taken.",
         epilog=_DECODE_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     decode.add_argument(
         "files",

@@ -75,7 +75,6 @@ def add_node(commands: Commands) -> None:
         "with its peers. Settings come from FILE, from flags, or from both: flags take\n"
         "precedence. The ARGUMENTs after -- go to your script.",
         epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     node.add_argument(
         "file", metavar="FILE", nargs="?", type=Path, help="the site's file (TOML); see nodes/ for examples"

@@ -19,7 +19,15 @@ SUGGESTED_WAIT_S = 600
 
 
 class CommandParser(argparse.ArgumentParser):
-    """If a command has a default for `arguments`, the words after `--` go there, and argparse never sees them."""
+    """If a command has a default for `arguments`, the words after `--` go there, and argparse never sees them.
+
+    A command with an `epilog` of examples keeps the lines of that and of its description.
+    """
+
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        if self.epilog:
+            self.formatter_class = argparse.RawDescriptionHelpFormatter
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> tuple[Any, list[str]]:
         """See `argparse`. If an unknown option is nearly a known one, `if_unknown` of the result names that."""

@@ -36,7 +36,6 @@ def add_report(commands: Commands) -> None:
         help="write the report of a run again, or compare several runs",
         description="Write the report of a run again, or compare several runs.",
         epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     report.add_argument(
         "runs",

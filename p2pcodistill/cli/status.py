@@ -25,7 +25,6 @@ def add_status(commands: Commands) -> None:
         description="Show how a site is doing: steps, loss, teachers and their age, links, refusals, disk. It reads the run "
         "folder, and may be called at any time, also when the node has ended.",
         epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     status.add_argument(
         "run",

@@ -54,7 +54,6 @@ def add_topology(commands: Commands) -> None:
         help="show what a graph of sites costs, and how fast knowledge spreads in it",
         description="Print how fast knowledge spreads in a graph of sites, and what it costs each of them.",
         epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     topology.add_argument("spec", metavar="SPEC", help="a graph or schedule, by name or file, such as ring:8")
     sites = topology.add_mutually_exclusive_group()

@@ -115,7 +115,6 @@ def _add_submit(commands: Commands) -> None:
         description="Queue a run for each combination of the values. Sites that were started with 'node --follow' train "
         "these runs one after the other.",
         epilog=_SUBMIT_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add_lead_file(submit, "the lead's own file")
     submit.add_argument(
@@ -194,7 +193,6 @@ def _add_hand_over(commands: Commands) -> None:
         description="Pass the right to sign the run's file on: to a key that is kept off the node, or to a successor. "
         "The sites follow by themselves, and take no further list from the present key.",
         epilog=_HAND_OVER_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add_lead_file(hand_over)
     hand_over.add_argument(
@@ -217,7 +215,6 @@ def _add_new(commands: Commands) -> None:
         "the other sites accept, and the lead's own file and key. Without, write a file for each of --sites, to "
         "be filled in by hand.",
         epilog=_NEW_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     new.add_argument("folder", metavar="FOLDER", type=Path, help="folder for the files, such as trial")
     add_ways(
@@ -281,7 +278,6 @@ def _add_accept(commands: Commands) -> None:
         description="Show what the run's file asks of this site, write the site's own file and key into the current folder, "
         "and print one line to send back to the lead. Nothing leaves the site until its node is started.",
         epilog=_ACCEPT_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     accept.add_argument("run_file", metavar="RUN_FILE", type=Path, help="the file that the lead has sent")
     accept.add_argument("--name", metavar="NAME", required=True, help="this site's name in the run")

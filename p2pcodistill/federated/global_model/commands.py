@@ -39,7 +39,6 @@ def add_commands(commands: Commands) -> None:
         help="list, export or erase checkpoints of the global model",
         description="List the checkpoints of the global model that a site has. The run may go on meanwhile.",
         epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("run", metavar="RUN", type=Path, help="a site's run folder")
     action = parser.add_mutually_exclusive_group()

@@ -30,7 +30,6 @@ def add_compare(commands: Commands) -> None:
         "global model, and one model on the pooled data. Codistil each site's own model from the global\n"
         "one. Report how good each is, site by site.",
         epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument(
         "file",

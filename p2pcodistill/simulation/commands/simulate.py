@@ -59,7 +59,6 @@ def add_simulate(commands: Commands) -> None:
         help="run several sites on this machine and compare them with baselines",
         description="Run your training script or a scenario at several sites on this machine, and write a report.",
         epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     file = simulate.add_argument(
         "file",

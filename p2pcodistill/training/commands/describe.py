@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
-from collections.abc import Iterator
 from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.training.config.table import DESCRIBE_VARIABLE, TableConfig
+from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.regression.paper_table import (
     TABLE_ONE_FILE,
     TABLE_ONE_PAGE,
@@ -26,18 +23,6 @@ def require_describable(config: NodeConfig) -> None:
         raise ConfigError(
             "--describe needs the tables [sums] and [global_model]: add them to the files of all members"
         )
-
-
-@contextlib.contextmanager
-def describing(is_wanted: bool) -> Iterator[None]:
-    """Tell the ranks that are launched within this context whether they only describe."""
-    os.environ.pop(DESCRIBE_VARIABLE, None)
-    if is_wanted:
-        os.environ[DESCRIBE_VARIABLE] = "yes"
-    try:
-        yield
-    finally:
-        os.environ.pop(DESCRIBE_VARIABLE, None)
 
 
 def print_table_one(run_folder: Path) -> None:

@@ -36,7 +36,6 @@ def add_evaluate(commands: Commands) -> None:
         description="Measure a model on labelled DATA: accuracy, AUC, F1, sensitivity, specificity, the confusion matrix\n"
         "and calibration, or what else suits its task, with 95 % confidence intervals.",
         epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add_arguments(parser)
     add_threshold(parser)

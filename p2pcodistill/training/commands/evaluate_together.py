@@ -2,17 +2,15 @@
 
 from __future__ import annotations
 
-import contextlib
 import json
-import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.core.words import aligned_lines
 from p2pcodistill.errors import ConfigError, DataError, escaped
-from p2pcodistill.federated.sums.config import EVALUATE_VARIABLE, EVALUATION_FILE
+from p2pcodistill.federated.sums.config import EVALUATION_FILE
 from p2pcodistill.metrics.scores import Estimate
 from p2pcodistill.training.commands.evaluate import name_of
 
@@ -27,18 +25,6 @@ def require_evaluable(config: NodeConfig, paths: Sequence[Path]) -> None:
         raise ConfigError("--evaluate takes a model's folder or a run folder, and then this site's data")
     if missing := [path for path in paths if not path.exists()]:
         raise DataError(f"no such file or folder: {missing[0]}")
-
-
-@contextlib.contextmanager
-def evaluating(paths: Sequence[Path] | None) -> Iterator[None]:
-    """Tell the ranks that are launched within this context what they only evaluate, if anything."""
-    os.environ.pop(EVALUATE_VARIABLE, None)
-    if paths:
-        os.environ[EVALUATE_VARIABLE] = json.dumps([str(path.absolute()) for path in paths])
-    try:
-        yield
-    finally:
-        os.environ.pop(EVALUATE_VARIABLE, None)
 
 
 def print_evaluation(run_folder: Path) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import json
+import os
 import sys
 from collections.abc import Callable, Collection, Iterator
 from pathlib import Path
@@ -12,12 +14,15 @@ from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.cli.hooks import CommandHooks, Findings
+from p2pcodistill.cli.mirror import environment
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.errors import ConfigError, escaped
+from p2pcodistill.federated.sums.config import EVALUATE_VARIABLE
 from p2pcodistill.training.commands.check import check_task
-from p2pcodistill.training.commands.describe import describing, print_table_one, require_describable
-from p2pcodistill.training.commands.evaluate_together import evaluating, print_evaluation, require_evaluable
+from p2pcodistill.training.commands.describe import print_table_one, require_describable
+from p2pcodistill.training.commands.evaluate_together import print_evaluation, require_evaluable
 from p2pcodistill.training.config.common_keys import pretrained_of, trains_adapters
+from p2pcodistill.training.config.table import DESCRIBE_VARIABLE
 from p2pcodistill.training.tasks.data_summary import overview_of
 from p2pcodistill.training.tasks.fine_tuning.hub import require_library
 from p2pcodistill.training.tasks.guesses import refuse_guesses
@@ -71,7 +76,11 @@ class TaskHooks(CommandHooks):
     @contextlib.contextmanager
     def launching(self, options: argparse.Namespace) -> Iterator[None]:
         """The ranks learn of `--describe` and `--evaluate`."""
-        with describing(options.describe), evaluating(options.evaluate):
+        paths = [str(path.absolute()) for path in options.evaluate or ()]
+        told = {DESCRIBE_VARIABLE: options.describe and "yes", EVALUATE_VARIABLE: paths and json.dumps(paths)}
+        for name in told:  # a shell may have passed them on
+            os.environ.pop(name, None)
+        with environment({name: str(value) for name, value in told.items() if value}):
             yield
 
     def show_result(self, options: argparse.Namespace, state: SiteState, run_folder: Path) -> int | None:

@@ -27,7 +27,6 @@ def add_job(commands: Commands) -> None:
         description="Be one rank of a job that trains the [task] of a site with [job] in its file. Every machine needs\n"
         "that file, the data, and the same folder.",
         epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("file", metavar="FILE", type=Path, help="the site's file (TOML)")
     parser.add_argument(

@@ -39,6 +39,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="of a run's models, take the one that is recommended at this site, and not the global one",
     )
     add_set(parser, "read the data otherwise than in training, such as task.label_column=outcome")
+    add_device(parser)
+
+
+def add_device(parser: argparse.ArgumentParser) -> None:
+    """Add the flag `--device`."""
     parser.add_argument(
         "--device",
         choices=("auto", "cpu", "cuda"),

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 from p2pcodistill.cli.parsing import Commands, add_set
 from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.errors import ConfigError, escaped
-from p2pcodistill.training.commands.model_and_data import data_of, tell_of_local_base
+from p2pcodistill.training.commands.model_and_data import add_device, data_of, tell_of_local_base
 
 if TYPE_CHECKING:
     from p2pcodistill.assembly.config import GroupSpec
@@ -41,7 +41,6 @@ def add_own_model(commands: Commands) -> None:
         "regression is fitted by partial pooling instead. Save it as own-model, and say which model to use here.\n"
         "This needs no peer, and sends nothing.",
         epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument(
         "model",
@@ -65,12 +64,7 @@ def add_own_model(commands: Commands) -> None:
         help="updates to make (default: global_model.own_model_share of the run's)",
     )
     add_set(parser, "a key of [task] or [training], such as training.learning_rate=0.01")
-    parser.add_argument(
-        "--device",
-        choices=("auto", "cpu", "cuda"),
-        default="auto",
-        help="where to compute (default: a GPU if there is one)",
-    )
+    add_device(parser)
     parser.set_defaults(call=_own_model)
 
 

@@ -33,7 +33,6 @@ def add_predict(commands: Commands) -> None:
         description="Write the rows and columns of DATA to FILE, and add the column `prediction`, and a classifier's "
         "probabilities. The data need no labels.",
         epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add_arguments(parser)
     add_threshold(parser)

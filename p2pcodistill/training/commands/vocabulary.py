@@ -28,7 +28,6 @@ def add_vocabulary(commands: Commands) -> None:
         help="train a vocabulary on text",
         description="Train word pieces on text. Do this once for a run: all of its sites need the same file.",
         epilog=_EPILOG,
-        formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     train_vocabulary.add_argument(
         "data", metavar="DATA", nargs="+", type=Path, help="files or folders of text, or hf: data sets"

@@ -81,6 +81,18 @@ def split_examples(
     return ExampleSplit(np.sort(np.concatenate(chosen)), np.sort(order[:num_held_out]), np.sort(shared))
 
 
+def sample_examples(num_examples: int, max_examples: int | None) -> Indices:
+    """Ascending indices of at most `max_examples`, which are the same on every machine. Raises DataError without any."""
+    return split_examples(
+        num_examples,
+        shards=(),
+        num_shards=1,
+        max_shard_examples=max_examples,
+        max_held_out_examples=None,
+        keeps_held_out=False,
+    ).train
+
+
 def _cut_by_label(labels: Indices, num_shards: int, mixed_share: int, max_examples: int) -> list[Indices]:
     """Each shard's places in `labels`. One that has more than `max_examples` keeps the share of each of its classes."""
     places = np.arange(len(labels))

@@ -11,9 +11,8 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any, TypeAlias
+from typing import TypeAlias
 
 import numpy as np
 import torch
@@ -25,7 +24,12 @@ from p2pcodistill.core.strategies.shared_examples import Shared
 from p2pcodistill.errors import DataError
 from p2pcodistill.metrics.auc import area_under_curve
 from p2pcodistill.training.config.clicks import ClicksConfig
-from p2pcodistill.training.data.examples import ExampleOrder, half_of, split_examples, spread_evenly
+from p2pcodistill.training.data.examples import (
+    half_of,
+    sample_examples,
+    split_examples,
+    spread_evenly,
+)
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.training.tasks.clicks.files import (
     NUM_DENSE,
@@ -37,6 +41,7 @@ from p2pcodistill.training.tasks.clicks.files import (
 from p2pcodistill.training.tasks.clicks.generator import generate_clicks
 from p2pcodistill.training.tasks.clicks.rows import NUM_CATEGORIES
 from p2pcodistill.training.tasks.device import to_device
+from p2pcodistill.training.tasks.example_task import ExampleTask
 
 _EVALUATION_BATCH_SIZE = 4096
 
@@ -122,15 +127,7 @@ def load_site_clicks(task: ClicksConfig) -> SiteClicks:
         shared = read(files, np.arange(min(count_rows(files), task.shared.max_examples)))
     if task.held_out:
         files = click_files(task.held_out)
-        chosen = split_examples(
-            count_rows(files),
-            shards=(),
-            num_shards=1,
-            max_shard_examples=task.max_held_out_examples,
-            max_held_out_examples=None,
-            keeps_held_out=False,
-        )
-        held_out = read(files, chosen.train)
+        held_out = read(files, sample_examples(count_rows(files), task.max_held_out_examples))
     if not len(held_out):  # all of the chosen rows were malformed, and skipped
         where = ", ".join(map(str, task.held_out or task.data))
         raise DataError(f"{where}: all rows to evaluate on are malformed: fix them, or list other files")
@@ -140,7 +137,7 @@ def load_site_clicks(task: ClicksConfig) -> SiteClicks:
     return SiteClicks(train, held_out, shared)
 
 
-class ClicksTask:
+class ClicksTask(ExampleTask):
     """What the reference loop trains: implements `tasks.base.Task`."""
 
     def __init__(self, spec: GroupSpec, *, rank: int, num_ranks: int, device: torch.device) -> None:
@@ -148,19 +145,9 @@ class ClicksTask:
         assert isinstance(spec.task, ClicksConfig)
         self._config, self._device = spec.task, device
         clicks = load_site_clicks(spec.task)
-        self._order = ExampleOrder(
-            len(clicks.train),
-            batch_size=spec.training.batch_size,
-            seed=spec.training.seed,
-            rank=rank,
-            num_ranks=num_ranks,
-        )
-        self._dense_ND = torch.from_numpy(clicks.train.dense_ND)
-        self._buckets_NK = torch.from_numpy(clicks.train.buckets_NK)
-        self._labels_N = torch.from_numpy(clicks.train.labels_N)
-        self._held_out = clicks.held_out
-        self.num_examples, self.num_held_out = len(clicks.train), len(clicks.held_out)
-        self.class_counts = self._labels_N.bincount(minlength=2).tolist()
+        super().__init__(len(clicks.train), spec.training, rank=rank, num_ranks=num_ranks)
+        self._train, self._held_out, self.num_held_out = clicks.train, clicks.held_out, len(clicks.held_out)
+        self.class_counts = np.bincount(clicks.train.labels_N, minlength=2).tolist()
         self.shared: Shared | None = None
         if spec.task.shared is not None and spec.task.exchanges_predictions:
             assert clicks.shared is not None, "they have been read"
@@ -182,27 +169,20 @@ class ClicksTask:
         """A new model on the task's device, initialised from torch's random state; see `tasks.base.Task`."""
         return ClickNetwork(config or self._config).to(self._device)
 
-    def next_batch(self) -> tuple[Inputs, Tensor]:
-        """((dense_BD, buckets_BK), labels_B) on the task's device."""
-        chosen_B = self._order.next_indices()
-        dense_BD, buckets_BK, labels_B = (
-            to_device(examples[chosen_B], self._device)
-            for examples in (self._dense_ND, self._buckets_NK, self._labels_N)
-        )
-        return (dense_BD, buckets_BK), labels_B.long()
+    def read_batch(self, indices_B: Tensor) -> tuple[Inputs, Tensor]:
+        """((dense_BD, buckets_BK), labels_B) of these training examples, on the task's device."""
+        return self._batch_of(self._train.take(indices_B.numpy()))
 
     def read_held_out(self, indices_B: Tensor) -> tuple[Inputs, Tensor]:
         """See `tasks.offers.Offers`."""
-        chosen = self._held_out.take(indices_B.numpy())
+        return self._batch_of(self._held_out.take(indices_B.numpy()))
+
+    def _batch_of(self, chosen: Clicks) -> tuple[Inputs, Tensor]:
         dense_BD, buckets_BK, labels_B = (
             to_device(torch.from_numpy(part), self._device)
             for part in (chosen.dense_ND, chosen.buckets_NK, chosen.labels_N)
         )
         return (dense_BD, buckets_BK), labels_B.long()
-
-    def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
-        """(logits_B2, state) of `model`; a `models.forward.Forward`."""
-        return model(*inputs), state
 
     def loss(self, logits_B2: Tensor, labels_B: Tensor) -> Tensor:
         """The log loss: mean nats per example, a float32 scalar."""
@@ -237,18 +217,6 @@ class ClicksTask:
         chosen = self._held_out.take(spread_evenly(MAX_PREDICTIONS, len(self._held_out)).numpy())
         probabilities_N2 = self._log_probabilities(model, chosen).exp().float()
         return Predictions(probabilities_N2, torch.from_numpy(chosen.labels_N).long())
-
-    def state_dict(self) -> dict[str, Any]:
-        """This rank's position in its data."""
-        return self._order.state_dict()
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from a position that `state_dict` returned."""
-        self._order.load_state_dict(state)
-
-    def resume_from_ranks(self, states: Sequence[dict[str, Any]]) -> None:
-        """See `tasks.offers.Offers`."""
-        self._order.resume_from_ranks(states)
 
     @torch.no_grad()
     def _log_probabilities(self, model: nn.Module, clicks: Clicks) -> Tensor:

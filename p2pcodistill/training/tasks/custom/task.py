@@ -17,17 +17,17 @@ from p2pcodistill.training.tasks.base import Task
 def make_task(spec: GroupSpec, *, rank: int, num_ranks: int, device: torch.device) -> Task:
     """An instance of the user's class."""
     assert isinstance(spec.task, CustomTaskConfig)
-    task: Task = find_task_class(spec.task.task, Task)(spec, rank=rank, num_ranks=num_ranks, device=device)
+    task: Task = find_task_class(spec.task.task)(spec, rank=rank, num_ranks=num_ranks, device=device)
     return task
 
 
 def make_model(config: CustomTaskConfig) -> None:
     """Only the user's task can make its model, so the class just has to exist."""
-    find_task_class(config.task, Task)
+    find_task_class(config.task)
 
 
-def find_task_class(path: str, protocol: type) -> Any:
-    """Import the class that `package.module:Class` names, and check that it has the methods of `protocol`.
+def find_task_class(path: str) -> Any:
+    """Import the class that `package.module:Class` names, and check that it has the methods of a `Task`.
 
     The module may be in the folder where the command was given, or anywhere Python finds it. Raises ConfigError, with one
     line that says what is missing.
@@ -52,23 +52,15 @@ def find_task_class(path: str, protocol: type) -> Any:
     if not isinstance(found, type):
         raise ConfigError(f"task.task {path!r}: {name!r} is not a class")
     _require_parameters(path, name, found, ["spec"], ["rank", "num_ranks", "device"])
-    for method, wanted in _methods_of(protocol).items():
+    for method, wanted in vars(Task).items():
+        if method.startswith("_"):
+            continue
         own = getattr(found, method, None)
         parameters = list(inspect.signature(wanted).parameters)
         if not callable(own) or own is wanted:  # inherited from the protocol, it does nothing
             raise ConfigError(f"task.task {path!r}: {name!r} has no method {method}({', '.join(parameters)})")
         _require_parameters(path, f"{name}.{method}", own, parameters, [])
     return found
-
-
-def _methods_of(protocol: type) -> dict[str, Any]:
-    """The methods that `protocol` and its bases declare."""
-    return {
-        name: value
-        for base in reversed(protocol.__mro__)
-        for name, value in vars(base).items()
-        if inspect.isfunction(value) and not name.startswith("_")
-    }
 
 
 def _require_parameters(path: str, name: str, function: Any, positional: list[str], named: list[str]) -> None:

@@ -17,8 +17,9 @@ from p2pcodistill.core.losses.criterion import IGNORED_CLASS, cross_entropy
 from p2pcodistill.metrics.paired import RowLosses
 from p2pcodistill.training.config.fine_tuning import SequenceTaskConfig
 from p2pcodistill.training.config.length import budget_of, steps_in_words
-from p2pcodistill.training.data.examples import ExampleOrder, spread_evenly
+from p2pcodistill.training.data.examples import spread_evenly
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Predictions
+from p2pcodistill.training.tasks.example_task import ExampleTask
 from p2pcodistill.training.tasks.fine_tuning.sequences import Inputs, Sequences, judge
 from p2pcodistill.training.tasks.model_folder import describe_model
 from p2pcodistill.training.tasks.pretrained import describe_base, save_network
@@ -28,7 +29,7 @@ _MAX_PREDICTED_SEQUENCES = 256
 _PREDICTED_AT_ONCE = 4
 
 
-class SequenceTask:
+class SequenceTask(ExampleTask):
     """Implements `tasks.base.Task`, except for `make_model` and `evaluate`. Models have the library's one as `network`."""
 
     published = "trained"
@@ -49,32 +50,19 @@ class SequenceTask:
         assert isinstance(spec.task, SequenceTaskConfig)
         self._task_config, self._tokenizer, self._device = spec.task, tokenizer, device
         self._train, self._held_out = train, held_out
-        training = spec.training
-        self._order = ExampleOrder(
-            len(train), batch_size=training.batch_size, seed=training.seed, rank=rank, num_ranks=num_ranks
-        )
-        self.num_examples, self.num_held_out = len(train), len(held_out)
-        self.lengths_N = torch.from_numpy(train.lengths_N)
-        num_passes = training.num_steps * training.step_batch_size * num_ranks / len(train)
-        passes = f"{steps_in_words(training)} read each {num_passes:.1f} times"
+        super().__init__(len(train), spec.training, rank=rank, num_ranks=num_ranks)
+        self.num_held_out, self.lengths_N = len(held_out), torch.from_numpy(train.lengths_N)
+        passes = f"{steps_in_words(spec.training)} read each {self._num_passes:.1f} times"
         base = describe_base(spec.task.pretrained, spec.task.revision)
         self.description_lines = (*description, *([] if budget_of(spec.global_model) else [passes]), base)
 
-    def next_batch(self) -> tuple[Inputs, Tensor]:
-        """Return (inputs, targets_BW) on the task's device."""
-        return self.read_batch(self._order.next_indices())
-
     def read_batch(self, indices_B: Tensor) -> tuple[Inputs, Tensor]:
-        """Like `next_batch`, for these of the `num_examples` training sequences."""
+        """(inputs, targets_BW) of these training sequences, on the task's device."""
         return self._train.read(indices_B.tolist(), self._device)
 
     def read_held_out(self, indices_B: Tensor) -> tuple[Inputs, Tensor]:
         """See `tasks.offers.Offers`."""
         return self._held_out.read(indices_B.tolist(), self._device)
-
-    def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
-        """Return (logits_BWK, the unchanged state) of `model`; a `models.forward.Forward`."""
-        return model(*inputs), state
 
     def loss(self, logits_BWK: Tensor, targets_BW: Tensor) -> Tensor:
         """Mean nats per label, a float32 scalar."""
@@ -102,18 +90,6 @@ class SequenceTask:
         """The log loss of each held-out sequence, summed over its labels."""
         totals_N3 = judge(model, self._held_out, self._device).totals_N3
         return RowLosses(totals_N3[:, 0], counts_N=totals_N3[:, 2])
-
-    def state_dict(self) -> dict[str, Any]:
-        """This rank's position in its data."""
-        return self._order.state_dict()
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from a position that `state_dict` returned."""
-        self._order.load_state_dict(state)
-
-    def resume_from_ranks(self, states: Sequence[dict[str, Any]]) -> None:
-        """See `tasks.offers.Offers`."""
-        self._order.resume_from_ranks(states)
 
     def save_folder(self, model: nn.Module, folder: Path) -> None:
         """See `tasks.offers.Offers`."""

@@ -199,12 +199,8 @@ def _unreadable(source: PictureSource, index: int, error: Exception) -> DataErro
 
 def digits() -> PictureSource:
     """The 1797 handwritten digits of 8 x 8 pixels that come with scikit-learn."""
-    try:
-        from sklearn.datasets import load_digits
-    except ImportError:
-        raise DataError(
-            "the digits come with scikit-learn: pip install scikit-learn, or give pictures with --data"
-        ) from None
+    from sklearn.datasets import load_digits
+
     found = load_digits()
     pixels_NHW = np.rint(found.images * (255 / 16)).astype(np.uint8)
     return _source_of_arrays("scikit-learn's digits", pixels_NHW, found.target.astype(np.uint8))

@@ -7,9 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -21,10 +19,11 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.metrics.calibration import calibration_error
 from p2pcodistill.training.config.length import steps_in_words
 from p2pcodistill.training.config.text_classification import TextClassificationConfig
-from p2pcodistill.training.data.examples import ExampleOrder, spread_evenly
+from p2pcodistill.training.data.examples import spread_evenly
 from p2pcodistill.training.data.kept_split import KeptSplit
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.training.tasks.device import to_device
+from p2pcodistill.training.tasks.example_task import ExampleTask
 from p2pcodistill.training.tasks.model_card import model_card, own_loader_card, pooling_note
 from p2pcodistill.training.tasks.model_folder import describe_model
 from p2pcodistill.training.tasks.pretrained import (
@@ -62,7 +61,7 @@ _EVALUATION_BATCH_SIZE = 64
 _MARKS = ("tokenizer", "classes")
 
 
-class TextClassificationTask:
+class TextClassificationTask(ExampleTask):
     """What the reference loop trains: implements `tasks.base.Task`."""
 
     published = "trained"
@@ -85,7 +84,7 @@ class TextClassificationTask:
         self._reading = kept or Reading(pooling=self.pooling, max_tokens=max_tokens)
         if rank == 0:
             keep_reading(spec, self._reading)
-        self.num_examples, self.groups = len(self._data.train), self._data.train_groups
+        self.groups = self._data.train_groups
         self.num_held_out, self.held_out_groups = len(self._data.held_out), self._data.held_out_groups
         self.lengths_N, self.labels_N = self._data.train.lengths_N, self._data.train_labels_N
         self.held_out_labels_N = self._data.held_out_labels_N
@@ -110,20 +109,16 @@ class TextClassificationTask:
                 classes=spec.task.classes,
                 made_from=texts,
             )
-        self._order = ExampleOrder(
-            len(self._data.train),
-            batch_size=spec.training.batch_size,
-            seed=spec.training.seed,
-            rank=rank,
-            num_ranks=num_ranks,
-        )
-        num_read = spec.training.num_steps * spec.training.step_batch_size * num_ranks
-        passes = (
-            f"{steps_in_words(spec.training)} read each text {num_read / len(self._data.train):.1f} times"
-        )
+        super().__init__(len(self._data.train), spec.training, rank=rank, num_ranks=num_ranks)
+        passes = f"{steps_in_words(spec.training)} read each text {self._num_passes:.1f} times"
         base = describe_base(spec.task.pretrained, spec.task.revision)
         pooled = [] if self.pooling == "model" else [f"the last layer reads {POOLING_IN_WORDS[self.pooling]}"]
-        self.description_lines = (*self._data.description, *pooled, *([passes] if num_read else []), base)
+        self.description_lines = (
+            *self._data.description,
+            *pooled,
+            *([passes] if self._num_passes else []),
+            base,
+        )
 
     def make_model(self, config: TextClassificationConfig | None = None) -> nn.Module:
         """The pretrained model on the task's device. Its new head is initialised from torch's random state; see
@@ -161,24 +156,15 @@ class TextClassificationTask:
             mark(marked, kind, digest)
         return model.to(self._device).train()
 
-    def next_batch(self) -> tuple[tuple[Tensor, Tensor], Tensor]:
-        """Return ((tokens_BT, mask_BT), labels_B) on the task's device."""
-        return self.read_batch(self._order.next_indices())
-
     def read_batch(self, indices_B: Tensor) -> tuple[tuple[Tensor, Tensor], Tensor]:
-        """Like `next_batch`, for these of the `num_examples` training texts."""
-        return _read(self._data.train, indices_B, self._device), to_device(
-            self._data.train_labels_N[indices_B], self._device
-        )
+        """((tokens_BT, mask_BT), labels_B) of these training texts, on the task's device."""
+        labels_B = to_device(self.labels_N[indices_B], self._device)
+        return _read(self._data.train, indices_B, self._device), labels_B
 
     def read_held_out(self, indices_B: Tensor) -> tuple[tuple[Tensor, Tensor], Tensor]:
         """Like `read_batch`, for held-out texts."""
         labels_B = to_device(self.held_out_labels_N[indices_B], self._device)
         return _read(self._data.held_out, indices_B, self._device), labels_B
-
-    def forward(self, model: nn.Module, inputs: Any, state: Any) -> tuple[Tensor, Any]:
-        """Return (logits_BK, the unchanged state) of `model`; a `models.forward.Forward`."""
-        return model(*inputs), state
 
     def loss(self, logits_BK: Tensor, labels_B: Tensor) -> Tensor:
         """Mean nats per text, a float32 scalar. With `balances_classes`, the classes' shares at this site explain a part of
@@ -190,7 +176,7 @@ class TextClassificationTask:
     def evaluate(self, model: nn.Module) -> Evaluation:
         """The mean loss in nats per held-out text, the accuracy, its mean over the classes, and the calibration error.
         With `multi_label`, the share of texts whose labels are all right, and the F1 of all labels together."""
-        logits_NK = self._classify(model, torch.arange(len(self._data.held_out)))
+        logits_NK = classify(model, self._data.held_out, torch.arange(self.num_held_out), self._device)
         labels_N = self._data.held_out_labels_N
         if self._config.multi_label:
             is_predicted_NK, is_true_NK = logits_NK >= 0, labels_N > 0
@@ -218,22 +204,11 @@ class TextClassificationTask:
         chosen_N = spread_evenly(max(1, MAX_PREDICTIONS // num_per_text), len(self._data.held_out))
         tokens_BT, _ = self._data.held_out.read(chosen_N[:_EVALUATION_BATCH_SIZE])
         digest = hashlib.sha256(tokens_BT.numpy().tobytes()).hexdigest()
-        logits_NK, labels_N = self._classify(model, chosen_N), self._data.held_out_labels_N[chosen_N]
+        logits_NK = classify(model, self._data.held_out, chosen_N, self._device)
+        labels_N = self.held_out_labels_N[chosen_N]
         if self._config.multi_label:
             logits_NK, labels_N = functional.pad(logits_NK.reshape(-1, 1), (1, 0)), labels_N.flatten().long()
         return Predictions(logits_NK.softmax(1), labels_N, f"tokens:{digest}")
-
-    def state_dict(self) -> dict[str, Any]:
-        """This rank's position in its data."""
-        return self._order.state_dict()
-
-    def load_state_dict(self, state: dict[str, Any]) -> None:
-        """Continue from a position that `state_dict` returned."""
-        self._order.load_state_dict(state)
-
-    def resume_from_ranks(self, states: Sequence[dict[str, Any]]) -> None:
-        """See `tasks.offers.Offers`."""
-        self._order.resume_from_ranks(states)
 
     def save_folder(self, model: nn.Module, folder: Path) -> None:
         """See `tasks.offers.Offers`."""
@@ -267,9 +242,6 @@ class TextClassificationTask:
             POOLING_IN_WORDS[self.pooling], ENCODER_FOLDER, HEAD_FILE, has_adapters=has_adapters
         )
         (folder / "README.md").write_text(card, encoding="utf-8")
-
-    def _classify(self, model: nn.Module, indices_N: Tensor) -> Tensor:
-        return classify(model, self._data.held_out, indices_N, self._device)
 
 
 @torch.no_grad()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import struct
-import sys
 import unicodedata
 import zlib
 from pathlib import Path
@@ -264,9 +263,3 @@ def test_the_digits_are_there_without_a_download() -> None:
     tensors = [decode_picture(source, index, PictureFormat(1, 8, 8, may_resize=False)) for index in range(20)]
     values = torch.stack(tensors).unique()
     assert values[0] == 0 and values[-1] == 255 and len(values) == 17
-
-
-def test_without_scikit_learn_the_error_says_what_to_do(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setitem(sys.modules, "sklearn.datasets", None)
-    with pytest.raises(DataError, match="pip install scikit-learn"):
-        digits()
