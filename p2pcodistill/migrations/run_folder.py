@@ -21,3 +21,8 @@ def upgraded_model_task(stored: Any) -> Any:
     return (
         stored | {"pooling": "model"} if is_classifier and stored.get("pooling", "auto") == "auto" else stored
     )
+
+
+def name_of_earlier_fit(coefficients_csv: bytes) -> str:
+    """What the results of a regression from before 0.5.0 are set aside as. 0.4.0 has added the column `change`."""
+    return "release-0.4.0" if b"change" in coefficients_csv.partition(b"\n")[0] else "earlier-release"

@@ -79,3 +79,18 @@ def upgraded_position(position: Mapping[str, Any], step_batch_size: int) -> Mapp
     return (
         position if "num_read" in position else {**position, "num_read": position["batch"] * step_batch_size}
     )
+
+
+def upgraded_ring_position(position: Mapping[str, Any], num_streams: int, num_windows: int) -> dict[str, Any]:
+    """Of a language model's text in memory. Up to 0.2.0, each epoch had `num_streams` of `num_windows`, and no count."""
+    num_read = (position["epoch"] * num_windows + position["window"]) * num_streams
+    return {"earlier": [], "num_read": num_read, **position}
+
+
+def with_text(position: Mapping[str, Any], own: Mapping[str, Any], *, is_in_memory: bool) -> dict[str, Any]:
+    """Before 0.5.0, a language model's `position` named no text. It is taken to be in that of the site's `own` position if
+    the same streams can take both, and else in another."""
+    marks = ["window"] if is_in_memory else ["window", "epoch"]
+    if all((key in position) == (key in own) for key in marks):
+        return {"text": own["text"], "num_windows": own["num_windows"], **position}
+    return {"text": {"data": []}, "num_windows": None, **position}

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from p2pcodistill.federated.global_model.history import Apart, History
-from p2pcodistill.migrations.training_state import upgraded
+from p2pcodistill.migrations.training_state import upgraded, upgraded_ring_position, with_text
 
 
 @pytest.mark.parametrize(
@@ -23,3 +23,18 @@ def test_a_member_that_was_apart_under_0_5_0_knows_the_version_before(amounts, b
 
 def test_the_state_of_a_script_s_own_strategy_is_left_alone():
     assert upgraded({"distillation": {"count": 3}}) == {"distillation": {"count": 3}}
+
+
+def test_a_position_in_text_of_0_2_0_gets_its_count_and_a_later_one_keeps_its_own():
+    old = {"epoch": 2, "window": 3}
+    assert upgraded_ring_position(old, 4, 10) == old | {"earlier": [], "num_read": 92}
+    new = old | {"earlier": [(2, 1)], "num_read": 50}
+    assert upgraded_ring_position(new, 4, 10) == new
+
+
+def test_a_position_without_its_text_is_in_the_present_one_if_the_streams_fit():
+    own = {"epoch": 0, "window": 0, "text": {"data": ["books"]}, "num_windows": 7}
+    assert with_text({"epoch": 1, "window": 3}, own, is_in_memory=True)["text"] == own["text"]
+    assert with_text({"epoch": 1, "position": None}, own, is_in_memory=True)["text"] != own["text"]
+    other = own | {"text": {"data": ["news"]}}
+    assert with_text(other, own, is_in_memory=True) == other

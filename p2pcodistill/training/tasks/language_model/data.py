@@ -16,6 +16,7 @@ from torch import Tensor
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.tasks.language_model import KEYS_OF_THE_TEXT, LanguageModelConfig
 from p2pcodistill.core.diagnostics import warn
+from p2pcodistill.migrations.training_state import with_text
 from p2pcodistill.training.data.examples import half_of
 from p2pcodistill.training.data.kept_split import KeptSplit
 from p2pcodistill.training.tasks.language_model.hub_text import (
@@ -161,14 +162,11 @@ class LanguageData:
     def _has_text_of(self, state: dict[str, Any]) -> bool:
         """Data that have grown in their place, or that have only moved, are the same."""
         own = self.state_dict()
-        if "text" not in state:  # before 0.5.0: any position that these streams can take
-            marks = ["window"] if self._in_memory else ["window", "epoch"]
-            return all((key in state) == (key in own) for key in marks)
+        state = with_text(state, own, is_in_memory=self._in_memory is not None)
 
         def without_folders(of: dict[str, Any]) -> tuple[object, ...]:
-            return of["text"] | {"data": [Path(entry).name for entry in of["text"]["data"]]}, of[
-                "num_windows"
-            ]
+            names = [Path(entry).name for entry in of["text"]["data"]]
+            return of["text"] | {"data": names}, of["num_windows"]
 
         has_moved = self.num_windows is not None and without_folders(state) == without_folders(own)
         return has_moved or state["text"] == own["text"]

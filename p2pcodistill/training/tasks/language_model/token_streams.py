@@ -15,6 +15,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.errors import DataError
+from p2pcodistill.migrations.training_state import upgraded_ring_position
 from p2pcodistill.training.tasks.language_model.vocabulary import Vocabulary
 
 _DTYPES = {"B": torch.uint8, "i": torch.int32}
@@ -103,19 +104,16 @@ class TokenStreams:
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
         """See `Streams`."""
-        self._begin(state["epoch"], state["window"], state.get("earlier", []))
-        self._num_read = self._num_read_in(state, self._num_streams)
+        state = upgraded_ring_position(state, self._num_streams, self._windows_of_part(self._num_streams))
+        self._begin(state["epoch"], state["window"], state["earlier"])
+        self._num_read = state["num_read"]
 
     def resume_from_ranks(self, states: Sequence[dict[str, Any]]) -> None:
         """See `Streams`."""
-        state, num_streams = states[0], len(self._streams_B) * len(states)
-        self._begin(state["epoch"], 0, [*state.get("earlier", []), (num_streams, state["window"])])
-        self._num_read = self._num_read_in(state, num_streams)
-
-    def _num_read_in(self, state: dict[str, Any], num_streams: int) -> int:
-        """Earlier releases did not save this count, and had the same `num_streams` in all epochs."""
-        num_batches = state["epoch"] * self._windows_of_part(num_streams) + state["window"]
-        return int(state.get("num_read", num_batches * num_streams))
+        num_streams = len(self._streams_B) * len(states)
+        state = upgraded_ring_position(states[0], num_streams, self._windows_of_part(num_streams))
+        self._begin(state["epoch"], 0, [*state["earlier"], (num_streams, state["window"])])
+        self._num_read = state["num_read"]
 
     def _windows_of_part(self, num_streams: int) -> int:
         return (len(self._tokens) // num_streams - 1) // self._window_tokens

@@ -9,6 +9,7 @@ from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, GLOBAL_MODEL_FILE, RECOMMENDATION_FILE, RunPaths
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.migrations.run_folder import name_of_earlier_fit
 from p2pcodistill.training.tasks.model_folder import read_json
 from p2pcodistill.training.tasks.table.exact_model import (
     COEFFICIENTS_FILE,
@@ -44,9 +45,7 @@ def keep_earlier_fit(spec: GroupSpec) -> Path | None:
                 f"of {', '.join(sorted(retired))}, and show their totals by difference: for that, see `p2pcodistill "
                 "continue --help`"
             )
-    kept = RunPaths(model.parent).aside / "earlier-release"
-    if b"change" in (model / COEFFICIENTS_FILE).read_bytes().partition(b"\n")[0]:  # a column since 0.4.0
-        kept = kept.with_name("release-0.4.0")
+    kept = RunPaths(model.parent).aside / name_of_earlier_fit((model / COEFFICIENTS_FILE).read_bytes())
     if not kept.exists():
         partial = kept.with_name(f"{kept.name}.part")
         shutil.rmtree(partial, ignore_errors=True)
