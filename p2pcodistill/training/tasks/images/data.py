@@ -26,6 +26,7 @@ from p2pcodistill.training.data.examples import (
     ExampleOrder,
     ExampleSplit,
     half_of,
+    sample_examples,
     split_examples,
     spread_evenly,
 )
@@ -226,15 +227,7 @@ def _choose_images(
         pictures = [(source, index, 0) for source in known for index in range(len(source.labels))]
         shared = pictures[: task.shared.max_examples]
     if held_out_sources:
-        chosen = split_examples(
-            len(held_out),
-            shards=(),
-            num_shards=1,
-            max_shard_examples=task.max_held_out_examples,
-            max_held_out_examples=None,
-            keeps_held_out=False,
-        )
-        held_out = [held_out[index] for index in chosen.train]
+        held_out = [held_out[index] for index in sample_examples(len(held_out), task.max_held_out_examples)]
     groups = _identities(held_out) if task.group_column else []
     half = half_of(len(held_out), task.held_out_half, groups if len(groups) == len(held_out) else None)
     return train, [held_out[index] for index in half], shared
