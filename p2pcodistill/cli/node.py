@@ -198,6 +198,7 @@ def _node(options: argparse.Namespace) -> int:
         from p2pcodistill.core.node.process import RESTARTING
         from p2pcodistill.core.node.workers.program import require_program
         from p2pcodistill.core.runfolder import RunPaths
+        from p2pcodistill.report.part import parts_of
         from p2pcodistill.report.terminal.progress import gain_in_words
         from p2pcodistill.report.terminal.tee import echoing
         from p2pcodistill.report.terminal.view import make_view
@@ -242,6 +243,9 @@ def _node(options: argparse.Namespace) -> int:
     title = f"{config.run}: {config.name}"
     if config.trains and config.job.listen is None and not (options.evaluate or options.describe):
         title += f" trains with {ranks_in_words(config)}"
+
+    # Now, or the node would stand still for these imports at a feature's first event.
+    list(parts_of(each for each in used_by(config) if each.events))
 
     async def run() -> int:
         with contextlib.ExitStack() as screen:
