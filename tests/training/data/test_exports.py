@@ -247,6 +247,11 @@ def test_other_encodings_are_not_taken_for_that_of_western_excel(tmp_path: Path,
         list(open_table(save(tmp_path, "a.csv", b"text\n" + content)).rows())
 
 
+def test_a_cell_does_not_declare_the_encoding_of_its_file(tmp_path: Path) -> None:
+    text = "charset=windows-1252 and a dose of β blocker"
+    assert list(open_table(save(tmp_path, "a.csv", f"text\n{text}".encode())).rows()) == [(2, [text])]
+
+
 @pytest.mark.parametrize("encoding", ["cp1252", "utf-8"])
 @pytest.mark.parametrize(
     "text",

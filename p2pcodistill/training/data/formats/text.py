@@ -55,7 +55,10 @@ def is_western(path: Path) -> bool:
     from charset_normalizer import from_bytes  # late, since most files are ASCII
 
     # Its usual threshold refuses French and Finnish for their accents, and takes UTF-8 with many signs for Windows-1252.
-    matches = from_bytes(first, cp_isolation=["utf_8", "cp1252"], threshold=math.inf)
+    # It would also believe a "charset=" in a cell, such as that of a mail.
+    matches = from_bytes(
+        first, cp_isolation=["utf_8", "cp1252"], threshold=math.inf, preemptive_behaviour=False
+    )
     return [match.encoding for match in matches] == ["cp1252"] and not any(map(_is_garbled, _pieces(path)))
 
 
