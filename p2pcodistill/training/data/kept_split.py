@@ -8,6 +8,7 @@ very many. For running text, which has no rows, it has the held-out pieces thems
 from __future__ import annotations
 
 import io
+from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -60,13 +61,17 @@ class KeptSplit:
             self._write(kept)
         return chosen
 
-    def pieces(self, kind: str, chosen: Pieces) -> Pieces:
-        """The text of this `kind` to validate on: that of earlier launches, or else what a split has `chosen` now. Raises
-        DataError."""
+    def pieces(self, kind: str, chosen: Pieces, find: Callable[[Pieces], Pieces]) -> Pieces:
+        """The text of this `kind` to validate on: what we still `find` of that of earlier launches, or else what a split has
+        `chosen` now. A piece that is not found has been withdrawn, or is trained on in another form. Raises DataError."""
         earlier, index = self._read(), f"{kind}_index"
         if {kind, index} <= earlier.keys():
             content = io.BytesIO(earlier[kind].tobytes())
-            return [(place, content.read(size)) for place, size in earlier[index].reshape(-1, 2).tolist()]
+            held = [(place, content.read(size)) for place, size in earlier[index].reshape(-1, 2).tolist()]
+            if held == chosen or held == (found := find(held)):
+                return held
+            if sum(len(piece) for _, piece in found) >= _MIN_KEPT_SHARE * len(earlier[kind]):
+                chosen = found  # or else these are other data
         kept: dict[str, NDArray[Any]] = {
             kind: np.frombuffer(b"".join(piece for _, piece in chosen), np.uint8),
             index: np.array([(place, len(piece)) for place, piece in chosen], np.uint64),

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import hashlib
 from collections import defaultdict
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from typing import TYPE_CHECKING, TypeAlias
 
 from p2pcodistill.assembly.config.tasks.table_format import category_of
@@ -18,6 +18,8 @@ if TYPE_CHECKING:
 VALIDATION_SHARE = 1 / 8
 Pieces: TypeAlias = list[tuple[int, bytes]]
 """Of running text that is held out. Each lies in one file, and comes after a number by which it is found there again."""
+Keep: TypeAlias = Callable[[Pieces, Callable[[Pieces], Pieces]], Pieces]
+"""Given the pieces that a split has chosen, and a function that picks those which the files have: the ones to hold out."""
 
 
 def key_of(value: object) -> int:

@@ -116,9 +116,9 @@ def beside_training(words: Mapping[Path, frozenset[str]]) -> set[Path]:
 
 
 def beside_other_shards(words: Mapping[Path, frozenset[str]]) -> set[Path]:
-    """The shards that the `words` in their names set apart from those for training; none if that holds for all."""
+    """The shards that the `words` in their names set apart from those for training; none if none of those is left."""
     apart = {file for file in words if words[file] & _APART_WORDS}
-    return apart if len(apart) < len(words) else set()
+    return apart if any(words[file].isdisjoint(_APART_WORDS | HELD_OUT_WORDS) for file in words) else set()
 
 
 def is_named_as_shard(file: Path) -> bool:

@@ -3,7 +3,7 @@ Hugging Face data sets."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,7 +16,7 @@ from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.training.data.left_out import LeftOutRows, warn_of_left_out
 from p2pcodistill.training.data.plain_text import holds_rows, is_documentation, text_size, why_not_text
 from p2pcodistill.training.data.tables import Table, open_table, table_files, tables_among
-from p2pcodistill.training.data.validation import Pieces, key_of
+from p2pcodistill.training.data.validation import Keep, key_of
 from p2pcodistill.training.tasks.language_model.corpus_folder import (
     NOT_FOR_TRAINING,
     beside_other_shards,
@@ -72,7 +72,7 @@ def split_corpus(
     format: TableFormat | None = None,
     group_column: str | None = None,
     is_trained: bool = True,
-    keep: Callable[[Pieces], Pieces] = list,
+    keep: Keep | None = None,
 ) -> TextSplit:
     """Split text into held-out text and shards. `paths` are files or `hf:` data sets; empty: the standard library.
 
@@ -165,7 +165,7 @@ def _separated(documents: Documents, task: LanguageModelConfig) -> Documents:
     return split_documents(documents) if task.has_documents else documents
 
 
-def load_site_text(task: LanguageModelConfig, keep: Callable[[Pieces], Pieces] = list) -> SiteText:
+def load_site_text(task: LanguageModelConfig, keep: Keep | None = None) -> SiteText:
     """Load the text of one site into memory.
 
     Without `task.data`, it is from the sources of the standard library, which all sites with the same Python version split

@@ -34,7 +34,7 @@ from p2pcodistill.training.data.plain_text import (
     why_not_text,
 )
 from p2pcodistill.training.data.unpacking import unpacked_name
-from p2pcodistill.training.data.validation import Pieces, key_of
+from p2pcodistill.training.data.validation import Keep, Pieces, key_of
 from p2pcodistill.training.tasks.language_model.corpus_folder import (
     is_named_as_shard,
     list_corpus,
@@ -187,8 +187,7 @@ def split_text(
     max_shard_bytes: int | None,
     max_held_out_bytes: int,
     shard_by: ShardBy = "hash",
-    keep: Callable[[Pieces], Pieces] = list,
-    without: Iterable[tuple[int, bytes]] = (),
+    keep: Keep | None = None,
 ) -> TextSplit:
     """Split the text of `files` into held-out text and `num_shards` disjoint shards.
 
@@ -197,15 +196,31 @@ def split_text(
     or, if `shard_by` is "path", in the order of their paths, so that each shard has folders of its own. If there are only a
     few files, or a few hold most of the text, they are cut, so that every part gets its share.
 
-    `keep` may replace the held-out pieces by those of earlier launches. The files are then read `without` these.
+    `keep` may replace the held-out pieces by those of earlier launches. These are then cut out of the files.
 
     Raises DataError if there is not enough text for every part.
     """
     left_out: dict[Path, str] = {}
-    by_name = defaultdict(list)
-    for name, piece in without:
-        by_name[name].append(piece)
-    read = functools.partial(_read, left_out=left_out, without=by_name)
+    read = functools.partial(_read, left_out=left_out, without={})
+    divide = functools.partial(_divide, files, num_shards, max_shard_bytes, shard_by)
+    split, pieces = divide(read, max_held_out_bytes)
+    if keep and pieces and (kept := keep(pieces, functools.partial(_found_in, files, read))) != pieces:
+        del split  # it is as large as the corpus
+        rest, _ = divide(functools.partial(read, without=_by_name(kept)), 0)
+        split = TextSplit(tuple(piece for _, piece in kept), rest.shard_documents)
+    warn_of_left_out("the text", left_out)
+    return split
+
+
+def _divide(
+    files: Sequence[Path],
+    num_shards: int,
+    max_shard_bytes: int | None,
+    shard_by: ShardBy,
+    read: _Read,
+    max_held_out_bytes: int,
+) -> tuple[TextSplit, Pieces]:
+    """A new split, and its held-out text by file."""
     ordered = _in_hash_order(files)
     pieces: Pieces = []
     held_out: Documents = ()
@@ -227,25 +242,15 @@ def split_text(
         split = TextSplit(held_out, tuple(_take_shard(read, shard, max_shard_bytes) for shard in dealt))
     else:
         texts = {file: read(file) for file in ordered}
-        text = b"".join(texts.values())
+        text, sizes = b"".join(texts.values()), {file: len(each) for file, each in texts.items()}
+        del texts  # it is as large as the corpus
         split = _split_by_range(text, num_shards, max_shard_bytes, 0 if held_out else max_held_out_bytes)
-        pieces += _by_file(texts, text, split.held_out_documents)
+        pieces += _by_file(sizes, text, split.held_out_documents)
         split = TextSplit(held_out or split.held_out_documents, split.shard_documents)
     if not all(split.shards) or (max_held_out_bytes and not split.held_out):
         num_parts = num_shards + (1 if max_held_out_bytes else 0)
         raise DataError(f"the text of {len(files)} file(s) is too short for {num_parts} parts: add more text")
-    if pieces and (kept := keep(pieces)) != pieces:
-        rest = split_text(
-            files,
-            num_shards=num_shards,
-            max_shard_bytes=max_shard_bytes,
-            max_held_out_bytes=0,
-            shard_by=shard_by,
-            without=kept,
-        )
-        return TextSplit(tuple(piece for _, piece in kept), rest.shard_documents)
-    warn_of_left_out("the text", left_out)
-    return split
+    return split, pieces
 
 
 # --- files --------------------------------------------------------------------------------------------------
@@ -269,13 +274,30 @@ def _name_of(file: Path) -> int:
     return key_of(unpacked_name(file.name))
 
 
-def _by_file(texts: Mapping[Path, bytes], joined: bytes, pieces: Documents) -> Iterator[tuple[int, bytes]]:
-    """Cut successive `pieces` of the `joined` texts where their files end."""
-    bounds, end = [0, *itertools.accumulate(map(len, texts.values()))], 0
+def _by_name(pieces: Pieces) -> dict[int, list[bytes]]:
+    by_name = defaultdict(list)
+    for name, piece in pieces:
+        by_name[name].append(piece)
+    return by_name
+
+
+def _found_in(files: Iterable[Path], read: _Read, pieces: Pieces) -> Pieces:
+    """The `pieces` that a file of their name still has."""
+    by_name, found = _by_name(pieces), set[tuple[int, bytes]]()
+    for file in files:
+        if (name := _name_of(file)) in by_name:
+            text = read(file)
+            found.update((name, piece) for piece in by_name[name] if piece in text)
+    return [each for each in pieces if each in found]
+
+
+def _by_file(sizes: Mapping[Path, int], joined: bytes, pieces: Documents) -> Iterator[tuple[int, bytes]]:
+    """Cut successive `pieces` of the `joined` texts, which have these `sizes`, where their files end."""
+    bounds, end = [0, *itertools.accumulate(sizes.values())], 0
     for piece in pieces:
         start = joined.index(piece, end)
         end = start + len(piece)
-        for file, (first, last) in zip(texts, itertools.pairwise(bounds), strict=True):
+        for file, (first, last) in zip(sizes, itertools.pairwise(bounds), strict=True):
             if part := joined[max(first, start) : min(last, end)]:
                 yield _name_of(file), part
 

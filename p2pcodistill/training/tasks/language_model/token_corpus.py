@@ -16,7 +16,7 @@ import torch
 from numpy.typing import NDArray
 
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
-from p2pcodistill.training.data.validation import Pieces
+from p2pcodistill.training.data.validation import Keep, Pieces
 from p2pcodistill.training.tasks.language_model.passages import Tokens, TokensInMemory
 from p2pcodistill.training.tasks.language_model.token_files import SiteShards
 from p2pcodistill.training.tasks.language_model.token_shards import ColumnShard, FlatShard, open_shard
@@ -76,20 +76,26 @@ class TokenCorpus:
             for span, start in zip(self._spans, self._starts, strict=False)
         ]
 
+    def found(self, pieces: Pieces) -> Pieces:
+        """The `pieces` that one of these whole shards has where they once were. Raises like `read`."""
+        return [each for each in pieces if any(self._has(index, *each) for index in range(len(self._spans)))]
+
     def without(self, pieces: Pieces) -> TokenCorpus:
         """The rest of whole shards, some of which may have these `pieces` where they once were. Raises like `read`."""
         rest = []
-        for (shard, _, length), offset in zip(self._spans, self._starts, strict=False):
+        for index, (shard, _, length) in enumerate(self._spans):
             start = 0
             for place, piece in sorted(pieces):
-                ids_N = np.frombuffer(piece, _KEPT_DTYPE)
-                first_N = ids_N[:_COMPARED_TOKENS]
-                fits = start <= place <= length - len(ids_N)
-                if fits and np.array_equal(self.read(offset + place, len(first_N)), first_N):
+                if start <= place and self._has(index, place, piece):
                     rest.append(_Span(shard, start, place - start))
-                    start = place + len(ids_N)
+                    start = place + len(np.frombuffer(piece, _KEPT_DTYPE))
             rest.append(_Span(shard, start, length - start))
         return TokenCorpus(rest)
+
+    def _has(self, index: int, place: int, piece: bytes) -> bool:
+        ids_N = np.frombuffer(piece, _KEPT_DTYPE)
+        first_N, fits = ids_N[:_COMPARED_TOKENS], place + len(ids_N) <= self._spans[index].length
+        return fits and np.array_equal(self.read(self._starts[index] + place, len(first_N)), first_N)
 
     def _within(self, start: int, end: int) -> Iterator[_Span]:
         index = bisect.bisect_right(self._starts, start) - 1
@@ -105,7 +111,7 @@ def split_corpus_of_ids(
     task: LanguageModelConfig,
     vocabulary_size: int,
     unpacked_folder: Callable[[], Path] | None,
-    keep: Callable[[Pieces], Pieces] | None = None,
+    keep: Keep | None = None,
 ) -> tuple[TokenCorpus, Tokens | None]:
     """Open and check a site's shards.
 
@@ -114,7 +120,7 @@ def split_corpus_of_ids(
         task: The site's task.
         vocabulary_size: The number of tokens that the model knows.
         unpacked_folder: Returns where copies of Parquet files may be kept. Without it, their ids are only counted.
-        keep: Given the pieces that are held out now, returns those of earlier launches, which take their place.
+        keep: May replace the held-out pieces by those of earlier launches.
 
     Returns:
         The ids to train on, and those to evaluate on; None if `task.held_out` is text.
@@ -142,7 +148,7 @@ def split_corpus_of_ids(
     if task.held_out:
         return train, None
     rest, held_out = train.split(min(task.max_held_out_bytes, len(train) // _HELD_OUT_SHARE))
-    if keep is None or (kept := keep(pieces := held_out.pieces())) == pieces:
+    if keep is None or (kept := keep(pieces := held_out.pieces(), train.found)) == pieces:
         return rest, held_out
     ids_N = np.frombuffer(b"".join(piece for _, piece in kept), _KEPT_DTYPE)
     return train.without(kept), TokensInMemory(torch.from_numpy(ids_N.astype(np.int64)))

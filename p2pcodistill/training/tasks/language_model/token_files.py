@@ -60,9 +60,7 @@ def find_site_shards(task: LanguageModelConfig) -> SiteShards | None:
     if task.max_data_bytes is not None:
         raise ConfigError("task.max_data_bytes is for text, and task.data holds token ids: remove it")
     train = [file for file, words in found.items() if words.isdisjoint(HELD_OUT_WORDS)] or [*found]
-    train = sorted(
-        {*train} - beside_training(found) - beside_other_shards({file: found[file] for file in train})
-    )
+    train = sorted({*train} - beside_training(found) - beside_other_shards(found))
     apart = found.keys() - train
     validation = [] if task.held_out else [file for file in apart if found[file] & VALIDATION_WORDS]
     unused = dict.fromkeys(sorted(apart - {*validation}), NOT_FOR_TRAINING)

@@ -173,6 +173,8 @@ def test_shards_that_are_named_apart_are_left_out_unless_they_are_listed(
     assert left_out == Naming("left out", "1.jsonl", "name it")
     [both] = summarise_data(LanguageModelConfig(data=(folder, folder / "removed/1.jsonl")), **SIZES)
     assert both != summary
+    folder = fill(tmp_path / "oscar", {"unshuffled.jsonl": LINES, "test.jsonl": LINES})
+    assert "unshuffled" not in "".join(summarise_data(LanguageModelConfig(data=(folder,)), **SIZES))
     (tmp_path / "ids").mkdir()
     for name in ("part", "eval", "excluded"):
         np.save(tmp_path / f"ids/{name}.npy", IDS)

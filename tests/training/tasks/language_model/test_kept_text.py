@@ -40,7 +40,25 @@ def test_text_stays_on_its_side_while_files_grow_and_go(
     assert {*grown.split()}.isdisjoint(held_out.split())
     assert len(grown + same) == sum(file.stat().st_size for file in folder.iterdir())
     (folder / "0.txt").unlink()
-    assert launch(range(0), range(0))[1] == held_out
+    left = launch(range(0), range(0))[1]
+    assert b"\n0-" not in b"\n" + left and (num_files == 1 or set(left.split()[:-1]) <= set(held_out.split()))
+
+
+@pytest.mark.parametrize("change", ["renamed", "corrected", "replaced"])
+def test_text_that_is_not_found_again_validates_no_more(tmp_path: Path, change: str) -> None:
+    (folder := tmp_path / "text").mkdir()
+    task, keep = LanguageModelConfig(data=(folder,)), partial(KeptSplit(tmp_path).pieces, "text")
+    (file := folder / "a.txt").write_bytes(text := b"".join(b"<%d>\n" % line for line in range(4000)))
+    line = load_site_text(task, keep).held_out.split()[3]
+    (tmp_path / "step-00000001").mkdir()
+    if change == "renamed":
+        file.rename(file := folder / "b.txt")
+    else:
+        file.write_bytes(text.replace(line if change == "corrected" else b"<", b"["))
+    now = load_site_text(task, keep)
+    assert sorted((now.train + now.held_out).split()) == sorted(file.read_bytes().split())
+    assert (line in (tmp_path / SPLIT_FILE).read_bytes()) == (change == "renamed")
+    assert load_site_text(task, keep) == now
 
 
 def test_token_ids_stay_on_their_side_while_shards_grow(tmp_path: Path) -> None:
@@ -54,12 +72,16 @@ def test_token_ids_stay_on_their_side_while_shards_grow(tmp_path: Path) -> None:
         (tmp_path / "step-00000001").mkdir(exist_ok=True)
     (_, held_out), (grown, same) = parts
     assert same == held_out and sorted(grown + same) == [*range(9000)]
+    for file in folder.iterdir():  # as after a change of the tokenizer, or of the shards' size
+        np.save(file, np.load(file)[::-1])
+    split = split_corpus_of_ids(find_site_shards(task), task, 9000, None, keep)
+    assert sorted(id for part in split for id in part.read(0, len(part)).tolist()) == [*range(9000)]
 
 
 def test_stored_pieces_are_read(tmp_path: Path) -> None:
     (tmp_path / "step-00000001").mkdir()
     (tmp_path / SPLIT_FILE).write_bytes(Path(__file__).with_name("stored-pieces.safetensors").read_bytes())
-    assert KeptSplit(tmp_path).pieces("text", [(1, b"new")]) == [(2**63, b"held "), (7, b"out")]
+    assert KeptSplit(tmp_path).pieces("text", [(1, b"new")], list) == [(2**63, b"held "), (7, b"out")]
 
 
 def test_a_model_that_only_leads_on_some_documents_is_not_clearly_better(tmp_path: Path) -> None:
