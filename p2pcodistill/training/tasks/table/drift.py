@@ -20,8 +20,10 @@ _CODES_G = np.array(sorted(GAP_CODES), np.float64)
 _MAX_DEVIATIONS = 20.0
 """Skewed columns, such as most of a laboratory's, reach ten."""
 _MAX_RATIO = 3.0
-_SURE_RATIO = 8.0
-"""Other people may have three times the mean and the spread, as adults have beside children, but hardly so many times."""
+_SURE_RATIO, _SURE_SKEWED_RATIO = 8.0, 50.0
+"""Other people may have three times the mean and the spread, as adults have beside children, but hardly so many times.
+Skewed columns differ far more, as CRP or the length of a stay do between a practice and intensive care."""
+_BODY_CELSIUS = 37.5
 MIN_VALUES = 20
 """Fewer tell too little of a column's spread, codes or categories."""
 _CHANCE = 1e-3
@@ -78,15 +80,20 @@ def is_rescaled(one: Moments, other: Moments) -> bool:
 
 def has_other_unit(one: Moments, other: Moments) -> bool:
     """Whether that is beyond doubt: the mean and the spread of one are about the same large multiple of the other's, or are
-    these in degrees Fahrenheit."""
+    those of a body's temperature in degrees Fahrenheit."""
     small, large = sorted([one, other], key=lambda each: abs(each.mean))
     # The means of rare events and of centred columns differ by any factor.
     if any(each.has_only(0) or not 0 < each.deviation < 2 * abs(each.mean) for each in (one, other)):
         return False
-    ratio = large.mean / small.mean
-    if abs(1.8 * small.mean + 32 - large.mean) < large.deviation < (large.mean - small.mean) / 10:
+    are_bodies = all(abs(mean - _BODY_CELSIUS) < 2.5 for mean in (small.mean, (large.mean - 32) / 1.8))
+    if are_bodies and large.deviation < large.mean / 20:
         return True
-    return ratio >= _SURE_RATIO and ratio / 2 < large.deviation / small.deviation < 2 * ratio
+    ratio, is_skewed = (
+        large.mean / small.mean,
+        all(2 * each.deviation > abs(each.mean) for each in (one, other)),
+    )
+    is_multiple = ratio / 2 < large.deviation / small.deviation < 2 * ratio
+    return is_multiple and ratio >= (_SURE_SKEWED_RATIO if is_skewed else _SURE_RATIO)
 
 
 class Drift:

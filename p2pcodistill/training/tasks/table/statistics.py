@@ -117,36 +117,27 @@ def differences(
     own: Statistics, theirs: Statistics, features: Features, config: TableConfig, member: str
 ) -> Iterator[str]:
     """A warning for each column that seems to mean something else at the site `member`, where the rows may just be others.
-    Raises DataError for one that clearly does, unless the sites have shards of the same rows."""
-    found = []
+    Raises DataError for numbers that clearly do, unless the sites have shards of the same rows."""
     here, there = ([Moments.of(*column) for column in each.moments_3M.T.tolist()] for each in (own, theirs))
     for name, one, other in zip([*features.numbers, config.label_column], here, there, strict=False):
-        if (
-            one.share
-            and other.share
-            and (warning := difference_of(f"the column {name!r}", one, other, member))
-        ):
-            found.append((name, warning, bool(other_codes(one, other)) or has_other_unit(one, other)))
-    for name, *both in zip(
+        if config.lets_differ(name) or not (one.share and other.share):
+            continue
+        if warning := difference_of(f"the column {name!r}", one, other, member):
+            if config.num_shards == 1 and (other_codes(one, other) or has_other_unit(one, other)):
+                raise DataError(
+                    f"{warning}. After a correction, all have to begin a new run. If the values are right, all list the "
+                    "column in task.may_differ"
+                )
+            yield warning
+    for name, ours, others in zip(
         features.categories, own.frequent_CF.tolist(), theirs.frequent_CF.tolist(), strict=True
     ):
-        ours, others = ({*each} - {0} for each in both)
-        if _seem_other_categories(ours, others):
-            warning = (
+        # No stop: each site may have its own, such as wards, and the model learns each spelling from the rows that have it.
+        if _seem_other_categories({*ours} - {0}, {*others} - {0}) and not config.lets_differ(name):
+            yield (
                 f"the column {name!r} has other categories here than at {member}: check that both sites spell them alike, "
                 "map them in task.format.values, or leave it out with task.ignored_columns"
             )
-            # With more than two, each site may well have its own, such as wards.
-            found.append((name, warning, len(ours) == len(others) == 2 and ours.isdisjoint(others)))
-    for name, warning, is_clear in found:
-        if config.lets_differ(name):
-            continue
-        if is_clear and config.num_shards == 1:
-            raise DataError(
-                f"{warning}. After a correction, all have to begin a new run. If the values are right, all list the column "
-                "in task.may_differ"
-            )
-        yield warning
 
 
 def difference_of(name: str, one: Moments, other: Moments, member: str) -> str | None:

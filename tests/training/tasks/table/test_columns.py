@@ -195,7 +195,7 @@ def test_a_file_is_held_against_training(
 CLEARLY_OTHER = [
     ("angina", lambda f: f["angina"] + 1),
     ("ef", lambda f: f["ef"] / 100),
-    ("crp", lambda f: f["crp"] * 18),
+    ("crp", lambda f: f["crp"] * 100),
     ("smokes", lambda f: every_tenth(f["smokes"].map({"yes": "smoker", "no": "never"}), None)),
 ]
 
@@ -221,6 +221,10 @@ def test_a_file_with_other_values_gets_no_figures_unless_they_are_called_right(
     [
         ((37, 0.7), (98.9, 1.2), True),  # Celsius and Fahrenheit
         ((1.7, 0.1), (168, 11), True),  # metres and centimetres
+        ((5.8, 1.9), (104, 35), True),  # glucose in mmol/l and mg/dl
+        ((29, 5), (84, 5), False),  # the ages in maternity and geriatric wards
+        ((6, 7), (90, 80), False),  # CRP in a practice and in intensive care
+        ((1.5, 1), (14, 12), False),  # days in a day clinic and in rehabilitation
         ((5, 4), (62, 15), False),  # the ages of children and adults
         ((1.46, 0.17), (5.55, 0.55), False),  # petals of two species
         ((0.02, 0.16), (0.3, 1.5), False),  # counts of a rare event
@@ -237,7 +241,7 @@ def test_other_rows_are_no_other_unit(
 
 @pytest.mark.parametrize("may_differ", [[], ["*"]])
 @pytest.mark.parametrize(("column", "cells"), CLEARLY_OTHER)
-def test_sites_that_train_by_steps_stop_at_other_values(
+def test_sites_that_train_by_steps_stop_at_other_numbers(
     tmp_path: Path, column: str, cells: Change, may_differ: list[str]
 ) -> None:
     specs = {}
@@ -253,7 +257,8 @@ def test_sites_that_train_by_steps_stop_at_other_values(
         lambda name, join: ReferenceStudent(specs[name], join, clock=lambda: 0.0),
         global_model=specs["a"].global_model,
     )
-    with nullcontext() if may_differ else pytest.raises(DataError, match=f"'{column}'.*may_differ"):
+    goes_on = may_differ or column == "smokes"  # two other categories may as well be two other wards
+    with nullcontext() if goes_on else pytest.raises(DataError, match=f"'{column}'.*may_differ"):
         copies.run()
 
 
