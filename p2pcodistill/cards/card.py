@@ -270,14 +270,16 @@ def _own_figures(state: SiteState) -> dict[str, float]:
 
 def gain_of(compared: ModelsCompared) -> Gain | None:
     """How the better one of the own and the global model differs from the lone one; None without usable figures of both."""
-    if not (difference := compared.differences.get(f"{compared.joint}-lone")):
+    if difference := compared.differences.get("accuracy"):
+        measure = {"metric": "accuracy", "alone": compared.metrics.get("lone", {}).get("accuracy")}
+    elif difference := compared.differences.get(f"{compared.joint}-lone"):
+        measure = {"metric": LOSS, "loss_name": compared.loss_name, "alone": compared.losses.get("lone")}
+    else:
         return None
     value, *interval = difference
     told = {
+        **measure,
         "num_rows": None if compared.num_folds else compared.num_rows,  # only `scores` tells of all rows
-        "metric": LOSS,
-        "loss_name": compared.loss_name,
-        "alone": compared.losses.get("lone"),
         "difference": value,
         "interval": tuple(interval) or None,
     }

@@ -15,6 +15,7 @@ from p2pcodistill.core.telemetry.training_events import TeachersWeighed, WorkerW
 from p2pcodistill.federated.own_model.events import ComparisonSpoilt
 from p2pcodistill.migrations.events import upgraded
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.terminal.progress import gain_in_words
 
 
 @pytest.mark.parametrize(
@@ -48,6 +49,11 @@ def test_the_models_that_0_1_0_has_compared_are_in_one_comparison():
         "use the own model at this site: its loss on 731 validation rows is 0.400"
     )
     assert "no confidence interval" in advice.in_words
+
+
+def test_the_verdict_of_0_1_0_keeps_the_interval_of_the_accuracy():
+    told = gain_in_words(read_state(COMPARISONS))
+    assert told == "against training alone: better: accuracy +0.100 (+0.075 to +0.124) against 0.700 alone"
 
 
 @pytest.mark.parametrize(

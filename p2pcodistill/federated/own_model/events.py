@@ -94,7 +94,8 @@ class ModelsCompared(Event):
 
     The `recommended` model is at `place`. `joint` is the better one of those that come from taking part, by which the gain
     is judged. `differences["own-lone"]` has the first loss minus the second, and then the ends of its 95 % interval, if
-    there is one. `calibration` has each model's points: predicted, observed, and the ends of that interval.
+    there is one. In a migrated log, `differences["accuracy"]` is the same for the accuracies of the global and the lone
+    model. `calibration` has each model's points: predicted, observed, and the ends of that interval.
     """
 
     name: ClassVar[str] = "models-compared"
