@@ -53,9 +53,10 @@ def why_weight_is_needed(own: Metadata, others: Mapping[str, Metadata]) -> str |
     """Why a member that was given no weight cannot count like each of the `others`; None while nothing shows that."""
     for name, told in sorted(others.items()):
         shorter, longer = sorted((own.num_steps, told.num_steps))
+        is_comparable = not own.num_exchanges and told.history.stage == own.history.stage
         if told.weight != 1:
             why = f"{name} has the weight {told.weight:g}"
-        elif 0 < MAX_UNWEIGHED_RATIO * shorter < longer and not own.num_exchanges:
+        elif 0 < MAX_UNWEIGHED_RATIO * shorter < longer and is_comparable:
             why = f"{name} makes {told.num_steps} steps to this site's {own.num_steps}"
         else:
             continue
