@@ -40,9 +40,11 @@ def replacing(
         if is_synced:
             sync(staged)
         staged.replace(path)
-    except BaseException:
+    except BaseException as error:
         with contextlib.suppress(OSError):
             staged.unlink()
+        if isinstance(error, OSError) and error.filename in (staged, str(staged)) and not error.filename2:
+            error.filename = str(path)  # which the user knows
         raise
 
 
