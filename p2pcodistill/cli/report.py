@@ -52,7 +52,7 @@ def add_report(commands: Commands) -> None:
         "--out",
         metavar="FOLDER",
         type=Path,
-        help="folder for the report (default: the RUN itself; for several, a new folder beside the first)",
+        help="folder for the report (default: the RUN, or a temporary one if read-only; for several, beside the first)",
     )
     report.set_defaults(call=_report)
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import tempfile
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -48,13 +50,16 @@ def report_runs(
     """Report on one run again, or compare several; returns the exit status.
 
     Each of `texts` is the run folder of a simulation or of a node, or NAME=FOLDER. `baseline` is RUN or RUN:ARM. Files go
-    into `out`, by default the run's own folder, or for several runs a new folder next to the first.
+    into `out`, by default the run's own folder, or for several runs a new folder next to the first. A single run
+    that is read-only gets a temporary folder.
 
     Raises RunFolderError for folders without a usable run, and ConfigError if two runs have the same name or the baseline
     does not exist.
     """
-    request = Request([*map(_parse_run, texts)], baseline, out, stream)
-    (name, folder), *others = request.runs
+    (name, folder), *others = runs = [*map(_parse_run, texts)]
+    if out is None and not others and is_run(folder) and not os.access(folder, os.W_OK):
+        out = Path(tempfile.mkdtemp(prefix="p2pcodistill-report-"))
+    request = Request(runs, baseline, out, stream)
     if is_site_run(folder) and not others and not (folder / STUDY_FILE).is_file():
         _report_site(folder, name or folder.resolve().name, request)
         return 0

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import io
 import json
+import os
+import shutil
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -13,6 +16,7 @@ from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.core.telemetry.node_events import GroupExited
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.errors import RunFolderError
+from p2pcodistill.report.runs import report_runs
 from p2pcodistill.report.site_run import read_site_run, report_site
 from p2pcodistill.report.summary import summarise
 from p2pcodistill.report.terminal.status import show_status
@@ -68,3 +72,13 @@ def test_a_script_that_logs_only_its_training_loss_gets_a_report_and_so_do_its_c
     assert page == Naming("berlin", "workers again")
     with pytest.raises(RunFolderError, match="no held-out loss"):
         compare_runs([read_site_run(STORED_RUN, "a"), read_site_run(tmp_path, "b")])
+
+
+def test_a_read_only_folder_gets_its_report_elsewhere(tmp_path, monkeypatch):
+    folder, stream, may = shutil.copytree(STORED_RUN, tmp_path / "run"), io.StringIO(), os.access
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    # A mode would not stop root.
+    monkeypatch.setattr(os, "access", lambda path, mode, **how: path != folder and may(path, mode, **how))
+    assert report_runs([str(folder)], stream=stream) == 0
+    (report,) = tmp_path.glob("*/report.html")
+    assert report.parent != folder and str(report) in stream.getvalue()
