@@ -134,10 +134,10 @@ class _Watch:
         return bool(is_back and abs(kept_share) < _MAX_KEPT_SHARE)
 
     def _sample(self) -> _Sample:
-        flat = to_local(self.weight).detach().reshape(-1)
-        num_runs = max(1, min(_NUM_RUNS, len(flat) // _RUN))
-        runs = flat.as_strided((num_runs, min(_RUN, len(flat))), (len(flat) // num_runs, 1))
-        runs = runs.clone(memory_format=torch.contiguous_format)
+        own = to_local(self.weight).detach().contiguous()
+        size = own.numel()
+        num_runs = max(1, min(_NUM_RUNS, size // _RUN))
+        runs = torch.as_strided_copy(own, (num_runs, min(_RUN, size)), (size // num_runs, 1))
         if not runs.is_cuda:
             return _Sample(runs.cpu(), None)
         on_host = runs.to("cpu", non_blocking=True)

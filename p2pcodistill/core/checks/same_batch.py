@@ -20,7 +20,7 @@ from p2pcodistill.core.models.sharding import reshard
 from p2pcodistill.core.models.trial_runs import may_pass
 from p2pcodistill.core.strategies.base import Batch, Context
 from p2pcodistill.core.strategies.distillation import Distillation
-from p2pcodistill.core.strategies.offers import TakesShare
+from p2pcodistill.core.strategies.offers import takes_share
 
 _NUM_MISMATCHES = 8
 """So many updates have to show a mismatch before any shows a match, among the first `_MAX_UPDATES`."""
@@ -107,7 +107,7 @@ class SameBatch(Check):
 
 def passes_own_inputs(context: Context, batch: Batch) -> bool:
     """Whether this is a Trainer or the reference loop, which pass the model's very inputs and outputs."""
-    return isinstance(batch.inputs, TakesShare) or context.judge.draw is not None
+    return takes_share(batch.inputs) or context.judge.draw is not None
 
 
 def some_rows(logits: Any) -> Tensor:

@@ -52,7 +52,7 @@ class SameScale(Check):
         context = self._context
         if not passes_own_inputs(context, batch):
             change = self._loop.follow(batch.logits, batch.inputs, context.gate.outputs)
-            if not (self._num_left or change.is_shifted):
+            if change.outputs is not None and not (self._num_left or change.is_shifted):
                 change = replace(change, outputs=None)  # they may be a language model's
             self._distillation.change = change
             if batch.logits.numel():

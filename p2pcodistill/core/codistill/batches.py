@@ -21,7 +21,7 @@ from p2pcodistill.core.losses.outputs import OutputKind, Outputs
 from p2pcodistill.core.models.stopwatch import Stopwatch
 from p2pcodistill.core.models.subclasses import call_plainly, plain
 from p2pcodistill.core.strategies.base import Batch, Context, Strategy, Teaching
-from p2pcodistill.core.strategies.offers import TakesShare
+from p2pcodistill.core.strategies.offers import takes_share
 from p2pcodistill.errors import ConfigError
 
 
@@ -129,7 +129,7 @@ class Batches:
         elif self.needs_judge and logits is not None:
             inputs = (inputs, targets) if self._passes_targets else inputs
             batch = Batch(logits, inputs, labels, plain(mask))
-            self._context.judge.show(batch, step, is_trainers=isinstance(inputs, TakesShare))
+            self._context.judge.show(batch, step, is_trainers=takes_share(inputs))
         if found := [term for term in terms if term is not None]:
             return sum(found[1:], found[0])
         return torch.zeros(

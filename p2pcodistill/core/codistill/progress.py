@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 import torch
@@ -26,7 +27,7 @@ class Progress:
         """Whether these are tokens indeed, and not examples: the loop has told them, or its logits have an axis of time."""
         self._num_predicted: int | None = None
 
-    @property
+    @functools.cached_property
     def planned_steps(self) -> int:
         """The `num_steps` of `join`, or else of `plan`; 0 without them."""
         return steps_of(self._num_steps)
@@ -34,6 +35,7 @@ class Progress:
     def plan(self, num_steps: int | None) -> None:
         """A trainer has found out how many updates it makes, perhaps anew. What the script has told `join` stands."""
         self._num_steps = self._given_steps or num_steps
+        vars(self).pop("planned_steps", None)
 
     def length(self, step: int) -> float | None:
         """The steps of the whole run, as far as that is known after `step` updates."""

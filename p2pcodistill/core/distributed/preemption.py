@@ -15,9 +15,11 @@ class _Listener:
     """The handler of SIGTERM. An ignored signal would be inherited by children, which could then not be ended."""
 
     is_signalled = False
+    has_any_been_signalled = False
+    """Spares each step of training the look at the handler."""
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
-        self.is_signalled = True
+        self.is_signalled = _Listener.has_any_been_signalled = True
 
 
 def _disregard(number: int, frame: FrameType | None) -> None:
@@ -44,13 +46,15 @@ def stop_listening() -> None:
 
 def is_signalled() -> bool:
     """Whether this rank has got SIGTERM while it listened, or has agreed to stop with a rank that has."""
-    return (listener := _listener()) is not None and listener.is_signalled
+    return (
+        _Listener.has_any_been_signalled and (listener := _listener()) is not None and listener.is_signalled
+    )
 
 
 def note_signal() -> None:
     """Another rank has got SIGTERM."""
     if (listener := _listener()) is not None:
-        listener.is_signalled = True
+        listener(signal.SIGTERM, None)
 
 
 def end_if_signalled() -> None:

@@ -81,9 +81,10 @@ class Ranks:
         Returns:
             The lowest and the highest.
         """
+        if self.group is None:
+            return int(number), int(number)
         ends = torch.tensor([number, -number], device="cpu")
-        if self.group is not None:
-            dist.all_reduce(ends, dist.ReduceOp.MIN, self.group)
+        dist.all_reduce(ends, dist.ReduceOp.MIN, self.group)
         lowest, negative_highest = ends.tolist()
         return lowest, -negative_highest
 

@@ -6,6 +6,7 @@ The graph keeps factors, divisors and limits, but not what was added or written 
 from __future__ import annotations
 
 import collections
+import functools
 import re
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, TypeAlias
@@ -118,12 +119,12 @@ def edge_of(tensor: Tensor) -> Edge:
 
 def last_operations(tensor: Tensor) -> tuple[str, ...]:
     """The names of those that change predictions, from the last one back to the first that no route can pass."""
-    return tuple(name for name in _names_back(tensor) if name not in _KEEPING and name not in _MOVING)
+    return tuple(_changes_back(tensor))
 
 
 def is_from_layer(tensor: Tensor) -> bool:
     """Whether it has the very predictions of a linear layer or a convolution."""
-    return next(iter(last_operations(tensor)), "") in _LAYERS
+    return next(_changes_back(tensor), "") in _LAYERS
 
 
 def is_compiled(edge: Edge) -> bool:
@@ -131,10 +132,11 @@ def is_compiled(edge: Edge) -> bool:
     return _name(edge[0]) == COMPILED
 
 
-def _names_back(tensor: Tensor) -> Iterator[str]:
+def _changes_back(tensor: Tensor) -> Iterator[str]:
     edge: Edge | None = (tensor.grad_fn, tensor.output_nr) if tensor.grad_fn else None
     while edge is not None:
-        yield _name(edge[0])
+        if (name := _name(edge[0])) not in _KEEPING and name not in _MOVING:
+            yield name
         edge = next((before for _, before in _inputs(edge)), None)
 
 
@@ -189,7 +191,12 @@ def route_to(tensor: Tensor, is_start: Callable[[Edge], bool]) -> Route | None:
 
 
 def _name(node: Any) -> str:
-    return re.sub(r"^.*::|Backward\d*$", "", node.name())
+    return _operation_of(node.name())
+
+
+@functools.lru_cache(maxsize=256)
+def _operation_of(node_name: str) -> str:
+    return re.sub(r"^.*::|Backward\d*$", "", node_name)
 
 
 def _inputs(edge: Edge) -> Iterator[tuple[int, Edge]]:

@@ -25,7 +25,7 @@ from p2pcodistill.core.losses.masks import without_padding
 from p2pcodistill.core.models.forward import State, map_tensors
 from p2pcodistill.core.models.subclasses import plain
 from p2pcodistill.core.strategies.base import Batch, Context, TeacherLoss, Teaching
-from p2pcodistill.core.strategies.offers import TakesShare
+from p2pcodistill.core.strategies.offers import takes_share
 from p2pcodistill.core.teachers.loop_change import Change, LoopChange
 from p2pcodistill.core.teachers.schedule import distillation_weight, in_turn, teachers_due
 from p2pcodistill.core.teachers.staleness import weigh_by_age
@@ -91,7 +91,7 @@ class Rows(NamedTuple):
         uncut = None
         if share < 1:
             num_rows = len(logits)
-            if isinstance(inputs, TakesShare):
+            if takes_share(inputs):
                 inputs, num_taken = inputs.take_share(share)
             else:
                 num_taken = max(1, round(num_rows * share))
@@ -134,9 +134,9 @@ class Distillation(Teaching):
 
     def _burn_in_steps(self, step: int) -> int:
         """A teacher that leads may begin before the site itself publishes."""
-        if self.fit is None or self.fit.first_step is None:
+        if self.fit is None or self.fit.student.first_step is None:
             return self._planned_burn_in(step)
-        return min(self.fit.first_step, self._planned_burn_in(step))
+        return min(self.fit.student.first_step, self._planned_burn_in(step))
 
     def wants_batch(self, step: int) -> bool:
         """While teachers wait, for the student's training loss."""
@@ -156,7 +156,7 @@ class Distillation(Teaching):
             return set(self._gate.on_trial)
         eligible = self._eligible(step)
         awake = {*(eligible if self._gate.judges_all else self._fitted(eligible))}
-        if self._takes_turns:
+        if awake and self._takes_turns:
             awake &= {*in_turn(self._weigh(eligible)[0], step), *self._gate.probed}
         probed = () if self.fit is None else self.fit.probed
         return {*(awake - (self._gate.gated - self._gate.probed)), *probed, *self._gate.on_trial}
@@ -193,7 +193,7 @@ class Distillation(Teaching):
 
     def _fitted(self, eligible: Mapping[str, float]) -> Mapping[str, float]:
         """The fitted weights of those that do not rest; without a fit, the weights of all in the schedule."""
-        if self.fit is not None and self.fit.is_waiting:
+        if self.fit is not None and self.fit.student.is_waiting:
             return {}
         if self.fit is None or not self.fit.weights:
             return eligible
@@ -277,8 +277,8 @@ class Distillation(Teaching):
 
     def is_due(self, step: int) -> bool:
         """Whether anybody is to teach in the update after this step."""
-        weight = distillation_weight(self._config, step, self._burn_in_steps(step))
-        return weight > 0 and bool(self.teacher_weights(step))
+        has_teacher = bool(self._fitted(self._eligible(step))) and bool(self.teacher_weights(step))
+        return has_teacher and distillation_weight(self._config, step, self._burn_in_steps(step)) > 0
 
     def after_update(self, step: int) -> None:
         """Tell the node of a burn-in that is not that of the site's file. Once it is over, another changes nothing."""

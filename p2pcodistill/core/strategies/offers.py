@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, Protocol, TypeGuard, runtime_checkable
 
 from torch import Tensor
 
@@ -16,9 +16,13 @@ class PoolsBuffers(Protocol):
         """Given the weight and the buffers of each member, scale as on their pooled data. Returns warnings."""
 
 
-@runtime_checkable
 class TakesShare(Protocol):
     """Inputs whose rows are not those of the logits."""
 
     def take_share(self, share: float) -> tuple[Any, int]:
         """The first `share` of the inputs, and how many of the first rows of logits belong to that."""
+
+
+def takes_share(inputs: object) -> TypeGuard[TakesShare]:
+    """Asked of each batch, for which `isinstance` of a protocol is too slow."""
+    return hasattr(inputs, "take_share")

@@ -148,6 +148,7 @@ class TeacherBank:
         self._lent = [
             LentTensors(student.module, slot.module, student.local & slot.part.local)
             for slot in self._slots.values()
+            if student.local
         ]
 
     def _hollow_slot(self) -> Teacher:
@@ -417,7 +418,6 @@ class TeacherBank:
         self.carries_state |= state is not None
         return full_tensor(logits)
 
-    @torch.no_grad()
     def predict(self, inputs: Any, names: Collection[str]) -> dict[str, Tensor]:
         """The logits of the copies with these names, which must have their weights. Advances their carried states.
 
@@ -426,9 +426,11 @@ class TeacherBank:
         logits = {}
         for name, teacher in self._slots.items():
             if name in names:
-                own_inputs = own_containers(inputs)
-                predicted, teacher.state = self._forward(teacher.module, own_inputs, teacher.state)
-                logits[name] = full_tensor(predicted)
+                with torch.no_grad():
+                    predicted, teacher.state = self._forward(
+                        teacher.module, own_containers(inputs), teacher.state
+                    )
+                    logits[name] = full_tensor(predicted)
             else:
                 teacher.state = None
         return logits

@@ -67,7 +67,6 @@ class Change:
     is_shifted: bool = False
     """Whether the steps alone do not lead from these to the logits."""
 
-    @torch.no_grad()
     def lasting_steps(self, outputs: Outputs) -> tuple[Step, ...]:
         """What suits any other batch, such as one of a validation: no margin or prior, but the mean shift of numbers."""
         if not isinstance(self.logits, Tensor):
@@ -78,7 +77,8 @@ class Change:
             return ()
         if outputs.kind != "numbers" or not self.is_shifted or self.outputs is None:
             return self.steps
-        shifts = self.logits - through(self.steps, self.outputs)
+        with torch.no_grad():
+            shifts = self.logits - through(self.steps, self.outputs)
         return *self.steps, Step(torch.add, (shifts.mean() if is_flat else shifts.flatten(0, -2).mean(0),))
 
     def of(self, theirs: Any, own: Tensor, *, is_copy: bool = True) -> Any:

@@ -3,7 +3,7 @@
 A teacher that is as good as the student gets the paper's weight of 1, a better one more, and one that adds nothing 0. Such
 a teacher *rests*: it only runs when the weights are fitted again. `fit_schedule` says when that is, the `judge` gives the
 loss of a mixture, and `weighing` searches. A site without a validation measures (*probes*) some training batches instead.
-Only teachers for which there is a `need` are fitted. While all others *wait*, mostly the student alone is measured.
+Only teachers for which there is a `need` are fitted. While all wait, `waiting_student` measures the student alone.
 """
 
 from __future__ import annotations
@@ -30,6 +30,7 @@ from p2pcodistill.core.validation.judge import Judge, Mixtures, UnusableError
 from p2pcodistill.core.validation.need import Need
 from p2pcodistill.core.validation.predictions import Predictions, mean_of_ranks
 from p2pcodistill.core.validation.repeats import Repeats
+from p2pcodistill.core.validation.waiting_student import WaitingStudent
 from p2pcodistill.core.validation.weighing import (
     MAX_AVERAGING_WEIGHT,
     MAX_UNDERCONFIDENT_WEIGHT,
@@ -64,20 +65,13 @@ class TeacherFit:
         self.weights: dict[str, float] = {}
         """Of the teachers that have been measured; the same on every rank."""
         self.need = Need(clock, self._ranks, applies=config.teachers_wait_steps > 0)
-        self.is_waiting = not self.need.admits_all(0)
-        """Whether all teachers wait, so that the `weights` are not used; the same on every rank."""
-        self.first_step: int | None = None
-        """The step from which a teacher has taught before the end of burn-in; the same on every rank."""
+        self.student = WaitingStudent(judge, self.need, clock)
         self.repeats = Repeats(self._ranks)
         self._num_classes: int | None = None
         self._logged_loss: float | None = None
         self._probe_failure = ""
         # These are the same on every rank.
         self._schedule = FitSchedule()
-        self._last: tuple[str, float] = (
-            "",
-            math.inf,
-        )  # the source of the last fit, and the student's loss in it
         self._told_waiting: tuple[set[str], bool] = set(), False
         self._passed_over: set[str] = set()  # whose weight is only 0 because they had to wait
         self._probe: tuple[int, dict[str, int], Predictions] | None = None  # since when, and of whom
@@ -114,14 +108,9 @@ class TeacherFit:
     def after_step(self, step: int) -> None:
         """On every rank, once teachers have been swapped: fit the weights, or begin to probe, if that is due."""
         self._fit_if_due(step)
-        self._note_waiting(step)
-        if self._waiting() != self._told_waiting:
+        self.student.decide(step)
+        if self.student.teachers() != self._told_waiting:
             self._tell(step)
-
-    def _note_waiting(self, step: int) -> None:
-        self.is_waiting = not (self.need.admits_all(step) or self.need.admitted(self._bank.teaching, step))
-        if self.need.leaders and self.first_step is None and step < self._clock.burn_in_steps(step):
-            self.first_step = step
 
     def _fit_if_due(self, step: int) -> None:
         if self._is_from_function and self._judge.has_score:
@@ -146,8 +135,8 @@ class TeacherFit:
         # A neighbour that has begun earlier may lead. Any other has published nothing yet.
         if not teachers or (is_early and (self.need.is_for_all or step < INTERVAL_STEPS)):
             return
-        self._note_waiting(step)
-        only_looks = self.is_waiting and judge.can_ask_student
+        self.student.decide(step)
+        only_looks = self.student.is_waiting and judge.can_ask_student
         if only_looks and not self._are_waiting_due(step, teachers):
             self._look(step)
             if not self.need.admits_all(step) and judge.can_ask_student:
@@ -168,7 +157,7 @@ class TeacherFit:
         )
         if judge.can_mix and has_time and (judge.has_function or has_news):
             self._fit_by_judge(step, teachers)
-        if is_early or (self.is_waiting and judge.has_function):
+        if is_early or (self.student.is_waiting and judge.has_function):
             return
         if not judge.can_mix and self._probe is None:
             # Even after a restart, the next validation is better than batches that the student may know by heart.
@@ -212,25 +201,10 @@ class TeacherFit:
         )
 
     def _look(self, step: int) -> None:
-        """While all teachers wait, it is the student's own loss that has to be fresh."""
-        judge, share = self._judge, self._extra_share(step, is_outdated=True)
-        if step < self._schedule.due_step or not judge.time.allows("stall", extra_share=share):
-            return
-        with judge.asking("stall"), contextlib.suppress(UnusableError):  # which the judge has told
-            if judge.can_mix:
-                loss_of, source, label_loss, _ = self._mixtures(())
-                self.need.note_validation(label_loss, step)
-                self._note_own_loss(loss_of({}), step, source)
-            else:
-                self._note_own_loss(judge.loss(), step, "own validation")
-        self._schedule.note_look(step, rest_steps=self.need.rest_steps(step))
-
-    def _note_own_loss(self, loss: float, step: int, source: str) -> None:
-        if source == "own validation" and self._judge.gives_figure:
-            self._judge.known_loss = step, loss
-        if self.is_waiting and source.endswith("validation") and source == self._last[0]:
-            self._clock.has_stalled |= loss > self._last[1]
-        self._last = source, loss
+        share = self._extra_share(step, is_outdated=True)
+        if step >= self._schedule.due_step and self._judge.time.allows("stall", extra_share=share):
+            self.student.look(step, self._num_classes)
+            self._schedule.note_look(step, rest_steps=self.need.rest_steps(step))
 
     def _fit_by_judge(self, step: int, teachers: dict[str, int]) -> None:
         with self._judge.asking("fit"), contextlib.suppress(UnusableError):  # which the judge has told
@@ -248,7 +222,7 @@ class TeacherFit:
             if not any(self.weights.values()):
                 rest_steps = max(rest_steps, step // 4)
             self._schedule.note_fit(step, teachers, rest_steps=rest_steps)
-            if self.is_waiting:
+            if self.student.is_waiting:
                 self._schedule.note_look(step, rest_steps=self.need.rest_steps(step))
             self._probe = None
 
@@ -355,8 +329,8 @@ class TeacherFit:
         is_memorised = source == "repeated training"
         if self._config.averaging_share not in (0, "auto"):
             max_weight = min(max_weight, MAX_AVERAGING_WEIGHT)
-        own_loss = loss_of({}) if self.is_waiting or source == "own validation" else math.inf
-        self._note_own_loss(own_loss, step, source)
+        own_loss = loss_of({}) if self.student.is_waiting or source == "own validation" else math.inf
+        self.student.note_loss(own_loss, step, source)
         needed = self.need.admitted(teachers, step) if source.endswith("validation") else {*teachers}
         self._passed_over = {*teachers} - needed
         groups = [[name for name in table if name in needed] for table in self._tables]
@@ -380,20 +354,15 @@ class TeacherFit:
         self._is_from_function = source == "own validation"
         if self.is_reliable:
             self._gate.outdated = frozenset()
-        self._note_waiting(step)
+        self.student.decide(step)
         self._tell(step)
 
-    def _waiting(self) -> tuple[set[str], bool]:
-        """Who waits with all others, and whether that is because the student is known not to overfit."""
-        if not (self.is_waiting and self._bank.teaching):
-            return set(), False
-        return {*self._bank.teaching}, not math.isnan(self.need.gap)
-
     def _tell(self, step: int) -> None:
-        waiting, is_needless = self._told_waiting = self._waiting()
+        waiting, is_needless = self._told_waiting = self.student.teachers()
         weights = self.weights | dict.fromkeys(sorted(waiting), 0.0)
+        source, is_waiting = self.student.source, self.student.is_waiting
         self._judge.report(
-            TeachersWeighed(step, weights, self._last[0], is_waiting=self.is_waiting, is_needless=is_needless)
+            TeachersWeighed(step, weights, source, is_waiting=is_waiting, is_needless=is_needless)
         )
 
     def state_dict(self) -> dict[str, Any]:
@@ -401,17 +370,15 @@ class TeacherFit:
         return {
             "weights": list(self.weights.items()),
             "accepted_losses": list(self._gate.accepted_losses.items()),
-            "class_counts": self._judge.classes.counts_C.tolist(),
+            "class_counts": self._judge.classes.counts().tolist(),
             "is_from_validation": self._is_from_validation,
-            "is_waiting": self.is_waiting,
             "need": self.need.state_dict(),
-            "first_step": self.first_step,
             "passed_over": sorted(self._passed_over),
-            "last_fit": self._last,
             "has_repeated": self._has_repeated,
             "budget": self._judge.time.state_dict(),
             "repeats": self.repeats.state_dict(),
             **self._schedule.state_dict(),
+            **self.student.state_dict(),
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -419,10 +386,10 @@ class TeacherFit:
         self.weights = {name: weight for name, weight in state["weights"] if name in self._bank.teachers}
         self._gate.accepted_losses = dict(state["accepted_losses"])
         self._is_from_validation, self._has_repeated = state["is_from_validation"], state["has_repeated"]
-        self._judge.classes.counts_C = torch.tensor(state["class_counts"], dtype=torch.int64, device="cpu")
+        self._judge.classes.load(torch.tensor(state["class_counts"], dtype=torch.int64, device="cpu"))
         self._judge.has_been_served |= self._is_from_validation
-        self.is_waiting, self._last = state["is_waiting"], state["last_fit"]
-        self.first_step, self._passed_over = state["first_step"], {*state["passed_over"]}
+        self._passed_over = {*state["passed_over"]}
+        self.student.load_state_dict(state)
         self.need.load_state_dict(state["need"])
         self._judge.time.load_state_dict(state["budget"])
         self.repeats.load_state_dict(state["repeats"])

@@ -17,25 +17,43 @@ from torch import Tensor
 from p2pcodistill.core.losses.criterion import are_classes
 
 _MAX_RARITY = 10.0
+_BULK_BATCHES = 16
+"""So many are counted together, because counting each would slow down the steps of a small model."""
 
 
 class LabelShift:
     """Counts the classes in this rank's training batches, without waiting for the device."""
 
     def __init__(self) -> None:
-        self.counts_C = torch.zeros(0, dtype=torch.int64, device="cpu")
+        self._counts_C = torch.zeros(0, dtype=torch.int64, device="cpu")
+        self._uncounted: list[Tensor] = []
 
     def add(self, logits: Tensor, targets: Any) -> None:
         """Count a batch, if it has one of more than two classes for each row."""
         if type(logits) is Tensor and logits.ndim == 2 and logits.shape[1] > 2 and _are_indices(targets):
-            if len(self.counts_C) != logits.shape[1]:
-                self.counts_C = targets.new_zeros(logits.shape[1])
-            is_given_B = are_classes(targets, logits).long()
-            self.counts_C = self.counts_C.to(targets.device).index_add(0, targets * is_given_B, is_given_B)
+            if self._counts_C.numel() != logits.shape[1]:
+                self.load(targets.new_zeros(logits.shape[1]))
+            if self._uncounted and (
+                len(self._uncounted) == _BULK_BATCHES or self._uncounted[0].device != targets.device
+            ):
+                self.counts()
+            self._uncounted.append(targets.clone())
+
+    def counts(self) -> Tensor:
+        """Of each class so far."""
+        if self._uncounted:
+            targets_B = torch.cat(self._uncounted)
+            is_given_B = are_classes(targets_B, self._counts_C).long()
+            self.load(self._counts_C.to(targets_B.device).index_add(0, targets_B * is_given_B, is_given_B))
+        return self._counts_C
+
+    def load(self, counts_C: Tensor) -> None:
+        """Count on from these."""
+        self._counts_C, self._uncounted = counts_C, []
 
     def correction(self, validation_targets: Iterable[Any]) -> Tensor | None:
         """What to add to all logits; None unless the site's frequencies predict these targets worse than equal ones."""
-        counts_C = self.counts_C.cpu() + 1.0
+        counts_C = self.counts().cpu() + 1.0
         shift_C = -(counts_C / counts_C.mean()).clamp_min(1 / _MAX_RARITY).log()
         classes = (each.cpu() for each in validation_targets if _are_indices(each))
         return (

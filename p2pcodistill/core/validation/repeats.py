@@ -43,7 +43,7 @@ class Repeats:
         if self._uncounted and not _are_alike(rows_BN, self._uncounted[0]):
             self._count()
         self._uncounted.append(rows_BN)
-        if len(self._marks) < _NUM_MARKED or len(self._uncounted) * rows_BN.numel() >= _BULK_NUMBERS:
+        if self._marks.numel() < _NUM_MARKED or len(self._uncounted) * rows_BN.numel() >= _BULK_NUMBERS:
             self._count()
 
     def _count(self) -> None:

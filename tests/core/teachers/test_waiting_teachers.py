@@ -183,7 +183,7 @@ def test_targets_that_raise_the_training_loss_do_not_keep_teachers_out(
 def test_a_stored_need_opens() -> None:
     student = Student("function", length=5000).train(25)
     fit = student.site.context.fit
-    assert fit.is_waiting
+    assert fit.student.is_waiting
     fit.load_state_dict(json.loads(Path(__file__).with_name("stored-need.json").read_text()))
     assert student.train(30).taught == [*range(25, 30)], "its teacher was leading"
 
