@@ -13,7 +13,7 @@ from typing import NamedTuple
 import torch
 from torch import Tensor
 
-_MIN_REUSED_BYTES = 1 << 16
+MIN_REUSED_BYTES = 1 << 16
 
 
 class _Loan(NamedTuple):
@@ -38,7 +38,7 @@ class HostCopy:
                 self.tensors[name] = self._copy(name, tensor, spare.pop(name, None))
 
     def _copy(self, name: str, tensor: Tensor, memory: Tensor | None) -> Tensor:
-        if tensor.is_cuda or tensor.nbytes < _MIN_REUSED_BYTES:
+        if tensor.is_cuda or tensor.nbytes < MIN_REUSED_BYTES:
             return tensor.to(
                 "cpu", copy=True, memory_format=torch.contiguous_format, non_blocking=tensor.is_cuda
             )

@@ -16,9 +16,10 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.codec.rate import MIN_SAMPLES, sample_places
+from p2pcodistill.core.checkpoint.codec.rate import MIN_SAMPLES, sample_places, sample_rows
 from p2pcodistill.core.checkpoint.near_starts import Carrier, NearStarts, accepting_near
 from p2pcodistill.core.checkpoint.snapshot import MAX_TOLD_SAMPLES, START, Snapshot
+from p2pcodistill.core.checkpoint.stacks import alike, mean_squares, rows
 from p2pcodistill.core.distributed.shards import values_at
 
 MAX_HIDDEN_SHARE = 0.25
@@ -43,6 +44,7 @@ class Start:
         """Knows the parameters in the order in which their start is told, which the model may lose later."""
         self._adopted: Tensor | None = None
         self._joined: Tensor | None = None
+        self._described: tuple[object, Tensor] | None = None  # of these samples, which are only ever replaced
         self.has_moved = False
         """Whether the script has loaded weights after `join`, of which the start that the site tells may say nothing."""
 
@@ -52,8 +54,8 @@ class Start:
         if self._samples:
             together = torch.cat([*self._samples.values()])
             repeat(together)
-            parts = torch.split(together, [len(samples) for samples in self._samples.values()])
-            self._samples = {name: part.clone() for name, part in zip(self._samples, parts, strict=True)}
+            parts = together.split_with_sizes([*map(torch.numel, self._samples.values())])
+            self._samples = dict(zip(self._samples, parts, strict=True))
 
     def adopt(self, told: Tensor | None, state: Snapshot | None = None) -> None:
         """The model now has the weights of a site that tells this of its start. Changes count from `state`, if given."""
@@ -98,8 +100,10 @@ class Start:
         """The tensor called `START`, without this site's marks."""
         if self._adopted is not None:
             return self._adopted
-        told = [samples[:MAX_TOLD_SAMPLES] for samples in self._samples.values()]
-        return torch.cat([*told, torch.zeros(0, device="cpu")])
+        if self._described is None or self._described[0] is not self._samples:
+            told = [samples[:MAX_TOLD_SAMPLES] for samples in self._samples.values()]
+            self._described = self._samples, torch.cat([*told, torch.zeros(0, device="cpu")])
+        return self._described[1].clone()
 
     def tell(self, carrier: Carrier) -> Tensor:
         """The same for other sites, which it also tells that a near start will do."""
@@ -121,23 +125,23 @@ class Start:
         if self.is_same(told):
             return 0.0
         counts = [min(len(samples), MAX_TOLD_SAMPLES) for samples in self._samples.values()]
-        parts = zip(self._samples, torch.split(told.cpu() - self.describe(), counts), strict=True)
-        squares = sum(float(part.square().mean()) * sizes[name] for name, part in parts if name in sizes)
+        parts = dict(zip(self._samples, torch.split(told.cpu() - self.describe(), counts), strict=True))
+        squares = sum(each * sizes[name] for name, each in mean_squares(parts).items() if name in sizes)
         return math.sqrt(squares / max(1, sum(sizes.values())))
 
     def distance_to(self, state: Snapshot, names: Iterable[str]) -> float:
         """On every rank: an estimate of the root mean square by which these parameters of `state` have moved."""
         tensors = {name: state.tensors[name] for name in names if name in self._samples}
-        squares = sum(
-            float((samples - self._samples[name]).square().mean()) * tensors[name].numel()
-            for name, samples in _sample(replace(state, tensors=tensors)).items()
-        )
+        moved = mean_squares(_sample(replace(state, tensors=tensors)), minus=self._samples)
+        squares = sum(each * tensors[name].numel() for name, each in moved.items())
         return math.sqrt(squares / max(1, sum(map(torch.numel, tensors.values()))))
 
     def is_near(self, state: Snapshot) -> bool:
         """On every rank: whether the parameters of `state` have moved by a small share of their size."""
         sizes = {name: each.numel() for name, each in state.tensors.items() if name in self._samples}
-        squares = sum(float(self._samples[name].square().mean()) * size for name, size in sizes.items())
+        squares = sum(
+            each * sizes[name] for name, each in mean_squares(self._samples).items() if name in sizes
+        )
         return self.distance_to(state, sizes) < _NEAR_SHARE * math.sqrt(squares / max(1, sum(sizes.values())))
 
     @property
@@ -211,10 +215,8 @@ class _Tolerances(Mapping[str, float]):
 
     @functools.cached_property
     def _measured(self) -> dict[str, float]:
-        return {
-            name: self._share * float((samples - self._start[name]).square().mean().sqrt())
-            for name, samples in _sample(self._snapshot).items()
-        }
+        squares = mean_squares(_sample(self._snapshot), minus=self._start)
+        return {name: self._share * math.sqrt(each) for name, each in squares.items()}
 
     def __getitem__(self, name: str) -> float:
         return self._measured[name]
@@ -235,14 +237,18 @@ def _parameters_of(state: Snapshot) -> dict[str, Tensor]:
 
 
 def _sample(state: Snapshot) -> dict[str, Tensor]:
-    chosen = {
-        name: values_at(tensor, sample_places(tensor.numel(), MIN_SAMPLES))
-        for name, tensor in _parameters_of(state).items()
-    }
+    parameters = _parameters_of(state)
+    chosen, sizes = list[Tensor](), dict[str, int]()
+    for names in alike(parameters):
+        if len(names) == 1:
+            tensor = parameters[names[0]]
+            chosen.append(values_at(tensor, sample_places(tensor.numel(), MIN_SAMPLES)))
+        else:
+            chosen.append(sample_rows(rows(parameters, names), MIN_SAMPLES).float().reshape(-1))
+        sizes |= dict.fromkeys(names, len(chosen[-1]) // len(names))
     if not chosen:
         return {}
     # One transfer from an accelerator, also if the model is spread over several.
-    device = next(iter(chosen.values())).device
-    together = torch.cat([samples.detach().to(device) for samples in chosen.values()]).cpu()
-    parts = torch.split(together, [len(samples) for samples in chosen.values()])
-    return {name: part.clone() for name, part in zip(chosen, parts, strict=True)}
+    together = torch.cat([samples.detach().to(chosen[0].device) for samples in chosen]).cpu()
+    parts = dict(zip(sizes, together.split_with_sizes([*sizes.values()]), strict=True))
+    return {name: parts[name] for name in parameters}

@@ -7,13 +7,16 @@ the statistics it was trained with. Tied tensors are recognised by identity and 
 
 from __future__ import annotations
 
+import functools
 import glob
 import hashlib
+import itertools
 import math
 import re
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal, TypeAlias
+from typing import Any, Literal, TypeAlias, cast
 from urllib.parse import unquote
 
 import msgpack
@@ -61,6 +64,8 @@ _ADDED = "p2pcodistill."
 """Begins the names of the tensors that are not the model's."""
 _RECOMPUTED = "_checkpoint_wrapped_module."
 """What activation checkpointing adds to the names of parameters, though not to those in a state dict."""
+_SAVING_METHODS = ("state_dict", "_save_to_state_dict", "get_extra_state")
+_USUAL_TYPES = (nn.Parameter, Tensor)
 _SCHEMA_DOMAIN = b"p2pcodistill schema 1\0"
 
 
@@ -224,26 +229,68 @@ def unwrap(model: nn.Module) -> nn.Module:
 
 def own_state(model: nn.Module, *, keep_vars: bool = False) -> dict[str, Any]:
     """The state dict of the user's own module, by its own names, even if it or parts of it are wrapped."""
-    # `get_model_state_dict` of PyTorch does the same, but imports as much as PyTorch itself.
-    model = unwrap(model)
-    own_name = own_names(model)
-    state = model.state_dict(keep_vars=True) if keep_vars else model.state_dict()
-    return {own_name(name): value for name, value in state.items()}
+    return Modules(unwrap(model)).state(keep_vars=keep_vars)
 
 
 def own_tensors(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
     """The parameters and persistent buffers of the unwrapped `model`, by their own names, tied ones under each name."""
-    # The modules are searched only once, because that takes longer than copying adapters.
-    parts = [*model.named_modules(remove_duplicate=False)]
-    own_name = _own_names_among(parts)
-    for path, part in parts:
-        for name, parameter in part._parameters.items():
-            if parameter is not None:
-                yield own_name(f"{path}.{name}".lstrip(".")), parameter
-    for path, part in parts:
-        for name, buffer in part._buffers.items():
-            if buffer is not None and name not in part._non_persistent_buffers_set:
-                yield own_name(f"{path}.{name}".lstrip(".")), buffer
+    return Modules(model).tensors()
+
+
+class Modules:
+    """Those of the unwrapped `model` as they are now. Searching them takes longer than copying adapters, so one search
+    serves several questions. It must not be kept, since a script may replace modules at any time."""
+
+    def __init__(self, model: nn.Module) -> None:
+        self._model, self._parts = model, dict(model.named_modules(remove_duplicate=False))
+        self._own_name = _own_names_among(self._parts.items())
+
+    def parameters(self) -> dict[str, Tensor]:
+        """By their own names, tied ones under the first."""
+        found = dict(self._listed(with_buffers=False))
+        if len({*map(id, found.values())}) == len(found):
+            return found
+        firsts = {id(each): name for name, each in reversed(found.items())}
+        return {name: each for name, each in found.items() if firsts[id(each)] == name}
+
+    def tensors(self) -> Iterator[tuple[str, Tensor]]:
+        """See `own_tensors`."""
+        return itertools.chain(self._listed(with_buffers=False), self._listed(with_parameters=False))
+
+    def state(self, *, keep_vars: bool | None = False) -> dict[str, Any]:
+        """See `own_state`. With None for `keep_vars`, tensors are only detached if that could make a difference."""
+        if self._save_as_usual():
+            state = dict(self._listed())
+            if keep_vars is None and {*map(type, state.values())} <= {*_USUAL_TYPES}:
+                return state
+            return state if keep_vars else {name: each.detach() for name, each in state.items()}
+        # `get_model_state_dict` of PyTorch does the same, but imports as much as PyTorch itself.
+        state = self._model.state_dict(keep_vars=True) if keep_vars else self._model.state_dict()
+        return {self._own_name(name): value for name, value in state.items()}
+
+    def _listed(
+        self, *, with_parameters: bool = True, with_buffers: bool = True
+    ) -> Iterator[tuple[str, Tensor]]:
+        """In the order of a state dict."""
+        for path, part in self._parts.items():
+            prefix = self._own_name(f"{path}.") if path else ""
+            for name, parameter in part._parameters.items() if with_parameters else ():
+                if parameter is not None:
+                    yield prefix + name, parameter
+            for name, buffer in part._buffers.items() if with_buffers else ():
+                if buffer is not None and name not in part._non_persistent_buffers_set:
+                    yield prefix + name, buffer
+
+    def _save_as_usual(self) -> bool:
+        """Whether `state_dict` would only list the tensors, because no module has a hook or a method of its own for it."""
+        parts = self._parts.values()
+        methods = itertools.product({*map(type, parts)}, _SAVING_METHODS)
+        return all(getattr(kind, name) is getattr(nn.Module, name) for kind, name in methods) and not any(
+            part._state_dict_hooks
+            or part._state_dict_pre_hooks
+            or not vars(part).keys().isdisjoint(_SAVING_METHODS)
+            for part in parts
+        )
 
 
 def own_names(model: nn.Module) -> Callable[[str], str]:
@@ -282,7 +329,7 @@ def take_snapshot(model: nn.Module, step: int, *, on_device: bool = False) -> Sn
     and may still be in progress on its current stream. Later updates do not alter the snapshot. Raises ConfigError if
     the model's state holds anything but plain parameters and buffers, such as `get_extra_state`, which would be a pickle.
     """
-    snapshot = copy_state(read_state(own_state(model), model, step), on_device=on_device)
+    snapshot = copy_state(_read(model, step), on_device=on_device)
     if not on_device:
         snapshot.wait()
     return snapshot
@@ -323,45 +370,67 @@ def copy_state(
 
 def schema_of(model: nn.Module) -> Schema:
     """The schema of `model`'s snapshots, without taking one. Raises ConfigError like `take_snapshot`."""
-    return read_state(own_state(model), model, 0).schema
+    return _read(model, 0).schema
 
 
-def read_state(state: Mapping[str, Any], model: nn.Module, step: int) -> Snapshot:
-    """A snapshot with the tensors of `state`, the model's own, instead of copies."""
-    model = unwrap(model)
-    for name, value in state.items():
-        _require_plain(name, value)
-    own_name = own_names(model)
-    travelling = [
-        (own_name(name), parameter) for name, parameter in model.named_parameters() if own_name(name) in state
-    ]
-    parameters = {_identity(parameter): name for name, parameter in travelling}
-    for name, parameter in travelling:
-        if parameter.numel() and parameters[_identity(parameter)] != name:
-            raise ConfigError(
-                f"the parameters {name!r} and {parameters[_identity(parameter)]!r} share their memory, but are not one: tie "
-                "them again, for example after loading with assign=True"
-            )
-        if _identity(state[name]) != _identity(parameter):
+def _read(model: nn.Module, step: int) -> Snapshot:
+    modules = Modules(unwrap(model))
+    return read_state(modules.state(keep_vars=None), modules, step)
+
+
+def read_state(state: Mapping[str, Any], modules: Modules, step: int) -> Snapshot:
+    """A snapshot with the tensors of `state`, those of `modules`, instead of copies. They need not be detached."""
+    detached = {name: _plain_view(name, value) for name, value in state.items()}
+    places = _places(detached)
+    parameters: dict[object, str] = {}
+    for name, parameter in modules.parameters().items():
+        if name not in state:
+            continue
+        if state[name] is not parameter and _identity(state[name]) != _identity(parameter):
             raise ConfigError(
                 f"the model's state_dict has a copy of {name!r} instead of the parameter itself, and no checkpoint could be "
                 "loaded into that: leave state_dict as it is, and convert what you save elsewhere"
             )
-    tensors: dict[str, Tensor] = {}
+        if (first := parameters.setdefault(places[name], name)) != name and parameter.numel():
+            raise ConfigError(
+                f"the parameters {first!r} and {name!r} share their memory, but are not one: tie them again, for example "
+                "after loading with assign=True"
+            )
     aliases: dict[str, str] = {}
     buffers: set[str] = set()
-    first_name: dict[_Identity, str] = {}
-    for name, value in state.items():
-        identity = _identity(value)
-        if identity not in parameters:
+    first_names: dict[object, str] = {}
+    for name, place in places.items():
+        if place not in parameters:
             buffers.add(name)  # even shared ones travel on their own: moving a model to a GPU separates them
-        elif value.numel() and identity in first_name:
-            aliases[name] = first_name[identity]
-            continue
-        else:
-            first_name[identity] = name
-        tensors[name] = value.detach()
-    return Snapshot(step, tensors, aliases, frozenset(buffers))
+        elif (first := first_names.setdefault(place, name)) != name and detached[name].numel():
+            aliases[name] = first
+            del detached[name]
+    return Snapshot(step, detached, aliases, frozenset(buffers))
+
+
+def _places(tensors: Mapping[str, Tensor]) -> dict[str, object]:
+    """Equal for those that have one `_identity`. Most can be told from all others by their address alone."""
+    addresses = [tensor.data_ptr() if type(tensor) is Tensor else 0 for tensor in tensors.values()]
+    counts = Counter(addresses)
+    return {
+        name: address if counts[address] == 1 else _identity(tensors[name])
+        for name, address in zip(tensors, addresses, strict=True)
+    }
+
+
+def _plain_view(name: str, value: Any) -> Tensor:
+    """`value`, detached. Raises like `_require_plain`, whose tests the usual tensor passes at a glance."""
+    if type(value) in _USUAL_TYPES and not name.endswith("_extra_state"):
+        view: Tensor = value.detach()
+        if (
+            type(view) is Tensor
+            and not view.is_meta
+            and view.layout is torch.strided
+            and view.is_contiguous()
+        ):
+            return view
+    _require_plain(name, value)
+    return cast("Tensor", value.detach())
 
 
 def _require_plain(name: str, value: Any) -> None:
@@ -425,12 +494,13 @@ def _describe(spec: tuple[Any, ...] | None) -> str:
     return "missing" if spec is None else str(spec[-1])
 
 
+@functools.cache
 def dtype_name(dtype: torch.dtype) -> str:
     """The name of a dtype in schemas and frames: `float32` for `torch.float32`."""
     return str(dtype).removeprefix("torch.")
 
 
-_Identity: TypeAlias = tuple[int, int, torch.dtype, torch.Size, tuple[int, ...]]
+_Identity: TypeAlias = tuple[object, torch.dtype, torch.Size, tuple[int, ...]]
 
 
 def _identity(tensor: Tensor) -> _Identity:
@@ -438,15 +508,13 @@ def _identity(tensor: Tensor) -> _Identity:
     if is_sharded(tensor):  # an empty part has no address
         part = to_local(tensor)
         return (
-            part.untyped_storage()._cdata,
-            int(part.storage_offset()),
+            (part.untyped_storage()._cdata, int(part.storage_offset())),
             part.dtype,
             tensor.shape,
             # Views of the same shard may differ in the stride of an axis of length one.
             tuple(stride for size, stride in zip(part.shape, part.stride(), strict=True) if size > 1),
         )
-    storage = tensor.untyped_storage().data_ptr()
-    return storage, int(tensor.storage_offset()), tensor.dtype, tensor.shape, tensor.stride()
+    return tensor.data_ptr(), tensor.dtype, tensor.shape, tensor.stride()
 
 
 def num_fp16_bytes(tensor: Tensor) -> int:

@@ -21,32 +21,49 @@ from p2pcodistill.core.checkpoint.codec.entropy import MAX_RAW_BYTES
 from p2pcodistill.core.checkpoint.codec.frames import FrameWriter, read_footer, read_header, read_pieces
 from p2pcodistill.core.checkpoint.codec.pieces import exact_jobs
 from p2pcodistill.core.checkpoint.codec.reference import combine_checksums
-from p2pcodistill.core.checkpoint.codec.scan import checksum_tensor
+from p2pcodistill.core.checkpoint.codec.scan import checksum_each, checksum_tensor
 from p2pcodistill.core.checkpoint.initial_weights import telling_last
 from p2pcodistill.core.checkpoint.manifest import MAX_COUNTER
 from p2pcodistill.core.checkpoint.position import Position
 from p2pcodistill.core.checkpoint.snapshot import METADATA, START
+from p2pcodistill.core.checkpoint.stacks import SMALL_NUMBERS
 from p2pcodistill.core.distributed.whole import Whole, bytes_of
 from p2pcodistill.errors import MalformedError, OversizedError
+
+_NUM_SUMMED = 128
 
 
 def write_start(tensors: Iterable[tuple[str, Tensor | Whole]], sink: BinaryIO) -> None:
     """Write what `StartFrame` reads, with one piece on the host at a time. Raises RefusedError and OSError."""
-    writer, checksums = FrameWriter(sink), []
+    writer, checksums = FrameWriter(sink), list[int]()
+    small: list[Tensor] = []  # the last ones, which are summed together
     for name, tensor in tensors:
-        whole, checksum = Whole.of(tensor), 0
-        for part, added in _parts_of(whole):
-            checksum += added
-            writer.add_piece(*_pieces_of(part))
+        whole = Whole.of(tensor)
+        is_small = 0 < whole.numel() <= SMALL_NUMBERS
+        if not is_small or len(small) == _NUM_SUMMED:
+            checksums += checksum_each(small)
+            small = []
+        if is_small:
+            small.append(_in_order(whole.read(0, whole.numel()).cpu()))
+            writer.add_piece(*_pieces_of(small[-1]))
+        else:
+            checksums.append(0)
+            for part, added in _parts_of(whole):
+                checksums[-1] += added
+                writer.add_piece(*_pieces_of(part))
         writer.end_tensor(name, whole.dtype, whole.dtype, whole.shape, EXACT)
-        checksums.append(checksum)
-    writer.finish(0, None, combine_checksums(checksums), {})
+    writer.finish(0, None, combine_checksums(checksums + checksum_each(small)), {})
+
+
+def _in_order(part: Tensor) -> Tensor:
+    """A single number may have any stride."""
+    return part if part.stride() == (1,) else bytes_of(part).view(part.dtype)
 
 
 def _parts_of(whole: Whole) -> Iterator[tuple[Tensor, int]]:
     """The numbers of each piece of a frame, and what they add to the tensor's checksum."""
     for index, part in enumerate(whole.pieces(MAX_RAW_BYTES // whole.dtype.itemsize)):
-        yield bytes_of(part).view(whole.dtype), checksum_tensor(bytes_of(part), index * MAX_RAW_BYTES)
+        yield _in_order(part), checksum_tensor(bytes_of(part), index * MAX_RAW_BYTES)
 
 
 def _pieces_of(tensor: Tensor) -> list[bytes]:

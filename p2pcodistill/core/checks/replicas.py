@@ -18,7 +18,7 @@ from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import is_sharded
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.models.sharding import ignored_by_ddp, replicated_by_ddp
-from p2pcodistill.core.models.updates import checksum
+from p2pcodistill.core.models.updates import checksums
 from p2pcodistill.errors import ConfigError
 
 MAX_UNMOVED_UPDATES = 100
@@ -131,7 +131,7 @@ class Replicas(Check):
         if not (travelling := self._ignored - self._part.local):
             return
         weights = self._plain_weights().items()
-        own = [int(checksum(weight.detach())) if name in travelling else 0 for name, weight in weights]
+        own = [int(checksums([weight.detach()])) if name in travelling else 0 for name, weight in weights]
         pairs = zip(own, self._ranks.broadcast_object(own), strict=True)
         if differing := self._at_any_rank([one != other for one, other in pairs]):
             self._warn(

@@ -20,14 +20,15 @@ from torch.optim.optimizer import (
     register_optimizer_step_pre_hook,
 )
 
+from p2pcodistill.core.checkpoint.stacks import alike, rows
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.distributed.devices import is_capturing
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.models.updates import checksums
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.errors import ConfigError
 
-_INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
 _NUM_SAMPLES = 16
 _ROUNDING = 1e-2
 """A number that differs by less than this share may only have been cast, or perturbed and restored."""
@@ -188,15 +189,19 @@ class LateWeights:
         }
 
     def _checksum(self) -> list[int]:
-        """Sums of the bits, which are exact and need no memory."""
-        bits = (own.view(_INTEGERS[own.itemsize]) for own in self._readable().values())
-        return [int(each.sum(dtype=each.dtype)) for each in bits]
+        return checksums([*self._readable().values()]).tolist()
 
     def _sample(self) -> dict[str, Tensor]:
-        samples = {name: torch.zeros(_NUM_SAMPLES, device="cpu") for name in self._weights}
-        for name, own in self._readable().items():
-            values = own.reshape(-1)[:: -(-own.numel() // _NUM_SAMPLES)]
-            samples[name][: len(values)] = values.cpu()
+        samples, readable = (
+            dict.fromkeys(self._weights, torch.zeros(_NUM_SAMPLES, device="cpu")),
+            self._readable(),
+        )
+        for names in alike(readable):
+            values_TN = rows(readable, names)
+            values_TS = values_TN[:, :: -(-values_TN.shape[1] // _NUM_SAMPLES)].cpu()
+            padded_TS = torch.zeros(len(names), _NUM_SAMPLES, device="cpu")
+            padded_TS[:, : values_TS.shape[1]] = values_TS
+            samples.update(zip(names, padded_TS.unbind(), strict=True))
         return samples
 
 

@@ -100,13 +100,14 @@ class Publisher:
         self._publish_whole(num_steps, _NO_COPIES, is_last=is_last)
 
     def _publish_whole(self, num_steps: int, copies: Mapping[str, Tensor], *, is_last: bool) -> None:
-        if not self._is_due(num_steps):
+        if self._has_published(num_steps):
             return
         with self._source() as part:
+            state = part.read(num_steps)
+            if part is self._model and not self._fits(state):
+                return
             if self._is_rank_zero:
-                snapshot = copy_state(
-                    part.read(num_steps), on_device=self.on_device, made=self._usable(copies, part)
-                )
+                snapshot = copy_state(state, on_device=self.on_device, made=self._usable(copies, part))
                 self._exchange.publish(self._placed(self._marked(snapshot, is_last=is_last)))
             else:
                 part.help_with_snapshot()
@@ -119,17 +120,23 @@ class Publisher:
         with in_training_mode(self._model.module):
             return not are_alike(self._published, self._sampler.take())
 
+    def _has_published(self, num_steps: int) -> bool:
+        return self.last_step is not None and self.last_step >= num_steps
+
     def _is_due(self, num_steps: int) -> bool:
-        if self.last_step is not None and self.last_step >= num_steps:
+        if self._has_published(num_steps):
             return False
         if self._average is not None and self._average.has_begun:
             return True
         with in_training_mode(self._model.module):
-            state = self._model.read()
+            return self._fits(self._model.read(num_steps))
+
+    def _fits(self, state: Snapshot) -> bool:
+        """Whether the model still has its first schema. Otherwise, it is withdrawn."""
         self.is_withdrawn = state.schema != self._schema
         if self.is_withdrawn:
             why = describe_change(self._schema, state)
-            self._exchange.report(SnapshotSkipped(num_steps, SchemaMismatchError.reason, why))
+            self._exchange.report(SnapshotSkipped(state.step, SchemaMismatchError.reason, why))
         return not self.is_withdrawn
 
     @contextlib.contextmanager

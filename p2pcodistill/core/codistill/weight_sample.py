@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
+import operator
+from collections.abc import Iterable
 from typing import TypeAlias
 
 import torch
@@ -25,20 +28,33 @@ class Sampler:
         """Of the weights as they are now. It stays on their device, and does not wait for that."""
         if has_shards(self._model):
             return {}
-        weights = {
-            name: each
-            for name, each in (*self._model.named_parameters(), *self._model.named_buffers())
-            if not nn.parameter.is_lazy(each) and type(each.data) is Tensor and not each.is_meta
-        }
         if not self._names:
+            weights = _readable((*self._model.named_parameters(), *self._model.named_buffers()))
             trained = [name for name, each in weights.items() if each.requires_grad]
             means = [name for name in weights if name.endswith("running_mean")]
             self._names = trained[:_NUM_TENSORS] + trained[_NUM_TENSORS:][-_NUM_TENSORS:] + means[-1:]
+        weights = _readable((name, self._find(name)) for name in self._names)
         return {
-            name: weights[name].detach().flatten()[:: weights[name].numel() // _NUM_NUMBERS | 1].clone()
-            for name in self._names
-            if name in weights
+            name: each.detach().flatten()[:: each.numel() // _NUM_NUMBERS | 1].clone()
+            for name, each in weights.items()
         }
+
+    def _find(self, name: str) -> object:
+        """Searching all tensors for the few would take longer than anything else here."""
+        with contextlib.suppress(AttributeError):
+            return operator.attrgetter(name)(self._model)
+        return dict((*self._model.named_parameters(), *self._model.named_buffers())).get(name)
+
+
+def _readable(named: Iterable[tuple[str, object]]) -> dict[str, Tensor]:
+    return {
+        name: each
+        for name, each in named
+        if isinstance(each, Tensor)
+        and not nn.parameter.is_lazy(each)
+        and type(each.data) is Tensor
+        and not each.is_meta
+    }
 
 
 def are_alike(old: Sample, new: Sample) -> bool:

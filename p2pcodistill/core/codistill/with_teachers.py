@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import time
 from collections.abc import Collection, Mapping, Sequence
@@ -29,6 +30,7 @@ from p2pcodistill.core.codistill.waiting import Waiting
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.core.models.forward import forward_stateless
+from p2pcodistill.core.models.garbage import without_collections
 from p2pcodistill.core.models.part import ModelPart, Published
 from p2pcodistill.core.series.teachers import TeacherFragments, TeacherLayout
 from p2pcodistill.core.strategies.base import Context, Strategy
@@ -81,6 +83,11 @@ class WithTeachers(Collaboration):
 
     def setup(self, context: Context, strategies: Sequence[Strategy]) -> Context:
         """Make a copy of the student for each teacher."""
+        # The script's `make_teacher` may leave whole models behind as garbage.
+        with contextlib.nullcontext() if context.teachers.student.make_copy else without_collections():
+            return self._setup(context, strategies)
+
+    def _setup(self, context: Context, strategies: Sequence[Strategy]) -> Context:
         self._config = config = context.config
         self._strategies = strategies
         self._ranks, self._warn, self._stopwatch = context.ranks, context.warn, context.judge.stopwatch

@@ -18,7 +18,7 @@ from typing import Any, BinaryIO
 
 import torch
 import torch.distributed as dist
-from torch import Tensor
+from torch import Tensor, nn
 
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import cut_like, cut_of, full_tensor, is_sharded, to_local
@@ -58,7 +58,8 @@ class Whole:
 
     def spans(self, size: int = PIECE_ELEMENTS) -> Iterator[tuple[int, int]]:
         """The start and stop of each piece. They only depend on the number of elements."""
-        return ((start, min(start + size, self.numel())) for start in range(0, self.numel(), size))
+        end = self.numel()
+        return ((start, min(start + size, end)) for start in range(0, end, size))
 
     def pieces(self, size: int = PIECE_ELEMENTS) -> Iterator[Tensor]:
         """All numbers in turn, on the host."""
@@ -91,7 +92,8 @@ def is_finite(piece: Tensor) -> bool:
         piece = torch.view_as_real(piece.resolve_conj())
     if not (piece.is_floating_point() and piece.numel()):
         return True
-    return bool(torch.stack(torch.aminmax(piece.float() if piece.itemsize == 1 else piece)).isfinite().all())
+    ends = torch.aminmax(piece.float() if piece.itemsize == 1 else piece.detach())
+    return all(map(math.isfinite, ends if piece.is_cpu else torch.stack(ends).tolist()))
 
 
 def bytes_of(piece: Tensor) -> Tensor:
@@ -161,6 +163,9 @@ class _Reader:
 
     def _read(self, name: str, start: int, stop: int) -> Tensor:
         tensor = self._tensors[name]
+        if _is_flat_in_memory(tensor):
+            flat = tensor.detach().view(-1)
+            return flat if stop - start == flat.numel() else flat[start:stop]
         if self._held is None or self._held[0] != name or start < self._held[1] or stop > self._held[2]:
             self._held, size = None, math.prod(tensor.shape[1:])
             end = min(max(stop, start + _GATHERED_ELEMENTS), tensor.numel()) if is_sharded(tensor) else stop
@@ -183,6 +188,12 @@ class _Reader:
             raise GatheringError(f"the ranks cannot gather their weights: {error}") from error
         self.is_gathering = False
         return flat
+
+
+def _is_flat_in_memory(tensor: Tensor) -> bool:
+    """Whether its numbers lie one after the other, as they are."""
+    is_plain = type(tensor) in (Tensor, nn.Parameter) and tensor.layout == torch.strided
+    return is_plain and tensor.is_contiguous() and not (tensor.is_conj() or tensor.is_neg())
 
 
 def _has_rows(tensor: Tensor) -> bool:

@@ -7,6 +7,7 @@ import atexit
 import contextlib
 import functools
 import json
+import math
 import os
 import sys
 import weakref
@@ -18,7 +19,7 @@ from typing import Any, TypeVar
 import torch.distributed as dist
 from torch import nn
 
-from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.checkpoint.snapshot import Schema, Snapshot
 from p2pcodistill.core.checks.opacus import refuse_opacus
 from p2pcodistill.core.codistill.codistiller import CoreCodistiller
 from p2pcodistill.core.codistill.progress import Progress
@@ -276,12 +277,13 @@ def connect(
     reached: LaunchSpec | Attachment, part: ModelPart, others: Mapping[str, ModelPart], *, is_rank_zero: bool
 ) -> GroupExchange:
     """The exchange of this rank. Its teachers have models like `part`, except for the `others`."""
+    schema, schemas = part.schema(), {name: other.schema() for name, other in others.items()}
     return GroupExchange(
         reached,
         is_rank_zero=is_rank_zero,
-        max_frame_bytes=max(map(_max_frame_bytes, (part, *others.values()))),
-        schema=part.schema(),
-        schemas={name: other.schema() for name, other in others.items()},
+        max_frame_bytes=max(map(_max_frame_bytes, (schema, *schemas.values()))),
+        schema=schema,
+        schemas=schemas,
         cuts=part.cuts(),
         pin_memory=any(parameter.is_cuda for parameter in part.module.parameters()),
     )
@@ -344,9 +346,6 @@ def read_launch(launch_type: type[_Launch]) -> _Launch | None:
     return parse_model(launch_type, table, source=path)
 
 
-def _max_frame_bytes(part: ModelPart) -> int:
+def _max_frame_bytes(schema: Schema) -> int:
     # Generous, because the schema is a better reason to refuse another model's frame than its size.
-    num_elements = sum(
-        int(tensor.numel()) for tensor in part.read().tensors.values()
-    )  # not only this rank's shards
-    return 16 * num_elements + _FRAME_SLACK_BYTES
+    return 16 * sum(math.prod(shape) for _, shape in schema.tensors.values()) + _FRAME_SLACK_BYTES

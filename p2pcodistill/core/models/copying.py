@@ -6,7 +6,8 @@ import contextlib
 import copy
 import inspect
 import random
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections import OrderedDict
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from types import MappingProxyType, MethodType
 from typing import Any
 
@@ -47,7 +48,14 @@ def copy_frozen(
         for buffer in model.buffers()
         if has_metadata(buffer) or buffer.layout != torch.strided
     }
-    foreign = {id(hook): hook for _, _, hook in _hooks(model) if not _is_part_of(model, hook)}
+    # Each module has a dozen empty tables of hooks, and finding out how to copy them takes most of the time.
+    memo |= {
+        id(table): type(table)()
+        for part in model.modules()
+        for table in vars(part).values()
+        if type(table) in (OrderedDict, dict, set) and not table
+    }
+    foreign = {id(hook): hook for _, _, hook in _foreign_hooks(model)}
     common: dict[int, Any] = {id(tensor): tensor for tensor in shared}
     if common:
         common |= _packed_state(model, common)
@@ -179,9 +187,8 @@ def leaving_no_trace(model: nn.Module, *, keeps_hooks: bool, keeps_mode: bool = 
                 )
             if not keeps_hooks:
                 vars(module).pop("_output_capturing_hooks_installed", None)  # see `copy_frozen`
-        for table, key, hook in [] if keeps_hooks else list(_hooks(model)):
-            if not _is_part_of(model, hook):
-                del table[key]
+        for table, key, _ in [] if keeps_hooks else _foreign_hooks(model):
+            del table[key]
         with torch.no_grad():
             yield
     finally:
@@ -240,12 +247,18 @@ def _hooks(model: nn.Module) -> Iterator[tuple[dict[int, Any], int, Any]]:
                 yield table, key, hook
 
 
-def _is_part_of(model: nn.Module, hook: Any) -> bool:
+def _foreign_hooks(model: nn.Module) -> list[tuple[dict[int, Any], int, Any]]:
+    """Those of `_hooks` that the script has registered."""
+    modules = {*model.modules()}
+    return [each for each in _hooks(model) if not _is_part_of(modules, each[2])]
+
+
+def _is_part_of(modules: Container[nn.Module], hook: Any) -> bool:
     """Whether teachers need the hook: methods of the model's modules, and PyTorch's older weight and spectral norms, which
     compute the weight before each pass."""
     owner = getattr(hook, "__self__", None)
     if isinstance(owner, nn.Module):
-        return owner in set(model.modules())
+        return owner in modules
     return type(hook).__module__.startswith("torch.")
 
 

@@ -28,6 +28,7 @@ from p2pcodistill.core.checkpoint.base_tag import BaseTag
 from p2pcodistill.core.checkpoint.codec.decoder import worth_cutting
 from p2pcodistill.core.checkpoint.snapshot import (
     FROZEN,
+    Modules,
     Schema,
     Snapshot,
     copy_state,
@@ -199,10 +200,7 @@ class ModelPart:
 
     def parameters(self) -> dict[str, Tensor]:
         """All parameters of the module, as its optimizer knows them. Not between the two passes of a sharded module."""
-        if self.is_sharded:
-            reshard(self.module)
-        own_name = own_names(self.module)
-        return {own_name(name): parameter for name, parameter in self.module.named_parameters()}
+        return self._modules().parameters()
 
     def integers(self) -> dict[str, Tensor]:
         """Those of `state` that hold whole numbers. Unlike the others, one rank of FSDP2 may read these alone."""
@@ -226,20 +224,26 @@ class ModelPart:
         cuts = {name: cut_of(tensor) for name, tensor in tensors.items() if worth_cutting(tensor)}
         return {name: cut for name, cut in cuts.items() if cut is not None}
 
-    def _state(self, *, keep_vars: bool = False) -> dict[str, Any]:
+    def _modules(self) -> Modules:
         if self.is_sharded:
             reshard(self.module)
+        return Modules(self.module)
+
+    def _state(self, modules: Modules | None = None, *, keep_vars: bool | None = False) -> dict[str, Any]:
+        """See `Modules.state`."""
+        modules = modules or self._modules()
         if self.names is None:
-            return {name: plain(each) for name, each in own_state(self.module, keep_vars=keep_vars).items()}
-        return {
-            name: plain(tensor if keep_vars else tensor.detach())
-            for name, tensor in own_tensors(self.module)
-            if name in self.names
-        }
+            state = modules.state(keep_vars=keep_vars)
+        else:
+            own = ((name, each) for name, each in modules.tensors() if name in self.names)
+            state = {name: each if keep_vars else each.detach() for name, each in own}
+        is_plain = {*map(type, state.values())} <= {Tensor, nn.Parameter}
+        return state if is_plain else {name: plain(each) for name, each in state.items()}
 
     def read(self, step: int = 0) -> Snapshot:
         """A snapshot with the module's own tensors instead of copies. Raises like `checkpoint.snapshot.take_snapshot`."""
-        snapshot = read_state(self._state(), self.module, step)
+        modules = self._modules()
+        snapshot = read_state(self._state(modules, keep_vars=None), modules, step)
         names = (FROZEN + self.digest, *self.marks) if self.digest else self.marks
         marks = {name: torch.empty(0, dtype=torch.uint8, device="cpu") for name in names}
         return replace(

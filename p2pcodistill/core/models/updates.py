@@ -7,7 +7,7 @@ epoch, and so are all buffers of a loss function. `requires_grad` does not tell,
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 import torch
@@ -16,7 +16,8 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.loss import _Loss
 from torch.utils.hooks import RemovableHandle
 
-from p2pcodistill.core.models.copying import buffers_of
+from p2pcodistill.core.checkpoint.stacks import alike, stack
+from p2pcodistill.core.models.copying import buffers_of, to_device
 from p2pcodistill.core.models.part import ModelPart
 
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -30,10 +31,18 @@ class Turns:
     def __init__(self) -> None:
         self._last: dict[str, int] = {}
         self._longest_gap: dict[str, int] = {}
+        self._present: set[str] = set()  # those of the last call, whose `_last` may be out of date
+        self._present_gap = 0  # their `_longest_gap` is at least this
         self._now = 0
 
     def note(self, names: Iterable[str], now: int) -> None:
         """These have had a turn since the last call."""
+        names = {*names}
+        if names == self._present and now - self._now <= self._present_gap:  # as in most updates
+            self._now = now
+            return
+        self._last |= dict.fromkeys(self._present, self._now)
+        self._present, self._present_gap = names, max(1, now - self._now)
         for name in names:
             gap = now - self._last.get(name, self._now)
             self._last[name], self._longest_gap[name] = now, max(gap, self._longest_gap.get(name, 1))
@@ -41,7 +50,9 @@ class Turns:
 
     def ongoing(self) -> set[str]:
         """Those that have not paused for longer than they did before."""
-        return {name for name, last in self._last.items() if self._now - last < self._longest_gap[name]}
+        return self._present.union(
+            name for name, last in self._last.items() if self._now - last < self._longest_gap[name]
+        )
 
 
 @dataclass(slots=True)
@@ -147,13 +158,21 @@ class Updates:
         if not names:
             return None
         state = self._part.state()
-        sums = [checksum(state[name]) for name in names]
-        return torch.stack([each.to(sums[0].device) for each in sums])
+        return checksums([state[name] for name in names])
 
 
-def checksum(tensor: Tensor) -> Tensor:
-    """The sum of the bits, which is exact and needs no memory. The halves count differently, since the rows for two classes
-    move by opposite amounts."""
-    bits = (tensor if tensor.ndim else tensor[None]).view(_INTEGERS[tensor.itemsize])
-    first, second = (half.sum(dtype=bits.dtype).long() for half in bits.tensor_split(2))
-    return first + 3 * second
+def checksums(tensors: Sequence[Tensor]) -> Tensor:
+    """For each, the sum of the bits, which is exact and needs little memory. The halves count differently, since the rows
+    for two classes move by opposite amounts. The result stays on the first one's device."""
+    if not tensors:
+        return torch.zeros(0, dtype=torch.int64, device="cpu")
+    numbered, device = dict(enumerate(tensors)), tensors[0].device
+    groups, sums = alike(numbered), []
+    for indices in groups:
+        values = stack(numbered, indices)
+        bits = (values if values.ndim > 1 else values[:, None]).view(_INTEGERS[values.itemsize])
+        axes = [*range(1, bits.ndim)]
+        first, second = (half.sum(axes, dtype=bits.dtype).long() for half in bits.tensor_split(2, dim=1))
+        sums.append((first + 3 * second).to(device))
+    order = torch.tensor([index for indices in groups for index in indices], device="cpu").argsort()
+    return torch.cat(sums)[to_device(order, device)]

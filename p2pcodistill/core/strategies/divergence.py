@@ -5,6 +5,7 @@ from __future__ import annotations
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
+from p2pcodistill.core.checkpoint.stacks import alike, stack
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.distributed.whole import is_finite
 from p2pcodistill.core.models.sharding import reshard
@@ -23,7 +24,8 @@ def has_diverged(context: Context) -> bool:
     model = context.model
     reshard(model)
     tensors = [*(weight for weight in model.parameters() if weight.requires_grad), *norm_statistics(model)]
-    is_sound = all(is_finite(to_local(tensor.detach())) for tensor in tensors)
+    own = dict(enumerate(to_local(tensor.detach()) for tensor in tensors))
+    is_sound = all(is_finite(stack(own, group) if len(group) > 1 else own[group[0]]) for group in alike(own))
     return not context.ranks.min_max(int(is_sound))[0]
 
 

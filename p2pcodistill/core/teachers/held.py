@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.host_copy import HostCopy
+from p2pcodistill.core.checkpoint.host_copy import MIN_REUSED_BYTES, HostCopy
 
 
 class HeldCheckpoint:
@@ -28,8 +29,8 @@ class HeldCheckpoint:
         for name, tensor in parts:
             if tensor.is_meta or tensor.is_pinned():  # no frame moves the latter
                 self.tensors[name] = tensor
-            elif tensor.is_cpu:
+            elif tensor.is_cpu and tensor.nbytes >= MIN_REUSED_BYTES:
                 self._copies[name] = HostCopy({name: tensor}, spare.pop(name, None))
                 self.tensors[name] = self._copies[name].tensors[name]
             else:
-                self.tensors[name] = tensor.cpu()
+                self.tensors[name] = tensor.to("cpu", copy=True, memory_format=torch.contiguous_format)

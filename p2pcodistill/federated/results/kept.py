@@ -25,6 +25,7 @@ from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.whole import Whole, gathered, require_room
 from p2pcodistill.core.group.host_memory import spare_bytes
 from p2pcodistill.core.models.copying import in_training_mode
+from p2pcodistill.core.models.garbage import without_collections
 from p2pcodistill.core.models.local import SMALL_BUFFER_BYTES
 from p2pcodistill.core.models.sharding import has_shards
 from p2pcodistill.core.runfolder import KEPT_MODEL_FILE
@@ -166,6 +167,7 @@ class KeptModel:
         else:
             self._tell_success(saved)
 
+    @without_collections()
     def _write(self, model: nn.Module, header: weights.Header, saved: ModelSaved) -> None:
         tensors, path = dict(own_tensors(model)), Path(saved.path)
         left_out, first_names = _to_leave_out(tensors, self.changes.unchanged(model)), dict[int, str]()

@@ -7,11 +7,21 @@ import torch
 
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS, Quantizer
-from p2pcodistill.core.checkpoint.codec.rate import MAX_LEFT_SHARE, LinkBudget, RateControl, sample_difference
+from p2pcodistill.core.checkpoint.codec.rate import (
+    MAX_LEFT_SHARE,
+    LinkBudget,
+    RateControl,
+    Sample,
+    sample_differences,
+)
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
 
 NUM_ELEMENTS = 300_000
+
+
+def sample_difference(weights: torch.Tensor, reference: torch.Tensor, num_samples: int) -> Sample:
+    return sample_differences(weights[None], reference[None], num_samples, [None])[0]
 
 
 def make_pair(change, seed=0):

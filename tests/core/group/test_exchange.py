@@ -426,7 +426,7 @@ def test_frames_may_be_as_large_for_a_sharded_model_as_for_the_whole() -> None:
         parts = [
             ModelPart.of(model) for model in (nn.Linear(8, 128), fully_shard(nn.Linear(8, 128), mesh=mesh))
         ]
-        whole_bytes, sharded_bytes = map(_max_frame_bytes, parts)
+        whole_bytes, sharded_bytes = (_max_frame_bytes(part.schema()) for part in parts)
     finally:
         torch.distributed.destroy_process_group()
     assert sharded_bytes == whole_bytes

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+from collections.abc import Callable
 
 import pytest
 import torch
@@ -195,3 +196,36 @@ def test_teachers_share_a_base_that_bitsandbytes_has_quantised(bits: int, has_ru
     assert bank.num_bytes == student.down.weight.nbytes + student.up.weight.nbytes
     theirs = bank.dry_run(inputs, "a")
     assert torch.equal(student.eval()(inputs), theirs)
+
+
+def _hooked(model: nn.Sequential) -> None:
+    def leave_out(_: nn.Module, state: dict[str, Tensor], prefix: str, __: object) -> None:
+        state.pop(f"{prefix}bias").data = torch.zeros(1)  # which must not reach the parameter
+
+    model[2].register_state_dict_post_hook(leave_out)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        lambda model: setattr(model[0], "weight", nn.Parameter(torch.ones(4, 4))),
+        lambda model: setattr(model[0].weight, "data", torch.ones(4, 4)),
+        lambda model: setattr(model[1], "running_mean", torch.ones(4)),
+        lambda model: setattr(model[2], "weight", model[0].weight),
+        lambda model: model.register_buffer("scratch", torch.ones(2), persistent=False),
+        lambda model: model.append(model[0]),
+        lambda model: model.half(),
+        _hooked,
+    ],
+)
+def test_a_part_is_read_as_its_state_dict_is_now(change: Callable[[nn.Sequential], object]) -> None:
+    model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4), nn.Linear(4, 4))
+    part = ModelPart.of(model)
+    part.read()
+    change(model)
+    read, state = part.read(), model.state_dict()
+    assert [*part.state()] == [*state] and model[2].bias.shape == (4,)
+    assert [*read.tensors] == [name for name in state if name not in read.aliases]
+    assert all(read.tensors[read.aliases.get(name, name)].is_set_to(each) for name, each in state.items())
+    assert len(read.aliases) == len(state) - len({each.data_ptr() for each in state.values()})
+    assert [*part.parameters()] == [name for name, _ in model.named_parameters()]

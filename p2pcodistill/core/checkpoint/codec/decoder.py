@@ -42,17 +42,21 @@ from p2pcodistill.core.checkpoint.codec.reference import (
     Reference,
     checksum_tensors,
     combine_checksums,
-    raw_bytes,
+    flat,
+    host_bytes,
 )
 from p2pcodistill.core.checkpoint.codec.scan import (
     check_finite,
+    checksum_each,
     empty_tensor,
     find_largest,
     largest_magnitude,
+    largest_of_each,
     scan_tensor,
 )
 from p2pcodistill.core.checkpoint.codec.threads import Job, Threads
 from p2pcodistill.core.checkpoint.snapshot import Schema
+from p2pcodistill.core.checkpoint.stacks import SMALL_NUMBERS, copy_each
 from p2pcodistill.core.distributed.shards import Cut
 from p2pcodistill.errors import ChecksumError, MalformedError, NonFiniteError
 
@@ -158,7 +162,7 @@ def _decode_shard(
     if entry.encoding == SAME:
         return
     scratch = empty_tensor(entry.shape, entry.wire_dtype)
-    flat, row_size = scratch.view(-1), scratch[0].numel()
+    numbers, row_size = scratch.view(-1), scratch[0].numel()
     first, last = cut[0].start * row_size, cut[0].stop * row_size
     jobs: list[Job[object]] = []
     if entry.encoding in KEYFRAME_ENCODINGS:
@@ -171,7 +175,7 @@ def _decode_shard(
         reference.tensors[entry.name] = empty_tensor(scratch[cut].shape, entry.wire_dtype).copy_(scratch[cut])
         return
     for index in range(first // SEGMENT_ELEMENTS, -(-last // SEGMENT_ELEMENTS)):
-        segment = flat[index * SEGMENT_ELEMENTS : (index + 1) * SEGMENT_ELEMENTS].zero_()
+        segment = numbers[index * SEGMENT_ELEMENTS : (index + 1) * SEGMENT_ELEMENTS].zero_()
         if entry.encoding == LOSSLESS:
             jobs.append((len(segment), partial(_add_lossless, pieces[index], segment)))
         else:
@@ -202,11 +206,20 @@ def read_codes(frame: bytes | memoryview, *, max_bytes: int) -> Iterator[tuple[T
 
 def _decode_keyframe(view: memoryview, header: FrameHeader, threads: Threads) -> Reference:
     tensors = {entry.name: empty_tensor(entry.shape, entry.wire_dtype) for entry in header.entries}
-    jobs = [
-        list(_filling_jobs(bundle.whole, pieces, tensors[bundle.whole.name]))
-        for bundle, pieces in read_pieces(view, header)
-    ]
-    checksum = combine_checksums(map(sum, threads.run_groups(jobs)))
+    jobs: dict[str, list[Job[int]]] = {}
+    small: dict[str, Tensor] = {}
+    for bundle, pieces in read_pieces(view, header):
+        entry, tensor = bundle.members[0], tensors[bundle.members[0].name]
+        if entry.encoding == EXACT and 0 < tensor.numel() <= SMALL_NUMBERS:  # these are checked together
+            _read_exact(entry, pieces[0], tensor)
+            small[entry.name] = tensor
+        else:
+            jobs[entry.name] = list(_filling_jobs(entry, pieces, tensor))
+    for name, largest in zip(small, largest_of_each(small.values(), threads), strict=True):
+        check_finite(name, largest)
+    checksums = dict(zip(small, checksum_each(small.values()), strict=True))
+    checksums.update(zip(jobs, map(sum, threads.run_groups([*jobs.values()])), strict=True))
+    checksum = combine_checksums(checksums[name] for name in tensors)
     dtypes = {entry.name: entry.dtype for entry in header.entries}
     return Reference(header.step, tensors, dtypes, header.aliases, checksum)
 
@@ -275,7 +288,7 @@ def _delta_jobs(
         yield from _filling_jobs(whole, pieces, reference.tensors[whole.name])
     elif bundle.encoding != SAME:
         for index in _segments(whole):
-            parts = [tensor.view(-1) for tensor in held]
+            parts = [*map(flat, held)]
             if len(parts) == 1:
                 parts = [parts[0][index * SEGMENT_ELEMENTS : (index + 1) * SEGMENT_ELEMENTS]]
             num_elements = sum(map(torch.numel, parts))
@@ -295,7 +308,9 @@ def _replace_joined(bundle: Bundle, piece: memoryview, reference: Reference) -> 
     parts = whole.split_with_sizes([entry.num_elements for entry in bundle.members])
     for entry, part in zip(bundle.members, parts, strict=True):
         reference.tensors[entry.name] = part.clone().view(entry.shape)
-        largest_magnitude(entry.name, part)
+    if not math.isfinite(find_largest(whole)):
+        for entry, part in zip(bundle.members, parts, strict=True):
+            largest_magnitude(entry.name, part)
 
 
 def _move_lossless(bundle: Bundle, piece: memoryview, held: Sequence[Tensor]) -> None:
@@ -303,8 +318,7 @@ def _move_lossless(bundle: Bundle, piece: memoryview, held: Sequence[Tensor]) ->
     whole = held[0] if len(held) == 1 else torch.cat(list(held))
     _add_lossless(piece, whole)
     if len(held) > 1:
-        for tensor, part in zip(held, whole.split_with_sizes([*map(len, held)]), strict=True):
-            tensor.copy_(part)
+        copy_each(held, whole.split_with_sizes([*map(torch.numel, held)]))
     if not math.isfinite(find_largest(whole)):
         for entry, tensor in zip(bundle.members, held, strict=True):
             largest_magnitude(entry.name, tensor)
@@ -336,7 +350,7 @@ def _split_blocks(bundle: Bundle) -> Iterator[tuple[TensorEntry, slice]]:
 
 
 def _read_exact(entry: TensorEntry, piece: memoryview, part: Tensor) -> None:
-    raw = raw_bytes(part).numpy()
+    raw = host_bytes(part)
     decompress_raw(piece, raw, entry.wire_dtype.itemsize)
     if entry.wire_dtype == torch.bool and raw.max() > 1:
         raise MalformedError(f"a frame's boolean tensor {entry.name!r} holds other values")

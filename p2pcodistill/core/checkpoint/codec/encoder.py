@@ -10,6 +10,7 @@ joined.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -25,9 +26,9 @@ from p2pcodistill.core.checkpoint.codec.entries import (
     INT8,
     LOSSLESS,
     SAME,
+    SMALL_SIZE,
     Bundle,
     TensorEntry,
-    is_small,
     join_entries,
 )
 from p2pcodistill.core.checkpoint.codec.frames import FORMAT_VERSION, RAW_CODES_VERSION, FrameWriter
@@ -48,8 +49,9 @@ from p2pcodistill.core.checkpoint.codec.rate import (
     Plan,
     RateControl,
     Sample,
-    sample_difference,
+    sample_differences,
     sample_places,
+    sample_rows,
 )
 from p2pcodistill.core.checkpoint.codec.reference import (
     Reference,
@@ -67,6 +69,7 @@ from p2pcodistill.core.checkpoint.codec.scan import (
 )
 from p2pcodistill.core.checkpoint.codec.threads import Threads
 from p2pcodistill.core.checkpoint.snapshot import DRAFT_ROUNDING, Snapshot
+from p2pcodistill.core.checkpoint.stacks import alike, rows
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.devices import on_stream
 
@@ -167,10 +170,8 @@ class FrameEncoder:
         snapshot.wait()
         if self._base_for(snapshot) is not None:
             return 0
-        return sum(
-            tensor.numel() * self._choose_wire_dtype(snapshot, name, 0.0).itemsize
-            for name, tensor in snapshot.tensors.items()
-        )
+        dtypes = self._wire_dtypes(snapshot, dict.fromkeys(snapshot.tensors, 0.0))
+        return sum(tensor.numel() * dtypes[name].itemsize for name, tensor in snapshot.tensors.items())
 
     def _base_for(self, snapshot: Snapshot) -> Reference | None:
         """The reference, if a delta frame can lead from it to `snapshot`."""
@@ -210,10 +211,14 @@ class FrameEncoder:
         first.wait()
         self._reference, tensors, written = None, {}, {}
         require_finite(first.tensors, self._threads)
+        usual = self._wire_dtypes(first, dict.fromkeys(first.tensors, 0.0))
         for name, tensor in first.tensors.items():
             before, pieces = start.before(name, tensor)
-            dtype = self._choose_wire_dtype(first, name, largest_magnitude(name, before))
-            is_draft = self._may_draft(first, name, before, dtype) and _gains_by_draft(before, tensor)
+            dtype = usual[name]
+            if (largest := largest_magnitude(name, before)) > _LARGEST.get(dtype, math.inf):
+                dtype = self._wire_dtypes(first, {name: largest})[name]
+            may_draft = self._may_draft(first, name, dtype) and largest <= _LARGEST[torch.float16]
+            is_draft = may_draft and _gains_by_draft(before, tensor)
             if pieces and dtype == before.dtype and not is_draft:
                 tensors[name], written[name] = before.to(tensor.device), pieces
             else:
@@ -244,15 +249,13 @@ class FrameEncoder:
         threads, sources = _threads_for(snapshot.tensors, self._threads), snapshot.tensors
         # Cast all before writing anything, as one may not be finite.
         tensors = {
-            name: empty_tensor(source.shape, self._choose_wire_dtype(snapshot, name, 0.0), source.device)
-            for name, source in sources.items()
+            name: empty_tensor(sources[name].shape, dtype, sources[name].device)
+            for name, dtype in self._wire_dtypes(snapshot, dict.fromkeys(sources, 0.0)).items()
         }
         coded = self._find_int8(snapshot, tensors, threads)
-        drafted = {
-            name: wire.copy_(sources[name].half())
-            for name, wire in tensors.items()
-            if self._may_draft(snapshot, name, sources[name], wire.dtype)
-        }
+        drafted = {name: tensors[name] for name in self._find_drafts(snapshot, tensors, threads)}
+        for name, wire in drafted.items():
+            wire.copy_(sources[name].half())
         plain = [name for name in tensors if name not in coded and name not in drafted]
         checksums = self._cast(snapshot, tensors, plain, threads)
         dtypes = {name: source.dtype for name, source in sources.items()}
@@ -282,10 +285,9 @@ class FrameEncoder:
     ) -> EncodedFrame:
         base = reference.step, reference.checksum
         coded = _find_coded(snapshot, reference, largest, threads)
-        kinds = {
-            name: self._choose_whole(snapshot, name, reference, largest[name])
-            for name in snapshot.tensors.keys() - coded
-        }
+        kinds = self._choose_whole(
+            snapshot, reference, {name: largest[name] for name in snapshot.tensors.keys() - coded}
+        )
         num_whole_bytes = sum(
             reference.tensors[name].nbytes for name, (encoding, _) in kinds.items() if encoding != SAME
         )
@@ -322,27 +324,30 @@ class FrameEncoder:
         plan."""
         if self._rate is None or not coded:
             return None, {}
-        sizes = {name: snapshot.tensors[name].numel() for name in coded}
-        num_elements = sum(sizes.values())
-        samples: dict[str, Sample] = {}
-        for name in coded:
-            num_samples = math.ceil(NUM_SAMPLES * sizes[name] / num_elements)
-            weights, held = snapshot.tensors[name].view(-1), reference.tensors[name].view(-1)
-            samples[name] = sample_difference(weights, held, num_samples, snapshot.tolerances.get(name))
+        weights, held = {name: snapshot.tensors[name] for name in coded}, reference.tensors
+        num_elements = sum(map(torch.numel, weights.values()))
+        found: dict[str, Sample] = {}
+        for names in alike(weights, lambda name: held[name].dtype):
+            num_samples = math.ceil(NUM_SAMPLES * weights[names[0]].numel() / num_elements)
+            tolerances = [*map(snapshot.tolerances.get, names)]
+            of_rows = sample_differences(rows(weights, names), rows(held, names), num_samples, tolerances)
+            found.update(zip(names, of_rows, strict=True))
+        samples = {name: found[name] for name in coded}
         plan = self._rate.plan(list(samples.values()), num_whole_bytes)
         return plan, {name: sample.rms for name, sample in samples.items()}
 
     def _choose_whole(
-        self, snapshot: Snapshot, name: str, reference: Reference, largest: float
-    ) -> tuple[str, torch.dtype]:
-        """The encoding and wire dtype, in a delta frame, of a tensor without codes."""
-        tensor, held = snapshot.tensors[name], reference.tensors[name]
-        wire_dtype = self._choose_wire_dtype(snapshot, name, largest)
-        if held.dtype == wire_dtype and _is_unchanged(held, tensor):
-            return SAME, wire_dtype
-        entry = TensorEntry(name, tensor.dtype, wire_dtype, tuple(tensor.shape), LOSSLESS, ())
-        is_moved = held.dtype == wire_dtype and wire_dtype in CODABLE_DTYPES and is_small(entry)
-        return LOSSLESS if is_moved else EXACT, wire_dtype
+        self, snapshot: Snapshot, reference: Reference, largest: Mapping[str, float]
+    ) -> dict[str, tuple[str, torch.dtype]]:
+        """The encoding and wire dtype, in a delta frame, of the tensors without codes, which have these `largest` values."""
+        wire_dtypes, held = self._wire_dtypes(snapshot, largest), reference.tensors
+        kept = {name: held[name] for name, dtype in wire_dtypes.items() if held[name].dtype == dtype}
+        unchanged = _find_unchanged(kept, snapshot.tensors)
+        kinds = {}
+        for name, dtype in wire_dtypes.items():
+            is_moved = name in kept and dtype in CODABLE_DTYPES and 0 < kept[name].numel() < SMALL_SIZE
+            kinds[name] = SAME if name in unchanged else LOSSLESS if is_moved else EXACT, dtype
+        return kinds
 
     def _jobs(
         self,
@@ -385,18 +390,20 @@ class FrameEncoder:
             for name, wire in wires.items()
             if is_codable(snapshot, name) and wire.numel() and wire.dtype == torch.float16
         }
-        return {
-            name: wires[name]
-            for name, largest in _largest_by_name(narrow, threads).items()
-            if self._choose_wire_dtype(snapshot, name, check_finite(name, largest)) == torch.float16
-        }
+        dtypes = self._wire_dtypes(snapshot, require_finite(narrow, threads))
+        return {name: wires[name] for name, dtype in dtypes.items() if dtype == torch.float16}
 
-    def _may_draft(self, snapshot: Snapshot, name: str, values: Tensor, wire_dtype: torch.dtype) -> bool:
-        """Whether this tensor of a draft is only fp32 for the sake of later frames. It may then get its `values` in fp16,
-        whose spare bits compress to nothing. Raises NonFiniteError."""
-        if not snapshot.is_draft or self._config.keyframe == "fp32" or wire_dtype != torch.float32:
-            return False
-        return is_codable(snapshot, name) and largest_magnitude(name, values) <= _LARGEST[torch.float16]
+    def _may_draft(self, snapshot: Snapshot, name: str, wire_dtype: torch.dtype) -> bool:
+        """Whether this tensor of a draft is only fp32 for the sake of later frames. It may then get its values in fp16 if
+        they fit, whose spare bits compress to nothing."""
+        is_widened = wire_dtype == torch.float32 and self._config.keyframe != "fp32"
+        return snapshot.is_draft and is_widened and is_codable(snapshot, name)
+
+    def _find_drafts(self, snapshot: Snapshot, wires: Mapping[str, Tensor], threads: Threads) -> list[str]:
+        """Those of a keyframe's `wires` that get such values. Raises NonFiniteError."""
+        names = [name for name, wire in wires.items() if self._may_draft(snapshot, name, wire.dtype)]
+        largest = require_finite({name: snapshot.tensors[name] for name in names}, threads)
+        return [name for name in names if largest[name] <= _LARGEST[torch.float16]]
 
     def _cast(
         self, snapshot: Snapshot, wires: dict[str, Tensor], names: list[str], threads: Threads
@@ -412,21 +419,25 @@ class FrameEncoder:
         for name, scan in zip(names, scans, strict=True):
             tensor, dtype = snapshot.tensors[name], wires[name].dtype
             if not scan.largest < _LARGEST.get(dtype, math.inf):
-                wider = self._choose_wire_dtype(snapshot, name, largest_magnitude(name, tensor))
+                wider = self._wire_dtypes(snapshot, {name: largest_magnitude(name, tensor)})[name]
                 if wider != dtype:
                     wires[name] = empty_tensor(tensor.shape, wider, tensor.device)
                     (scan,) = scan_each([(wires[name], tensor)], threads)
             checksums[name] = scan.checksum
         return checksums
 
-    def _choose_wire_dtype(self, snapshot: Snapshot, name: str, largest: float) -> torch.dtype:
-        dtype = snapshot.tensors[name].dtype
-        if not is_codable(snapshot, name) or dtype.itemsize <= 2:
-            return dtype
-        for candidate in (_KEYFRAME_DTYPES[self._config.keyframe], torch.float32):
-            if largest <= _LARGEST[candidate] and not _is_too_coarse(snapshot, name, candidate):
-                return candidate
-        return dtype
+    def _wire_dtypes(self, snapshot: Snapshot, largest: Mapping[str, float]) -> dict[str, torch.dtype]:
+        """In which the tensors travel that have these `largest` values."""
+        dtypes = {name: snapshot.tensors[name].dtype for name in largest}
+        wide = [name for name, dtype in dtypes.items() if dtype.itemsize > 2 and is_codable(snapshot, name)]
+        narrow = _KEYFRAME_DTYPES[self._config.keyframe]
+        too_coarse = _find_too_coarse(snapshot, wide, narrow)
+        for name in wide:
+            if largest[name] <= _LARGEST[narrow] and name not in too_coarse:
+                dtypes[name] = narrow
+            elif largest[name] <= _LARGEST[torch.float32]:
+                dtypes[name] = torch.float32
+        return dtypes
 
 
 class SideStream:
@@ -485,15 +496,17 @@ def _find_coded(
     return [name for name in held if largest_held.get(name, 0.0) <= _LARGEST_CODED]
 
 
-def _is_too_coarse(snapshot: Snapshot, name: str, dtype: torch.dtype) -> bool:
-    """Whether rounding to `dtype` alone takes up the error that receivers may have."""
-    tolerance = snapshot.tolerances.get(name)
-    if not tolerance or dtype == torch.float32:
-        return False
-    flat = snapshot.tensors[name].view(-1)
-    weights = flat[sample_places(len(flat), MIN_SAMPLES).to(flat.device)].float()
-    rounding_rms = float((weights - weights.to(dtype).float()).square().mean().sqrt())
-    return rounding_rms > tolerance
+def _find_too_coarse(snapshot: Snapshot, names: Iterable[str], dtype: torch.dtype) -> set[str]:
+    """Those for which rounding to `dtype` alone takes up the error that receivers may have."""
+    if dtype == torch.float32:
+        return set()
+    limited = {name: snapshot.tensors[name] for name in names if snapshot.tolerances.get(name)}
+    found = set()
+    for group in alike(limited):
+        weights_TS = sample_rows(rows(limited, group), MIN_SAMPLES).float()
+        rounding = (weights_TS - weights_TS.to(dtype).float()).square().mean(1).sqrt().tolist()
+        found |= {name for name, rms in zip(group, rounding, strict=True) if rms > snapshot.tolerances[name]}
+    return found
 
 
 def _gains_by_draft(start: Tensor, tensor: Tensor) -> bool:
@@ -537,6 +550,20 @@ def is_codable(snapshot: Snapshot, name: str) -> bool:
         and not is_small
         and name not in snapshot.buffers
     )
+
+
+def _find_unchanged(held: Mapping[str, Tensor], tensors: Mapping[str, Tensor]) -> set[str]:
+    """Those of `held` for which `_is_unchanged` holds."""
+    found = set()
+    for names in alike(held, lambda name: tensors[name].dtype):
+        if len(names) == 1:
+            are_same = [_is_unchanged(held[names[0]], tensors[names[0]])]
+        else:
+            old_TN = rows(held, names)
+            old, new = raw_bytes(old_TN), raw_bytes(rows(tensors, names).to(old_TN.dtype))
+            are_same = (old == new).view(len(names), -1).all(1).tolist()
+        found |= {*itertools.compress(names, are_same)}
+    return found
 
 
 def _is_unchanged(held: Tensor, tensor: Tensor) -> bool:

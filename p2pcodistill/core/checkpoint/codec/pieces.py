@@ -28,7 +28,7 @@ from p2pcodistill.core.checkpoint.codec.quantize import (
     encode_int8,
     encode_lossless,
 )
-from p2pcodistill.core.checkpoint.codec.reference import raw_bytes
+from p2pcodistill.core.checkpoint.codec.reference import flat, host_bytes
 from p2pcodistill.core.checkpoint.codec.threads import Job, Threads
 
 PieceJob: TypeAlias = Job[list[bytes]]
@@ -55,6 +55,9 @@ def write_entries(
 def exact_jobs(tensor: Tensor, wire: Tensor | None = None) -> Iterator[PieceJob]:
     """For the bytes of a tensor as they are; or as they are in `wire` (same shape), which is filled with it."""
     filled = tensor if wire is None else wire
+    if wire is None and 0 < tensor.nbytes <= MAX_RAW_BYTES:
+        yield tensor.numel(), partial(_encode_exact, tensor, None)
+        return
     for source, part in _parts(MAX_RAW_BYTES // filled.element_size(), tensor, filled):
         yield part.numel(), partial(_encode_exact, part, None if wire is None else source)
 
@@ -62,7 +65,7 @@ def exact_jobs(tensor: Tensor, wire: Tensor | None = None) -> Iterator[PieceJob]
 def _encode_exact(wire: Tensor, source: Tensor | None) -> list[bytes]:
     if source is not None:
         wire.copy_(source)
-    return [compress_raw(raw_bytes(wire).cpu().numpy(), wire.dtype.itemsize)]
+    return [compress_raw(host_bytes(wire), wire.dtype.itemsize)]
 
 
 def copying_jobs(pieces: Sequence[memoryview]) -> list[PieceJob]:
@@ -101,9 +104,10 @@ def _encode_lossless(weights: Tensor, held: Tensor) -> list[bytes]:
 
 def _encode_lossless_joined(tensors: Sequence[Tensor], references: Sequence[Tensor]) -> list[bytes]:
     joined = join_flat(references)
-    pieces = _encode_lossless(join_flat([tensor.to(joined.dtype) for tensor in tensors]), joined)
+    same = [tensor if tensor.dtype == joined.dtype else tensor.to(joined.dtype) for tensor in tensors]
+    pieces = _encode_lossless(join_flat(same), joined)
     for held, part in zip(references, joined.split_with_sizes([*map(torch.numel, references)]), strict=True):
-        held.view(-1).copy_(part)
+        flat(held).copy_(part)  # they may be on several devices
     return pieces
 
 
@@ -142,8 +146,9 @@ def _encode_codes(
 
 def join_flat(tensors: Sequence[Tensor]) -> Tensor:
     """Join tensors into one flat tensor on the first one's device. A single tensor is not copied."""
-    flat = [tensor.view(-1).to(tensors[0].device) for tensor in tensors]
-    return flat[0] if len(flat) == 1 else torch.cat(flat)
+    device = tensors[0].device
+    parts = [flat(tensor if tensor.device == device else tensor.to(device)) for tensor in tensors]
+    return parts[0] if len(parts) == 1 else torch.cat(parts)
 
 
 def _parts(num_elements: int, first: Tensor, second: Tensor) -> Iterator[tuple[Tensor, Tensor]]:

@@ -15,6 +15,7 @@ Speed is limited by memory, so the work is done in chunks that stay in the proce
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 import threading
 from collections.abc import Iterator, Sequence
@@ -104,10 +105,10 @@ def joined_in_blocks(tensors: Sequence[Tensor]) -> Iterator[Tensor]:
 
 
 def _with_padding(tensors: Sequence[Tensor]) -> list[Tensor]:
-    parts = []
+    parts, zeros = [], functools.cache(tensors[0].new_zeros)
     for tensor in tensors:
         num_padded = -tensor.numel() % BLOCK_ELEMENTS
-        parts += [tensor, tensor.new_zeros(num_padded)] if num_padded else [tensor]
+        parts += [tensor, zeros(num_padded)] if num_padded else [tensor]
     return parts
 
 

@@ -12,9 +12,11 @@ import math
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS, DEAD_ZONE, Alphabet
@@ -93,20 +95,15 @@ class LinkBudget:
         return max(min_bytes, int(_LINK_SHARE * self.rate_bytes_per_s * max(interval_s, _MIN_INTERVAL_S)))
 
 
-@dataclass(frozen=True)
-class Sample:
-    """Some of a tensor's differences, the rms of the weights at the same places, and the tensor's total number of
-    elements. `tolerance` is the rms error that receivers may have, besides the target; None: any."""
+class Sample(NamedTuple):
+    """Some of a tensor's differences and their `rms`, the rms of the weights at the same places, and the tensor's total
+    number of elements. `tolerance` is the rms error that receivers may have, besides the target; None: any."""
 
-    values: Tensor
+    values: NDArray[np.float32]
+    rms: float
     weights_rms: float
     num_elements: int
     tolerance: float | None = None
-
-    @functools.cached_property
-    def rms(self) -> float:
-        """The root mean square of the differences."""
-        return float(self.values.square().mean().sqrt()) if self.values.numel() else 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,18 +132,27 @@ def sample_places(num_elements: int, num_samples: int) -> Tensor:
     return torch.from_numpy(((multiples - np.floor(multiples)) * num_elements).astype(np.int64))
 
 
-def sample_difference(
-    weights: Tensor, reference: Tensor, num_samples: int, tolerance: float | None = None
-) -> Sample:
-    """`num_samples` elements of `weights` - `reference` (flat), or `MIN_SAMPLES` if that is more, or all."""
-    num_elements = weights.numel()
-    if num_elements > max(num_samples, MIN_SAMPLES):
-        places = sample_places(num_elements, max(num_samples, MIN_SAMPLES)).to(weights.device)
-        weights, reference = weights.index_select(0, places), reference.index_select(0, places)
+def sample_rows(values_TN: Tensor, num_samples: int) -> Tensor:
+    """The numbers at the `sample_places` of each row. They must not be changed."""
+    if values_TN.shape[1] <= num_samples:
+        return values_TN
+    return values_TN.index_select(1, sample_places(values_TN.shape[1], num_samples).to(values_TN.device))
+
+
+def sample_differences(
+    weights_TN: Tensor, reference_TN: Tensor, num_samples: int, tolerances: Sequence[float | None]
+) -> list[Sample]:
+    """For each row, which is a tensor with elements: `num_samples` of weights - reference, or `MIN_SAMPLES` if that is more,
+    or all."""
+    weights_TS, held_TS = (
+        sample_rows(each, max(num_samples, MIN_SAMPLES)) for each in (weights_TN, reference_TN)
+    )
     # Rounded as receivers would hold them: a difference that only comes from rounding is no movement.
-    weights = weights.to(reference.dtype).float()
-    weights_rms = float(weights.square().mean().sqrt()) if num_elements else 0.0
-    return Sample(weights - reference.float(), weights_rms, num_elements, tolerance)
+    weights_TS = weights_TS.to(held_TS.dtype).float()
+    values_TS = weights_TS - held_TS.float()
+    rms, weights_rms = torch.stack([values_TS, weights_TS]).square().mean(2).sqrt().tolist()
+    sizes = [weights_TN.shape[1]] * len(weights_TN)
+    return [*map(Sample, values_TS.cpu().numpy(), rms, weights_rms, sizes, tolerances)]
 
 
 class RateControl:
@@ -239,10 +245,10 @@ class _Pool:
         if not moving:
             return
         # NumPy takes a fraction of PyTorch's time for arrays of this size.
-        sizes = [sample.values.numel() for sample, _ in moving]
+        sizes = [len(sample.values) for sample, _ in moving]
         scales = np.repeat([rms for _, rms in moving], sizes)
-        shares = np.repeat([sample.num_elements / sample.values.numel() for sample, _ in moving], sizes)
-        magnitudes = np.abs(np.concatenate([sample.values.cpu().numpy() for sample, _ in moving])) / scales
+        shares = np.repeat([sample.num_elements / len(sample.values) for sample, _ in moving], sizes)
+        magnitudes = np.abs(np.concatenate([sample.values for sample, _ in moving])) / scales
         order = magnitudes.argsort()
         self._magnitudes, elements = magnitudes[order], shares[order]
         energies = elements * scales[order] ** 2

@@ -20,6 +20,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from p2pcodistill.core.checkpoint.codec.threads import Job, Threads
+from p2pcodistill.core.checkpoint.stacks import alike, copy_each, rows
 from p2pcodistill.errors import NonFiniteError
 
 MIX = 0x9E3779B97F4A7C15
@@ -71,20 +72,37 @@ def scan_tensor(tensor: Tensor, source: Tensor | None = None, first_byte: int = 
 
 def scan_each(copies: Sequence[tuple[Tensor, Tensor]], threads: Threads) -> list[Scan]:
     """`scan_tensor` of each (tensor, source)."""
+    small = [tensor for tensor, _ in copies if _is_small(tensor)]
+    copy_each(small, [source for tensor, source in copies if _is_small(tensor)])
+    of_small = map(Scan, largest_of_each(small, threads), checksum_each(small))
     jobs: list[list[Job[Scan]]] = []
-    for tensor, source in copies:
+    for tensor, source in (pair for pair in copies if not _is_small(pair[0])):
         parts = zip(_parts(tensor), _parts(source, tensor.element_size()), strict=True)
         jobs.append([(one.numel(), partial(scan_tensor, one, other, at)) for (one, at), (other, _) in parts])
-    return [
+    of_large = (
         Scan(_most(scan.largest for scan in scans), sum(scan.checksum for scan in scans) % 2**64)
         for scans in threads.run_groups(jobs)
-    ]
+    )
+    return [next(of_small if _is_small(tensor) else of_large) for tensor, _ in copies]
 
 
 def largest_of_each(tensors: Iterable[Tensor], threads: Threads) -> list[float]:
     """`find_largest` of each."""
-    jobs = [[(part.numel(), partial(find_largest, part)) for part, _ in _parts(one)] for one in tensors]
-    return [_most(results) for results in threads.run_groups(jobs)]
+    numbered = dict(enumerate(tensors))
+    largest = [0.0] * len(numbered)
+    jobs: dict[int, list[Job[float]]] = {}
+    for indices in alike({index: each for index, each in numbered.items() if each.is_floating_point()}):
+        if len(indices) > 1:
+            values_TN = rows(numbered, indices)
+            wide_TN = values_TN if values_TN.itemsize > 2 else values_TN.float()
+            for index, found in zip(indices, wide_TN.abs_().amax(1).tolist(), strict=True):
+                largest[index] = found
+                del numbered[index]
+    for index, tensor in numbered.items():
+        jobs[index] = [(part.numel(), partial(find_largest, part)) for part, _ in _parts(tensor)]
+    for index, results in zip(jobs, threads.run_groups([*jobs.values()]), strict=True):
+        largest[index] = _most(results)
+    return largest
 
 
 def _most(magnitudes: Iterable[float]) -> float:
@@ -162,7 +180,7 @@ def empty_tensor(
 ) -> Tensor:
     """Like `torch.empty`. On the CPU, memory for large tensors comes from NumPy, which asks for huge pages, and is aligned
     to one: page faults for small pages would take a tenth of the decoding time."""
-    num_bytes = torch.Size(shape).numel() * dtype.itemsize
+    num_bytes = math.prod(shape) * dtype.itemsize
     if num_bytes < _HUGE_PAGE_BYTES or device.type != "cpu":
         return torch.empty(shape, dtype=dtype, device=device)
     memory = np.empty(num_bytes + _HUGE_PAGE_BYTES, np.uint8)
@@ -290,12 +308,10 @@ def _whole_rows(tensor: Tensor) -> bytes:
     if not tensor.nbytes:
         return bytes(_ROW_BYTES)
     # Each view takes as long as summing a row, so only those dtypes get one that NumPy may lack.
-    plain = (
-        tensor.detach()
-        if tensor.dtype in (torch.float16, torch.float32)
-        else tensor.view(-1).view(torch.uint8)
+    plain = tensor if tensor.dtype in (torch.float16, torch.float32) else tensor.view(-1).view(torch.uint8)
+    return (plain.detach() if plain.requires_grad else plain).numpy().tobytes() + bytes(
+        -tensor.nbytes % _ROW_BYTES
     )
-    return plain.numpy().tobytes() + bytes(-tensor.nbytes % _ROW_BYTES)
 
 
 def _odd_numbers(like: Tensor, first: int = 0) -> Tensor:

@@ -217,6 +217,8 @@ class FinalMean:
     @torch.no_grad()
     def _take_those_of_rank_zero(self) -> None:
         """A script may have loaded its best weights there alone. They must not be mixed with those of other owners."""
+        if not self._owners.rank_of:
+            return
         with in_training_mode(self._student.module):
             from_zero = Owners(dict.fromkeys(self._owners.rank_of, 0), self._ranks)
             from_zero.broadcast(floats_of(self._student), self._names)

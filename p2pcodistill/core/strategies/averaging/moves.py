@@ -8,14 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from itertools import chain
 from types import EllipsisType
-from typing import TypeAlias
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
 from torch.nn.modules.batchnorm import _NormBase
 
 from p2pcodistill.core.checkpoint.host_copy import HostCopy
+from p2pcodistill.core.checkpoint.stacks import alike, copy_each
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.models.copying import buffers_of
@@ -24,7 +26,55 @@ from p2pcodistill.core.strategies.averaging.owners import Owners, buckets
 
 _HOST_NUMBERS, _DEVICE_NUMBERS = 1 << 16, 1 << 22
 """Are computed at a time. On the host, intermediate results then stay in the cache; a device needs few, large calls."""
-_Rows: TypeAlias = slice | EllipsisType
+
+
+class _Piece(NamedTuple):
+    """What is computed at a time: some `rows` of a large tensor, or a stack of small ones."""
+
+    names: list[str]
+    rows: slice | EllipsisType = ...
+
+    def of(self, tensors: Mapping[str, Tensor], device: torch.device | None = None) -> Tensor:
+        """This piece of the `tensors`. Each goes to the `device` by itself: its copy from there may still be under way."""
+        parts = [tensors[name] for name in self.names]
+        if len(parts) == 1:
+            parts[0] = parts[0][self.rows]
+        if device is not None:
+            is_gpu = device.type == "cuda"
+            parts = [
+                each if each.device == device else each.to(device, non_blocking=is_gpu) for each in parts
+            ]
+        return parts[0] if len(parts) == 1 else torch.stack(parts)
+
+    def beside(self, tensors: Mapping[str, Tensor], present: Tensor) -> Tensor:
+        """The same on the device of `present`, in at least float32. It must not be changed."""
+        return self.of(tensors, present.device).to(_wide(present))
+
+    def split(self, values: Tensor) -> Iterable[tuple[str, Tensor]]:
+        """The `values` of this piece, by name."""
+        return zip(self.names, [values] if len(self.names) == 1 else values.unbind(), strict=True)
+
+    def put(self, state: Mapping[str, Tensor], values: Tensor) -> None:
+        """Write the `values` of this piece into `state`."""
+        if len(self.names) == 1:
+            state[self.names[0]][self.rows].copy_(values)
+        else:
+            copy_each([state[name] for name in self.names], values.unbind())
+
+
+def _pieces(
+    state: Mapping[str, Tensor], names: Iterable[str], apart: Container[str] = (), *, cuts: bool = True
+) -> Iterator[_Piece]:
+    """All of these tensors, of which large ones are only whole unless it `cuts` them. None has names both in and out of
+    `apart`."""
+    for group in alike({name: state[name] for name in names}, apart.__contains__):
+        tensor = state[group[0]]
+        max_numbers = _HOST_NUMBERS * torch.get_num_threads() if tensor.is_cpu else _DEVICE_NUMBERS
+        if tensor.numel() <= max_numbers or not cuts:
+            yield _Piece(group)
+        else:
+            num_rows = max(1, max_numbers * len(tensor) // tensor.numel())
+            yield from (_Piece(group, slice(at, at + num_rows)) for at in range(0, len(tensor), num_rows))
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,12 +85,15 @@ class Origin:
     later: Mapping[str, Tensor] | None = None
     position: float = 0.0
 
-    def tensor(self, name: str, present: Tensor, rows: _Rows = ...) -> Tensor:
-        """These `rows` of one of these weights, beside the `present` one. They must not be changed."""
-        earlier = _beside((self.earlier or {}).get(name, present)[rows], present)
-        if not self.position:
-            return earlier
-        return earlier.lerp(_beside((self.later or {}).get(name, present)[rows], present), self.position)
+    def values(self, piece: _Piece, state: Mapping[str, Tensor], present: Tensor) -> Tensor:
+        """A `piece` of these weights, beside that of the `present` ones in `state`. It must not be changed."""
+
+        def of(snapshot: Mapping[str, Tensor] | None) -> Tensor:
+            if not snapshot:
+                return present.to(_wide(present))
+            return piece.beside({name: snapshot.get(name, state[name]) for name in piece.names}, present)
+
+        return of(self.earlier).lerp(of(self.later), self.position) if self.position else of(self.earlier)
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,37 +110,42 @@ class Move:
     buffers: Container[str] = ()
     owners: Owners = field(default_factory=Owners)
 
-    def _start(self, name: str, present: Tensor, rows: _Rows) -> Tensor:
-        """What these rows of the teacher's tensor are compared with."""
-        if name in self.buffers or self.origin is None:
-            return present[rows]
-        return self.origin.tensor(name, present, rows)
+    def _start(self, piece: _Piece, state: Mapping[str, Tensor], present: Tensor) -> Tensor:
+        """What this piece of the teacher's tensors is compared with."""
+        if piece.names[0] in self.buffers or self.origin is None:
+            return present
+        return self.origin.values(piece, state, present)
 
-    def _difference(self, name: str, present: Tensor, rows: _Rows = ...) -> Tensor:
-        """Where a share of 1 would move these rows, in at least float32. It must not be changed."""
-        theirs = _beside(self.theirs[name][rows], present)
-        if self.origin is None and name not in self.buffers:
+    def _difference(self, piece: _Piece, state: Mapping[str, Tensor], present: Tensor) -> Tensor:
+        """Where a share of 1 would move this piece, in at least float32. It must not be changed."""
+        theirs = piece.beside(self.theirs, present)
+        if self.origin is None and piece.names[0] not in self.buffers:
             return theirs
-        return theirs - self._start(name, present, rows)
+        return theirs - self._start(piece, state, present)
+
+    def _differences(self, state: Mapping[str, Tensor], names: Iterable[str]) -> Iterator[tuple[str, Tensor]]:
+        for piece in _pieces(state, names, self.buffers, cuts=False):
+            yield from piece.split(self._difference(piece, state, piece.of(state)))
 
     def add_to(self, state: Mapping[str, Tensor]) -> None:
         """Move the tensors of `state`."""
-        for name in self.owners.own(self.theirs):
-            for rows in _rows_of(state[name]):
-                state[name][rows].add_(self._difference(name, state[name], rows), alpha=self.share)
+        for piece in _pieces(state, self.owners.own(self.theirs), self.buffers):
+            present = piece.of(state)
+            present.add_(self._difference(piece, state, present), alpha=self.share)
+            if len(piece.names) > 1:  # a stack is a copy
+                piece.put(state, present)
         self.owners.broadcast(state, self.theirs)
 
     def put_origin(self, state: Mapping[str, Tensor]) -> None:
         """Give the tensors of `state` the values of the origin."""
-        for name in self.owners.own(self.theirs):
-            for rows in _rows_of(state[name]):
-                state[name][rows].copy_(self._start(name, state[name], rows))
+        for piece in _pieces(state, self.owners.own(self.theirs), self.buffers):
+            piece.put(state, self._start(piece, state, piece.of(state)))
         self.owners.broadcast(state, self.theirs)
 
     def amounts(self, state: Mapping[str, Tensor]) -> Iterator[Mapping[str, Tensor]]:
         """What `add_to` would add to each tensor, a few tensors at a time. Read them all before `state` moves."""
         for names in buckets({name: state[name] for name in self.theirs}, _DEVICE_NUMBERS):
-            own = {name: self.share * self._difference(name, state[name]) for name in self.owners.own(names)}
+            own = {name: self.share * each for name, each in self._differences(state, self.owners.own(names))}
             amounts = {
                 name: own[name] if name in own else torch.empty_like(state[name], dtype=_wide(state[name]))
                 for name in names
@@ -99,8 +157,11 @@ class Move:
         """The same move, which outlasts the teacher's checkpoint and the student's snapshots. Tensors that other ranks own
         are on the meta device."""
         kept = {name: torch.empty_like(theirs, device="meta") for name, theirs in self.theirs.items()}
-        for name in self.owners.own(self.theirs):
-            tensor = self.theirs[name] if name in self.buffers else self._difference(name, state[name])
+        own = self.owners.own(self.theirs)
+        buffers = ((name, self.theirs[name]) for name in own if name in self.buffers)
+        for name, tensor in chain(
+            buffers, self._differences(state, (name for name in own if name not in self.buffers))
+        ):
             kept[name] = tensor.to("cpu", copy=name in self.buffers, non_blocking=tensor.is_cuda)
         return replace(self, theirs=kept, origin=None)
 
@@ -136,15 +197,15 @@ def put_mean(
     owners: Owners,
 ) -> None:
     """On every rank: give these tensors of `state` their mean in the `sources`, which only their `owners` read."""
-    for name in owners.own(names):
-        for rows in _rows_of(target := state[name]):
-            if len(sources) == 1:
-                target[rows].copy_(sources[0][name][rows].to(target.device, non_blocking=target.is_cuda))
-            else:
-                total = torch.zeros_like(target[rows], dtype=_wide(target))
-                for each in sources:
-                    total += each[name][rows].to(target.device, non_blocking=target.is_cuda)
-                target[rows].copy_(total.div_(len(sources)))
+    for piece in _pieces(state, owners.own(names)):
+        like = state[piece.names[0]]
+        total = piece.of(sources[0], like.device)
+        if len(sources) > 1:
+            total = total.to(_wide(like), copy=True)
+            for each in sources[1:]:
+                total += piece.of(each, like.device)
+            total.div_(len(sources))
+        piece.put(state, total)
     owners.broadcast(state, names)
 
 
@@ -153,33 +214,19 @@ def _wide(tensor: Tensor) -> torch.dtype:
     return torch.promote_types(tensor.dtype, torch.float32)
 
 
-def _beside(tensor: Tensor, present: Tensor) -> Tensor:
-    """On the device of `present`, in at least float32."""
-    return tensor.to(present.device, non_blocking=present.is_cuda).to(_wide(present))
-
-
-def _rows_of(tensor: Tensor) -> Sequence[_Rows]:
-    """The pieces in which `tensor` is computed."""
-    max_numbers = _HOST_NUMBERS * torch.get_num_threads() if tensor.is_cpu else _DEVICE_NUMBERS
-    if tensor.numel() <= max_numbers:
-        return [...]
-    num_rows = max(1, max_numbers * len(tensor) // tensor.numel())
-    return [slice(start, start + num_rows) for start in range(0, len(tensor), num_rows)]
-
-
 def distance_and_size(
     own: Mapping[str, Tensor], theirs: Mapping[str, Tensor], names: Collection[str], ranks: Ranks
 ) -> tuple[float, float]:
     """On every rank: the root mean squares of the difference between these tensors, and of the `own` ones. Ranks may
     name different tensors."""
-    pieces = [(name, rows) for name in names for rows in _rows_of(own[name])]
+    pieces = [*_pieces(own, names)]
     # Allocated beforehand: small results between large temporary tensors would let the host's heap grow by a whole model.
     norms = torch.zeros(
-        len(pieces), 2, dtype=torch.float32, device=own[pieces[0][0]].device if pieces else "cpu"
+        len(pieces), 2, dtype=torch.float32, device=own[pieces[0].names[0]].device if pieces else "cpu"
     )
-    for index, (name, rows) in enumerate(pieces):
-        mine = own[name][rows]
-        difference = theirs[name][rows].to(mine.device, non_blocking=mine.is_cuda).to(mine.dtype) - mine
+    for index, piece in enumerate(pieces):
+        mine = piece.of(own)
+        difference = piece.of(theirs, mine.device).to(mine.dtype) - mine
         for column, each in enumerate((difference, mine)):
             norms[index, column] = torch.linalg.vector_norm(each, dtype=_wide(each)).to(norms.device)
     count = torch.tensor([sum(own[name].numel() for name in names)], dtype=torch.float64, device="cpu")
@@ -187,13 +234,6 @@ def distance_and_size(
     ranks.all_reduce(sums)
     distance, size = (sums[:2] / sums[2].clamp_min(1)).sqrt().tolist()
     return distance, size
-
-
-def on_host_at_once(scalars: Sequence[Tensor]) -> Tensor:
-    """These scalars as a vector, in one transfer, also if the model is spread over several devices."""
-    if not scalars:
-        return torch.zeros(0, device="cpu")
-    return torch.stack([each.to(scalars[0].device) for each in scalars]).cpu()
 
 
 def floats_of(part: ModelPart) -> dict[str, Tensor]:

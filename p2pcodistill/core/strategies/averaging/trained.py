@@ -16,8 +16,8 @@ from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.models.copying import in_training_mode
 from p2pcodistill.core.models.part import ModelPart
-from p2pcodistill.core.models.updates import Turns, Updates, checksum
-from p2pcodistill.core.strategies.averaging.moves import floats_of, on_host_at_once
+from p2pcodistill.core.models.updates import Turns, Updates, checksums
+from p2pcodistill.core.strategies.averaging.moves import floats_of
 from p2pcodistill.core.strategies.averaging.owners import Owners
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.telemetry.event import Event
@@ -43,8 +43,9 @@ class TrainedTensors:
         self._owners = owners or Owners()
         self._updates = Updates(part)
         self._updates.watch()
-        self._buffers = part.read().buffers - self._updates.statistics
-        self._known = frozenset(floats_of(part))  # what `Updates` watches
+        state = part.read()
+        self._buffers = state.buffers - self._updates.statistics
+        self._known = {name for name, each in state.tensors.items() if each.is_floating_point()}  # at `join`
         self._first_step: int | None = None
         self._checksums: dict[str, int] = {}
         self._changed: set[str] = set()  # since the last look
@@ -99,12 +100,12 @@ class TrainedTensors:
             self.look()
         elif self._steady is None:
             self._take_steady()
-        return self._names()
+        return self._names(floats_of(self._part))
 
-    def _names(self) -> list[str]:
+    def _names(self, floats: Collection[str]) -> list[str]:
         with_gradient = self._with_gradient()
         frozen = with_gradient - self._on_any_rank(self._updates.switched_on(), with_gradient)
-        return [name for name in floats_of(self._part) if name in self._trained and name not in frozen]
+        return [name for name in floats if name in self._trained and name not in frozen]
 
     def last_names(self) -> list[str]:
         """After the last update. A script may have loaded a moving average by now, which rounds even its frozen weights."""
@@ -125,7 +126,8 @@ class TrainedTensors:
 
     def _tell(self, but: Collection[str] = ()) -> None:
         """Name each tensor once: early in a launch, or at its end if it has had a gradient."""
-        floats, trained = floats_of(self._part).keys() & self._known, {*self._names()}
+        present = floats_of(self._part)
+        floats, trained = present.keys() & self._known, {*self._names(present)}
         if trained <= self._buffers | self._updates.statistics:
             return
         statistics, told = floats & self._updates.statistics, self._told or set()
@@ -174,6 +176,8 @@ class TrainedTensors:
             }
 
     def _on_any_rank(self, found: Collection[str], among: Collection[str]) -> set[str]:
+        if self._ranks.world_size == 1:
+            return {*found}.intersection(among)
         names = sorted(among)
         counts = torch.tensor([name in found for name in names], dtype=torch.int64, device="cpu")
         if names:
@@ -192,4 +196,4 @@ class TrainedTensors:
 
 
 def _checksums(tensors: Mapping[str, Tensor]) -> dict[str, int]:
-    return dict(zip(tensors, on_host_at_once([*map(checksum, tensors.values())]).tolist(), strict=True))
+    return dict(zip(tensors, checksums([*tensors.values()]).tolist(), strict=True))

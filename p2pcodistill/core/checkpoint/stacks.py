@@ -1,0 +1,64 @@
+"""Small tensors of one shape, stacked so that one operation serves all of them.
+
+For a small tensor, calling an operation costs more than its work, and a mixture of experts has thousands.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Hashable, Mapping, Sequence
+from typing import TypeVar
+
+import torch
+from torch import Tensor
+
+SMALL_NUMBERS = 1 << 14
+"""Copying more than these takes longer than a few calls."""
+_STACK_NUMBERS, _STACK_SHARE = 1 << 18, 1 / 8
+"""A stack has at most so many numbers, and this share of all: it must never amount to a copy of a model."""
+
+K = TypeVar("K")
+
+
+def alike(tensors: Mapping[K, Tensor], kind: Callable[[K], Hashable] | None = None) -> list[list[K]]:
+    """All keys, in groups that can be stacked and are of one `kind`. A tensor that is large, empty, sharded or packed is
+    on its own. Groups are in the order of their first keys."""
+    groups: list[list[K]] = []
+    filling: dict[Hashable, list[K]] = {}
+    most = min(_STACK_NUMBERS, _STACK_SHARE * sum(map(torch.numel, tensors.values())))
+    for key, tensor in tensors.items():
+        size = tensor.numel()
+        if type(tensor) is not Tensor or tensor.layout is not torch.strided or not 0 < size <= SMALL_NUMBERS:
+            groups.append([key])
+            continue
+        layout = tensor.shape, tensor.dtype, tensor.device, kind and kind(key)
+        group = filling.get(layout)
+        if group is None or (len(group) + 1) * size > most:
+            groups.append(group := [])
+            filling[layout] = group
+        group.append(key)
+    return groups
+
+
+def stack(tensors: Mapping[K, Tensor], keys: Sequence[K]) -> Tensor:
+    """These `tensors` along a new first axis. It must not be changed: a single tensor is not copied."""
+    return tensors[keys[0]][None] if len(keys) == 1 else torch.stack([tensors[key] for key in keys])
+
+
+def rows(tensors: Mapping[K, Tensor], keys: Sequence[K]) -> Tensor:
+    """The same with a flat row for each."""
+    return stack(tensors, keys).reshape(len(keys), -1)
+
+
+def copy_each(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
+    """Copy each source into its target, which is on the same device, in one call."""
+    if targets:
+        torch._foreach_copy_([*targets], [*sources])
+
+
+def mean_squares(tensors: Mapping[K, Tensor], minus: Mapping[K, Tensor] | None = None) -> dict[K, float]:
+    """Of each of these small tensors, or of its difference from that in `minus`."""
+    found = dict.fromkeys(tensors, 0.0)
+    for keys in alike(tensors):
+        values_TN = rows(tensors, keys) if minus is None else rows(tensors, keys) - rows(minus, keys)
+        found.update(zip(keys, values_TN.square().mean(1).tolist(), strict=True))
+    return found

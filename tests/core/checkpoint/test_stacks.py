@@ -1,0 +1,144 @@
+"""Small tensors that are stacked get the results that each would get on its own."""
+
+from __future__ import annotations
+
+import io
+import math
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import torch
+from torch import Tensor, nn
+
+from p2pcodistill.core.checkpoint import stacks
+from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
+from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder, require_finite
+from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.checkpoint.start_frame import StartFrame, write_start
+from p2pcodistill.core.config.codistillation import FramesConfig
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.models.updates import Turns, checksums
+from p2pcodistill.core.strategies.averaging.moves import Move, Origin, distance_and_size, put_mean
+from p2pcodistill.errors import NonFiniteError
+
+SHAPES = ((), (0, 3), (1,), (7,), (5, 3), (40, 30), (2, 3, 4), (130, 130))
+BUFFERS = frozenset({"0 1 0", "3 0 2", "4 0 1"})
+
+
+def experts(seed: int, scale: float = 1.0) -> dict[str, Tensor]:
+    """Three of each shape and dtype, in turn. Each has a size of its own."""
+    generator = torch.Generator().manual_seed(seed)
+    return {
+        f"{place} {kind} {expert}": (scale * 3**expert * torch.randn(shape, generator=generator)).to(dtype)
+        for expert in range(3)
+        for place, shape in enumerate(SHAPES)
+        for kind, dtype in enumerate((torch.float32, torch.bfloat16, torch.float64))
+    }
+
+
+@pytest.fixture
+def both(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[], Any]], tuple[Any, Any]]:
+    """Returns what a function gives with stacks, and without."""
+
+    def results(function: Callable[[], Any]) -> tuple[Any, Any]:
+        stacked = function()
+        monkeypatch.setattr(stacks, "SMALL_NUMBERS", 0)
+        return stacked, function()
+
+    return results
+
+
+def test_only_small_tensors_of_one_layout_and_kind_are_alike() -> None:
+    small, large = torch.zeros(4), torch.zeros(stacks.SMALL_NUMBERS + 1)
+    others = [
+        small.half(),
+        small.view(2, 2),
+        large,
+        large,
+        small[:0],
+        small[:0],
+        nn.Parameter(small),
+        small.to_sparse(),
+    ]
+    tensors = dict(enumerate([small, small, *others, small, small]))
+    assert stacks.alike(tensors, lambda key: key == 11) == [
+        [0, 1, 10],
+        *([key] for key in range(2, 10)),
+        [11],
+    ]
+
+
+def test_a_stack_stays_small() -> None:
+    groups = stacks.alike(dict.fromkeys(range(1000), torch.zeros(stacks.SMALL_NUMBERS)))
+    assert [key for group in groups for key in group] == [*range(1000)]
+    assert 1 < max(map(len, groups)) <= 2**18 // stacks.SMALL_NUMBERS
+
+
+@pytest.mark.parametrize("keys", [{}, {"delta": "lossless"}, {"keyframe": "int8"}, {"keyframe": "bf16"}])
+def test_frames_have_the_same_bytes(both: Any, keys: dict[str, Any]) -> None:
+    def frames() -> list[bytes]:
+        tensors, encoder, written, reference = experts(0), FrameEncoder(FramesConfig(**keys)), [], None
+        start = Start(Snapshot(0, tensors, {}, BUFFERS))
+        for step, scale in enumerate((1e-3, 0.1, 0.1), 1):
+            moves = experts(step, scale)
+            tensors = {
+                name: each if name.endswith("1") else each + moves[name] for name, each in tensors.items()
+            }
+            tensors["4 0 2"] = tensors["4 0 2"] * (1e6 if step == 3 else 1)  # beyond fp16
+            snapshot = Snapshot(step, tensors, {}, BUFFERS, is_draft=step == 1)
+            encoder.encode(start.mark(snapshot), sink := io.BytesIO())
+            reference = decode_frame(sink.getvalue(), reference, max_bytes=1 << 30)
+            written.append(sink.getvalue())
+        return written
+
+    stacked, alone = both(frames)
+    assert stacked == alone
+
+
+@pytest.mark.parametrize("value", [math.nan, -math.inf])
+@pytest.mark.parametrize("name", ["0 0 1", "4 1 2", "5 2 1"])
+def test_the_one_that_is_not_finite_is_named(name: str, value: float) -> None:
+    tensors = experts(0)
+    tensors[name].view(-1)[-1] = value
+    with pytest.raises(NonFiniteError, match=name):
+        require_finite(tensors)
+
+
+def test_initial_weights_keep_their_checksum() -> None:
+    tensors = experts(0) | {str(index): torch.full((3,), index) for index in range(300)}
+    write_start(tensors.items(), sink := io.BytesIO())
+    assert StartFrame(sink.getvalue()).is_intact()
+
+
+def test_checksums_keep_their_order(both: Any) -> None:
+    stacked, alone = both(lambda: checksums([*experts(0).values()]).tolist())
+    assert stacked == alone and len({*stacked}) > len(stacked) / 2
+
+
+def test_moves_and_means_are_the_same(both: Any) -> None:
+    def moved() -> list[Any]:
+        state, theirs = experts(0), {name: each.half() for name, each in experts(1).items()}
+        earlier = {name: each for name, each in experts(2).items() if not name.endswith("0")}
+        move = Move(theirs, Origin(earlier, None, 0.25), 0.5, BUFFERS)
+        amounts = {name: each for some in move.amounts(state) for name, each in some.items()}
+        kept, at_origin, mean = experts(0), experts(0), experts(0)
+        move.on_host(state).add_to(kept)
+        move.put_origin(at_origin)
+        put_mean(mean, [theirs, state], [*state][1:], move.owners)
+        move.add_to(state)
+        return [state, kept, at_origin, mean, amounts, distance_and_size(state, theirs, [*state], Ranks())]
+
+    torch.testing.assert_close(*both(moved), rtol=1e-5, atol=1e-5)
+
+
+def test_a_turn_that_is_repeated_counts_each_time() -> None:
+    turns = Turns()
+    for now in range(1, 5):
+        turns.note({"a", "b"}, now)
+    turns.note({"a", "b"}, 7)
+    turns.note({"a"}, 9)
+    assert turns.ongoing() == {"a", "b"}
+    turns.note({"a"}, 10)
+    assert turns.ongoing() == {"a"}
