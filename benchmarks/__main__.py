@@ -41,6 +41,7 @@ _MODULES = (
     "survival.disjoint_labels",
     "privacy",
     "traffic.head_membership",
+    "cost.many_tensors",
     "cost.price",
     "cost.fused_loss",
     "large_models.large_exchange",
