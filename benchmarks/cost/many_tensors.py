@@ -1,4 +1,4 @@
-"""What a model of many small tensors, such as a mixture of experts, costs the host at two real sites that wait for each other.
+"""What a model of many small tensors, such as a mixture of experts, costs the host at two real sites that wait.
 
     python -m benchmarks many_tensors [TENSORS ...]     # by default, 2000
 
