@@ -44,6 +44,7 @@ _MODULES = (
     "cost.many_tensors",
     "cost.price",
     "cost.fused_loss",
+    "cost.commands",
     "large_models.large_exchange",
     "traffic.wan_goodput",
 )
