@@ -163,6 +163,7 @@ class Move:
             buffers, self._differences(state, (name for name in own if name not in self.buffers))
         ):
             kept[name] = tensor.to("cpu", copy=name in self.buffers, non_blocking=tensor.is_cuda)
+            del tensor  # before the next one is computed
         return replace(self, theirs=kept, origin=None)
 
 
