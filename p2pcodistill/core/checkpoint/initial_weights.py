@@ -160,7 +160,9 @@ class Start:
     def state_dict(self) -> dict[str, Any]:
         """Plain tensors, for a training checkpoint."""
         told = {"adopted": self._adopted, "joined": self._joined}
-        return {"samples": dict(self._samples), "has_moved": self.has_moved} | told
+        # They are views of one tensor, all of which `pickle` would write for each.
+        samples = {name: each.clone() for name, each in self._samples.items()}
+        return {"samples": samples, "has_moved": self.has_moved} | told
 
     def load_state_dict(self, saved: Mapping[str, Any]) -> None:
         """Take over the start of the run that is resumed."""

@@ -39,9 +39,17 @@ def alike(tensors: Mapping[K, Tensor], kind: Callable[[K], Hashable] | None = No
     return groups
 
 
+def stacked(tensors: list[Tensor]) -> Tensor:
+    """`torch.stack`, also within a script's autocast, which on the host refuses the other of the two 16-bit dtypes."""
+    if not torch.is_autocast_enabled("cpu"):
+        return torch.stack(tensors)
+    with torch.autocast("cpu", enabled=False):
+        return torch.stack(tensors)
+
+
 def stack(tensors: Mapping[K, Tensor], keys: Sequence[K]) -> Tensor:
     """These `tensors` along a new first axis. It must not be changed: a single tensor is not copied."""
-    return tensors[keys[0]][None] if len(keys) == 1 else torch.stack([tensors[key] for key in keys])
+    return tensors[keys[0]][None] if len(keys) == 1 else stacked([tensors[key] for key in keys])
 
 
 def rows(tensors: Mapping[K, Tensor], keys: Sequence[K]) -> Tensor:

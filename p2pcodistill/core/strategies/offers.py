@@ -24,5 +24,6 @@ class TakesShare(Protocol):
 
 
 def takes_share(inputs: object) -> TypeGuard[TakesShare]:
-    """Asked of each batch, for which `isinstance` of a protocol is too slow."""
-    return hasattr(inputs, "take_share")
+    """Asked of each batch, for which `isinstance` of a protocol is too slow. The class is asked, because a dict whose keys
+    are attributes may answer to any name."""
+    return hasattr(type(inputs), "take_share")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import math
+import pickle
 from collections.abc import Callable
 from typing import Any
 
@@ -131,6 +132,24 @@ def test_moves_and_means_are_the_same(both: Any) -> None:
         return [state, kept, at_origin, mean, amounts, distance_and_size(state, theirs, [*state], Ranks())]
 
     torch.testing.assert_close(*both(moved), rtol=1e-5, atol=1e-5)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_a_script_s_autocast_changes_nothing(dtype: torch.dtype) -> None:
+    def moved() -> list[Any]:
+        state, theirs = experts(0), {name: each.half() for name, each in experts(1).items()}
+        Move(theirs, Origin(), 0.5).add_to(state)
+        return [state, checksums([*state.values(), *theirs.values()]), require_finite(state)]
+
+    with torch.autocast("cpu", dtype):
+        within = moved()
+    torch.testing.assert_close(within, moved(), rtol=0, atol=0)
+
+
+def test_the_pickled_state_of_a_start_holds_each_sample_once() -> None:
+    tensors = {str(index): torch.full((256,), float(index)) for index in range(100)}
+    state = Start(Snapshot(0, tensors, {})).state_dict()
+    assert len(pickle.dumps(state)) < 2 * sum(each.nbytes for each in tensors.values())
 
 
 def test_a_turn_that_is_repeated_counts_each_time() -> None:

@@ -457,6 +457,25 @@ def test_teachers_run_on_the_first_rows_only(exchange: ScriptedExchange) -> None
     assert set(num_rows) == {3}
 
 
+def test_a_share_is_taken_of_a_batch_that_answers_to_any_attribute(exchange: ScriptedExchange) -> None:
+    class Dotted(dict[str, Tensor]):
+        __getattr__ = dict.get
+
+    model, exchange.ready = linear(0), reference_of(linear(1), 1)
+    exchange.offer(1)
+    codistiller = Codistiller(
+        model,
+        EACH_STEP.model_copy(update={"teacher_batch_share": 0.5}),
+        exchange=exchange,
+        teachers=[{"tokyo": 1.0}],
+        forward=lambda model, batch, state: (model(batch["inputs"]), state),
+    )
+    for _ in range(3):
+        codistiller.step()
+    batch = Dotted(inputs=torch.ones(4, 3))
+    assert codistiller.loss(model(batch["inputs"]), batch) > 0
+
+
 def test_a_share_of_a_batch_needs_its_rows_in_front(exchange: ScriptedExchange) -> None:
     model = linear(0)
     codistiller = joined(model, exchange, EACH_STEP.model_copy(update={"teacher_batch_share": 0.5}))

@@ -17,7 +17,7 @@ from torch import Tensor
 from torch.nn.modules.batchnorm import _NormBase
 
 from p2pcodistill.core.checkpoint.host_copy import HostCopy
-from p2pcodistill.core.checkpoint.stacks import alike, copy_each
+from p2pcodistill.core.checkpoint.stacks import alike, copy_each, stacked
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.models.copying import buffers_of
@@ -44,7 +44,7 @@ class _Piece(NamedTuple):
             parts = [
                 each if each.device == device else each.to(device, non_blocking=is_gpu) for each in parts
             ]
-        return parts[0] if len(parts) == 1 else torch.stack(parts)
+        return parts[0] if len(parts) == 1 else stacked(parts)
 
     def beside(self, tensors: Mapping[str, Tensor], present: Tensor) -> Tensor:
         """The same on the device of `present`, in at least float32. It must not be changed."""
