@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.config import GroupSpec, NodeConfig
+from p2pcodistill.assembly.joining import Join
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.federated.privacy.accounting import noise_multiplier_for
@@ -15,7 +16,6 @@ from p2pcodistill.federated.privacy.ledger import write_ledger
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.simulation.virtual.training_job import ReferenceStudent
-from p2pcodistill.training.trainer.loop import Join
 
 
 def prepare(config: NodeConfig, folder: Path) -> GroupSpec:

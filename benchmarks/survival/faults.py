@@ -25,10 +25,11 @@ import tomli_w
 
 from benchmarks.figure import print_figure
 from p2pcodistill.core.checkpoint.manifest import DEFAULT_CHUNK_BYTES
+from p2pcodistill.core.runfolder import SCENARIO_FILE
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.simulation.data import prepare_data
 from p2pcodistill.simulation.faults import afflicted
-from p2pcodistill.simulation.files import SCENARIO_FILE, node_files, simulator_events, write_scenario
+from p2pcodistill.simulation.files import node_files, simulator_events, write_scenario
 from p2pcodistill.simulation.jobs import make_jobs
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig

@@ -40,7 +40,7 @@ from p2pcodistill.core.config.codistillation import CHOSEN_PACE
 from p2pcodistill.core.config.site import PeerConfig
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.identity import Identity
-from p2pcodistill.core.runfolder import SCENARIO_FILE as SCENARIO_FILE
+from p2pcodistill.core.runfolder import SCENARIO_FILE
 from p2pcodistill.core.topology.build import files_of, map_files
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.simulation.data import ScenarioText, task_of_site

@@ -17,17 +17,11 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.core.files.atomic import sync, write_durably
-from p2pcodistill.core.runfolder import PREDICTIONS_FILE
+from p2pcodistill.core.runfolder import PREDICTIONS_FILE, SCENARIO_FILE
 from p2pcodistill.core.telemetry.log import read_events
 from p2pcodistill.core.telemetry.training_events import TrainingEnded, TrainingStarted
 from p2pcodistill.errors import GroupError, RunFolderError
-from p2pcodistill.simulation.files import (
-    SCENARIO_FILE,
-    NodeFiles,
-    node_files,
-    rewrite_scenario,
-    simulator_events,
-)
+from p2pcodistill.simulation.files import NodeFiles, node_files, rewrite_scenario, simulator_events
 from p2pcodistill.simulation.jobs import Job
 from p2pcodistill.simulation.processes.job_run import expected_to_finish, failure
 from p2pcodistill.simulation.scenario.model import ScenarioConfig

@@ -35,7 +35,6 @@ from p2pcodistill.core.gossip.messages import (
     Finished,
     Gone,
     Hello,
-    Lane,
     Message,
     Payload,
     Ping,
@@ -45,6 +44,7 @@ from p2pcodistill.core.gossip.messages import (
     Want,
 )
 from p2pcodistill.core.identity import Identity
+from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.errors import RefusedError
 from p2pcodistill.simulation.scenario.faults import Misdeed
 

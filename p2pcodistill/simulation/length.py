@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import TextIO
 
 from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.core.runfolder import SCENARIO_FILE
 from p2pcodistill.simulation.data import task_of_site
-from p2pcodistill.simulation.files import SCENARIO_FILE, rewrite_scenario
+from p2pcodistill.simulation.files import rewrite_scenario
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.virtual.specs import spec_of

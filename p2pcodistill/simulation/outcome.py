@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TextIO
 from rich.console import RenderableType
 
 from p2pcodistill.core.files.atomic import write_whole
-from p2pcodistill.core.runfolder import KEPT_MODEL_FILE
+from p2pcodistill.core.runfolder import KEPT_MODEL_FILE, SCENARIO_FILE
 from p2pcodistill.core.telemetry.log import read_events
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.topology.build import build_topology
@@ -28,7 +28,7 @@ from p2pcodistill.report.results import REPORT_FILE, RESULT_FILE, tell, write_su
 from p2pcodistill.report.story import harmed_sites, story
 from p2pcodistill.report.summary import Summary, summarise
 from p2pcodistill.report.table import table
-from p2pcodistill.simulation.files import SCENARIO_FILE, NodeFiles, node_files, simulator_events
+from p2pcodistill.simulation.files import NodeFiles, node_files, simulator_events
 from p2pcodistill.simulation.finished import total_duration_s
 from p2pcodistill.simulation.jobs import Job, make_jobs
 from p2pcodistill.simulation.processes.clocks import put_right

@@ -6,7 +6,7 @@ import json
 from pathlib import Path
 
 from p2pcodistill.assembly.script import unread_by_scripts
-from p2pcodistill.core.runfolder import PREDICTIONS_FILE
+from p2pcodistill.core.runfolder import PREDICTIONS_FILE, SCENARIO_FILE
 from p2pcodistill.errors import RunFolderError, UserError
 from p2pcodistill.report.recorded import (
     HeldOut,
@@ -16,7 +16,7 @@ from p2pcodistill.report.recorded import (
     settings_of,
 )
 from p2pcodistill.simulation.data import evaluation_files
-from p2pcodistill.simulation.files import SCENARIO_FILE, node_files
+from p2pcodistill.simulation.files import node_files
 from p2pcodistill.simulation.jobs import make_jobs
 from p2pcodistill.simulation.outcome import evaluated, loss_unit_of, num_steps_of, read_results, unfinished
 from p2pcodistill.simulation.run_record import read_run_record

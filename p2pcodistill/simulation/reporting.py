@@ -8,6 +8,7 @@ from pathlib import Path
 from typing import TextIO
 
 from p2pcodistill.core.files.private import make_folder
+from p2pcodistill.core.runfolder import SCENARIO_FILE
 from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.report.part import ReportPart
 from p2pcodistill.report.recorded import RecordedRun
@@ -17,7 +18,7 @@ from p2pcodistill.report.site_run import (
     is_site_run,
     read_site_run,
 )
-from p2pcodistill.simulation.files import SCENARIO_FILE, create_run_folder
+from p2pcodistill.simulation.files import create_run_folder
 from p2pcodistill.simulation.outcome import report
 from p2pcodistill.simulation.recorded import load_recorded_scenario, read_scenario_run
 from p2pcodistill.simulation.report.comparison import arms_table

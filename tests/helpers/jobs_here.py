@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from p2pcodistill.simulation.files import SCENARIO_FILE
+from p2pcodistill.core.runfolder import SCENARIO_FILE
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.virtual import job, pool
 

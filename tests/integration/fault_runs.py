@@ -15,9 +15,10 @@ from integration.conftest import TINY, merged, write_text
 from integration.stores import require_whole_store
 
 from p2pcodistill.core.checkpoint.store.site_record import SiteRecord
+from p2pcodistill.core.runfolder import SCENARIO_FILE
 from p2pcodistill.simulation.data import prepare_data
 from p2pcodistill.simulation.faults import absentees
-from p2pcodistill.simulation.files import SCENARIO_FILE, write_scenario
+from p2pcodistill.simulation.files import write_scenario
 from p2pcodistill.simulation.jobs import make_jobs
 from p2pcodistill.simulation.processes.run import simulate
 from p2pcodistill.simulation.scenario.loading import load_scenario

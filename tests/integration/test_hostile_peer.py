@@ -11,9 +11,10 @@ from integration.conftest import ENDLESS
 from integration.hostile import HostileTokyo, encode, encode_ruined, hostile, snapshot_of_tiny_model
 
 from p2pcodistill.core.checkpoint.manifest import SignedManifest, Version, sign_manifest
-from p2pcodistill.core.gossip.messages import CatchUp, Lane
+from p2pcodistill.core.gossip.messages import CatchUp
 from p2pcodistill.core.gossip.sessions import MAX_REFUSALS
 from p2pcodistill.core.identity import Identity
+from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import Closed, Rejected
 
 

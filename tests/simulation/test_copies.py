@@ -13,6 +13,7 @@ import pytest
 import torch
 from torch import nn
 
+from p2pcodistill.assembly.joining import Join
 from p2pcodistill.core.checkpoint.manifest import MIN_CHUNK_BYTES
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.telemetry.event import Event
@@ -25,7 +26,6 @@ from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.processes.shaping import LinkShape
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
-from p2pcodistill.training.trainer.loop import Join
 
 NUM_STEPS = 120
 CODISTILLATION = CodistillationConfig(burn_in_steps=20, exchange_interval_steps=20, weight=1.0)

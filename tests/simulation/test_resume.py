@@ -19,14 +19,14 @@ import tomli_w
 from helpers.jobs_here import in_process
 
 from p2pcodistill.cli.commands import main
-from p2pcodistill.core.runfolder import lock_folder
+from p2pcodistill.core.runfolder import SCENARIO_FILE, lock_folder
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted
 from p2pcodistill.errors import FolderInUseError, GroupError, RunFolderError
 from p2pcodistill.report.terminal.run_progress import RunProgress
 from p2pcodistill.report.terminal.view import make_view
-from p2pcodistill.simulation.files import SCENARIO_FILE, find_run_folder, node_files
+from p2pcodistill.simulation.files import find_run_folder, node_files
 from p2pcodistill.simulation.finished import JOBS_FILE, FinishedJobs
 from p2pcodistill.simulation.jobs import Job, make_jobs
 from p2pcodistill.simulation.processes import run as processes

@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch import nn
 
+from p2pcodistill.assembly.joining import Join
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import FramePublished
@@ -21,7 +22,6 @@ from p2pcodistill.simulation.processes.shaping import LinkShape
 from p2pcodistill.simulation.synthetic.run import SyntheticRun
 from p2pcodistill.simulation.synthetic.site import SyntheticModel, SyntheticSchedule
 from p2pcodistill.simulation.virtual.surroundings import TRAFFIC_INTERVAL_S, VirtualSettings
-from p2pcodistill.training.trainer.loop import Join
 
 NUM_STEPS = 300
 THIN = LinkShape(bandwidth_mbit=0.06, latency_ms=20)

@@ -7,7 +7,8 @@ import random
 import pytest
 from helpers.wording import Naming
 
-from p2pcodistill.core.gossip.messages import Lane, Payload
+from p2pcodistill.core.gossip.messages import Payload
+from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.simulation.link_shape import PACKET_BYTES, LinkShape, count_lost
 from p2pcodistill.simulation.virtual.clock import VirtualClock
 from p2pcodistill.simulation.virtual.wires import (

@@ -18,10 +18,11 @@ import tomli_w
 import torch
 from helpers.jobs_here import in_process
 
+from p2pcodistill.core.runfolder import SCENARIO_FILE
 from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.errors import GroupError
 from p2pcodistill.simulation.data import prepare_data
-from p2pcodistill.simulation.files import SCENARIO_FILE, write_scenario
+from p2pcodistill.simulation.files import write_scenario
 from p2pcodistill.simulation.jobs import make_jobs
 from p2pcodistill.simulation.processes import run as processes
 from p2pcodistill.simulation.processes.run import simulate

@@ -22,16 +22,10 @@ from p2pcodistill.core.checkpoint.manifest import MAX_INCARNATION
 from p2pcodistill.core.config.proxy import FROM_ENVIRONMENT, proxy_variable
 from p2pcodistill.core.gossip.codec import decode_message, encode_message
 from p2pcodistill.core.gossip.handshake import Handshake, other_protocol
-from p2pcodistill.core.gossip.messages import (
-    PROTOCOL_VERSION,
-    Ballast,
-    Hello,
-    Lane,
-    Refusal,
-    Terms,
-)
+from p2pcodistill.core.gossip.messages import PROTOCOL_VERSION, Ballast, Hello, Refusal, Terms
 from p2pcodistill.core.node.plan import UNKNOWN_MODEL
 from p2pcodistill.core.runfolder import is_locked
+from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import Cause, Closed, Opened, Received, Rejected, split_address
 from p2pcodistill.core.transport.lanes import CHECK_RUN
 from p2pcodistill.core.transport.sockets import Timing, resolve_address

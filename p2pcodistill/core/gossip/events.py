@@ -10,10 +10,11 @@ from dataclasses import dataclass
 from typing import Any, TypeAlias
 
 from p2pcodistill.core.checkpoint.manifest import SignedManifest, Version
-from p2pcodistill.core.gossip.messages import Lane, Payload, ServiceMessage, ServicePiece, Statement
+from p2pcodistill.core.gossip.messages import Payload, ServiceMessage, ServicePiece, Statement
 from p2pcodistill.core.identity import PublicIdentity
 from p2pcodistill.core.telemetry.event import Event as TelemetryEvent
 from p2pcodistill.core.telemetry.training_events import AttemptBegun, OnlyTeaches, TeacherSwapped
+from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import Cause
 
 # --- events ------------------------------------------------------------------------------------------------

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from p2pcodistill.core.checkpoint.manifest import DIGEST_BYTES, MAX_MANIFEST_BYTES, Version
-from p2pcodistill.core.transport.bandwidth import Lane as Lane
 
 PROTOCOL_VERSION = 12
 """The only version of the protocol that this release speaks."""

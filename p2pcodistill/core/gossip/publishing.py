@@ -18,16 +18,9 @@ from p2pcodistill.core.gossip.events import (
     RequestKeyframe,
     SendPayload,
 )
-from p2pcodistill.core.gossip.messages import (
-    Announce,
-    CatchUp,
-    Finished,
-    Lane,
-    NoPath,
-    Payload,
-    Unfollow,
-)
+from p2pcodistill.core.gossip.messages import Announce, CatchUp, Finished, NoPath, Payload, Unfollow
 from p2pcodistill.core.telemetry import node_events
+from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.rate_limit import TokenBucket
 from p2pcodistill.errors import MalformedError, ReplayedError
 

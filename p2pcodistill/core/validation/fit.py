@@ -25,8 +25,9 @@ from p2pcodistill.core.teachers.loop_change import Change
 from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.teachers.staleness import Limits
 from p2pcodistill.core.telemetry.training_events import TeachersWeighed
+from p2pcodistill.core.validation.ensemble import UnusableError
 from p2pcodistill.core.validation.fit_schedule import GROWTH, INTERVAL_STEPS, MAX_REST_STEPS, FitSchedule
-from p2pcodistill.core.validation.judge import Judge, Mixtures, UnusableError
+from p2pcodistill.core.validation.judge import Judge, Mixtures
 from p2pcodistill.core.validation.need import Need
 from p2pcodistill.core.validation.predictions import Predictions, mean_of_ranks
 from p2pcodistill.core.validation.repeats import Repeats

@@ -35,8 +35,7 @@ from p2pcodistill.core.models.stopwatch import Stopwatch
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.validation.ensemble import Ensemble, changes_outputs
-from p2pcodistill.core.validation.ensemble import UnusableError as UnusableError
+from p2pcodistill.core.validation.ensemble import Ensemble, UnusableError, changes_outputs
 from p2pcodistill.core.validation.label_shift import LabelShift
 from p2pcodistill.core.validation.metric_mode import SAME_FIGURE, Directions
 from p2pcodistill.core.validation.predictions import ROUNDING, Predictions, mean_of_ranks

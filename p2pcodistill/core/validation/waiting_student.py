@@ -8,7 +8,8 @@ from collections.abc import Mapping
 from typing import Any
 
 from p2pcodistill.core.teachers.run_clock import RunClock
-from p2pcodistill.core.validation.judge import Judge, UnusableError
+from p2pcodistill.core.validation.ensemble import UnusableError
+from p2pcodistill.core.validation.judge import Judge
 from p2pcodistill.core.validation.need import Need
 
 

@@ -20,13 +20,12 @@ from typing import Any, TextIO
 
 from p2pcodistill.assembly.mirror.originals import Originals
 from p2pcodistill.core.node.workers.program import require_program
-from p2pcodistill.core.runfolder import lock_folder
+from p2pcodistill.core.runfolder import SCENARIO_FILE, lock_folder
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.report.terminal.run_progress import JobProgress, RunProgress
 from p2pcodistill.report.terminal.view import View, make_view
 from p2pcodistill.simulation.data import prepare_data
 from p2pcodistill.simulation.files import (
-    SCENARIO_FILE,
     create_run_folder,
     find_run_folder,
     node_files,

@@ -7,8 +7,9 @@ from collections.abc import Callable, Sequence
 import torch
 
 from p2pcodistill.assembly.config import GroupSpec
+from p2pcodistill.assembly.joining import Join
 from p2pcodistill.training.trainer.exact.fit import ExactFit
-from p2pcodistill.training.trainer.loop import Join, Training
+from p2pcodistill.training.trainer.loop import Training
 
 
 class ExactStudent:

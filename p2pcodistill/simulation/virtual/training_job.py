@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from p2pcodistill.assembly.config import GroupSpec
+from p2pcodistill.assembly.joining import Join
 from p2pcodistill.core.node.attempts import Attempts
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.event import Event
@@ -26,7 +27,7 @@ from p2pcodistill.simulation.virtual.step_time import StepTimes
 from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
 from p2pcodistill.training.config.sums import is_exact
 from p2pcodistill.training.tasks.device import choose_device
-from p2pcodistill.training.trainer.loop import Join, Training
+from p2pcodistill.training.trainer.loop import Training
 from p2pcodistill.training.trainer.phases import AwaitingTeacher
 
 

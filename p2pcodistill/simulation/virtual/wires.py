@@ -18,8 +18,8 @@ from functools import partial
 from typing import Protocol
 
 from p2pcodistill.assembly.simulation_events import LinkCarried
-from p2pcodistill.core.gossip.messages import Lane, Payload
-from p2pcodistill.core.transport.bandwidth import LinkEstimate
+from p2pcodistill.core.gossip.messages import Payload
+from p2pcodistill.core.transport.bandwidth import Lane, LinkEstimate
 from p2pcodistill.core.transport.receipts import Deliveries
 from p2pcodistill.errors import ReplayedError
 from p2pcodistill.simulation.link_shape import LinkShape

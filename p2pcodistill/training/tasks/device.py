@@ -10,7 +10,6 @@ import torch
 from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.config.site import GroupConfig
 from p2pcodistill.core.diagnostics import warn
-from p2pcodistill.core.models.copying import to_device as to_device
 from p2pcodistill.errors import DeviceError, GroupError, MachineError
 
 _UNSUPPORTED = ("driver on your system is too old", "no kernel image")

@@ -21,8 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.training import TrainingConfig
-from p2pcodistill.assembly.joining import Join as Join
-from p2pcodistill.assembly.joining import join
+from p2pcodistill.assembly.joining import Join, join
 from p2pcodistill.core.models.forward import map_tensors
 from p2pcodistill.core.telemetry.training_events import StartAwaited, TrainingEnded
 from p2pcodistill.federated.codistiller import Codistiller

@@ -27,12 +27,12 @@ from p2pcodistill.core.gossip.messages import (
     CatchUp,
     Gone,
     Hello,
-    Lane,
     Message,
     NoPath,
     Want,
 )
 from p2pcodistill.core.telemetry.node_events import VersionAnnounced
+from p2pcodistill.core.transport.bandwidth import Lane
 
 
 class Pair:

@@ -10,8 +10,8 @@ from p2pcodistill.core.gossip.fetching.detour import Detour
 from p2pcodistill.core.gossip.fetching.pace import Pace
 from p2pcodistill.core.gossip.fetching.plan import Download, PlannedFrame
 from p2pcodistill.core.gossip.fetching.window import Window
-from p2pcodistill.core.gossip.messages import Announce, Chunk, Lane, Route, Want
-from p2pcodistill.core.transport.bandwidth import LinkEstimate
+from p2pcodistill.core.gossip.messages import Announce, Chunk, Route, Want
+from p2pcodistill.core.transport.bandwidth import Lane, LinkEstimate
 
 STUDENTS_OF = {"tokyo": ("berlin", "lima")}
 SLOW_S = 5

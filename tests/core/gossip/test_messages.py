@@ -26,7 +26,6 @@ from p2pcodistill.core.gossip.messages import (
     Gone,
     Have,
     Hello,
-    Lane,
     Message,
     NoPath,
     Pace,
@@ -41,6 +40,7 @@ from p2pcodistill.core.gossip.messages import (
     Unfollow,
     Want,
 )
+from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.errors import MalformedError, OversizedError
 
 FRAME_ID = "ab" * 32

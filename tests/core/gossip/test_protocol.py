@@ -38,7 +38,6 @@ from p2pcodistill.core.gossip.messages import (
     Finished,
     Gone,
     Hello,
-    Lane,
     Message,
     Refusal,
     Terms,
@@ -51,6 +50,7 @@ from p2pcodistill.core.telemetry.node_events import (
     Refused,
     VersionAnnounced,
 )
+from p2pcodistill.core.transport.bandwidth import Lane
 
 
 def hello_of(node: Any, **changes: Any) -> Hello:

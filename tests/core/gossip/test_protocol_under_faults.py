@@ -46,13 +46,13 @@ from p2pcodistill.core.gossip.messages import (
     Follow,
     Gone,
     Have,
-    Lane,
     NoPath,
     Payload,
     Unfollow,
     Want,
 )
 from p2pcodistill.core.telemetry.node_events import FrameFetched, FrameRelayed, PeerQuarantined
+from p2pcodistill.core.transport.bandwidth import Lane
 
 TEACHERS = {"berlin": ("tokyo", "lima"), "tokyo": ("berlin",), "lima": ("tokyo",)}
 SITES = tuple(TEACHERS)

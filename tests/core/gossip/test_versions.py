@@ -22,7 +22,6 @@ from p2pcodistill.core.gossip.messages import (
     Gone,
     Have,
     Hello,
-    Lane,
     Message,
     NoPath,
     Ping,
@@ -33,6 +32,7 @@ from p2pcodistill.core.gossip.messages import (
     Want,
 )
 from p2pcodistill.core.transport import wire
+from p2pcodistill.core.transport.bandwidth import Lane
 
 RECORDED = json.loads((Path(__file__).parent / "golden/version-6.json").read_text(encoding="utf-8"))
 FRAME_ID = "ab" * 32

@@ -12,7 +12,7 @@ from p2pcodistill.core.checkpoint.manifest import Manifest, Version, digest_chun
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip.codec import decode_message, encode_message, finished_text
 from p2pcodistill.core.gossip.handshake import Handshake
-from p2pcodistill.core.gossip.messages import Chunk, Finished, Lane
+from p2pcodistill.core.gossip.messages import Chunk, Finished
 from p2pcodistill.core.group.link_messages import (
     ChainBroken,
     FrameOffered,
@@ -23,6 +23,7 @@ from p2pcodistill.core.group.link_messages import (
 )
 from p2pcodistill.core.node.site import PRUNE_INTERVAL_S, Site
 from p2pcodistill.core.telemetry.node_events import PeerConnected, PeerDisconnected, Refused, VersionAnnounced
+from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import Closed, Opened, Received
 
 CHUNK_BYTES = 16 * 1024

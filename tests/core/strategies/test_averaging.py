@@ -12,6 +12,7 @@ from core.codistill.scripted import ScriptedExchange, reference_of
 from helpers.final_mean import try_final_mean
 from torch import Tensor, nn
 
+from p2pcodistill.assembly.joining import Join
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.manifest import Version
@@ -35,7 +36,6 @@ from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.processes.shaping import LinkShape
-from p2pcodistill.training.trainer.loop import Join
 
 NUM_STEPS, INTERVAL_STEPS = 400, 50
 ONLY_WEIGHTS = CodistillationConfig(

@@ -18,6 +18,7 @@ from torch import nn
 from torch.nn import functional
 
 from p2pcodistill import CodistillationConfig, Codistiller
+from p2pcodistill.assembly.joining import Join
 from p2pcodistill.core.checkpoint.position import POSITION_BYTES, Position
 from p2pcodistill.core.checkpoint.snapshot import METADATA, Snapshot
 from p2pcodistill.core.telemetry.event import Event
@@ -36,7 +37,6 @@ from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.processes.shaping import LinkShape
 from p2pcodistill.simulation.scenario.faults import FaultConfig
-from p2pcodistill.training.trainer.loop import Join
 
 Kind = TypeVar("Kind")
 WAIT_S = 6.0

@@ -13,6 +13,7 @@ from torch.nn import functional
 from torch.nn.utils import prune
 
 from p2pcodistill import CodistillationConfig
+from p2pcodistill.assembly.joining import Join
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.models.changed_tensors import describe_change
 from p2pcodistill.core.models.part import ModelPart
@@ -27,7 +28,6 @@ from p2pcodistill.core.telemetry.training_events import (
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.copies import Copies
-from p2pcodistill.training.trainer.loop import Join
 
 NUM_STEPS, NEVER = 40, 1000
 INPUTS = torch.randn(32, 8, generator=torch.Generator().manual_seed(0))

@@ -20,10 +20,11 @@ from p2pcodistill.core.gossip import withholding
 from p2pcodistill.core.gossip.codec import encode_message
 from p2pcodistill.core.gossip.events import Declared, RanksReported
 from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES
-from p2pcodistill.core.gossip.messages import Lane, ServiceMessage
+from p2pcodistill.core.gossip.messages import ServiceMessage
 from p2pcodistill.core.node.site import Site
 from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.core.telemetry.training_events import AttemptBegun
+from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import Received
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.cross_site.events import ConsensusSaved

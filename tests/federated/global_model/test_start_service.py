@@ -11,8 +11,9 @@ from core.node.worlds import BERLIN, IDENTITIES, Recorder
 from p2pcodistill.core.config.roster import Status
 from p2pcodistill.core.gossip.codec import decode_message, encode_message
 from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES
-from p2pcodistill.core.gossip.messages import Lane, ServiceMessage, ServicePiece, Statement
+from p2pcodistill.core.gossip.messages import ServiceMessage, ServicePiece, Statement
 from p2pcodistill.core.node.site import Site
+from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import Closed, Opened, Received
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.global_model.checkpoints import download

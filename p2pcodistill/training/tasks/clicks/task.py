@@ -20,6 +20,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.assembly.config import GroupSpec
+from p2pcodistill.core.models.copying import to_device
 from p2pcodistill.core.strategies.shared_examples import Shared
 from p2pcodistill.errors import DataError
 from p2pcodistill.metrics.auc import area_under_curve
@@ -40,7 +41,6 @@ from p2pcodistill.training.tasks.clicks.files import (
 )
 from p2pcodistill.training.tasks.clicks.generator import generate_clicks
 from p2pcodistill.training.tasks.clicks.rows import NUM_CATEGORIES
-from p2pcodistill.training.tasks.device import to_device
 from p2pcodistill.training.tasks.example_task import ExampleTask
 
 _EVALUATION_BATCH_SIZE = 4096

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.core.losses.criterion import IGNORED_CLASS
-from p2pcodistill.training.tasks.device import to_device
+from p2pcodistill.core.models.copying import to_device
 
 Inputs: TypeAlias = tuple[Tensor, Tensor, Tensor]
 """(tokens_BT, mask_BT, places_BW). The mask is 0, and places are -1, where shorter sequences are padded."""

@@ -16,6 +16,7 @@ from torch.nn import functional
 
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.training import TrainingConfig
+from p2pcodistill.core.models.copying import to_device
 from p2pcodistill.core.strategies.shared_examples import Shared
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.training.config.images import ImagesConfig
@@ -23,7 +24,6 @@ from p2pcodistill.training.config.length import steps_in_words
 from p2pcodistill.training.data.examples import spread_evenly
 from p2pcodistill.training.data.kept_split import KeptSplit
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
-from p2pcodistill.training.tasks.device import to_device
 from p2pcodistill.training.tasks.images.batches import BatchesAhead, ImageBatches
 from p2pcodistill.training.tasks.images.data import (
     ImagesInMemory,

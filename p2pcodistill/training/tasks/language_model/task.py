@@ -21,10 +21,10 @@ from torch import Tensor, nn
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.core.losses.criterion import cross_entropy
+from p2pcodistill.core.models.copying import to_device
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.metrics.paired import RowLosses
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
-from p2pcodistill.training.tasks.device import to_device
 from p2pcodistill.training.tasks.language_model.data import LanguageData
 from p2pcodistill.training.tasks.language_model.export import save_new_model
 from p2pcodistill.training.tasks.language_model.hugging_face import make_hugging_face_model

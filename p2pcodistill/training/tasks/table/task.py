@@ -20,6 +20,7 @@ from torch.nn import functional
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.assembly.config.training import TrainingConfig
+from p2pcodistill.core.models.copying import to_device
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.metrics.auc import estimate_auc
 from p2pcodistill.metrics.paired import RowLosses
@@ -31,7 +32,6 @@ from p2pcodistill.training.data.columns import listed
 from p2pcodistill.training.data.examples import ExampleOrder, spread_evenly
 from p2pcodistill.training.data.kept_split import KeptSplit
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
-from p2pcodistill.training.tasks.device import to_device
 from p2pcodistill.training.tasks.model_folder import describe_model
 from p2pcodistill.training.tasks.table.data import Rows, load_site_rows
 from p2pcodistill.training.tasks.table.encoding import Encoder

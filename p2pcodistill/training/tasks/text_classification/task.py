@@ -14,6 +14,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.assembly.config import GroupSpec
+from p2pcodistill.core.models.copying import to_device
 from p2pcodistill.core.strategies.shared_examples import Shared
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.metrics.calibration import calibration_error
@@ -22,7 +23,6 @@ from p2pcodistill.training.config.text_classification import TextClassificationC
 from p2pcodistill.training.data.examples import spread_evenly
 from p2pcodistill.training.data.kept_split import KeptSplit
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
-from p2pcodistill.training.tasks.device import to_device
 from p2pcodistill.training.tasks.example_task import ExampleTask
 from p2pcodistill.training.tasks.model_card import model_card, own_loader_card, pooling_note
 from p2pcodistill.training.tasks.model_folder import describe_model

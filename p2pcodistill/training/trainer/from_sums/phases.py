@@ -6,7 +6,6 @@ import functools
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from p2pcodistill.assembly.joining import Join as Join
 from p2pcodistill.core.telemetry.training_events import (
     TaskDescribed,
 )

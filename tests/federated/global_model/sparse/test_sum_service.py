@@ -18,10 +18,11 @@ from p2pcodistill.core.gossip import withholding
 from p2pcodistill.core.gossip.codec import encode_message
 from p2pcodistill.core.gossip.events import Declared
 from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES
-from p2pcodistill.core.gossip.messages import Lane, ServiceMessage
+from p2pcodistill.core.gossip.messages import ServiceMessage
 from p2pcodistill.core.gossip.sessions import MAX_REFUSALS
 from p2pcodistill.core.group.link_messages import ChainBroken, CheckpointWanted, FrameReady
 from p2pcodistill.core.node.site import Site
+from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import Closed, Received
 from p2pcodistill.federated.global_model.sparse.service import MARK, SILENCE_S, SparseSumService, _body_id
 from p2pcodistill.report.outgoing import Kind, items_of
