@@ -8,9 +8,10 @@ from pathlib import Path
 import pytest
 
 import p2pcodistill
-from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.config import GroupSpec, NodeConfig
 from p2pcodistill.assembly.events import EVENTS
-from p2pcodistill.assembly.features import FOLDERS
+from p2pcodistill.assembly.features import FOLDERS, Feature, each_feature, used_by
+from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.core.config.site import CoreConfig
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.group.link_messages import (
@@ -19,6 +20,8 @@ from p2pcodistill.core.group.link_messages import (
     decode_link_message,
     encode_link_message,
 )
+from p2pcodistill.core.identity import Identity
+from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.errors import ConfigError, MalformedError
 from p2pcodistill.federated.privacy.events import PrivacySpent
@@ -69,6 +72,24 @@ def test_the_list_names_attributes_of_a_site_s_file_and_all_records() -> None:
     assert {".".join(path.parent.relative_to(package).parts) for path in package.rglob("feature.py")} == {
         *FOLDERS
     }
+
+
+def test_the_ranks_hear_of_each_feature_that_has_a_part_in_them(tmp_path: Path) -> None:
+    """They pass over a feature in silence if the plan does not hand its key on."""
+    Identity.generate().save(tmp_path / "oslo.key")
+    (tmp_path / "train.py").touch()
+    privacy = {"epsilon": 3.0, "num_units": 1000, "unit": "row"}
+    of_ranks = {each for each in each_feature() if each.capacity or each.join is not Feature().join}
+    heard = set[Feature]()
+    for keys in ({"cross_site": True}, {"global_model": {}, "sums": {}, "privacy": privacy}):
+        table = {"name": "oslo", "group": {"script": "train.py"}} | keys
+        config = parse_model(NodeConfig, table, source="the file")
+        plan = SitePlan(config, base_folder=tmp_path)
+        told = plan.group_spec(RunPaths(plan.run_folder), link_address="", link_token="")
+        spec = GroupSpec.model_validate_json(told.model_dump_json())
+        assert {*used_by(spec)} == of_ranks & {*used_by(config)}
+        heard.update(used_by(spec))
+    assert heard == of_ranks
 
 
 def test_the_records_need_nothing_that_only_nodes_or_only_ranks_have() -> None:
