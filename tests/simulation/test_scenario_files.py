@@ -84,7 +84,9 @@ def test_long_trials_give_a_figure_for_every_claim(name: str, tmp_path: Path) ->
     if name == "fig3_cifar100":
         table["data"] |= {"paths": ["train.bin"], "held_out": ["test.bin"]}
         for file in ("train.bin", "test.bin"):
-            records = (bytes([0, label]) + random.Random(label).randbytes(3072) for label in range(20))
+            records = (
+                bytes([0, label]) + random.Random(f"{file} {label}").randbytes(3072) for label in range(20)
+            )
             (tmp_path / file).write_bytes(b"".join(records))
     else:
         table["data"] = {"max_bytes_per_site": 2000, "max_held_out_bytes": 2000}

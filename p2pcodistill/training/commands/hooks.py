@@ -25,7 +25,6 @@ from p2pcodistill.training.config.common_keys import pretrained_of, trains_adapt
 from p2pcodistill.training.config.table import DESCRIBE_VARIABLE
 from p2pcodistill.training.tasks.data_summary import overview_of
 from p2pcodistill.training.tasks.fine_tuning.hub import require_library
-from p2pcodistill.training.tasks.guesses import refuse_guesses
 from p2pcodistill.training.tasks.preflight import require_own_data
 
 
@@ -60,6 +59,8 @@ class TaskHooks(CommandHooks):
         if all(path.exists() for path in (*task.data, *task.held_out)):
             require_own_data(config, base_folder)
         else:
+            from p2pcodistill.training.tasks.guesses import refuse_guesses  # late: a relay lacks the readers
+
             refuse_guesses(task, [path for path in task.data if path.exists()])
 
     def prepare(self, options: argparse.Namespace, config: NodeConfig, base_folder: Path) -> None:
