@@ -66,7 +66,8 @@ from benchmarks.sites.site_pair import running_nodes, write_node_files
 from p2pcodistill import __version__
 from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.errors import UserError
-from p2pcodistill.simulation.processes.shaping import LinkShape, ShapedLink
+from p2pcodistill.simulation.link_shape import LinkShape
+from p2pcodistill.simulation.processes.shaping import ShapedLink
 
 TORCHFT = Path(os.environ.get("TORCHFT_FOLDER", ROOT / ".venv-peers" / "torchft"))
 SEEDS = (0, 1, 2)

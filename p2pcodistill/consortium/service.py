@@ -30,8 +30,9 @@ from p2pcodistill.core.node.process import Node
 from p2pcodistill.core.node.service import Service
 from p2pcodistill.core.telemetry.node_events import MembersChanged, Refused
 from p2pcodistill.core.transport.base import Cause, Closed, Opened, Received, Rejected, Stranger
+from p2pcodistill.core.transport.dialling import PeerEndpoint
 from p2pcodistill.core.transport.lanes import CHECK_RUN
-from p2pcodistill.core.transport.zeromq import PeerEndpoint, ZeroMQTransport
+from p2pcodistill.core.transport.zeromq import ZeroMQTransport
 from p2pcodistill.errors import NotAgreedError, ReplayedError, UnknownPeerError, UserError
 
 LOOK_INTERVAL_S = 0.25

@@ -31,7 +31,8 @@ from p2pcodistill.core.gossip.messages import (
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.transport.base import Opened, Received
-from p2pcodistill.core.transport.zeromq import PeerEndpoint, ZeroMQTransport
+from p2pcodistill.core.transport.dialling import PeerEndpoint
+from p2pcodistill.core.transport.zeromq import ZeroMQTransport
 from p2pcodistill.training.tasks.language_model.recurrent import LSTMModel
 
 CHUNK_BYTES = 16 * 1024

@@ -11,7 +11,8 @@ from helpers.patience import GENEROUS_S
 from integration.conftest import ENDLESS
 from integration.endurance import stop
 
-from p2pcodistill.simulation.processes.shaping import LinkShape, ShapedLink
+from p2pcodistill.simulation.link_shape import LinkShape
+from p2pcodistill.simulation.processes.shaping import ShapedLink
 
 
 @pytest.mark.smoke("codistillation")

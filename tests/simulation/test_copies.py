@@ -23,7 +23,7 @@ from p2pcodistill.core.topology.graph import LinkAttributes, Topology
 from p2pcodistill.errors import GroupError
 from p2pcodistill.simulation import copies as copies_module
 from p2pcodistill.simulation.copies import Copies
-from p2pcodistill.simulation.processes.shaping import LinkShape
+from p2pcodistill.simulation.link_shape import LinkShape
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
 

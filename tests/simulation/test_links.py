@@ -12,6 +12,7 @@ from helpers.patience import GENEROUS_S
 
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.topology.graph import Topology
+from p2pcodistill.simulation.link_shape import LinkShape
 from p2pcodistill.simulation.processes.links import (
     JobLinks,
     connected_pairs,
@@ -19,7 +20,6 @@ from p2pcodistill.simulation.processes.links import (
     neighbour_pairs,
     upload_caps,
 )
-from p2pcodistill.simulation.processes.shaping import LinkShape
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 

@@ -15,7 +15,8 @@ import pytest
 from helpers.patience import GENEROUS_S
 
 from p2pcodistill.core.config.strict import parse_model
-from p2pcodistill.simulation.processes.shaping import Direction, LinkShape, ShapedLink
+from p2pcodistill.simulation.link_shape import LinkShape
+from p2pcodistill.simulation.processes.shaping import Direction, ShapedLink
 from p2pcodistill.simulation.scenario.links import LinkConfig
 
 Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]

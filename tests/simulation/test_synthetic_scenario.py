@@ -18,9 +18,9 @@ from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.topology.statistics import distances_from
 from p2pcodistill.errors import ConfigError, GroupError, TopologyError
 from p2pcodistill.simulation.files import scenario_toml
+from p2pcodistill.simulation.link_shape import LinkShape
 from p2pcodistill.simulation.processes.links import link_shapes
 from p2pcodistill.simulation.processes.run import simulate
-from p2pcodistill.simulation.processes.shaping import LinkShape
 from p2pcodistill.simulation.report.synthetic import SyntheticResult
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig

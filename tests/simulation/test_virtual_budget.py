@@ -18,7 +18,7 @@ from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.transport import rate_limit
 from p2pcodistill.simulation.copies import Copies
-from p2pcodistill.simulation.processes.shaping import LinkShape
+from p2pcodistill.simulation.link_shape import LinkShape
 from p2pcodistill.simulation.synthetic.run import SyntheticRun
 from p2pcodistill.simulation.synthetic.site import SyntheticModel, SyntheticSchedule
 from p2pcodistill.simulation.virtual.surroundings import TRAFFIC_INTERVAL_S, VirtualSettings

@@ -21,8 +21,8 @@ from p2pcodistill.core.topology.build import build_topology, default_members
 from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.core.topology.statistics import distances_from
 from p2pcodistill.errors import GroupError
+from p2pcodistill.simulation.link_shape import LinkShape
 from p2pcodistill.simulation.processes.links import neighbour_pairs
-from p2pcodistill.simulation.processes.shaping import LinkShape
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.synthetic.run import SyntheticRun
 from p2pcodistill.simulation.synthetic.site import SyntheticModel, SyntheticSchedule

@@ -38,8 +38,9 @@ from p2pcodistill.core.topology.flooded import flooded_neighbours
 from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.core.topology.named import plain_names
 from p2pcodistill.core.transport.base import check_address, is_loopback, split_address
+from p2pcodistill.core.transport.dialling import PeerEndpoint
 from p2pcodistill.core.transport.shaper import BYTES_PER_MBIT, UploadCaps
-from p2pcodistill.core.transport.zeromq import Detours, PeerEndpoint
+from p2pcodistill.core.transport.zeromq import Detours
 from p2pcodistill.errors import ConfigError, TopologyError
 
 UNKNOWN_MODEL = bytes(MODEL_DIGEST_BYTES)

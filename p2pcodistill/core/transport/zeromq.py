@@ -61,8 +61,6 @@ from p2pcodistill.errors import (
     UnknownPeerError,
 )
 
-__all__ = ["MAX_INBOX_BYTES", "Detours", "PeerEndpoint", "ZeroMQTransport"]
-
 MAX_INBOX_BYTES = 8 << 20
 _SOCKETS_PER_PEER = 6 * (MAX_STREAMS + 3)
 """One for each connection of a direct dial and of one through a relay, each with two for its monitor, while those of the

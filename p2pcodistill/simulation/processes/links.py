@@ -12,8 +12,9 @@ from p2pcodistill.assembly.simulation_events import LinkCarried
 from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.core.transport.shaper import BYTES_PER_MBIT, UploadCaps
 from p2pcodistill.simulation.faults import Partitions
+from p2pcodistill.simulation.link_shape import LinkShape
 from p2pcodistill.simulation.processes.namespaces import Rates, SiteNetwork
-from p2pcodistill.simulation.processes.shaping import LinkShape, ShapedLink
+from p2pcodistill.simulation.processes.shaping import ShapedLink
 from p2pcodistill.simulation.scenario.faults import CUTS, FaultConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 

@@ -18,8 +18,6 @@ from typing import Any
 from p2pcodistill.core.transport.base import split_address
 from p2pcodistill.simulation.link_shape import PACKET_BYTES, LinkShape
 
-__all__ = ["LinkShape", "ShapedLink"]
-
 _PIECE_S = 0.005
 _MAX_PIECE_BYTES = 64 << 10
 

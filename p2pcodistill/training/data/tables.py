@@ -31,17 +31,6 @@ from p2pcodistill.training.data.formats.workbook import open_workbook
 from p2pcodistill.training.data.hub import HubSource
 from p2pcodistill.training.data.unpacking import content_name, opened_table, unpacked_name
 
-__all__ = [
-    "MAYBE_DELIMITED",
-    "Table",
-    "is_export",
-    "is_table",
-    "open_table",
-    "suffix_of",
-    "table_files",
-    "tables_among",
-]
-
 _DELIMITED = (".csv", ".tsv", ".tab")
 MAYBE_DELIMITED = (".txt", ".data", ".dat", ".psv")
 _JSON_LINES = (".jsonl", ".ndjson")

@@ -22,14 +22,8 @@ from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.config.text_classification import TextClassificationConfig
 from p2pcodistill.training.config.token_classification import TokenClassificationConfig
 from p2pcodistill.training.data.columns import listed
-from p2pcodistill.training.data.tables import (
-    MAYBE_DELIMITED,
-    Table,
-    is_table,
-    open_table,
-    suffix_of,
-    table_files,
-)
+from p2pcodistill.training.data.formats.base import Table
+from p2pcodistill.training.data.tables import MAYBE_DELIMITED, is_table, open_table, suffix_of, table_files
 from p2pcodistill.training.tasks.chat.chats import ChatTable
 from p2pcodistill.training.tasks.images.table import LABEL_COLUMNS, PATH_COLUMNS, PictureLabels, PictureTable
 from p2pcodistill.training.tasks.token_classification import sentences

@@ -27,9 +27,10 @@ from p2pcodistill.core.transport.base import (
     Transport,
     TransportEvent,
 )
+from p2pcodistill.core.transport.dialling import PeerEndpoint
 from p2pcodistill.core.transport.shaper import UploadCaps
 from p2pcodistill.core.transport.sockets import Timing
-from p2pcodistill.core.transport.zeromq import Detours, PeerEndpoint, ZeroMQTransport
+from p2pcodistill.core.transport.zeromq import Detours, ZeroMQTransport
 from p2pcodistill.errors import AddressError
 
 TIMING = Timing(

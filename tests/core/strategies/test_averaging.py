@@ -35,7 +35,7 @@ from p2pcodistill.errors import SchemaMismatchError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.copies import Copies
-from p2pcodistill.simulation.processes.shaping import LinkShape
+from p2pcodistill.simulation.link_shape import LinkShape
 
 NUM_STEPS, INTERVAL_STEPS = 400, 50
 ONLY_WEIGHTS = CodistillationConfig(

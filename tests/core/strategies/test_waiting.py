@@ -35,7 +35,7 @@ from p2pcodistill.core.telemetry.training_events import (
 )
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.simulation.copies import Copies
-from p2pcodistill.simulation.processes.shaping import LinkShape
+from p2pcodistill.simulation.link_shape import LinkShape
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 
 Kind = TypeVar("Kind")

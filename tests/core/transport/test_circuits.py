@@ -16,11 +16,12 @@ from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.transport import wire
 from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import Closed, Opened, Received, Rejected, TransportEvent
+from p2pcodistill.core.transport.dialling import PeerEndpoint
 from p2pcodistill.core.transport.shaper import BURST_S, UploadCaps
 from p2pcodistill.core.transport.splicing import cells
 from p2pcodistill.core.transport.splicing import splicer as splicing
 from p2pcodistill.core.transport.splicing.cells import Cell, Order, decode_cell, encode_cell
-from p2pcodistill.core.transport.zeromq import Detours, PeerEndpoint, ZeroMQTransport
+from p2pcodistill.core.transport.zeromq import Detours, ZeroMQTransport
 
 QUICK = replace(TIMING, splice_after_s=0.02)
 _IDENTITIES = sorted(

@@ -24,9 +24,10 @@ from helpers.ports import free_ports
 from p2pcodistill.core.config.proxy import Proxy
 from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import Closed, Opened, Received, Rejected, split_address
+from p2pcodistill.core.transport.dialling import PeerEndpoint
 from p2pcodistill.core.transport.sockets import Timing
 from p2pcodistill.core.transport.tunnels import MAX_HEAD_BYTES, Tunnels
-from p2pcodistill.core.transport.zeromq import PeerEndpoint, ZeroMQTransport
+from p2pcodistill.core.transport.zeromq import ZeroMQTransport
 from p2pcodistill.errors import ProxyError, UnansweredError
 
 pytestmark = pytest.mark.usefixtures("nothing_left_behind")

@@ -47,11 +47,13 @@ from p2pcodistill.core.transport.base import (
     Rejected,
     split_address,
 )
+from p2pcodistill.core.transport.dialling import PeerEndpoint
 from p2pcodistill.core.transport.receipts import MIN_UNDER_WAY_BYTES, RECEIPT_INTERVAL_BYTES
 from p2pcodistill.core.transport.sockets import Timing
-from p2pcodistill.core.transport.zeromq import PeerEndpoint, ZeroMQTransport
+from p2pcodistill.core.transport.zeromq import ZeroMQTransport
 from p2pcodistill.errors import AddressError
-from p2pcodistill.simulation.processes.shaping import LinkShape, ShapedLink
+from p2pcodistill.simulation.link_shape import LinkShape
+from p2pcodistill.simulation.processes.shaping import ShapedLink
 
 pytestmark = pytest.mark.usefixtures("nothing_left_behind")
 

@@ -30,7 +30,8 @@ from p2pcodistill.core.transport.base import (
     Rejected,
 )
 from p2pcodistill.core.transport.channels import Drop, Step
-from p2pcodistill.core.transport.zeromq import PeerEndpoint, ZeroMQTransport
+from p2pcodistill.core.transport.dialling import PeerEndpoint
+from p2pcodistill.core.transport.zeromq import ZeroMQTransport
 
 pytestmark = pytest.mark.usefixtures("nothing_left_behind")
 

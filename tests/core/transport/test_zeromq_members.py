@@ -35,8 +35,9 @@ from p2pcodistill.core.transport.base import (
     Rejected,
     split_address,
 )
+from p2pcodistill.core.transport.dialling import PeerEndpoint
 from p2pcodistill.core.transport.sockets import Timing
-from p2pcodistill.core.transport.zeromq import PeerEndpoint, ZeroMQTransport
+from p2pcodistill.core.transport.zeromq import ZeroMQTransport
 from p2pcodistill.errors import AddressError
 
 pytestmark = pytest.mark.usefixtures("nothing_left_behind")

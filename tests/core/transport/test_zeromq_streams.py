@@ -18,8 +18,9 @@ from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.transport import lanes, streams, tcp, wire, zeromq
 from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import Closed, Opened, Received, Rejected
+from p2pcodistill.core.transport.dialling import PeerEndpoint
 from p2pcodistill.core.transport.streams import MAX_STREAMS
-from p2pcodistill.core.transport.zeromq import Detours, PeerEndpoint, ZeroMQTransport
+from p2pcodistill.core.transport.zeromq import Detours, ZeroMQTransport
 
 pytestmark = pytest.mark.usefixtures("nothing_left_behind")
 CALM = replace(TIMING, keep_alive_s=0.2)

@@ -19,8 +19,9 @@ from p2pcodistill.core.transport.base import (
     Received,
     TransportEvent,
 )
+from p2pcodistill.core.transport.dialling import PeerEndpoint
 from p2pcodistill.core.transport.sockets import Timing
-from p2pcodistill.core.transport.zeromq import PeerEndpoint, ZeroMQTransport
+from p2pcodistill.core.transport.zeromq import ZeroMQTransport
 
 TIMING = Timing(keep_alive_s=0.05, min_redial_s=0.01, max_redial_s=0.05, refusal_interval_s=0.0)
 ANYWHERE = "tcp://127.0.0.1:0"

@@ -12,9 +12,10 @@ from helpers.wording import Naming
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config.text_classification import TextClassificationConfig
+from p2pcodistill.training.data.formats.base import Table
 from p2pcodistill.training.data.labelled_texts import read_labelled_texts
 from p2pcodistill.training.data.labels import ClassFinder
-from p2pcodistill.training.data.tables import Table, open_table
+from p2pcodistill.training.data.tables import open_table
 
 
 @pytest.fixture

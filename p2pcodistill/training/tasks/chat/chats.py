@@ -13,8 +13,9 @@ from typing import Any
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config.chat import ChatConfig
 from p2pcodistill.training.data.columns import listed
+from p2pcodistill.training.data.formats.base import Table
 from p2pcodistill.training.data.left_out import LeftOutRows
-from p2pcodistill.training.data.tables import Table, open_table, table_files
+from p2pcodistill.training.data.tables import open_table, table_files
 from p2pcodistill.training.data.validation import group_key, key_of
 from p2pcodistill.training.tasks.fine_tuning.documented import documented_functions
 

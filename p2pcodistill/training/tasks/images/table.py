@@ -15,8 +15,9 @@ from p2pcodistill.errors import DataError
 from p2pcodistill.training.config.images import ImagesConfig
 from p2pcodistill.training.data.columns import is_short
 from p2pcodistill.training.data.folders import portable_name
+from p2pcodistill.training.data.formats.base import Table
 from p2pcodistill.training.data.labels import ClassFinder
-from p2pcodistill.training.data.tables import Table, open_table
+from p2pcodistill.training.data.tables import open_table
 
 PATH_COLUMNS = ("path", "file_name", "filename", "file", "image")
 LABEL_COLUMNS = ("label", "labels")

@@ -13,9 +13,10 @@ from p2pcodistill.assembly.config.tasks.base import is_hub_source
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.errors import ConfigError, DataError
+from p2pcodistill.training.data.formats.base import Table
 from p2pcodistill.training.data.left_out import LeftOutRows, warn_of_left_out
 from p2pcodistill.training.data.plain_text import holds_rows, is_documentation, text_size, why_not_text
-from p2pcodistill.training.data.tables import Table, open_table, table_files, tables_among
+from p2pcodistill.training.data.tables import open_table, table_files, tables_among
 from p2pcodistill.training.data.validation import Keep, key_of
 from p2pcodistill.training.tasks.language_model.corpus_folder import (
     NOT_FOR_TRAINING,

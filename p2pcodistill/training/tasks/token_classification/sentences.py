@@ -16,9 +16,10 @@ from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config.token_classification import TokenClassificationConfig
 from p2pcodistill.training.data.folders import files_in
+from p2pcodistill.training.data.formats.base import Table
 from p2pcodistill.training.data.formats.text import opened_text
 from p2pcodistill.training.data.left_out import LeftOutRows, warn_of_left_out
-from p2pcodistill.training.data.tables import Table, is_export, is_table, open_table
+from p2pcodistill.training.data.tables import is_export, is_table, open_table
 from p2pcodistill.training.data.unpacking import content_name, unpacked_name
 from p2pcodistill.training.data.validation import group_key, key_of
 from p2pcodistill.training.tasks.fine_tuning.documented import documented_functions
