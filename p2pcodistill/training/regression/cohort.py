@@ -393,7 +393,7 @@ def agree_on_thresholds(
     rule: str | None = None,
     tells_precision: bool = False,
 ) -> Summing[Thresholds]:
-    """The first sum, which has nothing of the rows. All sites need the `release` in which the later sums last changed.
+    """The first sum, which has nothing of the rows. It names the `release` in which the later sums last changed.
     See `describe_cohort` for the other arguments and the errors."""
     version = f"p2pcodistill {release} or later"
     settings = [*settings, version]
@@ -415,11 +415,9 @@ def agree_on_thresholds(
             "no site may add its rows: too few have the rows that their sums.min_rows asks for, or the company that "
             "sums.min_members does; add rows or members, or lower these keys"
         )
-    if (updated := counts.get((_Kind.SETTING, 0, *hashed(version)))) is None:
+    if (_Kind.SETTING, 0, *hashed(version)) not in counts:
         raise SumAnewError  # the stored total of an earlier release
     num_sites = sum(asked.values())
-    if updated.num_sites < num_sites:
-        raise ConfigError(f"not all members have {version}: update the others, and start all again")
     _require_agreement(counts, settings, num_sites)
     lots = [key for key in counts if key[0] == _Kind.LOT]
     rules = {key[2:]: count.num_sites for key, count in counts.items() if key[0] == _Kind.RULE}
