@@ -374,7 +374,7 @@ def require_same_run(
                 advice = "To go on from its model with other rows, steps or members, see `p2pcodistill continue --help`"
             raise RunFolderError(
                 f"{path} belongs to another configuration: {key} was {before.get(key)!r} and is now {ours.get(key)!r}; "
-                f"restore it, or choose another run folder. {advice}"
+                f"restore it, or begin a new run with another --run or run folder. {advice}"
             )
     return theirs != ours
 

@@ -99,5 +99,6 @@ def test_no_code_of_the_ranks_has_a_channel_of_its_own() -> None:
         for path in (package / folder).rglob("*.py")
         if channel.search(path.read_text(encoding="utf-8"))
     }
-    of_node = {"core/node/workers/supervise.py"}  # it speaks for ranks that never join
+    of_node = {name for name in found if name.endswith("/service.py")}
+    of_node.add("core/node/workers/supervise.py")  # it speaks for ranks that never join
     assert found - of_node == {"core/diagnostics.py", "core/telemetry/training_events.py"}

@@ -260,3 +260,11 @@ def test_a_wrong_schema_is_no_longer_shown_once_it_is_corrected(tmp_path: Path) 
     assert "wrong-schema" not in shown(write(tmp_path, TeacherSwapped(0, "tokyo", 2, 1)))
     assert "wrong-schema" in shown(write(tmp_path, refused))
     assert as_json(tmp_path)["num_refusals_by_reason"]["wrong-schema"] == 2
+
+
+def test_a_folder_of_run_folders_names_one_and_shows_no_baselines(tmp_path: Path) -> None:
+    for folder in ("trial-berlin", "trial-berlin/baseline"):
+        (tmp_path / folder).mkdir()
+        (tmp_path / folder / "events.jsonl").touch()
+    with pytest.raises(RunFolderError, match=r"such as .*trial-berlin$"):
+        show_status(tmp_path, as_json=False, stream=io.StringIO())

@@ -66,7 +66,7 @@ def named_phases(spec: str, num_members: int) -> list[list[Pair]]:
         name = spec.partition(":")[0]
         if name == "pair":
             raise TopologyError(
-                f"the topology 'pair' is for two members, but this run has {num_members}: use 'ring' or 'full'"
+                f"the topology 'pair' is for two members, but this run has {num_members}: set it to 'ring' or 'full'"
             )
         way_out = f", or just {name!r}" if generator.num_required == 0 else ""
         raise TopologyError(

@@ -371,6 +371,8 @@ def show_status(folder: Path, *, as_json: bool, stream: TextIO) -> int:
                 file=stream,
             )
         return 0
+    if (events := min(folder.glob(f"*/{EVENTS_FILE}"), default=None)) is not None:
+        raise RunFolderError(f"{folder} holds run folders: give one of them, such as {events.parent}")
     sites = sorted(path.parent for path in folder.glob(f"*/*/{EVENTS_FILE}"))
     if not sites:
         raise RunFolderError(
