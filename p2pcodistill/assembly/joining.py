@@ -137,7 +137,7 @@ def join(
         vocabulary: A tokenizer's `get_vocab()`. Weights are only taken from sites that were given the same.
         strategies: Ways of learning of your own (see `Strategy`), besides those that the site's file selects.
         weight: The site's number of training examples, unless `[global_model]` gives one. Without either, all
-            sites count alike, and this one stops if another has a weight, or plans over twice or under half its steps.
+            sites count alike, and this one stops if another has a weight.
         class_counts: The training examples of each class, for `Codistiller.correct`.
         num_steps: The updates that the site will make; with early stopping, your best guess. Sites that average, wait or
             train a global model are compared by their share of these steps. The default burn-in follows from them, too.

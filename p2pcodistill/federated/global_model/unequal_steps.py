@@ -12,9 +12,6 @@ from p2pcodistill.core.checks.run_length import FAR_OFF
 from p2pcodistill.core.config.codistillation import USUAL_MIN_EXCHANGES
 from p2pcodistill.federated.global_model.contribution import Metadata
 
-MAX_UNWEIGHED_RATIO = 2
-"""Members without weights count alike. If one plans more than this many times another's steps, they are not alike."""
-
 
 def common_interval(
     own: Metadata, others: Collection[Metadata], interval_steps: int, min_exchanges: int
@@ -49,21 +46,15 @@ def rare_exchanges_warning(own: Metadata, others: Collection[Metadata]) -> str |
     )
 
 
-def why_weight_is_needed(own: Metadata, others: Mapping[str, Metadata]) -> str | None:
-    """Why a member that was given no weight cannot count like each of the `others`; None while nothing shows that."""
+def why_weight_is_needed(others: Mapping[str, Metadata]) -> str | None:
+    """Why a member that was given no weight cannot count like each of the `others`; None unless one of them has one."""
     for name, told in sorted(others.items()):
-        shorter, longer = sorted((own.num_steps, told.num_steps))
-        is_comparable = not own.num_exchanges and told.history.stage == own.history.stage
         if told.weight != 1:
-            why = f"{name} has the weight {told.weight:g}"
-        elif 0 < MAX_UNWEIGHED_RATIO * shorter < longer and is_comparable:
-            why = f"{name} makes {told.num_steps} steps to this site's {own.num_steps}"
-        else:
-            continue
-        return (
-            f"the global model needs to know how much this site counts, since {why}: pass its number of training "
-            "examples as weight= to p2pcodistill.join, or set global_model.weight in the site's file"
-        )
+            return (
+                f"the global model needs to know how much this site counts, since {name} has the weight {told.weight:g}: "
+                "pass its number of training examples as weight= to p2pcodistill.join, or set global_model.weight in the "
+                "site's file"
+            )
     return None
 
 

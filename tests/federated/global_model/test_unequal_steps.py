@@ -14,12 +14,7 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.events import ContributionLeftOut, MembersGivenUp
-from p2pcodistill.federated.global_model.guards.vetting import told_in_stage
-from p2pcodistill.federated.global_model.unequal_steps import (
-    common_interval,
-    rare_exchanges_warning,
-    why_weight_is_needed,
-)
+from p2pcodistill.federated.global_model.unequal_steps import common_interval, rare_exchanges_warning
 from p2pcodistill.simulation.copies import Copies
 
 
@@ -131,18 +126,9 @@ def test_equal_steps_need_not_be_told() -> None:
     assert warnings_of(run, "a") == warnings_of(run, "b") == []
 
 
-def test_sites_without_weights_count_alike_unless_anything_shows_that_they_differ() -> None:
-    run = train({"a": 6, "b": 12}, unweighed="ab", exchange_interval_steps=3)
+def test_sites_without_weights_count_alike_unless_a_member_has_one() -> None:
+    run = train({"a": 6, "b": 18}, unweighed="ab", exchange_interval_steps=3)
     assert run.students["a"].codistiller.exchanging.result.weights == {"a": 1, "b": 1}
 
     with pytest.raises(ConfigError, match=r"since b has the weight \d+: pass .* weight="):
         train({"a": 6, "b": 6}, unweighed="a")
-    with pytest.raises(ConfigError, match=r"makes (6|13) steps to this site's (13|6)"):
-        train({"a": 6, "b": 13}, unweighed="ab")
-
-
-def test_a_new_member_without_a_weight_disregards_the_steps_of_an_earlier_stage() -> None:
-    own = Metadata(num_steps=100, weight=1).with_history(stage=2)
-    earlier = Metadata(step=1000, num_steps=1000, weight=1, num_exchanges=20, is_final=True)
-    assert why_weight_is_needed(own, {"a": told_in_stage(earlier, 2)}) is None
-    assert "a makes 1000 steps" in why_weight_is_needed(own, {"a": earlier.with_history(stage=2)})

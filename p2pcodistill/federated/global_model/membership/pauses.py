@@ -58,7 +58,7 @@ class Pauses:
         ):
             raise ConfigError(f"this site stops, since it cannot end with a global model. {why}")
         lacks_weight = member.origin.is_unweighed and not member.own.metadata.is_final
-        if lacks_weight and (why := why_weight_is_needed(member.own.metadata, member.others)):
+        if lacks_weight and (why := why_weight_is_needed(member.others)):
             raise ConfigError(why)
         if member.waste.why_stop:
             raise ConfigError(member.waste.why_stop)
