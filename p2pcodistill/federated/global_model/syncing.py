@@ -50,7 +50,7 @@ class Syncer:
         """What turns the logits for all members' class frequencies into those for the site's."""
         self.has_begun = False
         """Whether the weights have been replaced by the global model, from which training begins."""
-        self.has_published_last = self.has_stalled = False
+        self.has_published_last = self.has_stalled = self._has_stopped = False
         self._due: frozenset[int] = frozenset()
         """The turns that wait for their exchange."""
         self._has_rest = False
@@ -120,10 +120,17 @@ class Syncer:
             coordinator.mismatches.note_direction(sums, DIRECTION_STEPS)
 
     def exchange_if_stopped(self) -> None:
-        """So that a restart loses nothing. The request may also come while the site waits for others."""
-        if self._stop_vote.is_carried and self.unsynced is not None:
+        """Once, so that a restart loses nothing. The request may also come while the site waits for others.
+
+        A loop that goes on no longer keeps pace with them, and its owner may have given it up. So its further updates stay
+        `unsynced`, and only count if a training checkpoint with them is resumed.
+        """
+        if self._has_stopped or not self._stop_vote.is_carried:
+            return
+        self._has_stopped = True
+        if self.unsynced is not None:
             self.exchange()
-        if self._stop_vote.is_carried and (keeper := self.keeper()) is not None:
+        if (keeper := self.keeper()) is not None:
             keeper.save()
 
     @property

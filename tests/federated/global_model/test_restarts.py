@@ -103,6 +103,40 @@ def test_a_site_that_is_stopped_while_it_waits_publishes_its_last_steps() -> Non
     assert members.published_step("a") == student.num_updates
 
 
+def ignore_stop(student: Student) -> None:
+    """Like a loop that never looks at `stop_requested`."""
+    while student.codistiller.num_steps < NUM_STEPS:
+        student.update()
+    student.codistiller.finish()
+
+
+def test_a_loop_that_ignores_a_stop_publishes_once_and_the_rest_only_if_that_is_resumed() -> None:
+    members = Members()
+    student = members.launch("a")
+    checkpoint_after(student, 14)
+    members.orders["stop_requested"] = True
+    student.update()
+    at_stop = members.board.newest["a"]
+    ignore_stop(student)
+    assert members.board.newest["a"] is at_stop and members.published_step("a") == 15
+
+    members.orders.clear()
+    resumed = members.resume("a", copy.deepcopy(student.codistiller.state_dict()))
+    resumed.codistiller.wait()
+    assert members.published_step("a") == NUM_STEPS
+    torch.testing.assert_close(resumed.model.state_dict(), student.model.state_dict(), atol=1e-2, rtol=0)
+
+
+@pytest.mark.parametrize("calls_wait", [True, False])
+def test_a_site_that_is_stopped_while_it_is_held_at_its_start_contributes_nothing(calls_wait: bool) -> None:
+    members = Members()
+    student = members.launch("a", wait_s=600.0, sleep=lambda _s: members.orders.update(stop_requested=True))
+    if not calls_wait:
+        student.codistiller.step()
+    ignore_stop(student)
+    assert members.published_step("a") == 0
+
+
 def test_a_training_checkpoint_makes_up_for_a_frame_that_a_crash_has_lost() -> None:
     members = Members()
     student = members.launch("a")
