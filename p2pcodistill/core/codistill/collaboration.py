@@ -123,6 +123,11 @@ class Collaboration:
         """Whether they stop before the site `is_trained`."""
         return self.stop_requested and not self.is_trained
 
+    @property
+    def advice_after_stop(self) -> str:
+        """On rank 0: what to add to the warning that the result of a stopped site lacks the others' last weights."""
+        return "it has tried no final mean"
+
     def teach_only(self) -> None:
         """The site is about to finish without any update, and only offers its model."""
 

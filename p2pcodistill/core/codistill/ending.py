@@ -271,12 +271,8 @@ class Ending:
             self.record_by(unmeasured, step)  # only now, as the time may run out
         if has_file or self._has_trainer or collaboration.endings:
             self._validations.fix_result(step, is_scripts=not self._has_trainer)
-        if is_partial and (self._averages or collaboration.endings):
-            advice = (
-                "resume it to take the global model"
-                if collaboration.endings
-                else "it has tried no final mean"
-            )
+        if is_partial and (self._averages or collaboration.endings) and self._context.ranks.rank == 0:
+            advice = collaboration.advice_after_stop
             self._context.warn(
                 f"the site was stopped, so its result lacks the other sites' last weights: {advice}"
             )

@@ -227,6 +227,12 @@ class GlobalModel(Collaboration):
         self.result = self._finisher.conclude(evaluate, has_other_data=self.has_other_data)
         return True
 
+    @property
+    def advice_after_stop(self) -> str:
+        if (coordinator := self.syncer.coordinator) is not None and coordinator.member.vetting.refused:
+            return "mend what it has refused before you start it again"
+        return "resume it to take the global model"
+
     def after_finish(self) -> None:
         if not self.stop_requested:
             self._final.remember()
@@ -238,3 +244,5 @@ class GlobalModel(Collaboration):
             keeper.save()  # the stop came while the site waited for the others
         self._replica.saving.close()
         self.syncer.close()
+        if self.stop_requested and self.result is None and self.syncer.coordinator is not None:
+            self.syncer.coordinator.warn_of_refusals()

@@ -12,6 +12,7 @@ from p2pcodistill.core.codistill.attempt import Attempt
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.strategies.offers import PoolsBuffers
+from p2pcodistill.core.telemetry.state.waits import names_in_words
 from p2pcodistill.federated.global_model.background import Background
 from p2pcodistill.federated.global_model.checkpoints.keeper import Keeper
 from p2pcodistill.federated.global_model.elastic import BudgetPace
@@ -270,6 +271,13 @@ class Coordinator:
             warning = rare_exchanges_warning(member.own.metadata, member.others.values())
         if warning:
             self._context.warn(warning, topic="unequal steps")
+
+    def warn_of_refusals(self) -> None:
+        """At a stop, after which no `GlobalModelFinished` names them."""
+        refused = self.member.vetting.refused
+        for why in dict.fromkeys(refused.values()):
+            names = names_in_words(sorted(name for name in refused if refused[name] == why))
+            self._context.warn(f"this site has refused the contribution of {names}: {why}", topic=why)
 
     def _recover(self) -> bool:
         """Let a member that has dropped an interval train on. Returns whether the ranks have to reset their optimizers."""

@@ -33,8 +33,10 @@ class BudgetSpent(Event):
 @dataclass(frozen=True, slots=True)
 class MembersAwaited(Event):
     """The site waits at most `wait_s` for these `members`; none: it has stopped waiting. `reason`: `start` (they have not
-    been heard of), `present` (they train, and their newest frames have not arrived), `pace` (they are behind) or `end` (they
-    have not finished). With a budget of tokens, a member is given up once it has been silent for `silence_s`, or for three
+    been heard of), `present` (they train, and their newest frames have not arrived), `refused` (their models do not fit),
+    `pace` (they are behind) or `end` (they have not finished).
+
+    With a budget of tokens, a member is given up once it has been silent for `silence_s`, or for three
     rounds if these take longer. Short waits are not reported. `Sides.wait` has the limits of the waits for a
     `checkpoint` with their pruned steps, for the verdict on a `fork`, and for their `revert`."""
 

@@ -11,6 +11,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.federated.global_model.absence import has_rejoined
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.events import MembersAwaited, MembersGivenUp
+from p2pcodistill.federated.global_model.guards.vetting import REPAIR_WAIT_S
 from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.work import Interval, Work
 
@@ -18,7 +19,7 @@ FAR_AHEAD_INTERVALS = 2
 """Members that are farther ahead than this do not train along with this site, so it has to keep what they have taught."""
 MIN_DONE_SHARE = 0.9
 """A member that ends with less of the steps that it has planned has left early, unless the site `has_stalled`."""
-Reason: TypeAlias = Literal["start", "present", "pace", "end"]
+Reason: TypeAlias = Literal["start", "present", "refused", "pace", "end"]
 QUIET_S = 3.0
 """Shorter waits are not reported: sites that keep pace wait for a moment at many exchanges."""
 
@@ -51,7 +52,7 @@ class Waiting:
         self._given_up: set[str] = set()
         self._heard_s: dict[str, float] = {}
         self._since_s: float | None = None
-        self._told: list[str] = []
+        self._told: tuple[list[str], bool] = [], False  # the members, and whether for their refusal
 
     def hear(self, member: str, now_s: float, *, is_behind: bool) -> None:
         """A contribution of `member` has arrived. It is back if it has caught up, or ends a long silence."""
@@ -68,8 +69,17 @@ class Waiting:
         self._given_up -= {name for name, heard_s in self._heard_s.items() if now_s - heard_s < self._wait_s}
         self._since_s = None
 
-    def goes_on(self, members: Collection[str], reason: Reason, *, step: int, now_s: float) -> bool:
-        """Whether the site has to go on waiting for these `members`."""
+    def goes_on(
+        self,
+        members: Collection[str],
+        reason: Reason,
+        *,
+        step: int,
+        now_s: float,
+        unfit: Collection[str] = (),
+    ) -> bool:
+        """Whether the site has to go on waiting for these `members`. The `unfit` ones are there, but have been refused. They
+        are named with that reason, once no others are awaited."""
         awaited = sorted(set(members) - self._given_up)
         since_s = now_s if self._since_s is None else self._since_s
         if awaited and now_s - since_s >= self._wait_s:
@@ -78,9 +88,15 @@ class Waiting:
                 self._report(MembersGivenUp(step, awaited, reason, self._wait_s))
             awaited = []
         self._since_s = since_s if awaited else None
-        if awaited != self._told and (not awaited or now_s - since_s >= QUIET_S):
-            self._told = awaited
-            self._report(MembersAwaited(step, awaited, reason, self._wait_s, self._silence_s))
+        missing = [name for name in awaited if name not in unfit]
+        is_refusing = bool(awaited) and not missing
+        told = missing or awaited, is_refusing
+        if told != self._told and (not awaited or now_s - since_s >= QUIET_S):
+            self._told = told
+            if is_refusing:
+                self._report(MembersAwaited(step, awaited, "refused", min(self._wait_s, REPAIR_WAIT_S)))
+            else:
+                self._report(MembersAwaited(step, missing, reason, self._wait_s, self._silence_s))
         return bool(awaited)
 
 
@@ -159,7 +175,9 @@ class Pace:
         awaited = self.worth_awaiting(unheard)
         is_coming = any(map(member.arrivals.is_decoding, {*awaited, *member.roster.retired}))
         step = member.own.metadata.step + self.interval.num_steps
-        return is_coming or self.waiting.goes_on(awaited, reason, step=step, now_s=member.clock())
+        return is_coming or self.waiting.goes_on(
+            awaited, reason, step=step, now_s=member.clock(), unfit=member.vetting.misfits
+        )
 
     def _unheard(self) -> set[str]:
         """The members whose frames this site needs before its first update."""

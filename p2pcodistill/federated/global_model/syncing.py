@@ -132,6 +132,9 @@ class Syncer:
             self.exchange()
         if (keeper := self.keeper()) is not None:
             keeper.save()
+        if self.coordinator is not None:
+            self.coordinator.collect()
+            self.coordinator.warn_of_refusals()
 
     @property
     def unsynced(self) -> Interval | None:

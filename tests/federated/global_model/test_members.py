@@ -282,6 +282,7 @@ def test_a_member_with_another_start_is_refused_with_the_cause() -> None:
     run = train(sites={"d": Site(seed=1)}, wait_s=600.0)
     assert run.copies.now_s < 60, "it is not waited for"
     assert "torch.manual_seed" in ending(run).refused["d"]
+    assert run.of(MembersAwaited, "a")[0] == MembersAwaited(0, ["d"], "refused", REPAIR_WAIT_S)
     assert run.differ() == ["d"]
 
 

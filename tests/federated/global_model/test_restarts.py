@@ -19,7 +19,8 @@ from p2pcodistill.errors import ChecksumError, ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import METADATA, Metadata
-from p2pcodistill.federated.global_model.events import ContributionLeftOut
+from p2pcodistill.federated.global_model.events import ContributionLeftOut, MembersAwaited
+from p2pcodistill.federated.global_model.status import event_in_words
 from p2pcodistill.simulation.board import MemoryBoard
 
 NAMES = ("a", "b", "c")
@@ -206,6 +207,28 @@ def test_a_site_that_was_refused_for_its_start_joins_once_that_is_corrected() ->
     again = members.train("a")
     assert again.codistiller.global_model.steps == {"a": NUM_STEPS, "b": NUM_STEPS}
     assert again.num_updates == NUM_STEPS and "other weights" in members.warnings()[0]
+
+
+def test_a_site_that_refuses_a_member_names_that_while_it_waits_and_after_a_stop() -> None:
+    members = Members()
+    members.launch("b", Site(seed=1)).codistiller.wait()
+    student = members.launch("a", wait_s=600.0, sleep=None)
+    for _ in range(2):
+        for _ in range(5):
+            student.codistiller.poll()
+            members.now_s += 1.0
+        members.launch("c", Site(seed=2)).codistiller.wait()
+    assert [event_in_words(event, "a") for event in members.events if isinstance(event, MembersAwaited)] == [
+        "waits for c to start, for at most 600 s",
+        "waits for b and c to send a model that fits, in place of the one that was refused, for at most 30 s",
+    ]
+
+    members.orders["stop_requested"] = True
+    ignore_stop(student)
+    student.codistiller.close()
+    refused, stopped = members.warnings()
+    assert "was stopped" in stopped and "resume" not in stopped
+    assert "contribution of b and c: it began with other weights" in refused
 
 
 def test_a_stop_after_the_first_step_of_a_warm_up_is_not_followed_by_a_verdict_of_divergence() -> None:

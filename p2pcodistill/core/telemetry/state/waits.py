@@ -9,6 +9,7 @@ WAITS = {
     "first": "to send a first checkpoint",
     "keyframe": "to send a first, whole checkpoint over a slow link",
     "present": "to send the present model",
+    "refused": "to send a model that fits, in place of the one that was refused",
     "checkpoint": "to send a checkpoint in place of pruned steps",
     "fork": "to settle whose model the run goes on from",
     "revert": "to take back steps that were made apart",

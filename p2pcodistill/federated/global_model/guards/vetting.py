@@ -255,6 +255,11 @@ class Vetting:
         fatal = rivals if 2 * len(rivals) > len(trusted) else sorted(self.lost().keys() & lasting)
         return f"It refuses the contribution of {fatal[0]}: {self.refused[fatal[0]]}" if fatal else None
 
+    @property
+    def misfits(self) -> Collection[str]:
+        """The members whose models have been refused, and who are only awaited for `REPAIR_WAIT_S`."""
+        return self._refused_s.keys()
+
     def worth_awaiting(self, members: Iterable[str], now_s: float) -> list[str]:
         """These `members`, without those whose models have been refused for a while."""
         return [name for name in members if self._refused_s.get(name, math.inf) > now_s - REPAIR_WAIT_S]
