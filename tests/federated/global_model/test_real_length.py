@@ -88,7 +88,8 @@ def test_a_site_whose_loss_has_risen_takes_a_member_that_stops_early_for_done(
         "b": Site(planned_steps=PLANNED_STEPS, before_step=logging(losses)),
     }
     run = train(names="ab", sites=sites, late_steps=2)
-    assert member_of(run, "b").absent == ([] if is_done else ["a"]) and not run.differ()
+    pace = run.students["b"].codistiller.exchanging.syncer.coordinator.pace
+    assert pace.absent == ([] if is_done else ["a"]) and not run.differ()
 
 
 def test_members_that_stop_within_an_interval_end_with_the_model_of_a_right_plan() -> None:

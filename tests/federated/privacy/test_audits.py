@@ -80,7 +80,8 @@ def sums_of(
 ) -> Tensor:
     """The sum of a step of a built-in task that takes every unit: with all rows clipped to 0.001, and with none clipped."""
     files = {"data": write_visits(folder / "visits.jsonl", visits)}
-    files["held_out"] = write_visits(folder / "held-out.jsonl", [visit("other", 0, num_words=2), *held_out])
+    other = visit("other", 0, num_words=2) | {"prompt": "why"}
+    files["held_out"] = write_visits(folder / "held-out.jsonl", [other, *held_out])
     table = {"name": "north", "task": task | files, "training": {"batch_size": 1}, "global_model": {}}
     spec = spec_of(parse_model(NodeConfig, table | {"privacy": privacy}, source="north.toml"))
     loaded = load_task(spec, rank=0, num_ranks=1, device=torch.device("cpu"))
@@ -295,7 +296,7 @@ def tell_the_size(patch: pytest.MonkeyPatch) -> None:
 
     def counted(private: PrivateTraining, *arguments: Any) -> GuardedGlobalModel:
         guard = prepare(private, *arguments)
-        guard._weight = float(len(private._units))
+        guard.plan.weight = float(len(private._units))
         return guard
 
     patch.setattr(PrivateTraining, "prepare", counted)

@@ -30,7 +30,6 @@ from p2pcodistill.core.telemetry.training_events import TaskDescribed, WorkerWar
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
-from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
 from p2pcodistill.federated.sums.config import SumsConfig
@@ -396,7 +395,7 @@ def test_labels_are_not_corrected_while_all_train_from_a_head_that_fits_their_ro
         )
         for name, labels in {"a": "xy", "b": "yz"}.items()
     }
-    is_corrected, correct, load = [], Codistiller.correct, GlobalModel.load_state_dict
+    is_corrected, correct, load = [], Codistiller.correct, Codistiller.load_state_dict
 
     def watch(codistiller, logits):
         corrected = correct(codistiller, logits)
@@ -404,13 +403,14 @@ def test_labels_are_not_corrected_while_all_train_from_a_head_that_fits_their_ro
             is_corrected.append(not torch.equal(corrected, logits))
         return corrected
 
-    def load_older(collaboration, state, **keywords):
-        del state["global_model"]["head_members"]
-        load(collaboration, state, **keywords)
+    def load_older(codistiller, state):
+        (entries,) = state["noted_held_out_loss"]
+        del entries["global_model"]["head_members"]
+        load(codistiller, state)
 
     monkeypatch.setattr(Codistiller, "correct", watch)
     if trouble == "older checkpoint":
-        monkeypatch.setattr(GlobalModel, "load_state_dict", load_older)
+        monkeypatch.setattr(Codistiller, "load_state_dict", load_older)
     restart = [("kill", "a"), ("restart", "a")]
     faults = {"restart": restart, "older checkpoint": restart, "partner dies": [("kill", "b")]}
     Copies(

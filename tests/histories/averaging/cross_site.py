@@ -22,9 +22,9 @@ from p2pcodistill.core.node.site import Site
 from p2pcodistill.core.node.world import World
 from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.federated.cross_site.folder import CrossSiteFolder, CrossSiteSpec
+from p2pcodistill.federated.cross_site.joining import CrossSiteTesting
 from p2pcodistill.federated.cross_site.service import CrossSiteService
 from p2pcodistill.federated.results.events import ResultSpec
-from p2pcodistill.federated.results.testing import Testing
 from p2pcodistill.simulation.virtual import node as virtual
 
 _LINGER_S = 30.0
@@ -87,7 +87,7 @@ class Play(playing.Play):
     def _launch(self, name: str, join: Any) -> Any:
         folder = self._folder / name
         spec = CrossSiteSpec(run_folder=folder, members=tuple(self.history.names))
-        testing = Testing(name, lambda model: ({"sum": model.weight.sum()}, 1), spec)
+        testing = CrossSiteTesting(name, lambda model: ({"sum": model.weight.sum()}, 1), spec)
         result = ResultSpec(run_folder=folder, run="run", site=name)
         return super()._launch(name, functools.partial(join, testing=testing, result=result))
 
