@@ -17,7 +17,7 @@ from torch.nn.modules.loss import _Loss
 from torch.utils.hooks import RemovableHandle
 
 from p2pcodistill.core.checkpoint.stacks import alike, stack
-from p2pcodistill.core.models.copying import buffers_of, to_device
+from p2pcodistill.core.models.copying import buffers_of
 from p2pcodistill.core.models.part import ModelPart
 
 _INTEGERS = {1: torch.int8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
@@ -167,12 +167,12 @@ def checksums(tensors: Sequence[Tensor]) -> Tensor:
     if not tensors:
         return torch.zeros(0, dtype=torch.int64, device="cpu")
     numbered, device = dict(enumerate(tensors)), tensors[0].device
-    groups, sums = alike(numbered), []
-    for indices in groups:
+    sums: dict[int, Tensor] = {}
+    for indices in alike(numbered):
         values = stack(numbered, indices)
         bits = (values if values.ndim > 1 else values[:, None]).view(_INTEGERS[values.itemsize])
         axes = [*range(1, bits.ndim)]
         first, second = (half.sum(axes, dtype=bits.dtype).long() for half in bits.tensor_split(2, dim=1))
-        sums.append((first + 3 * second).to(device))
-    order = torch.tensor([index for indices in groups for index in indices], device="cpu").argsort()
-    return torch.cat(sums)[to_device(order, device)]
+        sums.update(zip(indices, (first + 3 * second).to(device).unbind(), strict=True))
+    # An index that restores the order would have to be copied from the host, on the stream that trains.
+    return torch.stack([sums[index] for index in numbered])
