@@ -3,6 +3,7 @@
 import importlib
 import io
 import itertools
+import math
 import pkgutil
 import runpy
 from collections.abc import Callable
@@ -20,6 +21,7 @@ import p2pcodistill
 from p2pcodistill.core import strategies
 from p2pcodistill.core.models.forward import map_tensors
 from p2pcodistill.core.strategies import base
+from p2pcodistill.core.strategies.shared_examples import predictions
 from p2pcodistill.core.validation.judge import Judge
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated import global_model
@@ -192,6 +194,8 @@ def train(sites, way, monkeypatch, second_device="cuda:0"):
         return asking(judge, *purpose)
 
     monkeypatch.setattr(Judge, "asking", ask)
+    # On a busy machine, an exchange would be declined once it is due, and its step be taken for a plain one.
+    monkeypatch.setattr(predictions, "MAX_RENEWAL_SHARE", math.inf)
     scripts = {name: Script(sites, name, way, second_device) for name in NAMES}
     assert len(set_up) == len(NAMES)
     losses_before = [script.evaluate() for script in scripts.values()]
