@@ -65,7 +65,7 @@ def test_the_saved_folder_holds_the_encoder_and_the_head_as_they_were_trained(tm
 
     again = Learner(training.learner.spec, CPU)
     load_weights(again, folder)
-    assert again.learner.evaluate(again.model) == training.learner.evaluate(training.model)
+    assert again.evaluate(again.model) == training.learner.evaluate(training.model)
     (folder / "head.safetensors").write_bytes(b"half")
     with pytest.raises(ConfigError, match=r"head\.safetensors"):
         p2pcodistill.load_model(folder)
