@@ -78,7 +78,7 @@ def test_one_site_that_asks_for_pairs_decides_and_one_of_an_earlier_release_stop
             [describe_cohort(rows, [], 5, rule=each) for each in ("terms", strict, "terms")]
         ):
             assert cohort.thresholds.checks_pairs and cohort.thresholds.checks_jointly == bool(strict)
-    with pytest.raises(ConfigError, match=r"0\.5\.0 .* update"):
+    with pytest.raises(ConfigError, match=r"not all members have .* 0\.5\.0"):
         together([describe_cohort(rows, [], 5), agree_on_thresholds(True, [], 5, b"", "0.4.0")])
 
 
