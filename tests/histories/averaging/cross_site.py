@@ -129,7 +129,8 @@ def broken(play: Play) -> dict[str, str]:
             between = [
                 each for each in play.launches[maker.number : launch.number] if each.site == maker.site
             ]
-            is_given_up = any(each.is_stopped and each.updates for each in between)
+            begun = [each for each in between if each.updates or _kept(each)]
+            is_given_up = bool(begun) and begun[-1].is_stopped  # a stop that was resumed gives nothing up
             is_corrected = maker.program != launch.program and launch.updates
             if maker.attempt != launch.attempt and (is_given_up or is_corrected):
                 found["recalled"] = f"{who} ends with the weights of its launch at {maker.begin_s:.1f} s"
