@@ -18,7 +18,7 @@ from p2pcodistill.federated.global_model.work import Work
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.link_shape import LinkShape
 
-SLOW = LinkShape(bandwidth_mbit=0.007)
+SLOW = LinkShape(bandwidth_mbit=0.0078)
 FAST = LinkShape()
 STEP_TIMES_S = {"b": 2 * STEP_S}
 
