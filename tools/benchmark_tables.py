@@ -60,7 +60,8 @@ def with_benchmarks(text: str, summaries: Summaries) -> str:
                 natural_sites.table(natural_sites.results_of(runs)), _origin("natural_sites", runs)
             )
         if name == "random-jobs":
-            runs = summaries["random_jobs"]
+            prefix = f"random_jobs {family[0]}-"
+            runs = [run for run in summaries["random_jobs"] if any(prefix in each for each in run.figures)]
             return _with_origin(random_jobs.table(runs, *family), _origin("random_jobs", runs))
         rows = [row(cells, summaries) for cells in TABLES[name]["rows"]]
         if name == "choice":

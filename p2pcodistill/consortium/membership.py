@@ -123,6 +123,7 @@ def require_fit(settings: Mapping[str, Any], listed: MemberList) -> None:
 
 
 def topology_of(settings: Mapping[str, Any]) -> str:
+    """The topology that a run's `settings` name, or else the default."""
     return str(settings.get("topology", NodeConfig.model_fields["topology"].default))
 
 
