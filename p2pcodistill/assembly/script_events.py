@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import Any, ClassVar
+from dataclasses import field
+from typing import Any
 
 from p2pcodistill.core.telemetry.event import Event
 
 
-@dataclass(frozen=True, slots=True)
-class ScriptCompared(Event):
+class ScriptCompared(Event, name="script-compared"):
     """The `verdict` on a script's run of `step` updates against its lone run, and the last validation figures of both.
 
     If the verdict is `unknown`, the event says `why`. That never leaves the site."""
 
-    name: ClassVar[str] = "script-compared"
     step: int
     verdict: str
     why: str | None = None
@@ -24,22 +22,18 @@ class ScriptCompared(Event):
     """What these rest on, as in an entry of `against_alone`; None if that is not known."""
 
 
-@dataclass(frozen=True, slots=True)
-class CardNoticed(Event):
+class CardNoticed(Event, name="card-noticed"):
     """What the user should know of the card of `member`. `kind` is `failure`, `script` or `withheld`. Empty `words` take
     an earlier notice back."""
 
-    name: ClassVar[str] = "card-noticed"
     member: str
     kind: str
     words: str
 
 
-@dataclass(frozen=True, slots=True)
-class FiguresAwaited(Event):
+class FiguresAwaited(Event, name="figures-awaited"):
     """The site has finished, and stays for at most `timeout_s`, until the cards of these `members` have their figures."""
 
-    name: ClassVar[str] = "figures-awaited"
     members: list[str]
     timeout_s: float
 

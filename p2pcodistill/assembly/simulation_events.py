@@ -2,21 +2,16 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import ClassVar
-
 from p2pcodistill.core.telemetry.event import Event
 
 
-@dataclass(frozen=True, slots=True)
-class FaultInjected(Event):
+class FaultInjected(Event, name="fault-injected"):
     """The simulation injected a fault at `site`, which had completed `step` steps as far as its events told.
 
     `kind` is that of the scenario's fault, `factor` how many times slower a slowed site is, `offset_s` how far a clock is
     off from now on, and `does` what a hostile site does.
     """
 
-    name: ClassVar[str] = "fault-injected"
     site: str
     kind: str
     step: int
@@ -30,15 +25,13 @@ class FaultInjected(Event):
         return self.kind in ("kill", "replace", "hostile")
 
 
-@dataclass(frozen=True, slots=True)
-class SyntheticMeasured(Event):
+class SyntheticMeasured(Event, name="synthetic-measured"):
     """A simulation without training as a whole, at `step` of each site: what has been exchanged by now.
 
     Staleness is over all edges and the time up to now. `known_ratio` is the share of all pairs of sites in which one has
     learnt of the other. `num_deliveries` counts versions that came into use, once for each student.
     """
 
-    name: ClassVar[str] = "synthetic-measured"
     step: int
     num_steps: int
     num_sites: int
@@ -50,11 +43,9 @@ class SyntheticMeasured(Event):
     num_bytes_sent: int
 
 
-@dataclass(frozen=True, slots=True)
-class LinkCarried(Event):
+class LinkCarried(Event, name="link-carried"):
     """What a simulated link between two `sites` carried in total, both ways, and how often it broke a connection."""
 
-    name: ClassVar[str] = "link-carried"
     sites: list[str]
     num_bytes: int
     num_cuts: int

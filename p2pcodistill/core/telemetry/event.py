@@ -6,12 +6,17 @@ nothing else. Ranks hand their events to the node over the link, so one file tel
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import ClassVar
+from dataclasses import dataclass, field
+from typing import ClassVar, dataclass_transform
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass_transform(frozen_default=True, field_specifiers=(field,))
+@dataclass(frozen=True)
 class Event:
-    """Base of all events. `name` is the value of the record's `event` key."""
+    """Base of all events. Each is a frozen dataclass, whose `name` is the value of the record's `event` key."""
 
-    name: ClassVar[str] = ""
+    name: ClassVar[str]
+
+    def __init_subclass__(cls, *, name: str) -> None:
+        cls.name = name
+        dataclass(frozen=True)(cls)

@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import Any, ClassVar
+from dataclasses import field
+from typing import Any
 
 from p2pcodistill.core.telemetry.event import Event
 
 
-@dataclass(frozen=True, slots=True)
-class NodeStarted(Event):
+class NodeStarted(Event, name="node-started"):
     """The node listens. `neighbours` are the members that this site exchanges with: its `teachers` and its `students`, which
     logs of older versions and simulations without nodes do not tell apart. It learns from the former after `burn_in_steps`.
     The neighbours of a member that `only_relays` or `only_tests` are all sites that train.
     """
 
-    name: ClassVar[str] = "node-started"
     site: str
     run: str
     listen: str
@@ -32,180 +30,141 @@ class NodeStarted(Event):
     only_tests: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class EarlierTrainingFound(Event):
+class EarlierTrainingFound(Event, name="earlier-training-found"):
     """The site's weights contain training from before these members `changed` their script or its arguments. It
     `is_abandoned` if all members that have trained the weights have begun anew since. This replaces the last such event."""
 
-    name: ClassVar[str] = "earlier-training-found"
     changed: list[str]
     is_abandoned: bool
 
 
-@dataclass(frozen=True, slots=True)
-class StateSaved(Event):
+class StateSaved(Event, name="state-saved"):
     """Sums up everything before it: the `state` of the site (see state/saving.py) in a `format` that may change with each
     version. It is there for speed, and says nothing new."""
 
-    name: ClassVar[str] = "state-saved"
     format: int
     state: dict[str, Any]
 
 
-@dataclass(frozen=True, slots=True)
-class ConfigReloaded(Event):
+class ConfigReloaded(Event, name="config-reloaded"):
     """The site's file was read again while the node ran. Keys in `changed` took effect, those in `needs_restart` did not."""
 
-    name: ClassVar[str] = "config-reloaded"
     changed: list[str]
     needs_restart: list[str]
 
 
-@dataclass(frozen=True, slots=True)
-class NodeStopping(Event):
+class NodeStopping(Event, name="node-stopping"):
     """A first SIGINT or SIGTERM arrived: the ranks are asked to stop at a step boundary. A second one ends them at once.
     Without a `signal`, the node cannot go on because of this `failure`."""
 
-    name: ClassVar[str] = "node-stopping"
     signal: str
     failure: str = ""
 
 
-@dataclass(frozen=True, slots=True)
-class ResultFixed(Event):
+class ResultFixed(Event, name="result-fixed"):
     """The script's `finish` is through, and no stop came before. The run has finished, however the script ends."""
 
-    name: ClassVar[str] = "result-fixed"
 
-
-@dataclass(frozen=True, slots=True)
-class NodeStopped(Event):
+class NodeStopped(Event, name="node-stopped"):
     """The node has shut down. `reason` is `finished`, `stopped` (a signal), `failed`, or `restarting` with other members."""
 
-    name: ClassVar[str] = "node-stopped"
     site: str
     reason: str
 
 
-@dataclass(frozen=True, slots=True)
-class PeerConnected(Event):
+class PeerConnected(Event, name="peer-connected"):
     """A neighbour's hello was accepted. The connection runs through `relay`, which cannot read it; None: it is direct."""
 
-    name: ClassVar[str] = "peer-connected"
     peer: str
     relay: str | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class PeerDisconnected(Event):
+class PeerDisconnected(Event, name="peer-disconnected"):
     """The last connection with a neighbour is gone; the transport keeps trying. `has_finished`: the neighbour had said that
     its training is over, so nothing is amiss."""
 
-    name: ClassVar[str] = "peer-disconnected"
     peer: str
     why: str
     has_finished: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class PeerSuspected(Event):
+class PeerSuspected(Event, name="peer-suspected"):
     """A neighbour with a session has not answered pings for `silent_s`: others are asked before it."""
 
-    name: ClassVar[str] = "peer-suspected"
     peer: str
     silent_s: float
 
 
-@dataclass(frozen=True, slots=True)
-class PeerRecovered(Event):
+class PeerRecovered(Event, name="peer-recovered"):
     """A suspected neighbour was heard again, after `silent_s`."""
 
-    name: ClassVar[str] = "peer-recovered"
     peer: str
     silent_s: float
 
 
-@dataclass(frozen=True, slots=True)
-class PeerQuarantined(Event):
+class PeerQuarantined(Event, name="peer-quarantined"):
     """A peer was refused too often, most recently for `reason`: it is ignored for `duration_s`."""
 
-    name: ClassVar[str] = "peer-quarantined"
     peer: str
     reason: str
     num_refusals: int
     duration_s: float
 
 
-@dataclass(frozen=True, slots=True)
-class MemberTrustChanged(Event):
+class MemberTrustChanged(Event, name="member-trust-changed"):
     """This site's allow-list has changed: `member` is now trusted, or no longer is."""
 
-    name: ClassVar[str] = "member-trust-changed"
     member: str
     is_trusted: bool
     why: str
 
 
-@dataclass(frozen=True, slots=True)
-class KeptWeightsServed(Event):
+class KeptWeightsServed(Event, name="kept-weights-served"):
     """`peer` has begun to fetch the weights that `member` has kept, which may be this site."""
 
-    name: ClassVar[str] = "kept-weights-served"
     peer: str
     member: str
     num_bytes: int
 
 
-@dataclass(frozen=True, slots=True)
-class StartServed(Event):
+class StartServed(Event, name="start-served"):
     """The site has begun to send `peer` the checkpoint from which both start."""
 
-    name: ClassVar[str] = "start-served"
     peer: str
     digest: str
     num_bytes: int
 
 
-@dataclass(frozen=True, slots=True)
-class SumServed(Event):
+class SumServed(Event, name="sum-served"):
     """The site has begun to send `peer` its checkpoint of the sum of all members' sparse steps."""
 
-    name: ClassVar[str] = "sum-served"
     peer: str
     num_bytes: int
 
 
-@dataclass(frozen=True, slots=True)
-class SumFetched(Event):
+class SumFetched(Event, name="sum-fetched"):
     """The site has fetched such a checkpoint from `peer`, because it lacked steps that have been pruned."""
 
-    name: ClassVar[str] = "sum-fetched"
     peer: str
     num_bytes: int
 
 
-@dataclass(frozen=True, slots=True)
-class AdmissionAwaited(Event):
+class AdmissionAwaited(Event, name="admission-awaited"):
     """The site cannot train before the lead has admitted a member, or before it has the checkpoint to start from.
     `in_words` is the end of a sentence."""
 
-    name: ClassVar[str] = "admission-awaited"
     in_words: str
 
 
-@dataclass(frozen=True, slots=True)
-class RunAbandoned(Event):
+class RunAbandoned(Event, name="run-abandoned"):
     """The node ends its workers, and will not resume this run. `in_words` says why."""
 
-    name: ClassVar[str] = "run-abandoned"
     in_words: str
 
 
-@dataclass(frozen=True, slots=True)
-class MembersChanged(Event):
+class MembersChanged(Event, name="members-changed"):
     """The lead's list `number` counts from now on. Unless only addresses have changed, the node `restarts` with it."""
 
-    name: ClassVar[str] = "members-changed"
     number: int
     admitted: list[str]
     revoked: list[str]
@@ -222,81 +181,56 @@ class MembersChanged(Event):
         return f"the lead's list {self.number} {' and '.join(changes) or 'has the same members'}"
 
 
-@dataclass(frozen=True, slots=True)
-class TeacherRelayed(Event):
+class TeacherRelayed(Event, name="teacher-relayed"):
     """This site cannot connect to `teacher`, and now hears of its frames through `relay`; None: through nobody."""
 
-    name: ClassVar[str] = "teacher-relayed"
     teacher: str
     relay: str | None
 
 
-@dataclass(frozen=True, slots=True)
-class RelayStarted(Event):
+class RelayStarted(Event, name="relay-started"):
     """This site fetches frames of `origin`, which does not teach it, for `student`, which cannot connect to `origin`."""
 
-    name: ClassVar[str] = "relay-started"
     origin: str
     student: str
 
 
-@dataclass(frozen=True, slots=True)
-class RelayStopped(Event):
+class RelayStopped(Event, name="relay-stopped"):
     """Nobody needs this site to relay `origin` any more."""
 
-    name: ClassVar[str] = "relay-stopped"
     origin: str
 
 
-@dataclass(frozen=True, slots=True)
-class ContributionSought(Event):
+class ContributionSought(Event, name="contribution-sought"):
     """`peer` holds a contribution of this site that its own disk lacks, and which the site now fetches."""
 
-    name: ClassVar[str] = "contribution-sought"
     peer: str
 
 
-@dataclass(frozen=True, slots=True)
-class RelayReads(Event):
-    """Only in stored logs: the member `relay` had to read what it passed on for the `older` members, unless that
-    `is_refused`."""
-
-    name: ClassVar[str] = "relay-reads"
-    relay: str
-    older: list[str]
-    is_refused: bool = False
-
-
-@dataclass(frozen=True, slots=True)
-class Refused(Event):
+class Refused(Event, name="refused"):
     """Something from outside was refused. `reason` is a word of `errors.RefusedError`, `why` the sentence.
 
     One event may stand for `num_times` refusals of a kind.
     """
 
-    name: ClassVar[str] = "refused"
     peer: str | None
     reason: str
     why: str
     num_times: int = 1
 
 
-@dataclass(frozen=True, slots=True)
-class VersionAnnounced(Event):
+class VersionAnnounced(Event, name="version-announced"):
     """A verified manifest of `origin` arrived: this is the newest version known here."""
 
-    name: ClassVar[str] = "version-announced"
     origin: str
     incarnation: int
     step: int
     num_bytes: int
 
 
-@dataclass(frozen=True, slots=True)
-class FrameFetched(Event):
+class FrameFetched(Event, name="frame-fetched"):
     """A frame (`kind`: keyframe or delta) is complete, verified and stored. `num_resent_bytes` arrived more than once."""
 
-    name: ClassVar[str] = "frame-fetched"
     origin: str
     incarnation: int
     step: int
@@ -306,11 +240,9 @@ class FrameFetched(Event):
     duration_s: float
 
 
-@dataclass(frozen=True, slots=True)
-class FrameRelayed(Event):
+class FrameRelayed(Event, name="frame-relayed"):
     """Like `FrameFetched`, for a frame that this site, not being a student of `origin`, fetched to pass it on."""
 
-    name: ClassVar[str] = "frame-relayed"
     origin: str
     incarnation: int
     step: int
@@ -320,8 +252,7 @@ class FrameRelayed(Event):
     duration_s: float
 
 
-@dataclass(frozen=True, slots=True)
-class FramePublished(Event):
+class FramePublished(Event, name="frame-published"):
     """This site's frame was encoded, signed, stored and announced. `num_fp16_bytes`: the same tensors as raw fp16.
 
     `kind` is keyframe or delta. A keyframe may have the same step as the delta before it: it was made because a student
@@ -329,7 +260,6 @@ class FramePublished(Event):
     weights.
     """
 
-    name: ClassVar[str] = "frame-published"
     incarnation: int
     step: int
     kind: str
@@ -339,28 +269,23 @@ class FramePublished(Event):
     is_start: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class StudentsAwaited(Event):
+class StudentsAwaited(Event, name="students-awaited"):
     """A site that only teaches stays for these `students`, which have neither fetched its model nor finished. This replaces
     the last such event."""
 
-    name: ClassVar[str] = "students-awaited"
     students: list[str]
 
 
-@dataclass(frozen=True, slots=True)
-class TrafficMeasured(Event):
+class TrafficMeasured(Event, name="traffic-measured"):
     """Bytes handed to and received from the transport since the node started, envelopes included."""
 
-    name: ClassVar[str] = "traffic-measured"
     num_bytes_sent: int
     num_bytes_received: int
     num_bytes_sent_by_peer: dict[str, int]
     num_bytes_received_by_peer: dict[str, int]
 
 
-@dataclass(frozen=True, slots=True)
-class LinkMeasured(Event):
+class LinkMeasured(Event, name="link-measured"):
     """The rates that recent frames have achieved to and from a neighbour, and the round trip; None: not measured yet.
 
     `num_connection_losses` counts sessions that have ended since the node started, except for goodbyes before the first
@@ -368,7 +293,6 @@ class LinkMeasured(Event):
     `num_streams` connections. `bottleneck` is what holds up uploads, if known: see `transport.bottleneck.Bottleneck`.
     """
 
-    name: ClassVar[str] = "link-measured"
     peer: str
     upload_mbit: float | None
     download_mbit: float | None
@@ -379,11 +303,9 @@ class LinkMeasured(Event):
     bottleneck: str | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class JobAwaited(Event):
+class JobAwaited(Event, name="job-awaited"):
     """The node launches nothing, and waits for a job at `listen`. `why` says what became of the last one, if any."""
 
-    name: ClassVar[str] = "job-awaited"
     listen: str
     why: str = ""
 
@@ -395,28 +317,21 @@ class JobAwaited(Event):
         )
 
 
-@dataclass(frozen=True, slots=True)
-class GroupStarted(Event):
+class GroupStarted(Event, name="group-started"):
     """The site's workers were launched. `attempt` counts their restarts since the node was started."""
 
-    name: ClassVar[str] = "group-started"
     attempt: int
     num_ranks: int
     pid: int
 
 
-@dataclass(frozen=True, slots=True)
-class GroupJoined(Event):
+class GroupJoined(Event, name="group-joined"):
     """Rank 0 has joined the exchange: a user's own script has called `p2pcodistill.join`."""
 
-    name: ClassVar[str] = "group-joined"
 
-
-@dataclass(frozen=True, slots=True)
-class GroupStalled(Event):
+class GroupStalled(Event, name="group-stalled"):
     """The workers have made no step for a while, and the node goes on waiting. `last_line` is what they printed last."""
 
-    name: ClassVar[str] = "group-stalled"
     silent_s: float
     last_line: str
 
@@ -426,21 +341,17 @@ class GroupStalled(Event):
         return _last_words(self.last_line)
 
 
-@dataclass(frozen=True, slots=True)
-class GroupHung(Event):
+class GroupHung(Event, name="group-hung"):
     """The workers have completed no step for so long that the node ends them."""
 
-    name: ClassVar[str] = "group-hung"
     silent_s: float
 
 
-@dataclass(frozen=True, slots=True)
-class GroupExited(Event):
+class GroupExited(Event, name="group-exited"):
     """The workers ended. `restart_in_s` is None if the node will not start them again. `last_line` is what they printed
     last before a crash, and `signal` the name of the one that killed a worker, unless the node sent it. `were_starting`:
     the node had to stop before they had joined it, and has ended them without waiting."""
 
-    name: ClassVar[str] = "group-exited"
     exit_status: int
     restart_in_s: float | None
     last_line: str = ""

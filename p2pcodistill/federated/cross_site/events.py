@@ -2,18 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import ClassVar
-
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.words import printable
 
 
-@dataclass(frozen=True, slots=True)
-class ConsensusSaved(Event):
+class ConsensusSaved(Event, name="consensus-saved"):
     """The file at `path` holds the plain mean of the weights that the `members` have kept."""
 
-    name: ClassVar[str] = "consensus-saved"
     digest: str
     members: list[str]
     missing: list[str]
@@ -31,11 +26,9 @@ class ConsensusSaved(Event):
         return printable(told, max_characters=4000)
 
 
-@dataclass(frozen=True, slots=True)
-class KeptWeightsAwaited(Event):
+class KeptWeightsAwaited(Event, name="kept-weights-awaited"):
     """The site has done its own part, and waits for the weights that these `members` keep; for nobody if there are none."""
 
-    name: ClassVar[str] = "kept-weights-awaited"
     members: list[str]
 
     @property

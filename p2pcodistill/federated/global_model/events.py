@@ -2,36 +2,30 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import ClassVar
+from dataclasses import field
 
 from p2pcodistill.core.telemetry.event import Event
 
 
-@dataclass(frozen=True, slots=True)
-class GlobalModelJoined(Event):
+class GlobalModelJoined(Event, name="global-model-joined"):
     """The site trains a global model with the other `members`, in which it counts with `weight`. Their contributions are
     then reported as `TeacherSwapped` and `TeacherRefused`."""
 
-    name: ClassVar[str] = "global-model-joined"
     members: list[str]
     weight: float
     tells_class_frequencies: bool
 
 
-@dataclass(frozen=True, slots=True)
-class BudgetSpent(Event):
+class BudgetSpent(Event, name="budget-spent"):
     """As far as this site knows, all members together have trained on this `share` of the run's `budget_tokens`, and the
     site itself on `own_tokens`. The site tells so when it joins, and at each exchange."""
 
-    name: ClassVar[str] = "budget-spent"
     share: float
     budget_tokens: int
     own_tokens: int
 
 
-@dataclass(frozen=True, slots=True)
-class MembersAwaited(Event):
+class MembersAwaited(Event, name="members-awaited"):
     """The site waits at most `wait_s` for these `members`; none: it has stopped waiting. `reason`: `start` (they have not
     been heard of), `present` (they train, and their newest frames have not arrived), `refused` (their models do not fit),
     `pace` (they are behind) or `end` (they have not finished).
@@ -40,7 +34,6 @@ class MembersAwaited(Event):
     rounds if these take longer. Short waits are not reported. `Sides.wait` has the limits of the waits for a
     `checkpoint` with their pruned steps, for the verdict on a `fork`, and for their `revert`."""
 
-    name: ClassVar[str] = "members-awaited"
     step: int
     members: list[str]
     reason: str
@@ -48,72 +41,59 @@ class MembersAwaited(Event):
     silence_s: float | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class MembersGivenUp(Event):
+class MembersGivenUp(Event, name="members-given-up"):
     """The site has waited `wait_s` for these `members`, and goes on without them. `reason` is as in `MembersAwaited`."""
 
-    name: ClassVar[str] = "members-given-up"
     step: int
     members: list[str]
     reason: str
     wait_s: float
 
 
-@dataclass(frozen=True, slots=True)
-class ContributionLeftOut(Event):
+class ContributionLeftOut(Event, name="contribution-left-out"):
     """The guards of `member`, which is this site, have dropped its last interval, which is left out of the global model.
     Earlier releases also told this of other members."""
 
-    name: ClassVar[str] = "contribution-left-out"
     step: int
     member: str
     why: str
 
 
-@dataclass(frozen=True, slots=True)
-class TroublesChanged(Event):
+class TroublesChanged(Event, name="troubles-changed"):
     """These members, among which this site may be, do not contribute as they should. Their `troubles` are `silent` (no
     frames come), `slow-link` (it sits out, since its link cannot keep up) or `spike` (it has dropped or damped its last
     interval). The `recovered` members had one until now."""
 
-    name: ClassVar[str] = "troubles-changed"
     step: int
     troubles: dict[str, str]
     recovered: list[str]
 
 
-@dataclass(frozen=True, slots=True)
-class TrainingBegunAgain(Event):
+class TrainingBegunAgain(Event, name="training-begun-again"):
     """The site has given up its contribution, and trains again `without` these revoked members. With differential privacy,
     it cannot make the `num_spent` steps again."""
 
-    name: ClassVar[str] = "training-begun-again"
     without: list[str]
     num_spent: int
 
 
-@dataclass(frozen=True, slots=True)
-class RolledBack(Event):
+class RolledBack(Event, name="rolled-back"):
     """The site begins to train from this `checkpoint`, or from the initial weights if that is empty."""
 
-    name: ClassVar[str] = "rolled-back"
     checkpoint: str
     rate_factor: float
 
 
-@dataclass(frozen=True, slots=True)
-class SetbackFound(Event):
+class SetbackFound(Event, name="setback-found"):
     """The validation `loss` of the global model is far above the `best_loss`, which this `checkpoint` had. Without a
     checkpoint, it no longer is."""
 
-    name: ClassVar[str] = "setback-found"
     checkpoint: str = ""
     best_loss: float | None = None
     loss: float | None = None
 
 
-@dataclass(frozen=True, slots=True)
-class GlobalModelFinished(Event):
+class GlobalModelFinished(Event, name="global-model-finished"):
     """The site has ended with the global model that has this `digest`.
 
     `steps` and `weights` are those of each member whose contribution went into it. The `unfinished` members may contribute
@@ -127,7 +107,6 @@ class GlobalModelFinished(Event):
     One that `has_recovered` has mostly made sound intervals, and has no lasting fault.
     """
 
-    name: ClassVar[str] = "global-model-finished"
     step: int
     digest: str
     steps: dict[str, int]

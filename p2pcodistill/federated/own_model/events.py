@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
-from typing import ClassVar
+from dataclasses import field
 
 from p2pcodistill.core.telemetry.event import Event
 
@@ -25,21 +24,17 @@ RESTORED_LATE_CODE = "[p2pcodistill:restored-late]"
 """By this, the node finds in the script's output that the comparison is spoilt."""
 
 
-@dataclass(frozen=True, slots=True)
-class BaselineAdvanced(Event):
+class BaselineAdvanced(Event, name="baseline-advanced"):
     """After its run, the site has made `step` of the `num_steps` updates of a model that it trains alone."""
 
-    name: ClassVar[str] = "baseline-advanced"
     step: int
     num_steps: int
 
 
-@dataclass(frozen=True, slots=True)
-class StartFingerprinted(Event):
+class StartFingerprinted(Event, name="start-fingerprinted"):
     """A script in a simulation makes its first update after `step` earlier ones. `weights` and `batch` are hashes of what
     it begins with on rank 0, as far as that is known."""
 
-    name: ClassVar[str] = "start-fingerprinted"
     step: int
     weights: str | None
     batch: str | None
@@ -58,37 +53,30 @@ class StartFingerprinted(Event):
         return self.inputs is not None and self.inputs == other.inputs
 
 
-@dataclass(frozen=True, slots=True)
-class HeldOutCounted(Event):
+class HeldOutCounted(Event, name="held-out-counted"):
     """A validation has had `count` of the `unit`, which is `row` or `token`. It `is_logged` by the script, or else is the
     `validate` of `join`. The count `is_partial` if it is that of one of several ranks."""
 
-    name: ClassVar[str] = "held-out-counted"
     count: int
     unit: str
     is_logged: bool
     is_partial: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class ComparisonSpoilt(Event):
+class ComparisonSpoilt(Event, name="comparison-spoilt"):
     """The script has done something after which its last loss cannot be set against that of another run."""
 
-    name: ClassVar[str] = "comparison-spoilt"
     why: str
 
 
-@dataclass(frozen=True, slots=True)
-class OwnModelAdvanced(Event):
+class OwnModelAdvanced(Event, name="own-model-advanced"):
     """After the global model is done, the site has made `step` of the `num_steps` updates of its own model."""
 
-    name: ClassVar[str] = "own-model-advanced"
     step: int
     num_steps: int
 
 
-@dataclass(frozen=True, slots=True)
-class ModelsCompared(Event):
+class ModelsCompared(Event, name="models-compared"):
     """The `losses` of the site's models (`global`, `own`, `lone`) on `num_rows` of its rows, which were held out, or
     cross-validated in `num_folds`. A loss is null if it is not finite, or if there are no such rows.
 
@@ -98,7 +86,6 @@ class ModelsCompared(Event):
     model. `calibration` has each model's points: predicted, observed, and the ends of that interval.
     """
 
-    name: ClassVar[str] = "models-compared"
     loss_name: str
     losses: dict[str, float]
     recommended: str

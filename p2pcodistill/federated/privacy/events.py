@@ -2,17 +2,12 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import ClassVar
-
 from p2pcodistill.core.telemetry.event import Event
 
 
-@dataclass(frozen=True, slots=True)
-class PrivacySpent(Event):
+class PrivacySpent(Event, name="privacy-spent"):
     """The ledger has been charged for `num_charged` of the `num_steps` that together have this guarantee for each `unit`."""
 
-    name: ClassVar[str] = "privacy-spent"
     num_charged: int
     num_steps: int
     epsilon: float

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from pathlib import Path
-from typing import ClassVar
 
 from p2pcodistill.core.config.strict import StrictModel
 from p2pcodistill.core.telemetry.event import Event
@@ -28,22 +26,18 @@ class ResultSpec(StrictModel):
     is_alone: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class ModelSaved(Event):
+class ModelSaved(Event, name="model-saved"):
     """The file at `path` holds the model that the site has kept after `step` updates."""
 
-    name: ClassVar[str] = "model-saved"
     step: int
     path: str
     has_changed: bool = False
     """Whether `finish` has changed the weights of a script that saves them by itself."""
 
 
-@dataclass(frozen=True, slots=True)
-class ModelNotSaved(Event):
+class ModelNotSaved(Event, name="model-not-saved"):
     """The model that the site has kept after `step` updates is not at `path`. The ranks have also warned of `why`."""
 
-    name: ClassVar[str] = "model-not-saved"
     step: int
     path: str
     why: str
@@ -55,13 +49,11 @@ class ModelNotSaved(Event):
     """Whether rank 0 tries again as it exits, when it may no longer reach the node. Any file at `path` is then that one."""
 
 
-@dataclass(frozen=True, slots=True)
-class ModelTested(Event):
+class ModelTested(Event, name="model-tested"):
     """The script's `test` has scored a model on `num_rows` of this site's test data.
 
     It replaces an earlier result of the same `kind` and `owner`."""
 
-    name: ClassVar[str] = "model-tested"
     kind: str
     owner: str
     """The site that has trained the model; empty for the consensus and the global model."""
@@ -72,13 +64,11 @@ class ModelTested(Event):
     """In the script's order. In a record, a figure that is undefined at this site is None."""
 
 
-@dataclass(frozen=True, slots=True)
-class ModelNotTested(Event):
+class ModelNotTested(Event, name="model-not-tested"):
     """There are no figures of a model, for example because `test` has raised an exception.
 
     The `reason` may quote the site's data, so it never leaves the site."""
 
-    name: ClassVar[str] = "model-not-tested"
     kind: str
     owner: str
     reason: str

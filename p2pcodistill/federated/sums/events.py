@@ -2,22 +2,17 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import ClassVar
-
 from p2pcodistill.core.telemetry.event import Event
 
 SCORES_SUM = "scores of the model"
 """How the title of an evaluation's sum begins. The model's digest follows."""
 
 
-@dataclass(frozen=True, slots=True)
-class SumAwaited(Event):
+class SumAwaited(Event, name="sum-awaited"):
     """The sum `title` waits for these `members`, for at most `wait_s`; none: until they come, since too few are there,
     or since they `have_added` to this sum or an earlier one, or may have. Those `elsewhere` have another stage, or other
     revoked members. Short waits are not reported. One without a limit is reported again once it `is_long`."""
 
-    name: ClassVar[str] = "sum-awaited"
     title: str
     members: list[str]
     wait_s: float | None
@@ -26,12 +21,10 @@ class SumAwaited(Event):
     is_long: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class PartPublished(Event):
+class PartPublished(Event, name="part-published"):
     """The site's masked part of the `number`th sum `title` is about to leave. It comes from `num_rows` rows or people; None:
     the ranks have not told. Its masks cancel with those of the `members`, and the `recipients` may get the total."""
 
-    name: ClassVar[str] = "part-published"
     title: str
     number: int
     num_rows: int | None
@@ -40,12 +33,10 @@ class PartPublished(Event):
     recipients: list[str]
 
 
-@dataclass(frozen=True, slots=True)
-class SumTaken(Event):
+class SumTaken(Event, name="sum-taken"):
     """The site has the total of the `number`th sum `title`, with the parts of `members`, each of `num_bytes`. The `absent`
     members did not come in time."""
 
-    name: ClassVar[str] = "sum-taken"
     title: str
     number: int
     members: list[str]
@@ -53,12 +44,10 @@ class SumTaken(Event):
     num_bytes: int
 
 
-@dataclass(frozen=True, slots=True)
-class RowsLacking(Event):
+class RowsLacking(Event, name="rows-lacking"):
     """The result of the site's sums lacks the rows of these `members`, each with the reason, and of the `retired` ones.
     Only the first kind has to be corrected."""
 
-    name: ClassVar[str] = "rows-lacking"
     members: dict[str, str]
     retired: list[str]
 
@@ -69,13 +58,11 @@ class RowsLacking(Event):
         return f"the result lacks the rows of {', '.join(f'{name} ({why})' for name, why in reasons.items())}"
 
 
-@dataclass(frozen=True, slots=True)
-class RegressionFitted(Event):
+class RegressionFitted(Event, name="regression-fitted"):
     """The site has the exact regression that the `summary` describes. Its estimates are of this `measure`, such as odds
     ratios, and have this kind of `interval`. The four lists have an entry for each line as it is printed; `num_more` lines
     are left out. The `cautions` are what a reader of the estimates has to know."""
 
-    name: ClassVar[str] = "regression-fitted"
     summary: str
     measure: str
     interval: str
@@ -107,11 +94,9 @@ class RegressionFitted(Event):
         return f"{self.summary[:1].upper()}{self.summary[1:]}."
 
 
-@dataclass(frozen=True, slots=True)
-class LengthChosen(Event):
+class LengthChosen(Event, name="length-chosen"):
     """The run has `num_steps`, in which the `num_rows` training rows of `num_sites` are read `num_passes` times."""
 
-    name: ClassVar[str] = "length-chosen"
     num_steps: int
     num_passes: float
     num_rows: int
@@ -125,13 +110,11 @@ class LengthChosen(Event):
         return f"makes {self.num_steps} steps{why if self.num_rows else ', since no rows are counted'}"
 
 
-@dataclass(frozen=True, slots=True)
-class ConvergenceJudged(Event):
+class ConvergenceJudged(Event, name="convergence-judged"):
     """On `num_rows` validation rows of `num_sites`, the model had these `losses` at these `steps`, the last of which is the
     end. The `verdict` is `improving`, `level`, `overfitted` or `unclear`. `stage` is that of the global model; 0 without
     one. A run that `has_head` began with a head from sums."""
 
-    name: ClassVar[str] = "convergence-judged"
     verdict: str
     steps: list[int]
     losses: list[float]
@@ -141,12 +124,10 @@ class ConvergenceJudged(Event):
     has_head: bool
 
 
-@dataclass(frozen=True, slots=True)
-class StepsJudged(Event):
+class StepsJudged(Event, name="steps-judged"):
     """On `num_rows` validation rows of `num_sites`, the head from sums has the `head_loss`, and the model after the steps
     the `trained_loss`. The better one is saved."""
 
-    name: ClassVar[str] = "steps-judged"
     head_loss: float
     trained_loss: float
     num_rows: int
