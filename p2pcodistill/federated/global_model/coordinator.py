@@ -122,7 +122,7 @@ class Coordinator:
         self._far_ahead: list[str] = []
         self._teaching: dict[str, float] = {}
         """The members that teach instead of training along, each with its share in that."""
-        self._pooled: list[tuple[str, int, float]] = []
+        self._pooled: list[tuple[str, int, float, bytes]] = []
 
     @property
     def gone(self) -> list[str]:
@@ -244,7 +244,7 @@ class Coordinator:
         self._standing_in -= corrected
         member.news -= corrected
         metadata_of = member.vetting.metadata_of
-        pooled = [(name, metadata.history.stage, metadata.weight) for name, metadata in metadata_of.items()]
+        pooled = [(name, of.history.stage, of.weight, of.class_rarities) for name, of in metadata_of.items()]
         if pooled != self._pooled:
             self._pooled = pooled
             weights = member.known.weights

@@ -197,13 +197,13 @@ def label_shift(class_counts: Sequence[float], metadata_of: Collection[Metadata]
     A model that is trained with this added to its logits predicts for the frequencies of all (Menon et al. 2021).
     """
     told = [metadata for metadata in metadata_of if len(metadata.class_rarities) == len(class_counts)]
+    if len(told) < 2:
+        return torch.zeros(len(class_counts), device="cpu")
     rarities_MK = torch.tensor(
         [[*metadata.class_rarities] for metadata in told], dtype=torch.float64, device="cpu"
     )
     weights_M = torch.tensor([metadata.weight for metadata in told], dtype=torch.float64, device="cpu")
     overall_K = weights_M / weights_M.sum() @ (-math.log(2) / 2 * rarities_MK).softmax(1)
-    if len(told) < 2:
-        return torch.zeros(len(class_counts), device="cpu")
     return (_frequencies(class_counts).log() - overall_K.log()).float()
 
 

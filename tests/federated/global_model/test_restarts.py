@@ -328,3 +328,18 @@ def test_a_site_without_a_checkpoint_goes_on_with_the_running_statistics_of_its_
     again = members.launch("a", Site(has_norm=True))
     again.codistiller.wait()
     assert torch.equal(again.model[1].running_var, first.model[1].running_var)
+
+
+def test_members_may_begin_to_count_their_classes_at_a_restart() -> None:
+    members, counts = Members(), {"a": [90, 10, *[0] * 6], "b": [0, 0, 10, 90, *[0] * 4]}
+    for name in counts:
+        student = members.launch(name, class_counts=None)
+        for _ in range(INTERVAL_STEPS):
+            student.update()
+    students = [members.launch(name, class_counts=own) for name, own in counts.items()]
+    for _ in range(INTERVAL_STEPS + 2):
+        for student in students:
+            student.update()
+
+    shifts = [student.codistiller.logit_shift for student in students]
+    assert shifts[0][0] > 0 > shifts[0][3] and shifts[1][0] < 0 < shifts[1][3]
