@@ -24,7 +24,9 @@ def refusal_at(desks, name):
     with contextlib.chdir(desks.folder(name)):
         config, membership = MembershipState.of_file(Path(f"{name}.toml"))
         role = SitePlan(membership.among_members(config), base_folder=Path()).role()
-        site = SimpleNamespace(role=role, _store=SimpleNamespace(finished_with=()), _told_of_finish_by="")
+        site = SimpleNamespace(
+            role=role, _store=SimpleNamespace(record=SimpleNamespace(finished_with=())), _told_of_finish_by=""
+        )
         with (
             pytest.raises(GroupError) as raised,
             advising_new_run(["node", f"{name}.toml"], config, Path(), lambda: True),

@@ -278,9 +278,9 @@ class Play:
         node, store = self._nodes[name], empty_store(name)
         saved = {each: state for each, state in self.saved.items() if each == name}
         if node.store.incarnation:
-            store.save_incarnation(node.store.incarnation)
-        for pinned in node.store.pinned_schemas.items():
-            store.pin_schema(*pinned)
+            store.record.save_incarnation(node.store.incarnation)
+        for pinned in node.store.record.pinned_schemas.items():
+            store.record.pin_schema(*pinned)
         for frame in itertools.chain(*map(node.store.frames, sorted(node.store.origins))):
             if frame.is_local or frame.signed.manifest.origin == name:
                 store.adopt(frame.signed, b"".join(frame.chunks))

@@ -287,7 +287,9 @@ def test_members_that_skip_the_published_steps_go_on_without_checkpoints(num_ste
 def test_a_complete_run_can_only_be_made_longer(num_steps, refuses):
     sites = finished("global model")
     for node in (sites.berlin, sites.lagos):
-        node.store.save_finish(("berlin", "lagos"))  # as a real node does that has ended without a shortfall
+        node.store.record.save_finish(
+            ("berlin", "lagos")
+        )  # as a real node does that has ended without a shortfall
     sites.skips, sites.num_steps = True, dict.fromkeys(sites.num_steps, num_steps)
     sites.run(sites.berlin, sites.lagos)
     assert sites.refuses("berlin") == sites.refuses("lagos") == refuses

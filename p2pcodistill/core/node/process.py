@@ -216,7 +216,7 @@ class Node(Generic[ConfigT, StateT]):
         if shows_finish(state) and has_taken_part:
             # Only a script can come without training checkpoints. A shortfall may need all members to run again.
             is_complete = self._config.has_own_training and not ending_of(state).shortfalls
-            self._store.save_finish((name, *state.teachers) if is_complete else ())
+            self._store.record.save_finish((name, *state.teachers) if is_complete else ())
 
     # --- lifecycle -------------------------------------------------------------------------------------------------
 

@@ -113,10 +113,10 @@ class Site:
                 name: [stored.signed for stored in store.frames(name) if not stored.is_local]
                 for name in role.teachers
             },
-            pinned_schemas=store.pinned_schemas,
+            pinned_schemas=store.record.pinned_schemas,
             statements=kept.load() if kept else (),
-            has_finished=store.finished_with is not None,
-            attempts=store.attempts,
+            has_finished=store.record.finished_with is not None,
+            attempts=store.record.attempts,
         )
         self.gossip = Gossip(
             role, stored_state, topics=topics, window_bytes=world.window_bytes, verify=world.verify
@@ -172,7 +172,7 @@ class Site:
 
     def run_finished(self, refused_step: int = 0) -> RunFinished | None:
         """What ranks have to know if the site has finished this run before."""
-        role, finished_with = self.role, self._store.finished_with
+        role, finished_with = self.role, self._store.record.finished_with
         if finished_with is None:
             return None
         where = f", as {self._told_of_finish_by} remembers" if self._told_of_finish_by else ""
@@ -249,7 +249,7 @@ class Site:
         the last launch."""
         async with self._lock:
             incarnation = self._store.incarnation + 1
-            await self.world.aside(self._store.save_incarnation, incarnation)
+            await self.world.aside(self._store.record.save_incarnation, incarnation)
             await self.feed_locked(gossip.IncarnationRaised(incarnation))
             self.signer.begin_launch()
             self._told_links = None
@@ -317,8 +317,8 @@ class Site:
 
     async def _announce(self, signed: SignedManifest) -> None:
         """A frame of this site's ranks is in the store."""
-        if self._store.finished_with:  # the run goes on
-            await self.world.aside(self._store.save_finish)
+        if self._store.record.finished_with:  # the run goes on
+            await self.world.aside(self._store.record.save_finish)
         await self.feed_locked(gossip.FramePublished(signed))
         is_checkpoint = signed.part is not Part.FRAGMENT
         if (
@@ -383,9 +383,9 @@ class Site:
                 self._starts.abandon(frame_id)
                 await world.aside(store.abandon, frame_id)  # it may wait for the disk
             case gossip.PinSchema(origin, schema_hash):
-                await world.aside(store.pin_schema, origin, schema_hash)
+                await world.aside(store.record.pin_schema, origin, schema_hash)
             case gossip.RaiseIncarnation(incarnation):
-                await world.aside(store.save_incarnation, incarnation)
+                await world.aside(store.record.save_incarnation, incarnation)
                 return [gossip.FramePublished(signed) for signed in await self.signer.renew(incarnation)]
             case gossip.RequestKeyframe():
                 if not (world.ranks.is_heard and self.signer.has_chain):
@@ -399,19 +399,19 @@ class Site:
                 self.offers.withdraw(self.role.name)
                 store.drop(self.role.name)
             case gossip.OfferOwnChain():
-                if self._store.finished_with is None:  # its ranks see whether the contribution is final
-                    await world.aside(store.save_finish)
+                if store.record.finished_with is None:  # its ranks see whether the contribution is final
+                    await world.aside(store.record.save_finish)
                 self.offers.extend(self.role.name)
                 self.signer.unmute(at_once=not world.ranks.is_heard)
                 await world.ranks.send(OwnFramesRecovered())
             case gossip.KeepFinish(told_by):
                 self._told_of_finish_by = told_by
-                await world.aside(store.save_finish)
+                await world.aside(store.record.save_finish)
                 if told_by and (finished := self.run_finished()) is not None:
                     await world.ranks.send(finished)
             case gossip.KeepAttempts(record):
                 try:
-                    await world.aside(store.save_attempts, record)
+                    await world.aside(store.record.save_attempts, record)
                 except OSError as error:  # as for a frame, a full disk does not stop training
                     if not is_full_disk(error):
                         raise

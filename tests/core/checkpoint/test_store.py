@@ -169,28 +169,28 @@ def test_prune_keeps_the_chain_of_each_origin_what_it_is_told_and_what_is_being_
 
 
 def test_incarnation_and_pins_are_durable(folder: Path, store: FrameStore) -> None:
-    assert (store.incarnation, store.pinned_schemas.get("tokyo")) == (0, None)
-    store.save_incarnation(3)
-    store.pin_schema("tokyo", b"\7" * 32)
-    store.pin_schema("tokyo", b"\7" * 32)
-    store.pin_schema("zürich", b"\x08" * 32)
+    assert (store.incarnation, store.record.pinned_schemas.get("tokyo")) == (0, None)
+    store.record.save_incarnation(3)
+    store.record.pin_schema("tokyo", b"\7" * 32)
+    store.record.pin_schema("tokyo", b"\7" * 32)
+    store.record.pin_schema("zürich", b"\x08" * 32)
     with pytest.raises(ValueError, match="below"):
-        store.save_incarnation(2)
-    store.pin_schema("zürich", b"\x09" * 32)
+        store.record.save_incarnation(2)
+    store.record.pin_schema("zürich", b"\x09" * 32)
     for opened in (store, FrameStore(folder, site="berlin", keys=KEYS)):
         assert opened.incarnation == 3
-        assert opened.pinned_schemas.get("tokyo") == b"\7" * 32
-        assert opened.pinned_schemas.get("zürich") == b"\x09" * 32
+        assert opened.record.pinned_schemas.get("tokyo") == b"\7" * 32
+        assert opened.record.pinned_schemas.get("zürich") == b"\x09" * 32
 
 
 def test_the_incarnation_is_known_without_its_file(folder: Path, store: FrameStore, tmp_path: Path) -> None:
-    store.save_incarnation(7)
+    store.record.save_incarnation(7)
     adopt(store, 50, tmp_path / "outbox", incarnation=7)
     store.close()
     (folder / "site.json").unlink()
     with closing(FrameStore(folder, site="berlin", keys=KEYS)) as reopened:
         assert reopened.incarnation == 7
-        reopened.save_incarnation(8)
+        reopened.record.save_incarnation(8)
         assert reopened.incarnation == 8
 
 
@@ -296,7 +296,7 @@ def test_a_local_keyframe_stands_in_for_a_long_chain_and_is_found_again(
 def test_the_end_of_a_training_that_0_7_0_has_stored_is_read(tmp_path: Path) -> None:
     (tmp_path / "site.json").write_bytes(Path(__file__).with_name("stored-site-0.7.0.json").read_bytes())
     with closing(FrameStore(tmp_path, site="berlin", keys=KEYS)) as store:
-        assert store.finished_with == ("berlin", "tokyo")
+        assert store.record.finished_with == ("berlin", "tokyo")
 
 
 def test_a_local_keyframe_of_what_an_old_key_signed_is_not_found_again(

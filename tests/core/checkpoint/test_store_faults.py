@@ -338,8 +338,8 @@ def own_delta() -> SignedManifest:
 def work(store: FrameStore, outbox: Path) -> None:
     """Everything that a store does to the disk, starting from version 50 of berlin and 100 of tokyo."""
     adopt(store, 100, outbox, base=50)
-    store.pin_schema("tokyo", b"\7" * 32)
-    store.save_incarnation(2)
+    store.record.pin_schema("tokyo", b"\7" * 32)
+    store.record.save_incarnation(2)
     abandoned, content = make_frame(75)
     put_chunks(store, abandoned, content, frozenset({0}) - store.begin(abandoned))
     store.abandon(abandoned.frame_id)
@@ -355,7 +355,7 @@ def prepare(folder: Path, outbox: Path) -> FrameStore:
     adopt(store, 50, outbox)
     fetch(store, 50)
     fetch_delta(store, 100)
-    store.save_incarnation(1)
+    store.record.save_incarnation(1)
     return store
 
 
@@ -370,7 +370,7 @@ def assert_done(store: FrameStore, folder: Path) -> None:
     assert (chain_step(store, "berlin"), chain_step(store, "tokyo")) == (100, 150)
     assert steps_of(store.frames("berlin")) == [("keyframe", 50), ("delta", 100)]
     assert steps_of(store.frames("tokyo")) == [("keyframe", 150)]
-    assert (store.incarnation, store.pinned_schemas.get("tokyo")) == (2, b"\7" * 32)
+    assert (store.incarnation, store.record.pinned_schemas.get("tokyo")) == (2, b"\7" * 32)
     left = (stored.signed for origin in KEYS for stored in store.frames(origin))
     assert files_of(folder) == expected_files(*left)
 
@@ -460,7 +460,7 @@ def test_durable_writes_wait_until_a_file_can_be_opened(
         monkeypatch.setattr(open_files, "MAX_WAIT_S", 0.0)
         monkeypatch.setattr(os, "open", open_every_other_time)
         with pytest.raises(OSError, match="Too many open files"):
-            store.save_incarnation(3)
+            store.record.save_incarnation(3)
 
 
 def test_a_write_that_the_disk_takes_in_parts_is_whole(

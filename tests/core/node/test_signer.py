@@ -26,7 +26,7 @@ class Desk(Recorder):
         self.outbox = folder / "outbox"
         self.outbox.mkdir(exist_ok=True)
         if self.store.incarnation == 0:
-            self.store.save_incarnation(1)
+            self.store.record.save_incarnation(1)
         self.announced = []
         self.lock = asyncio.Lock()
         self.signer = self.signer_of("berlin")
@@ -155,7 +155,7 @@ async def test_a_member_of_a_global_model_builds_on_its_last_launch_unless_that_
         signer = desk.signer_of(
             "berlin", neighbours_of={}, identity=IDENTITIES["tokyo" if flaw == "key" else "berlin"]
         )
-        desk.store.save_incarnation(2)
+        desk.store.record.save_incarnation(2)
         signer.begin_launch()
         if flaw == "restored":
             await signer.renew(2)
@@ -208,7 +208,7 @@ async def test_the_whole_chain_is_renewed_and_goes_on_under_the_new_incarnation(
         await desk.publish(
             desk.ready(50), desk.ready(100, 50, num_bytes=10), desk.ready(150, 100, num_bytes=10)
         )
-        desk.store.save_incarnation(8)
+        desk.store.record.save_incarnation(8)
         async with desk.lock:
             renewed = await desk.signer.renew(8)
         versions = [Version(8, 50), Version(8, 100), Version(8, 150)]
@@ -226,7 +226,7 @@ async def test_frames_of_an_earlier_launch_are_not_renewed(tmp_path):
     async with running(Desk(tmp_path)) as desk:
         await desk.publish(desk.ready(50))
         desk.signer.begin_launch()
-        desk.store.save_incarnation(8)
+        desk.store.record.save_incarnation(8)
         async with desk.lock:
             assert await desk.signer.renew(8) == [], "training may resume from an earlier step"
 
@@ -234,7 +234,7 @@ async def test_frames_of_an_earlier_launch_are_not_renewed(tmp_path):
 async def test_a_chain_for_which_there_is_no_room_twice_starts_anew(tmp_path):
     async with running(Desk(tmp_path, max_bytes=2050)) as desk:
         await desk.publish(desk.ready(50), desk.ready(100, 50, num_bytes=100))
-        desk.store.save_incarnation(8)
+        desk.store.record.save_incarnation(8)
         async with desk.lock:
             assert await desk.signer.renew(8) == []
         await desk.publish(desk.ready(150, 100, num_bytes=100))
@@ -285,7 +285,7 @@ async def test_a_reference_that_is_not_on_the_chain_is_forgotten(tmp_path, versi
 
 async def test_a_chain_that_proves_what_nobody_would_believe_stays(tmp_path):
     async with running(Desk(tmp_path)) as desk:
-        desk.store.save_incarnation(MAX_CREDIBLE_INCARNATION + 1)
+        desk.store.record.save_incarnation(MAX_CREDIBLE_INCARNATION + 1)
         await fetch_chain(desk)
         await desk.publish(desk.reference(150, incarnation=MAX_CREDIBLE_INCARNATION + 1))
         assert chain_of(desk) == [(50, "keyframe"), (100, "delta"), (150, "delta")]

@@ -222,7 +222,8 @@ async def test_a_full_disk_refuses_a_teachers_frame_and_other_trouble_is_this_si
 )
 async def test_what_may_wait_for_the_disk_is_done_beside_the_loop(berlin, monkeypatch, method, action):
     threads = []
-    monkeypatch.setattr(berlin.store, method, lambda *_: threads.append(threading.current_thread()))
+    owner = berlin.store.record if method == "pin_schema" else berlin.store
+    monkeypatch.setattr(owner, method, lambda *_: threads.append(threading.current_thread()))
     assert await berlin.site.perform(action) == []
     [thread] = threads
     assert thread is not threading.current_thread()
@@ -232,7 +233,7 @@ async def test_a_full_disk_for_this_sites_own_state_is_not_a_teachers_matter(ber
     def fail(*_):
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(berlin.store, "pin_schema", fail)
+    monkeypatch.setattr(berlin.store.record, "pin_schema", fail)
     with pytest.raises(OSError, match="No space left"):
         await berlin.site.perform(gossip.PinSchema("tokyo", b"s" * 32))
 

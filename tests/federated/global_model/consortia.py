@@ -259,9 +259,9 @@ def back_up(consortium: Consortium, site: str) -> Callable[[], None]:
     """Copy the disk of `site`. Returns the call that kills the site, and restores that copy."""
     node, checkpoint = consortium.nodes[site], copy.deepcopy(consortium.checkpoints.get(site))
     store = empty_store(site)
-    store.save_incarnation(node.store.incarnation)
-    for origin, schema_hash in node.store.pinned_schemas.items():
-        store.pin_schema(origin, schema_hash)
+    store.record.save_incarnation(node.store.incarnation)
+    for origin, schema_hash in node.store.record.pinned_schemas.items():
+        store.record.pin_schema(origin, schema_hash)
     for stored in (stored for origin in node.store.origins for stored in node.store.frames(origin)):
         store.adopt(stored.signed, b"".join(stored.chunks))
 

@@ -92,14 +92,14 @@ def restored() -> tuple[Consortium, str]:
     consortium.wait(10.0)
     node = consortium.nodes["c"]
     old = [(frame.signed, b"".join(frame.chunks)) for frame in node.store.chain("c")]
-    checkpoint, schemas = copy.deepcopy(consortium.checkpoints["c"]), dict(node.store.pinned_schemas)
+    checkpoint, schemas = copy.deepcopy(consortium.checkpoints["c"]), dict(node.store.record.pinned_schemas)
     consortium.settle()
     digest = consortium.agreed("abcd").finished.digest
     consortium.wipe("c")
     for signed, data in old:
         node.store.adopt(signed, data)
     for origin, schema in schemas.items():
-        node.store.pin_schema(origin, schema)
+        node.store.record.pin_schema(origin, schema)
     consortium.checkpoints["c"] = checkpoint
     return consortium, digest
 

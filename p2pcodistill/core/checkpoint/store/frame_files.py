@@ -176,8 +176,8 @@ class FrameFiles:
         keys: Mapping[str, PublicIdentity],
         own_keys: Sequence[PublicIdentity],
         *,
-        no_local_of: Collection[str] = (),
-        former_keys: Mapping[str, Sequence[PublicIdentity]] | None = None,
+        no_local_of: Collection[str],
+        former_keys: Mapping[str, Sequence[PublicIdentity]],
     ) -> tuple[dict[str, StoredFrame], dict[str, SignedManifest]]:
         """Find the complete and the partial frames, by id.
 
@@ -192,7 +192,7 @@ class FrameFiles:
         for path in sorted(self._manifests_folder.iterdir()):
             frame_id = path.stem
             try:
-                signed, is_local = _read_verified(path, keys, own_keys, former_keys or {})
+                signed, is_local = _read_verified(path, keys, own_keys, former_keys)
                 stored = StoredFrame(signed, is_local, self._frame_path(frame_id))
                 is_whole = stored.path.exists() and self._is_whole(stored)
             except RefusedError:
@@ -204,10 +204,9 @@ class FrameFiles:
             is_suspect = is_local and signed.manifest.origin in no_local_of
             if is_suspect or path != self._manifest_path(signed.frame_id):
                 continue
-            if stored.path.exists():
-                if is_whole:
-                    complete[frame_id] = stored
-            elif self._part_path(frame_id).exists():
+            if is_whole:
+                complete[frame_id] = stored
+            elif not stored.path.exists() and self._part_path(frame_id).exists():
                 partial[frame_id] = signed
         known = {self._frame_path(frame_id) for frame_id in complete}
         known |= {self._part_path(frame_id) for frame_id in partial}

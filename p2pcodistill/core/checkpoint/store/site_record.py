@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
+import copy
 import json
+import threading
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -20,56 +23,50 @@ class SiteRecord:
     """The site's incarnation, the schema hash pinned for each origin, the members' keys, present and past, whether the
     run has finished, and what is known of attempts.
 
-    Everything saved is durable.
+    Everything saved is durable. Any thread may save.
     """
 
     def __init__(self, path: Path | None) -> None:
         """Read `path` if it exists; with None, nothing is written. Raises RunFolderError if it is damaged, OSError."""
-        self._path = path
-        self._incarnation, self._pins, self._keys, self._former_keys, self._finished_with, self.attempts = (
-            _read(path) if path else (0, {}, {}, {}, None, {})
-        )
-
-    @property
-    def incarnation(self) -> int:
+        self._path, self._lock = path, threading.Lock()
+        self.incarnation = 0
         """The incarnation saved last; 0 if there is none yet."""
-        return self._incarnation
+        self.pinned_schemas: dict[str, bytes] = {}
+        """The schema hashes pinned for the frames of origins."""
+        self.finished_with: tuple[str, ...] | None = None
+        """None until the site has finished its run. Then the members with whom nothing is left to do, if that is known."""
+        self.attempts: dict[str, Any] = {}
+        self._keys: dict[str, str] = {}
+        self._former_keys: dict[str, list[str]] = {}
+        if path is not None:
+            with contextlib.suppress(FileNotFoundError):
+                self._read(path)
 
     def save_incarnation(self, incarnation: int) -> None:
         """Save `incarnation`. Raises ValueError if it is below the saved one, OSError."""
-        if incarnation < self._incarnation:
-            raise ValueError(f"incarnation {incarnation} is below the saved {self._incarnation}")
-        self._write(incarnation, self._pins, self._keys)
-        self._incarnation = incarnation
-
-    @property
-    def pinned_schemas(self) -> Mapping[str, bytes]:
-        """The schema hashes pinned for the frames of origins."""
-        return self._pins
+        with self._lock:
+            if incarnation < self.incarnation:
+                raise ValueError(f"incarnation {incarnation} is below the saved {self.incarnation}")
+            self._save(incarnation=incarnation)
 
     def pin_schema(self, origin: str, schema_hash: bytes) -> None:
-        """Replace the schema hash pinned for `origin`. Raises OSError."""
-        if self._pins.get(origin) == schema_hash:
-            return
-        pins = self._pins | {origin: schema_hash}
-        self._write(self._incarnation, pins, self._keys)
-        self._pins = pins
+        """Replace the schema hash pinned for `origin`, if `gossip.announcements` allows that. Raises OSError."""
+        with self._lock:
+            if self.pinned_schemas.get(origin) != schema_hash:
+                self._save(pinned_schemas=self.pinned_schemas | {origin: schema_hash})
 
-    @property
-    def finished_with(self) -> tuple[str, ...] | None:
-        """None until the site has finished its run. Then the members with whom nothing is left to do, if that is known."""
-        return self._finished_with
-
-    def save_finish(self, members: tuple[str, ...]) -> None:
+    def save_finish(self, members: tuple[str, ...] = ()) -> None:
         """Replace `finished_with`. It holds for this process even if it raises OSError."""
-        if members != self._finished_with:
-            self._finished_with = members
-            self._write(self._incarnation, self._pins, self._keys)
+        with self._lock:
+            if members != self.finished_with:
+                self.finished_with = members
+                self._save()
 
     def save_attempts(self, attempts: Mapping[str, Any]) -> None:
         """Replace `attempts`, which only `gossip.attempts` reads. It holds for this process even if it raises OSError."""
-        self.attempts = dict(attempts)
-        self._write(self._incarnation, self._pins, self._keys)
+        with self._lock:
+            self.attempts = dict(attempts)
+            self._save()
 
     def members_with_new_keys(self, keys: Mapping[str, PublicIdentity]) -> frozenset[str]:
         """Those in `keys` that had other keys when `save_keys` was last called."""
@@ -83,60 +80,51 @@ class SiteRecord:
         return tuple(PublicIdentity.parse(text) for text in (*texts, *self._former_keys.get(member, ())))
 
     def save_keys(self, keys: Mapping[str, PublicIdentity]) -> None:
-        """Save the members' keys. Raises OSError."""
+        """Save whose keys count now: local keyframes made of what other keys signed are not found again. Raises OSError."""
         texts = {member: str(key) for member, key in keys.items()}
-        if texts == self._keys:
-            return
-        replaced = {member: self._keys[member] for member in self.members_with_new_keys(keys)}
-        former = self._former_keys | {
-            member: [text, *self._former_keys.get(member, [])] for member, text in replaced.items()
-        }
-        before, self._former_keys = self._former_keys, former
-        try:
-            self._write(self._incarnation, self._pins, texts)
-        except OSError:
-            self._former_keys = before
-            raise
-        self._keys = texts
+        with self._lock:
+            former = {
+                member: [self._keys[member], *self._former_keys.get(member, [])]
+                for member in self.members_with_new_keys(keys)
+            }
+            if texts != self._keys:
+                self._save(_keys=texts, _former_keys=self._former_keys | former)
 
-    def _write(self, incarnation: int, pins: Mapping[str, bytes], keys: Mapping[str, str]) -> None:
-        if self._path is None:
-            return
+    def _save(self, **changed: Any) -> None:
+        """Write the record with these `changed` attributes, and only then take them."""
+        new = copy.copy(self)
+        vars(new).update(changed)
         record = {
             "format_version": _FORMAT_VERSION,
-            "incarnation": incarnation,
-            "pinned_schemas": {origin: schema_hash.hex() for origin, schema_hash in sorted(pins.items())},
-            "public_identities": dict(sorted(keys.items())),
-            "former_public_identities": dict(sorted(self._former_keys.items())),
-            "finished_with": self._finished_with,
-        } | ({"attempts": self.attempts} if self.attempts else {})
-        write_durably(self._path, (json.dumps(record, indent=2) + "\n").encode())
+            "incarnation": new.incarnation,
+            "pinned_schemas": {origin: pin.hex() for origin, pin in sorted(new.pinned_schemas.items())},
+            "public_identities": dict(sorted(new._keys.items())),
+            "former_public_identities": dict(sorted(new._former_keys.items())),
+            "finished_with": new.finished_with,
+        } | ({"attempts": new.attempts} if new.attempts else {})
+        if self._path is not None:
+            write_durably(self._path, (json.dumps(record, indent=2) + "\n").encode())
+        vars(self).update(changed)
 
-
-def _read(
-    path: Path,
-) -> tuple[
-    int, dict[str, bytes], dict[str, str], dict[str, list[str]], tuple[str, ...] | None, dict[str, Any]
-]:
-    try:
-        record = upgraded_site_record(json.loads(path.read_bytes()))
-        incarnation = record["incarnation"]
-        pins = {origin: bytes.fromhex(text) for origin, text in record["pinned_schemas"].items()}
-        keys, former_keys = dict(record["public_identities"]), dict(record["former_public_identities"])
-        attempts = dict(record.get("attempts", {}))
-        finished_with = None if record["finished_with"] is None else tuple(map(str, record["finished_with"]))
-        if (
-            record["format_version"] != _FORMAT_VERSION
-            or type(incarnation) is not int
-            or incarnation < 0
-            or any(len(pin) != DIGEST_BYTES for pin in pins.values())
-        ):
-            raise ValueError("its values are not those that this version writes")
-    except FileNotFoundError:
-        return 0, {}, {}, {}, None, {}
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
-        raise RunFolderError(
-            f"{path} is damaged or was written by another version ({type(error).__name__}: {error}): "
-            "remove it to start as a new incarnation, with no schema pinned"
-        ) from None
-    return incarnation, pins, keys, former_keys, finished_with, attempts
+    def _read(self, path: Path) -> None:
+        try:
+            record = upgraded_site_record(json.loads(path.read_bytes()))
+            self.incarnation = record["incarnation"]
+            self.pinned_schemas = {name: bytes.fromhex(pin) for name, pin in record["pinned_schemas"].items()}
+            self._keys = dict(record["public_identities"])
+            self._former_keys = dict(record["former_public_identities"])
+            self.attempts = dict(record.get("attempts", {}))
+            if record["finished_with"] is not None:
+                self.finished_with = tuple(map(str, record["finished_with"]))
+            if (
+                record["format_version"] != _FORMAT_VERSION
+                or type(self.incarnation) is not int
+                or self.incarnation < 0
+                or any(len(pin) != DIGEST_BYTES for pin in self.pinned_schemas.values())
+            ):
+                raise ValueError("its values are not those that this version writes")
+        except (ValueError, KeyError, TypeError, AttributeError) as error:
+            raise RunFolderError(
+                f"{path} is damaged or was written by another version ({type(error).__name__}: {error}): "
+                "remove it to start as a new incarnation, with no schema pinned"
+            ) from None

@@ -43,10 +43,10 @@ class Store(Generic[F_co, Source]):
     """The frames that `site` keeps on `medium`, its own and those of others, and its `record`.
 
     Every method blocks on the disk. Threads may share a store. Methods that make something durable (`adopt`, `begin`,
-    `complete`, `save_incarnation`, `pin_schema`) run one at a time, and wait while the process cannot open more files;
-    meanwhile, only `abandon` and `close` have to wait for them. A full disk raises OSError from the method that runs into
-    it; a frame for which the store's own cap leaves no room raises OversizedError. Both leave the store as it was before the
-    call, except for what `begin` has removed to make room.
+    `complete`) run one at a time, and wait while the process cannot open more files; meanwhile, only `abandon` and `close`
+    have to wait for them. A full disk raises OSError from the method that runs into it; a frame for which the store's own
+    cap leaves no room raises OversizedError. Both leave the store as it was before the call, except for what `begin` has
+    removed to make room.
     """
 
     def __init__(
@@ -61,8 +61,8 @@ class Store(Generic[F_co, Source]):
     ) -> None:
         """`max_bytes` limits complete and partial frames together. The medium already holds the `complete` frames, and the
         `leftovers`: partial frames from an earlier process that this one has not continued yet."""
-        self.medium = medium
-        self._site, self._record, self._max_bytes = site, record, max_bytes
+        self.medium, self.record = medium, record
+        self._site, self._max_bytes = site, max_bytes
         self._durable_lock = threading.Lock()  # always taken before the other lock
         self._lock = threading.Lock()
         self._complete: dict[str, F_co] = {}
@@ -87,57 +87,13 @@ class Store(Generic[F_co, Source]):
         there is none yet."""
         with self._lock:
             own = self._of_origin.get(self._site, {}).values()
-            return max([self._record.incarnation, *[stored.signed.version.incarnation for stored in own]])
+            return max([self.record.incarnation, *[stored.signed.version.incarnation for stored in own]])
 
     @property
     def room_bytes(self) -> int:
         """How much it may hold."""
         with self._lock:
             return max(self._max_bytes, self._room_for_series())
-
-    def save_incarnation(self, incarnation: int) -> None:
-        """Save `incarnation` durably. Raises ValueError if it is below the saved one, OSError."""
-        with self._durable_lock:
-            self._record.save_incarnation(incarnation)
-
-    @property
-    def pinned_schemas(self) -> Mapping[str, bytes]:
-        """The schema hashes pinned for the frames of origins."""
-        return self._record.pinned_schemas
-
-    def pin_schema(self, origin: str, schema_hash: bytes) -> None:
-        """Pin a schema hash durably, in place of any other for `origin`. Raises OSError.
-
-        The caller decides when this is allowed (see `gossip.announcements`).
-        """
-        with self._durable_lock:
-            self._record.pin_schema(origin, schema_hash)
-
-    @property
-    def finished_with(self) -> tuple[str, ...] | None:
-        """See `SiteRecord`."""
-        return self._record.finished_with
-
-    def save_finish(self, members: tuple[str, ...] = ()) -> None:
-        """Save `finished_with` durably. Raises OSError."""
-        with self._durable_lock:
-            self._record.save_finish(members)
-
-    @property
-    def attempts(self) -> Mapping[str, Any]:
-        """See `SiteRecord`."""
-        return self._record.attempts
-
-    def save_attempts(self, attempts: Mapping[str, Any]) -> None:
-        """Save `attempts` durably. Raises OSError."""
-        with self._durable_lock:
-            self._record.save_attempts(attempts)
-
-    def save_keys(self, keys: Mapping[str, PublicIdentity]) -> None:
-        """Save durably whose keys count now: local keyframes made of what other keys signed are not found again. Raises
-        OSError."""
-        with self._durable_lock:
-            self._record.save_keys(keys)
 
     # --- writing frames ----------------------------------------------------------------------------------------------
 

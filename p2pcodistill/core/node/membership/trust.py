@@ -117,7 +117,7 @@ class Trust(Generic[ConfigT]):
             self.transport.rekey(name, public)
         if found.identities:
             self.plan.keys.update(found.identities)
-            await asyncio.to_thread(self.store.save_keys, self.plan.keys)
+            await asyncio.to_thread(self.store.record.save_keys, self.plan.keys)
         for name in found.restored:
             await self.site.change_status(name, Status.ACTIVE)
             self.transport.admit(name)
