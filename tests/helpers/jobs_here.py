@@ -14,18 +14,20 @@ from p2pcodistill.simulation.virtual import job, pool
 class WorkerHere:
     """Replaces a worker process: runs jobs in this process."""
 
-    is_alive = True
-
-    def __init__(self, folder: Path, _log: Path, _number: int, _lock: object) -> None:
+    def __init__(self, folder: Path, _log: Path, _lock: object) -> None:
         self.scenario, self.folder = load_scenario(folder / SCENARIO_FILE), folder
+        self.statuses: dict[int, int] = {}
 
-    def begin(self, index: int, *, num_threads: int, log: Path) -> None:
-        del num_threads  # the number in this process stays as it is
+    def begin(self, index: int, *, seat: int, num_threads: int, log: Path) -> None:
+        del seat, num_threads  # the number of threads in this process stays as it is
         with log.open("a") as printed, redirect_stderr(printed):
-            self.status = job.do_job(self.scenario, self.folder, index, num_threads=1)
+            self.statuses[index] = job.do_job(self.scenario, self.folder, index, num_threads=1)
 
-    def poll(self) -> int:
-        return self.status
+    def wait(self) -> None:
+        pass
+
+    def poll(self, index: int) -> int:
+        return self.statuses.pop(index)
 
     def end(self) -> None:
         pass
@@ -35,5 +37,4 @@ def in_process(function: Callable[..., int], *arguments: object, **options: obje
     """Call `simulate`, `resume` or the like, whose jobs must be in virtual time."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(pool, "Worker", WorkerHere)
-        patch.setattr(pool, "POLL_INTERVAL_S", 0.0)
         return function(*arguments, **options)

@@ -167,18 +167,16 @@ def test_a_run_that_was_killed_comes_to_what_one_that_was_not_comes_to(
 # --- jobs that are played --------------------------------------------------------------------------------------------
 
 PLAYED_JOBS = """
-import json, sys, time
+import json, os, sys, threading, time
 from pathlib import Path
 
-_parent, folder, _number = sys.argv[1:]
+_parent, folder = sys.argv[1:]
 pipes = Path(__file__).parent
 with (pipes / "processes").open("a") as processes:
     print("one", file=processes)
-for request in sys.stdin:
-    index, num_threads, log = request.split()
-    name, logs = json.loads((pipes / "jobs").read_text())[int(index)]
-    with (pipes / "begun").open("a") as begun:
-        print(name, num_threads, file=begun)
+seats = set()
+
+def play(index, seat, name, logs, log):
     if (pipes / "meet").exists():  # two at a time, or never
         def order():
             return [line.split()[0] for line in (pipes / "begun").read_text().splitlines()]
@@ -186,12 +184,21 @@ for request in sys.stdin:
             time.sleep(0.01)
     if (pipes / "fail").exists() and name == (pipes / "fail").read_text():
         Path(log).write_text("no room")
-        print(1, flush=True)
-        continue
+        return os.write(1, f"{index} 1\\n".encode())
     for log in logs:
         Path(folder, log).parent.mkdir(parents=True)
         Path(folder, log).write_text((pipes / "events").read_text())
-    print(0, flush=True)
+    seats.remove(seat)
+    os.write(1, f"{index} 0\\n".encode())
+
+for request in sys.stdin:
+    index, seat, num_threads, log = request.rstrip().split(" ", 3)
+    assert seat in {"0", "1"} - seats, "two jobs would share a GPU"
+    seats.add(seat)
+    name, logs = json.loads((pipes / "jobs").read_text())[int(index)]
+    with (pipes / "begun").open("a") as begun:
+        print(name, num_threads, file=begun)
+    threading.Thread(target=play, args=(index, seat, name, logs, log), daemon=True).start()
 """
 
 
@@ -264,8 +271,8 @@ def test_jobs_and_trials_run_side_by_side_with_one_thread_each_and_the_longest_f
     ran = [line.split("-")[0] for line in jobs]
     assert "together" in ran[:2] and ran[-2:] == ["short"] * 2 and len(ran) == 6
     assert "search: 11 of 12 trials done, 1 running; then 6 jobs" in shown and "6 of 6 jobs done" in shown
-    assert len((played.folder / "processes").read_text().splitlines()) == 4, (
-        "two for all trials, two for all jobs"
+    assert len((played.folder / "processes").read_text().splitlines()) == 2, (
+        "one for all trials, one for all jobs"
     )
 
 

@@ -250,23 +250,22 @@ def test_an_answer_that_arrives_in_parts_is_one_answer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As it does if PYTHONUNBUFFERED is set."""
-    program = (
-        "import os; input(); os.write(1, b'0'); os.write(2, b'half'); input(); os.write(1, b'\\n'); input()"
-    )
+    program = "import os; input(); os.write(1, b'7 3\\n0 0'); os.write(2, b'half'); input(); os.write(1, b'\\n'); input()"
     monkeypatch.setattr(pool, "WORKER_COMMAND", (*pool.WORKER_COMMAND[:1], "-c", program))
     log = tmp_path / "log"
     with (tmp_path / pool.WORKERS_LOCK).open("ab") as lock:
-        worker = pool.Worker(tmp_path, log, 0, lock)
+        worker = pool.Worker(tmp_path, log, lock)
     try:
-        worker.begin(0, num_threads=1, log=log)
+        worker.begin(0, seat=0, num_threads=1, log=log)
         while log.read_bytes() != b"half":
-            assert worker.poll() is None
-        assert worker.poll() is None
-        worker.begin(0, num_threads=1, log=log)
-        while (status := worker.poll()) is None:
-            assert worker.is_alive
+            assert worker.poll(0) is None
+        assert worker.poll(0) is None
+        worker.begin(0, seat=0, num_threads=1, log=log)
+        while (status := worker.poll(0)) is None:
+            worker.wait()
         assert status == 0
-        assert worker.poll() is None, "it is returned once"
+        assert worker.poll(0) is None, "it is returned once"
+        assert worker.poll(7) == 3
     finally:
         worker.end()
 
@@ -274,16 +273,16 @@ def test_an_answer_that_arrives_in_parts_is_one_answer(
 def test_numexpr_does_not_complain_if_the_user_has_set_a_number_of_threads(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    program = "import blosc2; input(); print(0, flush=True); input()"
+    program = "import blosc2; input(); print(0, 0, flush=True); input()"
     monkeypatch.setattr(pool, "WORKER_COMMAND", (*pool.WORKER_COMMAND[:1], "-c", program))
     monkeypatch.setenv("OMP_NUM_THREADS", "2")
     log = tmp_path / "log"
     with (tmp_path / pool.WORKERS_LOCK).open("ab") as lock:
-        worker = pool.Worker(tmp_path, log, 0, lock)
+        worker = pool.Worker(tmp_path, log, lock)
     try:
-        worker.begin(0, num_threads=1, log=log)
-        while worker.poll() is None:
-            assert worker.is_alive
+        worker.begin(0, seat=0, num_threads=1, log=log)
+        while worker.poll(0) is None:
+            worker.wait()
         assert "NUMEXPR" not in log.read_text()
     finally:
         worker.end()

@@ -1,4 +1,4 @@
-"""Runs jobs of a scenario in virtual time, one after the other: `python -m p2pcodistill.simulation.virtual.job`.
+"""Runs jobs of a scenario in virtual time: `python -m p2pcodistill.simulation.virtual.job`.
 
 A job leaves the same files as real nodes (see `simulation.files`), except for the stores of frames. Timestamps in the logs
 are virtual seconds from the start of the job.
@@ -10,7 +10,9 @@ import atexit
 import contextlib
 import gc
 import importlib
+import io
 import os
+import select
 import sys
 from collections.abc import Sequence
 from dataclasses import replace
@@ -29,19 +31,21 @@ from p2pcodistill.simulation.scripts.gpus import only_gpus, visible_gpus
 from p2pcodistill.simulation.synthetic.job import run_synthetic_job
 from p2pcodistill.simulation.virtual.logs import VirtualLogs
 from p2pcodistill.training.config.common_keys import pretrained_of
+from p2pcodistill.training.tasks.folder import task_module
 
 _FIRST_PORT = 5600
 """Nobody listens there, but node files need an address."""
+_LOOK_INTERVAL_S = 0.05
 
 
 def main(arguments: Sequence[str]) -> int:
-    """Run the jobs requested on standard input, one after the other, each in a fork of this process.
+    """Run the jobs requested on standard input side by side, each in a fork of this process, until that input ends.
 
-    A request is a line with the job's index in `make_jobs`, its number of threads and the file for its output. The answer, a
-    line on standard output, is its exit status. `arguments` are the PID of the process to die with, the run folder, and
-    the number of this process among those that run side by side.
+    A request is a line with the job's index in `make_jobs`, its seat, its number of threads and the file for its output. The
+    answer, a line on standard output, is that index and the exit status. `arguments` are the PID of the process to die with,
+    and the run folder.
     """
-    parent, folder, number = arguments
+    parent, folder = arguments
     die_with_parent(int(parent))
     scenario = load_scenario(Path(folder, SCENARIO_FILE))
     # Imports leave next to no garbage, and each job that searched them for some would copy their memory.
@@ -53,18 +57,25 @@ def main(arguments: Sequence[str]) -> int:
         atexit.register(gc.unfreeze)
     gc.enable()
     worker_pid = os.getpid()
-    for request in sys.stdin:
-        index, num_threads, log = request.rstrip("\n").split(" ", 2)
-        pid = os.fork()
-        if pid == 0:
+    requests = io.FileIO(sys.stdin.fileno(), closefd=False)  # a buffer would hide requests from `select`
+    running: dict[int, str] = {}  # the index by the PID
+    while True:
+        for pid in [*running]:
+            has_ended, status = os.waitpid(pid, os.WNOHANG)
+            if has_ended:
+                print(running.pop(pid), os.waitstatus_to_exitcode(status), flush=True)
+        if not select.select([requests], [], [], _LOOK_INTERVAL_S)[0]:
+            continue
+        if not (request := requests.readline()):
+            return 0
+        index, seat, num_threads, log = request.decode().rstrip("\n").split(" ", 3)
+        if (pid := os.fork()) == 0:
             die_with_parent(worker_pid)
             _print_to(Path(log))
             if scenario.synthetic is None:
-                take_gpu(int(number))
+                take_gpu(int(seat))
             return do_job(scenario, Path(folder), int(index), num_threads=int(num_threads))
-        _, status = os.waitpid(pid, 0)
-        print(os.waitstatus_to_exitcode(status), flush=True)
-    return 0
+        running[pid] = index
 
 
 def _import_libraries(scenario: ScenarioConfig) -> None:
@@ -73,6 +84,7 @@ def _import_libraries(scenario: ScenarioConfig) -> None:
 
     torch.optim.SGD([torch.zeros(1)])
     importlib.import_module("p2pcodistill.simulation.virtual.training_job")
+    task_module(scenario.task.name)
     # PEFT may import libraries that initialise CUDA, which no fork can use afterwards.
     if pretrained_of(scenario.task) and not torch.cuda.device_count():
         with contextlib.suppress(ImportError):  # the job says what to install
@@ -126,13 +138,14 @@ def _train(
 ) -> None:
     import torch  # late, with all that trains: synthetic jobs do not need it
 
-    from p2pcodistill.simulation.arms.run import ArmRun, run_arm
     from p2pcodistill.simulation.virtual.training_job import TrainingJob
 
     torch.set_num_threads(job.num_threads)
     if job.arm.of_kind.module is None:
         TrainingJob(job, scenario.of_arm(job.arm), folder, places, logs).run()
     else:
+        from p2pcodistill.simulation.arms.run import ArmRun, run_arm
+
         run_arm(ArmRun(job, scenario, folder, places, logs))
 
 

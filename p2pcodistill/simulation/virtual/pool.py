@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import os
+import selectors
 import signal
 import subprocess
 import sys
@@ -26,7 +27,7 @@ from p2pcodistill.simulation.scenario.model import ScenarioConfig
 WORKER_COMMAND = (sys.executable, "-m", "p2pcodistill.simulation.virtual.job")
 POLL_INTERVAL_S = 0.25
 WORKERS_LOCK = "workers.lock"
-"""Workers and their jobs inherit the lock on this file, so it is free only when the last of them has ended."""
+"""The worker and its jobs inherit the lock on this file, so it is free only when the last of them has ended."""
 MAX_DYING_S = 60.0
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _FORKABLE = {
@@ -39,14 +40,14 @@ _FORKABLE = {
 
 
 class Worker:
-    """A process that imports torch once and runs one job after the other, each in its own fork."""
+    """A process that imports torch once, and runs each job in a fork of its own."""
 
-    def __init__(self, folder: Path, log: Path, number: int, lock: IO[bytes]) -> None:
+    def __init__(self, folder: Path, log: Path, lock: IO[bytes]) -> None:
         """Start a worker for jobs in the run folder `folder`, which holds `lock` as long as it or a job lives. Its own error
-        messages are appended to `log`. If there are several GPUs, its `number` decides which one it uses."""
+        messages are appended to `log`."""
         with log.open("ab") as stderr:
             self._process = subprocess.Popen(
-                [*WORKER_COMMAND, str(os.getpid()), str(folder), str(number)],
+                [*WORKER_COMMAND, str(os.getpid()), str(folder)],
                 bufsize=0,
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
@@ -58,26 +59,28 @@ class Worker:
         assert self._process.stdin is not None and self._process.stdout is not None
         self._requests, self._answers = self._process.stdin, self._process.stdout
         os.set_blocking(self._answers.fileno(), False)
-        self._answer = b""
+        self._begun_answer = b""
+        self._statuses: dict[int, int] = {}
 
-    @property
-    def is_alive(self) -> bool:
-        """Whether it can run another job."""
-        return self._process.poll() is None
-
-    def begin(self, index: int, *, num_threads: int, log: Path) -> None:
-        """Start the job with this index in `make_jobs`. Its output goes to `log`."""
+    def begin(self, index: int, *, seat: int, num_threads: int, log: Path) -> None:
+        """Start the job with this index in `make_jobs`. Its output goes to `log`. Jobs that run side by side have different
+        seats, which decide on their GPUs."""
         with contextlib.suppress(BrokenPipeError):  # `poll` reports that the process has ended
-            self._requests.write(f"{index} {num_threads} {log}\n".encode())
+            self._requests.write(f"{index} {seat} {num_threads} {log}\n".encode())
 
-    def poll(self) -> int | None:
-        """The job's exit status, returned once, or that of the worker if it has ended. None while the job runs."""
+    def wait(self) -> None:
+        """Wait until a job may have ended, for at most POLL_INTERVAL_S."""
+        with selectors.DefaultSelector() as selector:
+            selector.register(self._answers, selectors.EVENT_READ)
+            selector.select(POLL_INTERVAL_S)
+
+    def poll(self, index: int) -> int | None:
+        """This job's exit status, returned once, or that of the worker if it has ended. None while the job runs."""
         own_status = self._process.poll()  # checked first, as the worker may answer and then end
-        self._answer += self._answers.read() or b""
-        if not self._answer.endswith(b"\n"):  # with PYTHONUNBUFFERED, a line arrives in parts
-            return own_status
-        status, self._answer = int(self._answer), b""
-        return status
+        # With PYTHONUNBUFFERED, a line arrives in parts.
+        *answers, self._begun_answer = (self._begun_answer + (self._answers.read() or b"")).split(b"\n")
+        self._statuses |= {int(job): int(status) for job, status in map(bytes.split, answers)}
+        return self._statuses.pop(index, own_status)
 
     def end(self) -> None:
         """Kill the worker and everything that its jobs have started."""
@@ -105,7 +108,8 @@ def _wait_for_earlier_workers(lock: IO[bytes], folder: Path) -> None:
 @dataclass(frozen=True, slots=True)
 class _Running:
     job: Job
-    worker: Worker
+    index: int
+    seat: int
     log: Path
     tails: list[tuple[str, EventTail]]
     """(site, its event log); the site is "" for the simulator's log."""
@@ -117,7 +121,7 @@ class VirtualJobs:
     def __init__(self, scenario: ScenarioConfig, folder: Path, *, watch: JobWatch) -> None:
         self._scenario, self._folder, self._watch = scenario, folder, watch
         self._order = [(job.run, job.sites) for job in make_jobs(scenario)]
-        self._workers: list[Worker] = []
+        self._worker: Worker | None = None
         self._running: list[_Running] = []
         self._stopped_by: signal.Signals | None = None
 
@@ -136,11 +140,10 @@ class VirtualJobs:
         try:
             while (waiting or self._running) and self._stopped_by is None:
                 self._start(waiting, num_cores)
-                time.sleep(POLL_INTERVAL_S)
                 self._collect()
         finally:
-            for worker in self._workers:
-                worker.end()
+            if self._worker is not None:
+                self._worker.end()
             for signum, handler in handlers.items():
                 signal.signal(signum, handler)
         return self._stopped_by
@@ -161,25 +164,19 @@ class VirtualJobs:
         arm.mkdir(exist_ok=True)
         index = self._order.index((job.run, job.sites))
         log = arm / f"virtual-{index}.log"
-        worker = self._idle_worker(log)
-        worker.begin(index, num_threads=job.num_threads, log=log)
+        seat = min({*range(len(self._running) + 1)} - {running.seat for running in self._running})
+        self._worker = self._worker or Worker(self._folder, log, self._lock)
+        self._worker.begin(index, seat=seat, num_threads=job.num_threads, log=log)
         tails = [("", EventTail(simulator_events(job, self._folder)))]
         if self._scenario.synthetic is None:
             tails += [(place.site, EventTail(place.events)) for place in node_files(job, self._folder)]
-        self._running.append(_Running(job, worker, log, tails))
-
-    def _idle_worker(self, log: Path) -> Worker:
-        """A worker without a job. If it is a new one, errors at its start go to `log`."""
-        busy = [running.worker for running in self._running]
-        for worker in self._workers:
-            if worker not in busy and worker.is_alive:
-                return worker
-        self._workers.append(Worker(self._folder, log, len(self._workers), self._lock))
-        return self._workers[-1]
+        self._running.append(_Running(job, index, seat, log, tails))
 
     def _collect(self) -> None:
+        assert self._worker is not None
+        self._worker.wait()
         for running in list(self._running):
-            status = running.worker.poll()
+            status = self._worker.poll(running.index)
             self._read_events(running)  # after `poll`, so that none are missed when the job has ended
             if status is None:
                 continue
