@@ -206,7 +206,7 @@ class RankExchange:
     def allow_frames(self, duration_s: float, min_bytes: int) -> None:
         """See `PacedExchange`. Without receipts, frames have to fit the plan."""
         if self._sender is not None:
-            self._sender.allow((duration_s, min_bytes) if self.links().num_students else None)
+            self._sender.budget.allowance = (duration_s, min_bytes) if self.links().num_students else None
 
     def links(self) -> Links:
         """See `PacedExchange`."""
@@ -335,7 +335,7 @@ class RankExchange:
             case ServiceAnswer() if self.service_client is not None:
                 self.service_client.hear(order)
             case LinksMeasured(rate_bytes_per_s):
-                self._sender.set_link_rate(rate_bytes_per_s)
+                self._sender.budget.rate_bytes_per_s = rate_bytes_per_s
             case LinksKnown():
                 self._links = order
             case AttemptsKnown():
@@ -417,30 +417,29 @@ class GroupExchange(RankExchange):
         self._told_s = -math.inf
         self._only_teaches = False
         self._has_finished, self._finish_recorded = False, threading.Event()
-        self._terminated_path = (
-            node.terminated_path if isinstance(node, LaunchSpec) and is_rank_zero else None
-        )
+        self._terminated_path: Path | None = None
         self._link: RankLink | JobLink | None = None
         self._frame_broadcast: FrameBroadcast | None = None
         own_source = None
         if isinstance(node, LaunchSpec):
             self._outbox = node.outbox_folder
-            self._link = RankLink(node.link_address, node.link_token, self.obey) if is_rank_zero else None
+            self.start_path = self._outbox.parent / START_FILE
+            if is_rank_zero:
+                self._link = RankLink(node.link_address, node.link_token, self.obey)
+                self._terminated_path = node.terminated_path
+            if (group := node.group).program is not None:
+                self.program = digest_program(group.script, group.module, group.script_arguments)
         else:
             from p2pcodistill.core.group.job.broadcast import FrameBroadcast  # late: only jobs need it
 
             self._outbox = Path(
                 tempfile.mkdtemp(prefix="p2pcodistill-outbox-") if is_rank_zero else os.devnull
             )
-            self._link = node.link
+            self.start_path, self._link = self._outbox / START_FILE, node.link
+            self.program = digest_program(Path(sys.argv[0]), None, sys.argv[1:])
             self._frame_broadcast = FrameBroadcast(node.group, node.link, max_frame_bytes)
             own_source = FrameBroadcast(None, node.link, max_frame_bytes)
         self.folder = self._outbox
-        if not isinstance(node, LaunchSpec):
-            self.program = digest_program(Path(sys.argv[0]), None, sys.argv[1:])
-        elif (group := node.group).program is not None:
-            self.program = digest_program(group.script, group.module, group.script_arguments)
-        self.start_path = (self._outbox.parent if isinstance(node, LaunchSpec) else self._outbox) / START_FILE
         send = self._link.send if self._link else None
         receiver = FrameReceiver(
             self._outbox,

@@ -122,9 +122,8 @@ def join(
             _refuse_lazy(model, "the model")
         for name, other in teacher_models.items():
             _refuse_lazy(other, f"the model for {name}")
-        Outputs.of(
-            options.get("outputs"), options.get("class_axis", -1)
-        )  # raises before the node is involved
+        # This raises before the node is involved.
+        Outputs.of(options.get("outputs"), options.get("class_axis", -1))
     predictions = predictions_of(model, shared, options.get("forward"))
     part, others = parts_for(launch)
     options |= {"shared": predictions, "progress": Progress(num_steps, num_tokens)}

@@ -154,7 +154,7 @@ class RankLink:
         """Join the node. Returns what it currently holds and knows of the teachers. Raises MachineError if no node
         answers."""
         self._thread.start()
-        self._enqueue(encode_link_message(Joined(self._token)))
+        self.send(Joined(self._token))
         try:
             return self._welcome.get(timeout=timeout_s)
         except queue.Empty:
@@ -172,7 +172,7 @@ class RankLink:
         if not self._thread.is_alive():
             return
         self._linger_ms = int(timeout_s * 1000)
-        self._enqueue(encode_link_message(Left()))
+        self.send(Left())
         self._enqueue(None)
         self._thread.join()
         self._wake_read.close()
@@ -180,8 +180,7 @@ class RankLink:
 
     def _enqueue(self, data: bytes | None) -> None:
         self._outgoing.put(data)
-        # If the buffer is full, the thread is already being woken.
-        with contextlib.suppress(BlockingIOError, OSError):
+        with contextlib.suppress(OSError):  # if the buffer is full, the thread is already being woken
             self._wake_write.send(b"\0")
 
     def _run(self) -> None:
@@ -203,18 +202,16 @@ class RankLink:
                             return
                         dealer.send(data)
                 if dealer in ready:
-                    try:
-                        self._dispatch(decode_link_message(dealer.recv()))
-                    except (
-                        MalformedError
-                    ) as error:  # this thread must survive, as it receives requests to stop
-                        note(f"a message from the node was ignored: {error}")
+                    self._dispatch(dealer.recv())
         finally:
             dealer.close(linger=self._linger_ms)
             context.term()
 
-    def _dispatch(self, message: RankMessage | NodeMessage) -> None:
-        if isinstance(message, Welcome):
-            self._welcome.put(message)
-        elif isinstance(message, NodeOrder):
-            self._on_message(message)
+    def _dispatch(self, data: bytes) -> None:
+        try:
+            if isinstance(message := decode_link_message(data), Welcome):
+                self._welcome.put(message)
+            elif isinstance(message, NodeOrder):
+                self._on_message(message)
+        except MalformedError as error:  # this thread must survive, as it receives requests to stop
+            note(f"a message from the node was ignored: {error}")

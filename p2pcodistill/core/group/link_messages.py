@@ -298,7 +298,7 @@ _TYPES: tuple[type[Any], ...] = (
     Finishing,
     FinishRecorded,
 )
-"""New types go last, since a job and its node may be of different releases."""
+"""A message names its type by its place here, so another order needs a new `JOB_LINK_VERSION`."""
 _PLAIN_TYPES: dict[str, tuple[type, ...]] = {
     "str": (str,),
     "int": (int,),
@@ -343,15 +343,13 @@ def decode_link_message(data: bytes, event_types: EventTypes = CORE_EVENTS) -> R
             )
         if cls is AttemptsKnown:
             return _read_attempts(*fields)
-        if cls is FrameOffered:
-            return FrameOffered(_read_offer(*fields[0]))
-        if cls is FragmentArrived:
-            return FragmentArrived(_read_offer(*fields[0]))
         if cls is TeachersFinished:
             return TeachersFinished(tuple(map(str, fields[0])))
         if cls is LinksKnown:
             paces, *groups = fields
             return LinksKnown(dict(paces), *(tuple(map(str, names)) for names in groups))
+        if cls in (FrameOffered, FragmentArrived):
+            fields = [_read_offer(*fields[0])]
         if cls is EventHappened:
             event_types.from_record(dict(fields[0]))
         if cls in (ServiceRequest, ServiceAnswer):

@@ -7,6 +7,7 @@ only the guard's own sweep remains.
 
 from __future__ import annotations
 
+import contextlib
 import ctypes
 import os
 import signal
@@ -67,13 +68,9 @@ def kill_descendants() -> None:
                 "the workers cannot be killed, probably because a GPU's driver hangs: reboot this machine"
             )
         for process in living:
-            try:
+            with contextlib.suppress(psutil.NoSuchProcess):
                 process.kill()
-            except psutil.NoSuchProcess:
-                continue
         psutil.wait_procs(living, timeout=1.0)
-    while me.children():
-        try:
+    with contextlib.suppress(ChildProcessError):
+        while me.children():
             os.waitpid(-1, 0)
-        except ChildProcessError:
-            break

@@ -265,16 +265,14 @@ class FrameReceiver:
             )
         self._arrived.pop(offer.teacher, None)  # a series of an earlier launch that has broken off
         cuts = {} if offer.teacher in self._schemas else self._cuts
-        if offer.teacher not in self._followers or isinstance(
-            self._followers[offer.teacher], TeacherFollower
-        ):
+        follower = self._followers.get(offer.teacher)
+        if follower is None or isinstance(follower, TeacherFollower):
             schema = self._schemas.get(offer.teacher, self._schema)
             own_cuts = cuts if self._send is None else None
             make_follower = self._make_follower or functools.partial(
                 ChainFollower, schema=schema, cuts=own_cuts
             )
-            self._followers[offer.teacher] = make_follower(max_bytes=self._max_frame_bytes)
-        follower = self._followers[offer.teacher]
+            follower = self._followers[offer.teacher] = make_follower(max_bytes=self._max_frame_bytes)
         reference = self._follow(follower, offer, self._source)
         if self._send is not None and self.shortens_chains and self._is_long(follower, offer):
             self._thread.put(lambda: self._replace_chain(offer.teacher))

@@ -54,9 +54,10 @@ class FrameSender:
         self._config = config
         self.whole = SnapshotEncoder(config)
         """Encodes what is published as a snapshot."""
+        self.budget = LinkBudget()
+        """Limits frames to what the links to the students carry between two snapshots."""
         self._lock = threading.Lock()
         self._waiting: Series | None = None
-        self._budget = LinkBudget()
         self._is_closing = False
         self._answered = threading.Event()
         # Only the sending thread uses the following.
@@ -85,7 +86,7 @@ class FrameSender:
             return checkpoint.number
         with self._lock:
             skipped, self._waiting = self._waiting, checkpoint
-            self._budget.publish(self._machine.clock())
+            self.budget.publish(self._machine.clock())
         if skipped is not None:
             why = f"the encoder or the node was busy until step {checkpoint.number}"
             self.report(SnapshotSkipped(skipped.number, "busy", why))
@@ -118,7 +119,7 @@ class FrameSender:
         if config.delta != "off" and config.keyframe != "int8" and (follows or is_awaited):
             self._start_frame = start
             if is_awaited:
-                self._budget.begin_blind(start.num_weights, run_steps)
+                self.budget.begin_blind(start.num_weights, run_steps)
 
     def want_keyframe(self) -> None:
         """Send a keyframe of the current reference, because a student has no other way to it."""
@@ -128,14 +129,6 @@ class FrameSender:
         """Begin a new chain with the newest checkpoint, for a node that knows nothing of the last one, and will not answer
         for its frames. `before` is called between the last frame of the old chain and the first of the new."""
         self._thread.put(functools.partial(self._begin_again, before))
-
-    def set_link_rate(self, rate_bytes_per_s: float) -> None:
-        """Set the capacity of the links to the students, which limits frames to what can be sent between two snapshots."""
-        self._budget.rate_bytes_per_s = rate_bytes_per_s
-
-    def allow(self, allowance: tuple[float, int] | None) -> None:
-        """See `LinkBudget.allowance`."""
-        self._budget.allowance = allowance
 
     def mark_taken(self, taken: FrameTaken) -> None:
         """Take the node's answer to a `FrameReady`."""
@@ -219,7 +212,7 @@ class FrameSender:
         self._encoder = series.encoder
         self._resume(series)
         self._encoder.start, self._start_frame = self._start_frame, None
-        frames = self._encoder.frames(series, self._config, self._budget.take(is_last=series.is_last))
+        frames = self._encoder.frames(series, self._config, self.budget.take(is_last=series.is_last))
         if series.is_kept:
             self._kept = series
         return frames

@@ -22,15 +22,8 @@ def main(arguments: list[str]) -> None:
     listener = socket.create_server((LOOPBACK, 0))
     port = listener.getsockname()[1]
     store = TCPStore(LOOPBACK, port, is_master=True, multi_tenant=True, master_listen_fd=listener.detach())
-    meeting = [
-        "--rdzv-backend",
-        "static",
-        "--rdzv-endpoint",
-        f"{LOOPBACK}:{store.port}",
-        "--local-addr",
-        LOOPBACK,
-    ]
-    run.main([*meeting, *arguments])
+    endpoint = f"--rdzv-endpoint={LOOPBACK}:{store.port}"
+    run.main(["--rdzv-backend=static", endpoint, f"--local-addr={LOOPBACK}", *arguments])
 
 
 if __name__ == "__main__":

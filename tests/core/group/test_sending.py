@@ -133,7 +133,7 @@ def test_a_delta_frame_takes_no_more_than_the_links_carry(outgoing: Outgoing) ->
     outgoing.publish(first, second)
     num_wanted_bytes = Path(outgoing.frames[-1].path).stat().st_size
     # For snapshots in quick succession, counted as one per second.
-    outgoing.sender.set_link_rate(num_wanted_bytes / 1.6)
+    outgoing.sender.budget.rate_bytes_per_s = num_wanted_bytes / 1.6
     outgoing.publish(third)
     assert outgoing.steps == [(1, None), (2, 1), (3, 2)]
     assert Path(outgoing.frames[-1].path).stat().st_size < 0.75 * num_wanted_bytes
@@ -514,7 +514,7 @@ def test_simulated_ranks_send_the_same_frames_as_real_ones(tmp_path: Path) -> No
         if snapshot.step == 4:
             rate_bytes_per_s = len(taken[-1][1]) / 3.2
             simulated.obey(LinksMeasured(rate_bytes_per_s))
-            outgoing.sender.set_link_rate(rate_bytes_per_s)
+            outgoing.sender.budget.rate_bytes_per_s = rate_bytes_per_s
     simulated.close()
     outgoing.sender.close(GENEROUS_S)
 

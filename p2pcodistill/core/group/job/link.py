@@ -69,9 +69,8 @@ class JobLink:
         self.first_welcome = self._connection.welcome
         self._lock = threading.Lock()
         self._is_attached = True
-        self._num_chains_due = (
-            0  # welcomes that have not led to a new chain yet: until then, frames are dropped
-        )
+        # Welcomes that have not led to a new chain yet: until then, frames are dropped.
+        self._num_chains_due = 0
         self._newest_step: int | None = None  # of the sender's last frame
         self._taken_step: int | None = None
         # What is urgent overtakes a file that is under way, and is only meant for the present connection.
@@ -143,9 +142,8 @@ class JobLink:
 
     def _part(self, request: int) -> PartSent:
         while not isinstance(part := self._parts.get(), int) or part < request:
-            if (
-                isinstance(part, PartSent) and part.request == request
-            ):  # others are left over from a frame that was given up
+            # Others are left over from a frame that was given up.
+            if isinstance(part, PartSent) and part.request == request:
                 if part.errno:
                     raise OSError(part.errno, f"at the node: {os.strerror(part.errno)}")
                 return part
