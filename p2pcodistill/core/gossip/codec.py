@@ -42,7 +42,7 @@ import itertools
 import re
 import struct
 from collections.abc import Callable, Sequence
-from enum import IntEnum
+from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 import msgpack
@@ -56,45 +56,9 @@ from p2pcodistill.core.checkpoint.manifest import (
     MAX_NAME_CHARS,
     Version,
 )
+from p2pcodistill.core.gossip import messages
 from p2pcodistill.core.gossip.events import SendPayload
-from p2pcodistill.core.gossip.messages import (
-    HELLO_VERSION,
-    MAX_HAVE_BYTES,
-    MAX_PACE_BYTES,
-    MAX_REASON_CHARS,
-    MAX_SIGNERS,
-    MAX_STATEMENT_BYTES,
-    MAX_WANT_INDICES,
-    MAX_WHY_CHARS,
-    MODEL_DIGEST_BYTES,
-    Announce,
-    AskReceipt,
-    Attempt,
-    Ballast,
-    CatchUp,
-    Chunk,
-    Finished,
-    Follow,
-    Gone,
-    Have,
-    Hello,
-    Message,
-    NoPath,
-    Pace,
-    Payload,
-    Ping,
-    Pong,
-    Receipt,
-    Refusal,
-    Route,
-    ServiceMessage,
-    ServicePiece,
-    Statement,
-    Subscribe,
-    Terms,
-    Unfollow,
-    Want,
-)
+from p2pcodistill.core.gossip.messages import Message, Payload
 from p2pcodistill.core.identity import SIGNATURE_BYTES
 from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.errors import MalformedError, OversizedError
@@ -107,40 +71,14 @@ _STATEMENT_DOMAIN = b"p2pcodistill statement 1\0"
 _ATTEMPT_DOMAIN = b"p2pcodistill attempt 1\0"
 _PACKER = msgpack.Packer()
 _TERMS_MARK = b"p2pcodistill"
-_TERMS = struct.Struct(f">{len(_TERMS_MARK)}sHH{MODEL_DIGEST_BYTES}s")
-_REASON = re.compile(rf"[a-z-]{{1,{MAX_REASON_CHARS}}}")
-
-
-class _Code(IntEnum):
-    HELLO = 1
-    ANNOUNCE = 2
-    WANT = 3
-    CHUNK = 4
-    GONE = 5
-    FINISHED = 6
-    REFUSAL = 7
-    CATCH_UP = 8
-    NO_PATH = 9
-    HAVE = 10
-    FOLLOW = 11
-    UNFOLLOW = 12
-    PING = 13
-    PONG = 14
-    BALLAST = 15
-    STATEMENT = 16
-    SUBSCRIBE = 17
-    ROUTE = 18
-    PACE = 19
-    ASK_RECEIPT = 20
-    RECEIPT = 21
-    ATTEMPT = 22
-    SERVICE_MESSAGE = 32
-    SERVICE_PIECE = 33
+_TERMS = struct.Struct(f">{len(_TERMS_MARK)}sHH{messages.MODEL_DIGEST_BYTES}s")
+_REASON = re.compile(rf"[a-z-]{{1,{messages.MAX_REASON_CHARS}}}")
 
 
 def lane_of(message: Message) -> Lane:
     """The lane that `message` travels on: chunks, pieces and ballast are bulk, everything else is control."""
-    return Lane.BULK if isinstance(message, Chunk | ServicePiece | Ballast) else Lane.CONTROL
+    is_bulk = isinstance(message, messages.Chunk | messages.ServicePiece | messages.Ballast)
+    return Lane.BULK if is_bulk else Lane.CONTROL
 
 
 def send(peer: str, message: Message) -> SendPayload:
@@ -150,58 +88,15 @@ def send(peer: str, message: Message) -> SendPayload:
 
 def encode_message(message: Message) -> Payload:
     """The payload of `message`. Its fields are this site's own, and not checked."""
-    match message:
-        case Announce(body, signature, num_more, has_all):
-            return *_pack(_Code.ANNOUNCE, signature, num_more, has_all), body
-        case Want(frame_id, indices):
-            return _pack(_Code.WANT, bytes.fromhex(frame_id), indices)
-        case Chunk(frame_id, index, data):
-            return *_pack(_Code.CHUNK, bytes.fromhex(frame_id), index), data
-        case Ping(nonce):
-            return _pack(_Code.PING, nonce)
-        case Pong(nonce):
-            return _pack(_Code.PONG, nonce)
-        case Hello(version, run, members, topology, incarnation, yours):
-            return _pack(_Code.HELLO, version, run, members, topology, incarnation, yours)
-        case Terms(oldest, newest, model):
-            return _pack(_Code.GONE, _TERMS.pack(_TERMS_MARK, oldest, newest, model))
-        case Ballast(data):
-            return *_pack(_Code.BALLAST), data
-        case Gone(frame_id):
-            return _pack(_Code.GONE, bytes.fromhex(frame_id))
-        case Finished(member, incarnation, signature):
-            return _pack(_Code.FINISHED, member, incarnation, signature)
-        case Refusal(reason, why):
-            return _pack(_Code.REFUSAL, reason, why)
-        case CatchUp(held, afresh, origin):
-            return _pack(_Code.CATCH_UP, *_split(held), afresh, origin)
-        case NoPath(origin):
-            return _pack(_Code.NO_PATH, origin)
-        case Have(frame_id, chunks):
-            bitmap = chunks.to_bytes((chunks.bit_length() + 7) // 8, "little")
-            return _pack(_Code.HAVE, bytes.fromhex(frame_id), bitmap)
-        case Follow(origin, held, known_incarnation):
-            return _pack(_Code.FOLLOW, origin, *_split(held), known_incarnation)
-        case Unfollow(origin):
-            return _pack(_Code.UNFOLLOW, origin)
-        case Statement(topic, signer, serial, body, signature):
-            return *_pack(_Code.STATEMENT, topic, signer, serial, signature), body
-        case Subscribe(topic, serials):
-            return *_pack(_Code.SUBSCRIBE, topic), _PACKER.pack(serials)
-        case ServiceMessage(data):
-            return *_pack(_Code.SERVICE_MESSAGE), data
-        case ServicePiece(body_id, index, data):
-            return *_pack(_Code.SERVICE_PIECE, bytes.fromhex(body_id), index), data
-        case Route(origin, is_slow, passes_on):
-            return _pack(_Code.ROUTE, origin, is_slow, passes_on)
-        case Pace(data):
-            return *_pack(_Code.PACE), data
-        case AskReceipt(number):
-            return _pack(_Code.ASK_RECEIPT, number)
-        case Receipt(number):
-            return _pack(_Code.RECEIPT, number)
-        case Attempt(origin, body, signature, num_hops):
-            return *_pack(_Code.ATTEMPT, origin, signature, num_hops), body
+    if isinstance(message, messages.Terms):
+        terms = _TERMS.pack(_TERMS_MARK, message.oldest_version, message.newest_version, message.model_digest)
+        message = messages.Gone(terms.hex())
+    form = _FORMS[type(message)]
+    values: list[Any] = [form.code]
+    for name, field in form.fields.items():
+        values += field.write(getattr(message, name))
+    bulk = () if form.max_bulk_bytes is None else (values.pop(),)
+    return _PACKER.pack(values), *bulk
 
 
 def decode_message(payload: Sequence[bytes]) -> Message:
@@ -211,27 +106,24 @@ def decode_message(payload: Sequence[bytes]) -> Message:
     """
     if not payload:
         raise MalformedError("a message has at least one part")
-    values = _unpack(payload[0])
-    code = values.pop(0)
-    form = _FORMS.get(code)
+    code, *values = _unpack(payload[0])
+    form = _FORMS_BY_CODE.get(code)
     if form is None:
         raise MalformedError(f"no message has the type code {code}")
-    if code == _HELLO and values and values[0] != HELLO_VERSION:
+    if form.kind is messages.Hello and values and values[0] != messages.HELLO_VERSION:
         # Another version may lay out the rest as it likes; the receiver only needs to say which one it is.
-        version = _number(values[0], "protocol version")
-        return Hello(version, "", bytes(DIGEST_BYTES), bytes(DIGEST_BYTES), 0, 0)
+        version = _number("protocol version", values[0])
+        return messages.Hello(version, "", bytes(DIGEST_BYTES), bytes(DIGEST_BYTES), 0, 0)
     if len(values) != form.num_fields:
-        raise MalformedError(f"{_Code(code).name} has {form.num_fields} fields, not {len(values)}")
+        raise MalformedError(f"{form.name} has {form.num_fields} fields, not {len(values)}")
     max_bytes = form.max_bulk_bytes
     if len(payload) != (1 if max_bytes is None else 2):
-        raise MalformedError(f"{_Code(code).name} does not come in {len(payload)} part(s)")
-    if max_bytes is None:
-        return form.decode(*values)
-    if len(payload[1]) > max_bytes:
-        raise OversizedError(
-            f"{_Code(code).name} carries {len(payload[1])} bytes, over the cap of {max_bytes}"
-        )
-    return form.decode(*values, payload[1])
+        raise MalformedError(f"{form.name} does not come in {len(payload)} part(s)")
+    if max_bytes is not None and len(payload[1]) > max_bytes:
+        raise OversizedError(f"{form.name} carries {len(payload[1])} bytes, over the cap of {max_bytes}")
+    values += payload[1:]
+    message = form.kind(**{name: read(*values[place]) for name, read, place in form.readers})
+    return _gone_or_terms(message) if isinstance(message, messages.Gone) else message
 
 
 def is_about_session(payload: Payload) -> bool:
@@ -246,7 +138,7 @@ def is_about_statements(payload: Payload) -> bool:
 
 def is_announcement(payload: Payload) -> bool:
     """Whether this payload, which this site has encoded, is an `Announce`. Its second part is then the manifest."""
-    return len(payload) == 2 and payload[0][1] == _Code.ANNOUNCE
+    return len(payload) == 2 and payload[0][1] == _FORMS[messages.Announce].code
 
 
 def statement_text(run: str, topic: str, signer: str, serial: int, body: bytes) -> bytes:
@@ -267,15 +159,6 @@ def attempt_text(run: str, origin: str, body: bytes) -> bytes:
     return _ATTEMPT_DOMAIN + packed
 
 
-def _split(held: Version | None) -> tuple[int | None, int | None]:
-    return (held.incarnation, held.step) if held else (None, None)
-
-
-def _pack(code: _Code, *values: object) -> tuple[bytes]:
-    packed: bytes = _PACKER.pack((int(code), *values))
-    return (packed,)
-
-
 def _unpack(header: bytes) -> list[Any]:
     """The type code of a message, which is an int, and its fields."""
     if len(header) > MAX_HEADER_BYTES:
@@ -285,9 +168,9 @@ def _unpack(header: bytes) -> list[Any]:
     try:
         values = msgpack.unpackb(
             header,
-            max_array_len=MAX_WANT_INDICES,
+            max_array_len=messages.MAX_WANT_INDICES,
             max_bin_len=MAX_HEADER_BYTES,
-            max_str_len=4 * MAX_WHY_CHARS,
+            max_str_len=4 * messages.MAX_WHY_CHARS,
             max_map_len=0,
             max_ext_len=0,
         )
@@ -301,30 +184,30 @@ def _unpack(header: bytes) -> list[Any]:
 # --- fields: each function checks one and returns its value, or raises MalformedError or OversizedError ---------------
 
 
-def _exactly(value: object, kind: type[_T], what: str) -> _T:
+def _exactly(kind: type[_T], what: str, value: object) -> _T:
     """A value of exactly this type: a bool is not an int here."""
     if type(value) is not kind:
         raise MalformedError(f"a {what} must be of type {kind.__name__}")
     return value
 
 
-def _number(value: object, what: str) -> int:
-    checked = _exactly(value, int, what)
+def _number(what: str, value: object) -> int:
+    checked = _exactly(int, what, value)
     if not 0 <= checked <= MAX_COUNTER:
         raise MalformedError(f"a {what} must be between 0 and {MAX_COUNTER}")
     return checked
 
 
-def _raw(value: object, num_bytes: int, what: str) -> bytes:
-    checked = _exactly(value, bytes, what)
+def _raw(num_bytes: int, what: str, value: object) -> bytes:
+    checked = _exactly(bytes, what, value)
     if len(checked) != num_bytes:
         raise MalformedError(f"a {what} has {num_bytes} bytes, not {len(checked)}")
     return checked
 
 
-def _text(value: object, max_chars: int, what: str) -> str:
+def _text(max_chars: int, what: str, value: object) -> str:
     """Text that is safe to print on a terminal."""
-    checked = _exactly(value, str, what)
+    checked = _exactly(str, what, value)
     if len(checked) > max_chars:
         raise OversizedError(f"a {what} of {len(checked)} characters is over the cap of {max_chars}")
     if not checked.isprintable():
@@ -332,187 +215,200 @@ def _text(value: object, max_chars: int, what: str) -> str:
     return checked
 
 
-def _frame_id(value: object) -> str:
-    return _raw(value, DIGEST_BYTES, "frame id").hex()
-
-
-def _origin(value: object) -> str:
-    return _text(value, MAX_NAME_CHARS, "origin's name")
-
-
 def _held(incarnation: object, step: object) -> Version | None:
     """The version that a peer holds; None, for two fields that are None, if it holds nothing."""
     if incarnation is None and step is None:
         return None
-    return Version(_number(incarnation, "held incarnation"), _number(step, "held step"))
+    return Version(_number("held incarnation", incarnation), _number("held step", step))
 
 
-def _num_more(value: object) -> int | None:
-    """How many announcements of a path follow; None if this is not part of a path."""
-    if value is None:
-        return None
-    checked = _number(value, "number of frames that follow")
+def _num_more(value: object) -> int:
+    """How many announcements of a path follow."""
+    checked = _number("number of frames that follow", value)
     if checked >= MAX_SERIES_CHAIN_FRAMES:
         raise MalformedError(f"a path has at most {MAX_SERIES_CHAIN_FRAMES} frames")
     return checked
 
 
 def _indices(value: object) -> tuple[int, ...]:
-    checked = tuple(_number(index, "chunk index") for index in _exactly(value, list, "list of chunk indices"))
+    checked = tuple(_number("chunk index", index) for index in _exactly(list, "list of chunk indices", value))
     if not checked or any(a >= b for a, b in itertools.pairwise(checked)):
         raise MalformedError("a list of chunk indices must be ascending and not empty")
     return checked
 
 
 def _bitmap(value: object) -> int:
-    checked = _exactly(value, bytes, "bitmap of chunks")
-    if len(checked) > MAX_HAVE_BYTES:
-        raise OversizedError(f"a bitmap of {len(checked)} bytes is over the cap of {MAX_HAVE_BYTES}")
+    checked = _exactly(bytes, "bitmap of chunks", value)
+    if len(checked) > messages.MAX_HAVE_BYTES:
+        raise OversizedError(f"a bitmap of {len(checked)} bytes is over the cap of {messages.MAX_HAVE_BYTES}")
     return int.from_bytes(checked, "little")
 
 
 def _reason(value: object) -> str:
-    reason = _text(value, MAX_REASON_CHARS, "reason")
+    reason = _text(messages.MAX_REASON_CHARS, "reason", value)
     if not _REASON.fullmatch(reason):
         raise MalformedError("a refusal's reason is not a word")
     return reason
 
 
-def _topic(value: object) -> str:
-    return _text(value, MAX_NAME_CHARS, "topic")
-
-
 def _serials(packed: bytes) -> tuple[tuple[str, int], ...]:
     try:
         pairs = msgpack.unpackb(
-            packed, max_array_len=MAX_SIGNERS, max_str_len=4 * MAX_NAME_CHARS, max_map_len=0, max_ext_len=0
+            packed,
+            max_array_len=messages.MAX_SIGNERS,
+            max_str_len=4 * MAX_NAME_CHARS,
+            max_map_len=0,
+            max_ext_len=0,
         )
     except (ValueError, msgpack.UnpackException) as error:
         raise MalformedError(f"a subscription does not parse: {str(error) or type(error).__name__}") from None
     if type(pairs) is not list or any(type(pair) is not list or len(pair) != 2 for pair in pairs):
         raise MalformedError("a subscription must list pairs of a signer and a serial number")
-    return tuple((_origin(signer), _number(serial, "serial number")) for signer, serial in pairs)
+    return tuple((_MEMBER.read(signer), _SERIAL.read(serial)) for signer, serial in pairs)
 
 
-def _gone_or_terms(value: object) -> Gone | Terms:
-    frame_id = _raw(value, DIGEST_BYTES, "frame id")
-    mark, oldest, newest, model = _TERMS.unpack(frame_id)
+def _gone_or_terms(gone: messages.Gone) -> messages.Gone | messages.Terms:
+    mark, oldest, newest, model = _TERMS.unpack(bytes.fromhex(gone.frame_id))
     if mark != _TERMS_MARK:
-        return Gone(frame_id.hex())
+        return gone
     if oldest > newest:
         raise MalformedError(f"no protocol has the versions {oldest} to {newest}")
-    return Terms(oldest, newest, model)
+    return messages.Terms(oldest, newest, model)
 
 
-class _Form(NamedTuple):
-    """The layout of a message: how many fields follow its code, the function that builds it from these and its bulk part, in
-    order, and the cap on the bulk part (None: it has none)."""
-
-    num_fields: int
-    decode: Callable[..., Message]
-    max_bulk_bytes: int | None = None
+# --- forms: one for each message, which serves both directions -------------------------------------------------------
 
 
-_HELLO = int(_Code.HELLO)
-_SESSION_CODES = bytes((_Code.HELLO,)), bytes((_Code.REFUSAL,))
-_STATEMENT_CODES = bytes((_Code.STATEMENT,)), bytes((_Code.SUBSCRIBE,))
-_FORMS: dict[int, _Form] = {
-    _Code.HELLO: _Form(
-        6,
-        lambda version, run, members, topology, incarnation, yours: Hello(
-            _number(version, "protocol version"),
-            _text(run, MAX_NAME_CHARS, "run name"),
-            _raw(members, DIGEST_BYTES, "members digest"),
-            _raw(topology, DIGEST_BYTES, "topology digest"),
-            _number(incarnation, "incarnation"),
-            _number(yours, "known incarnation"),
-        ),
+class _Field(NamedTuple):
+    """An attribute of a message. `write` turns it into the `width` values that travel, and `read` checks these and turns
+    them back."""
+
+    read: Callable[..., Any]
+    write: Callable[[Any], Sequence[object]] = lambda value: (value,)
+    width: int = 1
+
+
+class _Form:
+    """The layout of a `kind` of message: its type `code`, and then its `fields` in order. With `max_bulk_bytes`, the last
+    of them is the second part, and has that cap."""
+
+    def __init__(
+        self, code: int, kind: type[Message], max_bulk_bytes: int | None = None, **fields: _Field
+    ) -> None:
+        self.code, self.kind, self.max_bulk_bytes, self.fields = code, kind, max_bulk_bytes, fields
+        self.name = re.sub(r"\B(?=[A-Z])", "_", kind.__name__).upper()
+        self.readers, num_values = [], 0
+        for name, field in fields.items():
+            self.readers.append((name, field.read, slice(num_values, num_values + field.width)))
+            num_values += field.width
+        self.num_fields = num_values - (max_bulk_bytes is not None)
+
+
+def _checked(check: Callable[..., object], *arguments: object) -> _Field:
+    """An attribute that travels as it is. `check` is given these `arguments` ahead of it."""
+    return _Field(partial(check, *arguments))
+
+
+def _or_nil(field: _Field) -> _Field:
+    return _Field(lambda value: None if value is None else field.read(value))
+
+
+_BYTES = _Field(lambda data: data)
+_SIGNATURE = _checked(_raw, SIGNATURE_BYTES, "signature")
+_MEMBER, _TOPIC = _checked(_text, MAX_NAME_CHARS, "origin's name"), _checked(_text, MAX_NAME_CHARS, "topic")
+_INCARNATION, _KNOWN_INCARNATION = _checked(_number, "incarnation"), _checked(_number, "known incarnation")
+_SERIAL, _CLAIM = _checked(_number, "serial number"), _checked(_exactly, bool, "claim")
+_FRAME_ID = _Field(lambda raw: _raw(DIGEST_BYTES, "frame id", raw).hex(), lambda text: [bytes.fromhex(text)])
+_BITMAP = _Field(_bitmap, lambda chunks: [chunks.to_bytes((chunks.bit_length() + 7) // 8, "little")])
+_HELD = _Field(_held, lambda held: held or (None, None), width=2)
+_SERIALS = _Field(_serials, lambda pairs: [_PACKER.pack(pairs)])
+
+_ALL_FORMS = (
+    _Form(
+        1,
+        messages.Hello,
+        protocol_version=_checked(_number, "protocol version"),
+        run=_checked(_text, MAX_NAME_CHARS, "run name"),
+        members_digest=_checked(_raw, DIGEST_BYTES, "members digest"),
+        topology_digest=_checked(_raw, DIGEST_BYTES, "topology digest"),
+        incarnation=_INCARNATION,
+        known_incarnation_of_you=_KNOWN_INCARNATION,
     ),
-    _Code.ANNOUNCE: _Form(
-        3,
-        lambda signature, num_more, has_all, body: Announce(
-            body,
-            _raw(signature, SIGNATURE_BYTES, "signature"),
-            _num_more(num_more),
-            _exactly(has_all, bool, "claim to hold a frame"),
-        ),
+    _Form(
+        2,
+        messages.Announce,
         MAX_MANIFEST_BYTES,
+        signature=_SIGNATURE,
+        num_more=_or_nil(_checked(_num_more)),
+        has_all=_checked(_exactly, bool, "claim to hold a frame"),
+        body=_BYTES,
     ),
-    _Code.WANT: _Form(2, lambda frame, indices: Want(_frame_id(frame), _indices(indices))),
-    _Code.CHUNK: _Form(
-        2,
-        lambda frame, index, data: Chunk(_frame_id(frame), _number(index, "chunk index"), data),
+    _Form(3, messages.Want, frame_id=_FRAME_ID, indices=_checked(_indices)),
+    _Form(
+        4,
+        messages.Chunk,
         MAX_CHUNK_BYTES,
+        frame_id=_FRAME_ID,
+        index=_checked(_number, "chunk index"),
+        data=_BYTES,
     ),
-    _Code.GONE: _Form(1, _gone_or_terms),
-    _Code.FINISHED: _Form(
-        3,
-        lambda member, incarnation, signature: Finished(
-            _origin(member),
-            _number(incarnation, "incarnation"),
-            _raw(signature, SIGNATURE_BYTES, "signature"),
-        ),
+    _Form(5, messages.Gone, frame_id=_FRAME_ID),
+    _Form(6, messages.Finished, member=_MEMBER, incarnation=_INCARNATION, signature=_SIGNATURE),
+    _Form(
+        7,
+        messages.Refusal,
+        reason=_checked(_reason),
+        why=_checked(_text, messages.MAX_WHY_CHARS, "refusal's sentence"),
     ),
-    _Code.REFUSAL: _Form(
-        2, lambda reason, why: Refusal(_reason(reason), _text(why, MAX_WHY_CHARS, "refusal's sentence"))
+    _Form(
+        8,
+        messages.CatchUp,
+        held=_HELD,
+        afresh=_checked(_exactly, bool, "wish for a new keyframe"),
+        origin=_or_nil(_MEMBER),
     ),
-    _Code.CATCH_UP: _Form(
-        4,
-        lambda incarnation, step, afresh, origin: CatchUp(
-            _held(incarnation, step),
-            _exactly(afresh, bool, "wish for a new keyframe"),
-            None if origin is None else _origin(origin),
-        ),
+    _Form(9, messages.NoPath, origin=_MEMBER),
+    _Form(10, messages.Have, frame_id=_FRAME_ID, chunks=_BITMAP),
+    _Form(11, messages.Follow, origin=_MEMBER, held=_HELD, known_incarnation=_KNOWN_INCARNATION),
+    _Form(12, messages.Unfollow, origin=_MEMBER),
+    _Form(13, messages.Ping, nonce=_checked(_number, "nonce")),
+    _Form(14, messages.Pong, nonce=_checked(_number, "nonce")),
+    _Form(15, messages.Ballast, MAX_CHUNK_BYTES, data=_BYTES),
+    _Form(
+        16,
+        messages.Statement,
+        messages.MAX_STATEMENT_BYTES,
+        topic=_TOPIC,
+        signer=_MEMBER,
+        serial=_SERIAL,
+        signature=_SIGNATURE,
+        body=_BYTES,
     ),
-    _Code.NO_PATH: _Form(1, lambda origin: NoPath(_origin(origin))),
-    _Code.HAVE: _Form(2, lambda frame, chunks: Have(_frame_id(frame), _bitmap(chunks))),
-    _Code.FOLLOW: _Form(
-        4,
-        lambda origin, incarnation, step, known: Follow(
-            _origin(origin), _held(incarnation, step), _number(known, "known incarnation")
-        ),
+    _Form(17, messages.Subscribe, messages.MAX_STATEMENT_BYTES, topic=_TOPIC, serials=_SERIALS),
+    _Form(18, messages.Route, origin=_MEMBER, is_slow=_CLAIM, passes_on=_CLAIM),
+    _Form(19, messages.Pace, messages.MAX_PACE_BYTES, data=_BYTES),
+    _Form(20, messages.AskReceipt, number=_checked(_number, "receipt's number")),
+    _Form(21, messages.Receipt, number=_checked(_number, "receipt's number")),
+    _Form(
+        22,
+        messages.Attempt,
+        messages.MAX_STATEMENT_BYTES,
+        origin=_MEMBER,
+        signature=_SIGNATURE,
+        num_hops=_or_nil(_checked(_number, "number of hops")),
+        body=_BYTES,
     ),
-    _Code.UNFOLLOW: _Form(1, lambda origin: Unfollow(_origin(origin))),
-    _Code.ROUTE: _Form(
-        3,
-        lambda origin, is_slow, passes_on: Route(
-            _origin(origin), _exactly(is_slow, bool, "claim"), _exactly(passes_on, bool, "claim")
-        ),
-    ),
-    _Code.PACE: _Form(0, Pace, MAX_PACE_BYTES),
-    _Code.ASK_RECEIPT: _Form(1, lambda number: AskReceipt(_number(number, "receipt's number"))),
-    _Code.RECEIPT: _Form(1, lambda number: Receipt(_number(number, "receipt's number"))),
-    _Code.ATTEMPT: _Form(
-        3,
-        lambda origin, signature, num_hops, body: Attempt(
-            _origin(origin),
-            body,
-            _raw(signature, SIGNATURE_BYTES, "signature"),
-            None if num_hops is None else _number(num_hops, "number of hops"),
-        ),
-        MAX_STATEMENT_BYTES,
-    ),
-    _Code.PING: _Form(1, lambda nonce: Ping(_number(nonce, "nonce"))),
-    _Code.PONG: _Form(1, lambda nonce: Pong(_number(nonce, "nonce"))),
-    _Code.SERVICE_MESSAGE: _Form(0, ServiceMessage, _MAX_SERVICE_BYTES),
-    _Code.SERVICE_PIECE: _Form(
-        2,
-        lambda body, index, data: ServicePiece(_frame_id(body), _number(index, "piece's index"), data),
+    _Form(32, messages.ServiceMessage, _MAX_SERVICE_BYTES, data=_BYTES),
+    _Form(
+        33,
+        messages.ServicePiece,
         _MAX_SERVICE_BYTES,
+        body_id=_FRAME_ID,
+        index=_checked(_number, "piece's index"),
+        data=_BYTES,
     ),
-    _Code.BALLAST: _Form(0, Ballast, MAX_CHUNK_BYTES),
-    _Code.STATEMENT: _Form(
-        4,
-        lambda topic, signer, serial, signature, body: Statement(
-            _topic(topic),
-            _origin(signer),
-            _number(serial, "serial number"),
-            body,
-            _raw(signature, SIGNATURE_BYTES, "signature"),
-        ),
-        MAX_STATEMENT_BYTES,
-    ),
-    _Code.SUBSCRIBE: _Form(
-        1, lambda topic, serials: Subscribe(_topic(topic), _serials(serials)), MAX_STATEMENT_BYTES
-    ),
-}
+)
+_FORMS = {form.kind: form for form in _ALL_FORMS}
+_FORMS_BY_CODE = {form.code: form for form in _ALL_FORMS}
+_SESSION_CODES = [bytes([_FORMS[kind].code]) for kind in (messages.Hello, messages.Refusal)]
+_STATEMENT_CODES = [bytes([_FORMS[kind].code]) for kind in (messages.Statement, messages.Subscribe)]
