@@ -20,15 +20,21 @@ from p2pcodistill.core.transport.base import Cause
 # --- events ------------------------------------------------------------------------------------------------
 
 
+class Event:
+    """Base of all that goes in."""
+
+    __slots__ = ()
+
+
 @dataclass(frozen=True, slots=True)
-class PeerOpened:
+class PeerOpened(Event):
     """The transport has opened a session with `peer`: both lanes are there."""
 
     peer: str
 
 
 @dataclass(frozen=True, slots=True)
-class PeerClosed:
+class PeerClosed(Event):
     """The session with `peer` is over; whatever was under way in it is lost."""
 
     peer: str
@@ -36,7 +42,7 @@ class PeerClosed:
 
 
 @dataclass(frozen=True, slots=True)
-class PayloadReceived:
+class PayloadReceived(Event):
     """`peer` sent this within the current session."""
 
     peer: str
@@ -44,7 +50,7 @@ class PayloadReceived:
 
 
 @dataclass(frozen=True, slots=True)
-class TransportRefused:
+class TransportRefused(Event):
     """The transport has refused something from `peer` `num_times`, and reported that. `reason` is as in `Refusal`."""
 
     peer: str
@@ -53,7 +59,7 @@ class TransportRefused:
 
 
 @dataclass(frozen=True, slots=True)
-class FramePublished:
+class FramePublished(Event):
     """This site's checkpoint is signed and in the store.
 
     It is newer than all before it, or a keyframe of the newest version, which somebody needed.
@@ -63,7 +69,7 @@ class FramePublished:
 
 
 @dataclass(frozen=True, slots=True)
-class FetchBegun:
+class FetchBegun(Event):
     """The store is ready for the frame of a `BeginFetch`. `present` are the verified chunks that it already holds.
 
     If `only` some chunks are wanted, the download pauses once it has these, until this event comes again."""
@@ -74,7 +80,7 @@ class FetchBegun:
 
 
 @dataclass(frozen=True, slots=True)
-class FrameStored:
+class FrameStored(Event):
     """The frame of a `CompleteFrame` is durably in the store.
 
     `held` is the version that the store's chain of the frame's origin now leads to, None if there is no chain.
@@ -85,7 +91,7 @@ class FrameStored:
 
 
 @dataclass(frozen=True, slots=True)
-class FrameLost:
+class FrameLost(Event):
     """A frame of this site, or of another origin, is no longer in the store: it was pruned, or found damaged.
 
     Obligation: feed this for every frame of another origin that is pruned, and for every `ServeChunk` that finds no frame.
@@ -95,7 +101,7 @@ class FrameLost:
 
 
 @dataclass(frozen=True, slots=True)
-class FetchRefused:
+class FetchRefused(Event):
     """The store refused the frame of a `BeginFetch`, or could not complete it. `reason` and `why` are as in `Refusal`."""
 
     frame_id: str
@@ -104,31 +110,31 @@ class FetchRefused:
 
 
 @dataclass(frozen=True, slots=True)
-class ChainBroken:
+class ChainBroken(Event):
     """The ranks could not apply the chain of this origin's frames that the store holds."""
 
     origin: str
 
 
 @dataclass(frozen=True, slots=True)
-class TrainingFinished:
+class TrainingFinished(Event):
     """This site's training is over. It keeps serving, but learns from nobody and can make no keyframe on request."""
 
 
 @dataclass(frozen=True, slots=True)
-class KeyframeUnavailable:
+class KeyframeUnavailable(Event):
     """Nobody can make the keyframe of a `RequestKeyframe` now: those who are waiting for it get what there is."""
 
 
 @dataclass(frozen=True, slots=True)
-class IncarnationRaised:
+class IncarnationRaised(Event):
     """The node began a new incarnation by itself, as it does for each launch of its workers."""
 
     incarnation: int
 
 
 @dataclass(frozen=True, slots=True)
-class MemberRevoked:
+class MemberRevoked(Event):
     """The key of this member is no longer trusted here. What the store holds of it stays, but nothing more is accepted.
 
     If it `is_retired`, only its connections are refused: its frames are still taken from others, and passed on."""
@@ -139,14 +145,14 @@ class MemberRevoked:
 
 
 @dataclass(frozen=True, slots=True)
-class MemberRestored:
+class MemberRestored(Event):
     """The key of this member is trusted again."""
 
     member: str
 
 
 @dataclass(frozen=True, slots=True)
-class MemberRekeyed:
+class MemberRekeyed(Event):
     """This member, which is revoked at present, has a new public identity: whatever the old one signed is void."""
 
     member: str
@@ -154,7 +160,7 @@ class MemberRekeyed:
 
 
 @dataclass(frozen=True, slots=True)
-class Declared:
+class Declared(Event):
     """This site has something new to say on one of its topics. It is signed, kept, and passed on to all members."""
 
     topic: str
@@ -162,62 +168,37 @@ class Declared:
 
 
 @dataclass(frozen=True, slots=True)
-class StatementFound:
+class StatementFound(Event):
     """A statement, which is not verified yet, has reached this site in another way than through a peer."""
 
     statement: Statement
 
 
 @dataclass(frozen=True, slots=True)
-class PaceChanged:
+class PaceChanged(Event):
     """The ranks want receipts for their checkpoints, and their students to be told `data`, unless that is empty."""
 
     data: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class RanksReported:
+class RanksReported(Event):
     """The ranks have begun to train, or have loaded a teacher's checkpoint."""
 
     event: AttemptBegun | OnlyTeaches | TeacherSwapped
 
 
 @dataclass(frozen=True, slots=True)
-class RanksStopped:
+class RanksStopped(Event):
     """The ranks have ended before their training was over, `on_purpose` if the node has got a signal."""
 
     on_purpose: bool = False
 
 
 @dataclass(frozen=True, slots=True)
-class Ticked:
+class Ticked(Event):
     """Time has passed; fed about once a second, so that stalled requests are noticed."""
 
-
-Event: TypeAlias = (
-    PeerOpened
-    | PeerClosed
-    | PayloadReceived
-    | TransportRefused
-    | FramePublished
-    | FetchBegun
-    | FrameStored
-    | FrameLost
-    | FetchRefused
-    | ChainBroken
-    | TrainingFinished
-    | IncarnationRaised
-    | KeyframeUnavailable
-    | MemberRevoked
-    | MemberRestored
-    | MemberRekeyed
-    | Declared
-    | StatementFound
-    | PaceChanged
-    | RanksReported
-    | RanksStopped
-    | Ticked
-)
 
 # --- actions -----------------------------------------------------------------------------------------------
 

@@ -27,8 +27,14 @@ MAX_SIGNERS = 1024
 """The cap on the signers of one topic."""
 
 
+class Message:
+    """Base of all messages."""
+
+    __slots__ = ()
+
+
 @dataclass(frozen=True, slots=True)
-class Hello:
+class Hello(Message):
     """The first message of a session, from both sides: what must agree, and what is known of incarnations.
 
     `incarnation` is the sender's own, `known_incarnation_of_you` the highest under which it has seen the receiver publish
@@ -47,7 +53,7 @@ class Hello:
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class Terms(Message):
     """The second half of a hello: which versions of the protocol the sender speaks, and which model it trains.
 
     A node states one version, and accepts a range that has it. `model_digest` (16 bytes) stands for the settings that
@@ -60,7 +66,7 @@ class Terms:
 
 
 @dataclass(frozen=True, slots=True)
-class Announce:
+class Announce(Message):
     """The sender holds the frame of this signed manifest, whose `body` is neither verified nor parsed yet.
 
     The answer to a CatchUp is a *path*: one announcement for each of its frames, oldest first. `num_more` says how many
@@ -77,7 +83,7 @@ class Announce:
 
 
 @dataclass(frozen=True, slots=True)
-class Want:
+class Want(Message):
     """The sender asks for these chunks of a frame: 1 to 1024 indices, strictly ascending."""
 
     frame_id: str
@@ -85,7 +91,7 @@ class Want:
 
 
 @dataclass(frozen=True, slots=True)
-class Chunk:
+class Chunk(Message):
     """One chunk of a frame, not verified yet."""
 
     frame_id: str
@@ -94,14 +100,14 @@ class Chunk:
 
 
 @dataclass(frozen=True, slots=True)
-class Gone:
+class Gone(Message):
     """The sender does not hold, or no longer holds, the frame that was asked for."""
 
     frame_id: str
 
 
 @dataclass(frozen=True, slots=True)
-class Finished:
+class Finished(Message):
     """The training of `member` is over: it no longer learns from anybody, unless it is launched again.
 
     The statement is the member's own: `signature` (64 bytes) is not verified yet, and covers the run and the `incarnation`;
@@ -114,7 +120,7 @@ class Finished:
 
 
 @dataclass(frozen=True, slots=True)
-class Refusal:
+class Refusal(Message):
     """The sender refuses this session: `reason` is a word of `errors.RefusedError`, `why` a sentence."""
 
     reason: str
@@ -122,7 +128,7 @@ class Refusal:
 
 
 @dataclass(frozen=True, slots=True)
-class CatchUp:
+class CatchUp(Message):
     """The sender holds version `held` of the checkpoints of `origin` and asks for a path from there to the newest one.
 
     `held` is None if it holds nothing that it could build on, `origin` is None if the receiver is the origin. `afresh`: it
@@ -135,7 +141,7 @@ class CatchUp:
 
 
 @dataclass(frozen=True, slots=True)
-class NoPath:
+class NoPath(Message):
     """The sender knows no path that answers the receiver's request, so somebody else has to be asked. If the sender is the
     `origin`, there is nothing newer than what the receiver holds."""
 
@@ -143,7 +149,7 @@ class NoPath:
 
 
 @dataclass(frozen=True, slots=True)
-class Have:
+class Have(Message):
     """The sender holds these chunks of a frame that it is fetching, or all of them: bit i of `chunks` stands for chunk i."""
 
     frame_id: str
@@ -151,7 +157,7 @@ class Have:
 
 
 @dataclass(frozen=True, slots=True)
-class Follow:
+class Follow(Message):
     """The sender asks to be told of the frames of `origin`, which is the receiver or a member that it is to relay.
 
     `held` is the version that the sender, or whoever follows the origin through it, would build on (None: nothing).
@@ -164,14 +170,14 @@ class Follow:
 
 
 @dataclass(frozen=True, slots=True)
-class Unfollow:
+class Unfollow(Message):
     """The end of a `Follow`: the sender no longer needs to be told, or cannot tell the receiver (any more)."""
 
     origin: str
 
 
 @dataclass(frozen=True, slots=True)
-class Route:
+class Route(Message):
     """How the sender gets the frames of `origin`; see `fetching.detour`. It holds for the session.
 
     If the origin `is_slow` for the sender, a fellow student is to tell it at once of all that arrives. The origin only
@@ -184,14 +190,14 @@ class Route:
 
 
 @dataclass(frozen=True, slots=True)
-class Pace:
+class Pace(Message):
     """How far the sender's training is, for the ranks of a student; see `pacing`. It may be empty."""
 
     data: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class AskReceipt:
+class AskReceipt(Message):
     """Asks for a `Receipt` with the same number, once the receiver has nothing more to fetch of the sender's own frames.
     It replaces earlier requests."""
 
@@ -199,14 +205,14 @@ class AskReceipt:
 
 
 @dataclass(frozen=True, slots=True)
-class Receipt:
+class Receipt(Message):
     """The answer to an `AskReceipt`."""
 
     number: int
 
 
 @dataclass(frozen=True, slots=True)
-class Attempt:
+class Attempt(Message):
     """Which checkpoints belong to the last attempt of `origin`, and whose training is in them; see `attempts`.
 
     `body` is neither verified nor parsed yet; see `codec.attempt_text`. If the attempt is running, `num_hops` is the number
@@ -220,28 +226,28 @@ class Attempt:
 
 
 @dataclass(frozen=True, slots=True)
-class Ping:
+class Ping(Message):
     """Asks for a sign of life: a `Pong` with the same nonce."""
 
     nonce: int
 
 
 @dataclass(frozen=True, slots=True)
-class Pong:
+class Pong(Message):
     """The answer to a `Ping`."""
 
     nonce: int
 
 
 @dataclass(frozen=True, slots=True)
-class Ballast:
+class Ballast(Message):
     """Bytes that mean nothing: whoever checks a link sends some, to see how fast they arrive."""
 
     data: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class Statement:
+class Statement(Message):
     """What `signer` says on a topic; see `statements`. Of two, the higher `serial` (from 1) counts.
 
     The sender need not be the signer. `signature` (64 bytes) is not verified yet; see `codec.statement_text`.
@@ -255,7 +261,7 @@ class Statement:
 
 
 @dataclass(frozen=True, slots=True)
-class Subscribe:
+class Subscribe(Message):
     """The sender asks for all statements on a topic that are newer than those it holds, now and later.
 
     `serials` are pairs of a signer and the serial number of its statement.
@@ -266,14 +272,14 @@ class Subscribe:
 
 
 @dataclass(frozen=True, slots=True)
-class ServiceMessage:
+class ServiceMessage(Message):
     """Bytes for a service of the node (`node.service`), which gossip does not read."""
 
     data: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class ServicePiece:
+class ServicePiece(Message):
     """One piece of a large body that a service has asked for. It is not verified yet, and is empty if the sender no longer
     holds the body. Pieces travel as bulk, like chunks."""
 
@@ -282,31 +288,4 @@ class ServicePiece:
     data: bytes
 
 
-Message: TypeAlias = (
-    Hello
-    | Terms
-    | Announce
-    | Want
-    | Chunk
-    | Gone
-    | Finished
-    | Refusal
-    | CatchUp
-    | NoPath
-    | Have
-    | Follow
-    | Unfollow
-    | Route
-    | Pace
-    | AskReceipt
-    | Receipt
-    | Attempt
-    | Ping
-    | Pong
-    | Ballast
-    | Statement
-    | Subscribe
-    | ServiceMessage
-    | ServicePiece
-)
 Payload: TypeAlias = tuple[bytes, ...]

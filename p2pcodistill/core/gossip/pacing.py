@@ -37,14 +37,12 @@ class Pacing:
         """What each ready teacher has told last."""
         self._told = b""
         self._rate_limit = TokenBucket(MAX_PACES_PER_S, 10 * MAX_PACES_PER_S)
-        self._teachers: dict[
-            str, int | None
-        ] = {}  # ready ones, and the number of the receipt that each is owed
+        self._teachers: dict[str, int | None] = {}
+        """The ready ones, and the number of the receipt that each is owed."""
         self._students: dict[str, bool] = {}  # ready ones, and whether each owes the newest receipt
         self._number = 0
-        self._confirming: dict[
-            str, int
-        ] = {}  # the number of the receipt that each was asked for in `confirm`
+        self._confirming: dict[str, int] = {}
+        """The number of the receipt that each was asked for in `confirm`."""
         self.supplied: set[str] = set()
         """The students that have given such a receipt."""
 

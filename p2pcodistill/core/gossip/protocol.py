@@ -353,9 +353,9 @@ class Gossip:
             case events.MemberRevoked(member, why, is_retired):
                 is_back = is_retired and member in self._revoked and member not in self._retired
                 actions = self._sharing.restore(member, now_s) if is_back else []
-                (self._retired.add if is_retired and member in self._teachers else self._retired.discard)(
-                    member
-                )
+                self._retired.discard(member)
+                if is_retired and member in self._teachers:
+                    self._retired.add(member)
                 actions += self._sessions.revoke(member, why, now_s)
                 return actions + self._sharing.revoke(member, is_retired=is_retired)
             case events.MemberRestored(member):

@@ -51,7 +51,6 @@ RELAY_GRACE_S = 60.0
 PATH_PATIENCE_S = 120.0
 """How long a follower waits for a path that the relay has requested of the origin: a keyframe may have to be made for it."""
 MAX_RELAYED_ORIGINS = 16
-"""At a site that trains. A member that is only there to relay takes on all."""
 
 
 @dataclass(slots=True)
@@ -276,9 +275,7 @@ class Sharing:
         if origin not in self._members or peer not in self._students_of.get(origin, ()):
             raise UnknownPeerError(f"{peer} asked to follow {origin!r}, which does not teach it")
         is_taught, followers = origin in self._teachers, self._followers.get(origin, {})
-        only_relays = not self._teachers and not self._students_of.get(self._site)
-        has_room = only_relays or origin in self.relayed or len(self.relayed) < MAX_RELAYED_ORIGINS
-        can_relay = self._relays and has_room
+        can_relay = self._relays and (origin in self.relayed or len(self.relayed) < MAX_RELAYED_ORIGINS)
         is_willing = self.is_fetching and (is_taught or can_relay)
         if not is_willing or origin not in self._ready or len(followers) >= MAX_FOLLOWERS:
             return [send(peer, Unfollow(origin))]
@@ -506,9 +503,8 @@ class Sharing:
             self._transfers.forgo(peer, origin, is_needed=peer != origin)
         if peer != origin:
             return [send(peer, Unfollow(origin))] if self._relay_search.decline(peer, origin) else []
-        if (
-            asked is not None and origin in self.relayed
-        ):  # it has nothing newer for those on whose behalf it was asked
+        if asked is not None and origin in self.relayed:
+            # It has nothing newer for those on whose behalf it was asked.
             answered = self._take_waiting(origin, lambda waiting: waiting.request.held == asked.held)
             self._ask_for_next(origin)
             return [send(other, NoPath(origin)) for other in answered]

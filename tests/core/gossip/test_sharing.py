@@ -510,17 +510,14 @@ def test_who_cannot_or_will_not_relay_says_so(sites: Any, settings: dict[str, An
     assert oslo.gossip.relayed_origins == ()
 
 
-@pytest.mark.parametrize("trains", [True, False])
-def test_only_a_site_that_trains_limits_how_many_it_relays(
-    sites: Any, monkeypatch: Any, trains: bool
-) -> None:
+def test_a_site_limits_how_many_it_relays(sites: Any, monkeypatch: Any) -> None:
     monkeypatch.setattr("p2pcodistill.core.gossip.relaying.MAX_RELAYED_ORIGINS", 0)
-    oslo = sites.node("oslo", students_of={"tokyo": ("lima",), "oslo": ("berlin",) if trains else ()})
+    oslo = sites.node("oslo", students_of={"tokyo": ("lima",), "oslo": ("berlin",)})
     sites.net(teacher(sites, ("lima",)), oslo, student(sites, "lima"), apart=[("tokyo", "lima")]).settle()
 
     oslo.receive("lima", Follow("tokyo", None, 0))
 
-    assert oslo.gossip.relayed_origins == (() if trains else ("tokyo",))
+    assert oslo.gossip.relayed_origins == ()
 
 
 def test_nobody_follows_who_does_not_teach_it(sites: Any) -> None:

@@ -451,16 +451,10 @@ class Plan:
             self.lose_head()
             return True
         if head.signed.part is not Part.WHOLE and not head.has_source_among(ready):
-            starts = (
-                i
-                for i, frame in enumerate(self.frames)
-                if frame.base is None and frame.has_source_among(ready)
-            )
-            if (
-                start := next(starts, None)
-            ) is not None:  # nobody can finish the series, but a later chain is to be had
-                del self.frames[:start]
-                return True
+            for start, frame in enumerate(self.frames):
+                if frame.base is None and frame.has_source_among(ready):
+                    del self.frames[:start]  # nobody can finish the series, but a later chain is to be had
+                    return True
         if head.signed.part is Part.RECORD or not self.is_head_skippable:
             return False
         # Peers that stalled may still send what they were asked for. On a link that takes longer than the stall timeout for

@@ -623,9 +623,8 @@ class Transfers:
             num_bytes = manifest.chunk_range(index)[1]
             if num_bytes > window.credit_bytes:
                 break
-            if not window.is_asked(
-                download.frame_id, index
-            ):  # it may still owe a chunk that another took over
+            # It may still owe a chunk that another took over.
+            if not window.is_asked(download.frame_id, index):
                 self._paces[peer].ask(num_bytes, now_s)
                 window.ask(download.frame_id, index, num_bytes, now_s)
                 indices.append(index)
