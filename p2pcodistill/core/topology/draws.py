@@ -11,6 +11,7 @@ import hashlib
 from collections.abc import Iterator, Sequence
 from typing import TypeVar
 
+from p2pcodistill.core.topology.graph import reached_from
 from p2pcodistill.errors import TopologyError
 
 Pair = tuple[int, int]
@@ -150,9 +151,4 @@ def _is_connected(num_sites: int, pairs: Sequence[Pair]) -> bool:
     for a, b in pairs:
         joined[a].append(b)
         joined[b].append(a)
-    reached, frontier = {0}, [0]
-    while frontier:
-        new = [other for other in joined[frontier.pop()] if other not in reached]
-        reached.update(new)
-        frontier += new
-    return len(reached) == num_sites
+    return len(reached_from(0, joined.__getitem__)) == num_sites

@@ -6,7 +6,7 @@ import hashlib
 from collections.abc import Collection, Mapping, Sequence
 from functools import cached_property
 
-from p2pcodistill.core.topology.graph import Topology
+from p2pcodistill.core.topology.graph import Topology, reached_from
 
 
 class FloodedTopology(Topology):
@@ -28,13 +28,9 @@ class FloodedTopology(Topology):
     def neighbours_past(self, member: str, gone: Collection[str]) -> tuple[str, ...]:
         """The neighbours of `member`, and those whom it would reach through members that are `gone`, in member order. If all
         connect to these, the others stay connected however many have gone."""
-        reached, frontier = {member}, [member]
-        while frontier:
-            for other in self.neighbours_of(frontier.pop()):
-                if other not in reached:
-                    reached.add(other)
-                    if other in gone:
-                        frontier.append(other)
+        reached = reached_from(
+            member, lambda each: self.neighbours_of(each) if each == member or each in gone else ()
+        )
         direct = self.neighbours_of(member)
         return tuple(
             other

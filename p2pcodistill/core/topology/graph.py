@@ -9,9 +9,10 @@ from __future__ import annotations
 
 import hashlib
 import math
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
+from typing import TypeVar
 
 import msgpack
 
@@ -20,6 +21,7 @@ from p2pcodistill.errors import TopologyError
 Edge = tuple[str, str, float]
 """(teacher, student, weight)."""
 
+_Site = TypeVar("_Site")
 _Phase = tuple[Mapping[str, float], ...]
 
 
@@ -147,18 +149,23 @@ class Topology:
     def _require_connected(self) -> None:
         if not self.members:
             return
-        reached, frontier = {self.members[0]}, [self.members[0]]
-        while frontier:
-            for other in self.neighbours_of(frontier.pop()):
-                if other not in reached:
-                    reached.add(other)
-                    frontier.append(other)
+        reached = reached_from(self.members[0], self.neighbours_of)
         missing = [member for member in self.members if member not in reached]
         if missing:
             raise TopologyError(
                 f"{self.source}: {_listed(missing)} cannot be reached from {self.members[0]}, but the graph must be "
                 "connected: add an edge, or remove the member"
             )
+
+
+def reached_from(start: _Site, next_to: Callable[[_Site], Iterable[_Site]]) -> set[_Site]:
+    """`start`, and all sites to which any number of steps lead from there."""
+    reached, frontier = {start}, [start]
+    while frontier:
+        new = {*next_to(frontier.pop())} - reached
+        reached |= new
+        frontier += new
+    return reached
 
 
 def _shortest(phases: list[_Phase]) -> list[_Phase]:

@@ -10,7 +10,6 @@ import difflib
 import re
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any
 
 from p2pcodistill.core.topology.draws import Pair, random_matchings, random_regular, small_world
 from p2pcodistill.errors import TopologyError
@@ -142,36 +141,25 @@ def _line(num_sites: int, *_: int) -> list[list[Pair]]:
     return [[(a, a + 1) for a in range(num_sites - 1)]]
 
 
-def _torus(_: int, num_rows: int, num_columns: int) -> list[list[Pair]]:
-    import networkx  # here and below, so that nodes with other topologies start without its cost
-
+def _torus(num_sites: int, num_rows: int, num_columns: int) -> list[list[Pair]]:
     if min(num_rows, num_columns) < 2:
         raise TopologyError("a torus has at least two rows and two columns: for a single row, use 'ring'")
-    grid: Any = networkx.grid_2d_graph(num_rows, num_columns, periodic=True)
-    return [[(r * num_columns + c, s * num_columns + d) for (r, c), (s, d) in grid.edges]]
+    along_rows = [(a, a - a % num_columns + (a + 1) % num_columns) for a in range(num_sites)]
+    along_columns = [(a, (a + num_columns) % num_sites) for a in range(num_sites)]
+    return [along_rows + along_columns]
 
 
 def _hypercube(num_sites: int, *_: int) -> list[list[Pair]]:
-    import networkx
-
     dimension = num_sites.bit_length() - 1
     if num_sites != 1 << dimension:
         raise TopologyError(
             f"a hypercube has 2, 4, 8, ... sites, but this run has {num_sites}: use 'exponential', which takes any number"
         )
-    cube: Any = networkx.hypercube_graph(dimension)
-    return [[(_binary(a), _binary(b)) for a, b in cube.edges]]
+    return [[(a, a | 1 << axis) for axis in range(dimension) for a in range(num_sites) if not a >> axis & 1]]
 
 
-def _binary(corner: int | tuple[int, ...]) -> int:
-    bits = (corner,) if isinstance(corner, int) else corner  # corners of a one-dimensional cube are integers
-    return sum(bit << place for place, bit in enumerate(reversed(bits)))
-
-
-def _tree(_: int, branching: int, height: int) -> list[list[Pair]]:
-    import networkx
-
-    return [list(networkx.balanced_tree(branching, height).edges)]
+def _tree(num_sites: int, branching: int, *_: int) -> list[list[Pair]]:
+    return [[((child - 1) // branching, child) for child in range(1, num_sites)]]
 
 
 def _tree_size(branching: int, height: int) -> int:
