@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Mapping, Sequence
+from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import Any, ParamSpec, Protocol, TypeVar
 
@@ -18,8 +18,7 @@ from p2pcodistill.core.gossip.protocol import DEFAULT_WINDOW_BYTES
 from p2pcodistill.core.group.link_messages import NodeOrder
 from p2pcodistill.core.identity import Identity, PublicIdentity
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.transport.bandwidth import Lane
-from p2pcodistill.core.transport.base import Traffic
+from p2pcodistill.core.transport.base import Sender
 
 MEASURE_INTERVAL_S = 5.0
 
@@ -42,28 +41,15 @@ class Executor(Protocol):
     def __call__(self, work: Callable[P, T_co], /, *args: P.args, **kwargs: P.kwargs) -> Work[T_co]: ...
 
 
-class Sender(Protocol):
-    """The part of a `Transport` that a site uses. What arrives is passed to the site."""
-
-    def send(self, peer: str, lane: Lane, payload: Sequence[bytes]) -> bool:
-        """See `Transport`."""
-
-    def traffic(self) -> Mapping[str, Traffic]:
-        """See `Transport`."""
-
-    def num_bytes_under_way(self, peer: str) -> int:
-        """See `Transport`."""
-
-
 class RankZero(Protocol):
     """Rank 0 of the site's workers."""
 
     @property
     def is_heard(self) -> bool:
-        """See `Workers`."""
+        """Whether rank 0 of the current launch has joined and not left."""
 
     async def send(self, message: NodeOrder) -> None:
-        """See `Workers`."""
+        """Send a message to rank 0, or drop it if that has not joined: the welcome will tell it everything. Never waits."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -118,14 +118,8 @@ class Traffic:
     bottleneck: Bottleneck | None = None
 
 
-class Transport(Protocol):
-    """Moves payloads (tuples of bytes) between members. Used from one asyncio task at a time, opened and closed once."""
-
-    async def open(self) -> None:
-        """Listen and begin to connect. Raises AddressError, which says what to change, if it cannot listen."""
-
-    async def receive(self) -> TransportEvent:
-        """The next event. Raises whatever broke inside the transport, and RuntimeError once it is closed."""
+class Sender(Protocol):
+    """The part of a `Transport` that a site uses. What arrives is passed to the site."""
 
     def send(self, peer: str, lane: Lane, payload: Sequence[bytes]) -> bool:
         """Queue `payload` for `peer`; never blocks.
@@ -141,6 +135,16 @@ class Transport(Protocol):
 
     def num_bytes_under_way(self, peer: str) -> int:
         """As in `traffic`, for one peer."""
+
+
+class Transport(Sender, Protocol):
+    """Moves payloads (tuples of bytes) between members. Used from one asyncio task at a time, opened and closed once."""
+
+    async def open(self) -> None:
+        """Listen and begin to connect. Raises AddressError, which says what to change, if it cannot listen."""
+
+    async def receive(self) -> TransportEvent:
+        """The next event. Raises whatever broke inside the transport, and RuntimeError once it is closed."""
 
     async def close(self) -> None:
         """End every session and leave nothing behind; calling it again does nothing.

@@ -89,14 +89,10 @@ class PeerChannels:
         self._run = run
         self.channels: list[Channel] = []
         self.in_use: Channel | None = None
-        self._session: bytes | None = None
+        self.session: bytes | None = None
+        """The session id of the peer's newest process."""
         self._heard_s = 0.0  # when that process was last heard on a channel that is now lost
         self._retired: deque[bytes] = deque(maxlen=_MAX_RETIRED_SESSIONS)
-
-    @property
-    def session(self) -> bytes | None:
-        """The session id of the peer's newest process."""
-        return self._session
 
     def add(self, channel: Channel) -> None:
         """A dial begins, by either side."""
@@ -119,12 +115,12 @@ class PeerChannels:
             why = f"a process of {self.peer} that belongs to another run has its key: give that run a key of its own"
             return [Rejected(self.peer, ReplayedError.reason, why), *self.lose(channel, why)]
         steps: list[Step] = []
-        if self._session not in (None, session):
+        if self.session not in (None, session):
             if not stands_in and not is_foreign:  # else the other may come back, and replace this one again
-                self._retired.append(self._session)
+                self._retired.append(self.session)
             old = [c for c in self.channels if c.session is not None]
             steps += self._lose_all(old, f"the process of {self.peer} was replaced")
-        self._session = session
+        self.session = session
         if not channel.dialled:
             others = [c for c in self.channels if c is not channel and not c.dialled]
             steps += self._lose_all(others, f"{self.peer} has connected again")
@@ -150,7 +146,7 @@ class PeerChannels:
         if channel not in self.channels:
             return []
         self.channels.remove(channel)
-        if channel.session is not None and channel.session == self._session:
+        if channel.session is not None and channel.session == self.session:
             self._heard_s = max(self._heard_s, channel.heard_s)
         steps: list[Step] = [Drop(channel, why)]
         if channel is self.in_use:
@@ -177,7 +173,7 @@ class PeerChannels:
 
     def _is_gone(self, now_s: float) -> bool:
         """Whether the peer's newest process has had no channel for long."""
-        has_channel = any(c.session == self._session for c in self.channels)
+        has_channel = any(c.session == self.session for c in self.channels)
         return not has_channel and now_s - self._heard_s >= RETURN_AFTER_S
 
     def _lose_all(self, channels: list[Channel], why: str) -> list[Step]:

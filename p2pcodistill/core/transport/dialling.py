@@ -148,9 +148,8 @@ class Dialler:
         self._timing, self._rng = timing, rng
         self._change = {name: asyncio.Event() for name in endpoints}
         self._new_streams = {name: TokenBucket(_MAX_STREAMS_PER_S, _MAX_BURST_STREAMS) for name in endpoints}
-        self._obstacles: dict[
-            str, tuple[int, str]
-        ] = {}  # how many tunnels were open when one failed, and why
+        self._obstacles: dict[str, tuple[int, str]] = {}
+        """How many tunnels were open when one failed, and why."""
 
     def note_change(self, peer: str) -> None:
         """The address of `peer` has changed, or whether `peer` is denied."""
@@ -167,7 +166,10 @@ class Dialler:
                 self._change[peer].clear()
                 await self._change[peer].wait()
             is_complete = is_steady = False
-            refusal, silence = None, _unanswered(peer, address)
+            refusal = None
+            silence = (
+                f"nobody answers at {address}: is {peer} running, and does its firewall let this site in?"
+            )
             try:
                 async with AsyncExitStack() as tunnels:
                     targets = await self._find_targets(tunnels, peer, address, attempt)
@@ -251,7 +253,10 @@ class Dialler:
                 raise
         target = await resolve_address(address, attempt)
         if target is None:
-            raise UnresolvedError(_unresolved(peer, address))
+            raise UnresolvedError(
+                f"the host name {split_address(address)[0]!r} of {peer} does not resolve: check the address of {peer} and "
+                "this machine's name server"
+            )
         return dict.fromkeys(Lane, target)
 
     async def _make_room(self, tunnels: Tunnels) -> None:
@@ -301,13 +306,11 @@ class Dialler:
             dial = _Dial(*self._lanes.dial(peer, circuit_id), address, is_spliced=circuit_id is not None)
             async with asyncio.TaskGroup() as tasks:
                 try:
-                    workers = [tasks.create_task(self._outlive(dial))]
                     if dial.is_spliced:
-                        workers.append(tasks.create_task(self._give_way(dial.channel)))
+                        beside = self._give_way(dial.channel)
                     else:
-                        workers.append(
-                            tasks.create_task(self._add_streams(context, dial, targets[Lane.BULK]))
-                        )
+                        beside = self._add_streams(context, dial, targets[Lane.BULK])
+                    workers = [tasks.create_task(self._outlive(dial)), tasks.create_task(beside)]
                     for lane, target in targets.items():
                         dealer = dial.dealers[lane] = self._make_dealer(
                             resources, context, peer, lane, target
@@ -441,12 +444,3 @@ class Dialler:
             is_read = not any(has_arrivals(dealer) for dealer in dial.dealers.values())
         assert dial.channel.broken is not None, "set when the first of them broke"
         self._lanes.lose(dial.channel, dial.channel.broken)
-
-
-def _unanswered(peer: str, address: str) -> str:
-    return f"nobody answers at {address}: is {peer} running, and does its firewall let this site in?"
-
-
-def _unresolved(peer: str, address: str) -> str:
-    host, _ = split_address(address)
-    return f"the host name {host!r} of {peer} does not resolve: check the address of {peer} and this machine's name server"

@@ -100,28 +100,24 @@ class Receipts:
     """Bulk payloads received on one stream, and when to acknowledge them."""
 
     def __init__(self) -> None:
-        self._num_bytes = 0
+        self.num_bytes = 0
+        """The number to put in a receipt that is sent now."""
         self._num_told_bytes = 0
         self._told_s = float("-inf")
 
     def receive(self, num_bytes: int) -> None:
         """A payload has arrived."""
-        self._num_bytes += num_bytes
+        self.num_bytes += num_bytes
 
     def wait_s(self, now_s: float) -> float | None:
         """How long the next receipt may wait; None if there is nothing to acknowledge."""
-        num_untold_bytes = self._num_bytes - self._num_told_bytes
+        num_untold_bytes = self.num_bytes - self._num_told_bytes
         if not num_untold_bytes:
             return None
         if num_untold_bytes >= RECEIPT_INTERVAL_BYTES:
             return 0.0
         return max(0.0, self._told_s + RECEIPT_INTERVAL_S - now_s)
 
-    @property
-    def num_bytes(self) -> int:
-        """The number to put in a receipt that is sent now."""
-        return self._num_bytes
-
     def tell(self, now_s: float) -> None:
         """A receipt with that number was sent."""
-        self._num_told_bytes, self._told_s = self._num_bytes, now_s
+        self._num_told_bytes, self._told_s = self.num_bytes, now_s

@@ -154,14 +154,20 @@ def has_arrivals(source: zmq.asyncio.Socket) -> bool:
     return bool(cast(int, source.get(zmq.EVENTS)) & zmq.POLLIN)
 
 
-async def readable(watched: socket.socket) -> None:
-    """Wait for a connection to accept. Unlike `sock_accept`, this cannot lose one when it is cancelled."""
+async def accept_one(entrance: socket.socket) -> socket.socket:
+    """The first connection to `entrance`, which takes no other. Unlike `sock_accept`, this cannot lose one when it is
+    cancelled."""
     loop, is_readable = asyncio.get_running_loop(), asyncio.Event()
-    loop.add_reader(watched, is_readable.set)
-    try:
-        await is_readable.wait()
-    finally:
-        loop.remove_reader(watched)
+    with entrance:
+        entrance.setblocking(False)
+        loop.add_reader(entrance, is_readable.set)
+        try:
+            await is_readable.wait()
+        finally:
+            loop.remove_reader(entrance)
+        near, _ = entrance.accept()
+    near.setblocking(False)
+    return near
 
 
 async def resolve_address(address: str, attempt: int) -> str | None:

@@ -22,9 +22,9 @@ from http import HTTPStatus
 
 from p2pcodistill.core.config.proxy import Proxy, host_and_port
 from p2pcodistill.core.transport import tcp
-from p2pcodistill.core.transport.base import is_ip_literal, split_address
+from p2pcodistill.core.transport.base import is_ip_literal, join_address, split_address
 from p2pcodistill.core.transport.bottleneck import LONG_ROUND_TRIP_S
-from p2pcodistill.core.transport.sockets import Timing, readable, resolve_address
+from p2pcodistill.core.transport.sockets import Timing, accept_one, resolve_address
 from p2pcodistill.errors import ConfigError, ProxyError, UnansweredError
 
 MAX_HEAD_BYTES = 64 << 10
@@ -82,7 +82,6 @@ class Tunnels:
         self.num_open += 1
         try:
             with _listen_on_loopback() as entrance:
-                entrance.setblocking(False)
                 entered = asyncio.Event()
                 copying = asyncio.create_task(_copy(entrance, entered, far_reader, far_writer))
                 try:
@@ -166,9 +165,7 @@ class Tunnels:
         try:
             async with asyncio.timeout(self._timing.proxy_timeout_s):
                 # If the name has several addresses, the one that works is kept.
-                target = await resolve_address(
-                    f"tcp://{host_and_port(proxy.host, proxy.port)}", self._num_failures
-                )
+                target = await resolve_address(join_address(proxy.host, proxy.port), self._num_failures)
                 if target is not None:
                     return await asyncio.open_connection(
                         *split_address(target),
@@ -339,26 +336,21 @@ async def _copy(
 ) -> None:
     """Take one connection at `entrance`, and copy both ways until it ends. The end of the far one is passed on to it."""
     loop = asyncio.get_running_loop()
-    with entrance, contextlib.suppress(OSError):
-        await readable(entrance)
-        near, _ = entrance.accept()
-        entrance.close()
+    with contextlib.suppress(OSError), await accept_one(entrance) as near:
         entered.set()
-        with near:
-            near.setblocking(False)
-            near.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-            receiving = asyncio.create_task(_copy_inwards(far_reader, near))
-            try:
-                while data := await loop.sock_recv(near, _BUFFER_BYTES):
-                    # What has arrived is still passed on when nothing can be sent any more.
-                    with contextlib.suppress(OSError):
-                        if not far_writer.is_closing():
-                            far_writer.write(data)
-                            await far_writer.drain()
-                    await asyncio.sleep(0)  # neither call waits while there is data and room
-            finally:
-                receiving.cancel()
-                await asyncio.wait([receiving])
+        near.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        receiving = asyncio.create_task(_copy_inwards(far_reader, near))
+        try:
+            while data := await loop.sock_recv(near, _BUFFER_BYTES):
+                # What has arrived is still passed on when nothing can be sent any more.
+                with contextlib.suppress(OSError):
+                    if not far_writer.is_closing():
+                        far_writer.write(data)
+                        await far_writer.drain()
+                await asyncio.sleep(0)  # neither call waits while there is data and room
+        finally:
+            receiving.cancel()
+            await asyncio.wait([receiving])
 
 
 async def _copy_inwards(far_reader: asyncio.StreamReader, near: socket.socket) -> None:

@@ -343,7 +343,7 @@ class ZeroMQTransport:
                 self._lanes.refuse(name, RevokedError.reason, revoked(name))
             elif not self._admissions[name].take(asyncio.get_running_loop().time()):
                 why = f"{name} opens more than {60 * MAX_CONNECTIONS_PER_S:.0f} connections a minute"
-                self._lanes.refuse(name, QuarantinedError.reason, why)  # not counted: see `sessions._BLAMED`
+                self._lanes.refuse(name, QuarantinedError.reason, why)  # not counted: see `sessions.BLAMED`
             else:
                 is_admitted = True
             await answer_zap(zap, request_id, user_id if is_admitted else None)

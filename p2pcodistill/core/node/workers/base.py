@@ -13,12 +13,12 @@ from p2pcodistill.core.group.link_messages import (
     Finishing,
     FrameReady,
     Left,
-    NodeOrder,
     PaceTold,
     ReferenceReady,
     ServiceRequest,
     Welcome,
 )
+from p2pcodistill.core.node.world import RankZero
 from p2pcodistill.core.telemetry.records import CORE_EVENTS, EventTypes
 
 RankNews: TypeAlias = (
@@ -35,15 +35,8 @@ RankNews: TypeAlias = (
 """The messages of rank 0 that concern the node."""
 
 
-class Workers(Protocol):
+class Workers(RankZero, Protocol):
     """What a node needs of its workers."""
-
-    @property
-    def is_heard(self) -> bool:
-        """Whether rank 0 of the current launch has joined and not left."""
-
-    async def send(self, message: NodeOrder) -> None:
-        """Send a message to rank 0, or drop it if that has not joined: the welcome will tell it everything. Never waits."""
 
     async def run(self) -> bool:
         """Train, in as many launches as it takes. Returns True if training has finished, and False if the node's switch has

@@ -22,7 +22,7 @@ from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import split_address
 from p2pcodistill.core.transport.lanes import LEAVE_WITHIN_S, Lanes
 from p2pcodistill.core.transport.rate_limit import TokenBucket
-from p2pcodistill.core.transport.sockets import Timing, readable
+from p2pcodistill.core.transport.sockets import Timing, accept_one
 from p2pcodistill.core.transport.splicing import cells
 from p2pcodistill.core.transport.splicing.cells import Cell, Order
 from p2pcodistill.errors import FloodedError, MalformedError, OversizedError, UnansweredError
@@ -106,7 +106,7 @@ class Circuits:
                     lane: opened.enter_context(socket.create_server(("127.0.0.1", 0))) for lane in Lane
                 }
                 targets = {lane: f"tcp://127.0.0.1:{one.getsockname()[1]}" for lane, one in entrances.items()}
-                connects = {lane: functools.partial(_accept, one) for lane, one in entrances.items()}
+                connects = {lane: functools.partial(accept_one, one) for lane, one in entrances.items()}
                 carrying = asyncio.create_task(self._carry(circuit, connects))
                 try:
                     yield circuit.id, targets
@@ -296,16 +296,6 @@ class Circuits:
             await asyncio.get_running_loop().sock_connect(near, (host, port))
             on_failure.pop_all()
         return near
-
-
-async def _accept(entrance: socket.socket) -> socket.socket:
-    """The first connection to `entrance`, which takes no other."""
-    with entrance:
-        entrance.setblocking(False)
-        await readable(entrance)
-        near, _ = entrance.accept()
-    near.setblocking(False)
-    return near
 
 
 async def _stop(*tasks: asyncio.Task[object]) -> None:

@@ -53,7 +53,7 @@ class _Circuit:
 class Splicer:
     """The `CellHandler` of a relay, which uploads no more than `caps` allow.
 
-    While `is_serving` says that chunks wait for an older member, circuits leave half of each cap to these.
+    While `is_serving` says that uploads of the node itself wait, circuits leave half of each cap to these.
     """
 
     def __init__(self, lanes: Lanes, caps: UploadCaps, is_serving: Callable[[], bool]) -> None:
