@@ -10,7 +10,6 @@ from p2pcodistill.core.config.site import parse_peer
 from p2pcodistill.core.config.strict import MAX_CONFIG_FILE_BYTES, load_toml, override, parse_model
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.errors import ConfigError, UserError
-from p2pcodistill.federated.global_model.config import GlobalModelConfig
 
 PUBLIC = str(Identity.from_secrets(b"s" * 32, b"c" * 32).public)
 
@@ -332,14 +331,6 @@ def test_new_parts_of_pretrained_models_start_alike():
 def test_fine_tuning_that_makes_no_sense(task, message):
     with pytest.raises(ConfigError, match=message):
         parse({"name": "berlin", "task": task})
-
-
-@pytest.mark.parametrize("corrects", [None, True, False])
-def test_a_node_tells_its_job_of_the_label_shift_as_earlier_jobs_can_read_it(corrects: bool | None) -> None:
-    config = GlobalModelConfig(corrects_label_shift=corrects)
-    told = config.model_dump_json()
-    assert '"corrects_label_shift":null' not in told
-    assert GlobalModelConfig.model_validate_json(told) == config
 
 
 @pytest.mark.parametrize(

@@ -50,10 +50,10 @@ def of_kind(arrived: Contribution | RefusedError, *, is_sparse: bool) -> Contrib
     """`arrived`, or why a site cannot add it to its own kind of steps."""
     if isinstance(arrived, RefusedError) or isinstance(arrived, Logged) == is_sparse:
         return arrived
-    why = "its steps are sparse, and this site's are not: give all sites the same global_model.density"
+    why = "its steps are sparse, and this site's are not"
     if is_sparse:
-        why = "it neither sends nor reads sparse steps: update p2pcodistill there, and give it this global_model.density"
-    return OtherKindError(why, arrived.metadata)
+        why = "its steps are dense, and this site's are not"
+    return OtherKindError(f"{why}: give all sites the same global_model.density", arrived.metadata)
 
 
 class Arrivals:

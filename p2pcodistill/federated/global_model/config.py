@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import math
-from typing import Annotated, Any, Literal, Self
+from typing import Annotated, Literal, Self
 
-from pydantic import Field, SerializerFunctionWrapHandler, model_serializer, model_validator
+from pydantic import Field, model_validator
 
 from p2pcodistill.core.config.strict import NonNegativeFloat, SiteName, StrictModel
 from p2pcodistill.errors import ConfigError
@@ -129,15 +129,6 @@ class GlobalModelConfig(StrictModel):
                     f'{key} needs an outer optimizer: add outer_optimizer = "orthogonal", or remove it'
                 )
         return self
-
-    @model_serializer(mode="wrap")
-    def _without_undecided(self, serialize: SerializerFunctionWrapHandler) -> dict[str, Any]:
-        """Earlier jobs, which a node tells its settings, only take true or false for `corrects_label_shift`."""
-        table: dict[str, Any] = serialize(self)
-        for key in ("corrects_label_shift", "guards_spikes", "density"):
-            if getattr(self, key) is None:
-                table.pop(key, None)
-        return table
 
     @property
     def has_outer_optimizer(self) -> bool:
