@@ -11,6 +11,7 @@ from torch import Tensor
 from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
+from p2pcodistill.federated.global_model.guards.vetting import REPLACED
 from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.membership.listening import Listener
 from p2pcodistill.federated.global_model.membership.publishing import Publisher
@@ -161,7 +162,7 @@ class Ending:
         if 2 * len(rivals) > len(member.trusted):
             lost.setdefault(member.roster.site, rivals)
         for name, witnesses in sorted(lost.items()):
-            if name in vetting.refused and name not in vetting.replaced:
+            if name in vetting.refused and vetting.refused[name] != REPLACED:
                 return f"the contribution of {name} is refused: {vetting.refused[name]}"
             advice = (
                 f"roll back to a checkpoint of {witnesses[0]} with `p2pcodistill continue FILE --from DIGEST`"

@@ -36,10 +36,6 @@ class UnfitError(SchemaMismatchError):
     reason = "unfit"
 
 
-class ReplacedError(UnfitError):
-    """A member has replaced the contribution on which this site has trained."""
-
-
 class Vetting:
     """Judges what the members of `roster` send, and looks up in `known` what counts. A version that is refused leaves the
     one before it in place."""
@@ -61,8 +57,6 @@ class Vetting:
         """The newest metadata of each member, whether it counts or not."""
         self.refused: dict[str, str] = {}
         """The members whose newest frames do not fit, each with the reason."""
-        self.replaced: set[str] = set()
-        """Those of them that have replaced the contribution on which this site has trained."""
         self.verdict = Verdict()
         """The last one on forks. Neither reverted steps nor those on which only losers have trained are `lost`."""
         self._unreadable: set[str] = set()
@@ -144,7 +138,6 @@ class Vetting:
         ):
             return False
         self.refused.pop(name, None)
-        self.replaced.discard(name)
         return True
 
     def judge(
@@ -159,7 +152,6 @@ class Vetting:
             arrived = self.unfit(name, arrived, own) or arrived
         if isinstance(arrived, Contribution):
             return in_stage(arrived, own.history.stage)
-        (self.replaced.add if isinstance(arrived, ReplacedError) else self.replaced.discard)(name)
         self.refused[name] = str(arrived)
         # Damaged frames are fetched again, however long that takes. A table can be corrected before training.
         may_pass = isinstance(arrived, OtherColumnsError) and not own.step
@@ -169,7 +161,6 @@ class Vetting:
 
     def accept(self, name: str, held: Metadata | None, arrived: Metadata) -> None:
         """The version of `name` that has `arrived` counts in place of the one that was `held`."""
-        self.replaced.discard(name)
         self.refused.pop(name, None)
         self._refused_s.pop(name, None)
         if held is None or held.version != arrived.version:
@@ -197,7 +188,7 @@ class Vetting:
             heard is not None
             and num_lacking(heard, history, arrived.metadata.num_exchanges) > self._max_lacking
         ):
-            return ReplacedError(REPLACED)
+            return UnfitError(REPLACED)
         if held is None or arrived.amounts.rms <= (limit := self.size_limit(name, arrived.metadata)):
             return None
         owners = self._known.owners

@@ -126,7 +126,7 @@ class Listener:
         try:
             turns = member.steps.apply(name, arrived, member.vetting.size_limit(name, arrived.metadata))
         except RefusedError as error:  # the step is as it was signed, and all later ones build on it
-            self._take(offer, error if isinstance(error, UnfitError) else UnfitError(str(error)))
+            self._take(offer, UnfitError(str(error)))
             return self._changed_since(name, held)
         except OSError:  # the node is away, or will fetch the frames again
             if self._gaps is None:

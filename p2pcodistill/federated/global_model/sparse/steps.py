@@ -22,13 +22,7 @@ from p2pcodistill.federated.global_model.contribution import Contribution, Metad
 from p2pcodistill.federated.global_model.contribution_sum import Term
 from p2pcodistill.federated.global_model.correction import Correction, CorrectionVector
 from p2pcodistill.federated.global_model.forks import LATE_INTERVALS, num_heard
-from p2pcodistill.federated.global_model.guards.vetting import (
-    JUMPED,
-    REPLACED,
-    ReplacedError,
-    UnfitError,
-    in_stage,
-)
+from p2pcodistill.federated.global_model.guards.vetting import JUMPED, REPLACED, UnfitError, in_stage
 from p2pcodistill.federated.global_model.origin import Origin
 from p2pcodistill.federated.global_model.resuming import Saved
 from p2pcodistill.federated.global_model.series import steps_per_version
@@ -268,7 +262,7 @@ class SparseSteps(OuterSteps):
         last = self.cursor_after(self.cursor_of(name), entries[: entries.index(target) + 1])
         found = route(entries, self.cursor_of(name).tip, target)
         if isinstance(found, Link):  # with a gap, it would have been deferred
-            raise ReplacedError(REPLACED)
+            raise UnfitError(REPLACED)
         for entry in found.undone:
             bodies = bodies_of(self._exchange, name, entry)
             stage(self._owners, self.known.total, bodies, -1)
