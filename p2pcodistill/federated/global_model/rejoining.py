@@ -6,6 +6,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from p2pcodistill.core.codistill.attempt import Attempt
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.training_events import TrainingRefused
 from p2pcodistill.errors import AbortedAttemptError
 
 PATIENCE_S = 20.0
@@ -15,8 +17,8 @@ PATIENCE_S = 20.0
 class Rejoining:
     """Tells the node of this launch's `attempt` as soon as that is settled."""
 
-    def __init__(self, attempt: Attempt, clock: Callable[[], float]) -> None:
-        self._attempt, self._clock = attempt, clock
+    def __init__(self, attempt: Attempt, clock: Callable[[], float], report: Callable[[Event], None]) -> None:
+        self._attempt, self._clock, self._report = attempt, clock, report
         self._is_open = False
         self._until_s: float | None = None
 
@@ -29,6 +31,7 @@ class Rejoining:
         if has_steps and not has_saved_steps:
             claim = attempt.claim(starts_over=True)
             if claim == "aborted":
+                self._report(TrainingRefused(0))
                 raise AbortedAttemptError(
                     "this site was stopped, and comes with another script or other arguments",
                     "restore the earlier command, or let all sites go on with `p2pcodistill continue`",
@@ -50,6 +53,7 @@ class Rejoining:
         self._until_s = self._until_s or self._clock() + PATIENCE_S
         if trained and self._clock() < self._until_s:
             return True
+        self._report(TrainingRefused(0))
         raise AbortedAttemptError(
             "this site begins at step 0 again, and no other member trains on",
             "start this site while another member trains, or let its loop use codistiller.updates()",

@@ -121,29 +121,19 @@ def resume(
     Of the steps that it plans, `num_spent` cannot be made any more. Raises ConfigError if it was in a later stage before.
     """
     own, unpublished = published, None
-    if (
-        saved is not None
-        and published is not None
-        and _has_reverted(site, saved.own.metadata, published.metadata)
-    ):
-        saved = None
-    if saved is not None and (published is None or _place(saved.own.metadata) > _place(published.metadata)):
-        own, unpublished = _with_logged_tokens(saved.own, published), saved.unpublished
-        if published is not None:  # the training checkpoint was written, and its frame was not
-            metadata = replace(
-                own.metadata,
-                serial=published.metadata.serial,
-                has_importance=published.metadata.has_importance,
-            )
+    if saved is not None:
+        kept = saved.own.metadata
+        if published is None:
+            own, unpublished = _with_logged_tokens(saved.own, Metadata()), saved.unpublished
+        elif _has_reverted(site, kept, told := published.metadata):
+            pass  # the training checkpoint belongs to a model that is gone
+        elif _place(kept) > _place(told):  # the training checkpoint was written, and its frame was not
+            own, unpublished = _with_logged_tokens(saved.own, told), saved.unpublished
+            metadata = replace(own.metadata, serial=told.serial, has_importance=told.has_importance)
             own = replace(published, metadata=metadata, amounts=own.amounts)
-    elif (
-        saved is not None
-        and published is not None
-        and _place(saved.own.metadata) == _place(published.metadata)
         # A stop, the end and a launch contribute the open turns without a further step.
-        and saved.own.metadata.num_exchanges >= published.metadata.num_exchanges
-    ):
-        unpublished = saved.unpublished
+        elif _place(kept) == _place(told) and kept.num_exchanges >= told.num_exchanges:
+            unpublished = saved.unpublished
     if own is None:
         return begin(empty, empty, num_spent=num_spent), None
     metadata, now = own.metadata, empty.metadata
@@ -154,9 +144,8 @@ def resume(
             f"{stage}: use the newest file"
         )
     if metadata.history.stage < stage:
-        lineage = (*metadata.history.lineage, PastStage(metadata.history.stage, metadata.digest))[
-            -MAX_LINEAGE:
-        ]
+        past = PastStage(metadata.history.stage, metadata.digest)
+        lineage = (*metadata.history.lineage, past)[-MAX_LINEAGE:]
         metadata = replace(metadata, step=0).with_history(
             stage=stage, lineage=lineage, heard_tokens=dict.fromkeys(metadata.history.heard_tokens, 0)
         )
@@ -185,10 +174,9 @@ def resume(
     return replace(own, metadata=metadata), unpublished
 
 
-def _with_logged_tokens(saved: Contribution, published: Contribution | None) -> Contribution:
+def _with_logged_tokens(saved: Contribution, logged: Metadata) -> Contribution:
     """A training checkpoint holds no sparse steps. The tokens of those that the log lacks return to the budget."""
     told = saved.metadata
-    logged = Metadata() if published is None else published.metadata
     if not told.work.density or told.num_exchanges == logged.num_exchanges:
         return saved
     num_tokens = logged.work.num_tokens if _place(logged)[:2] == _place(told)[:2] else 0

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 from collections import Counter
-from collections.abc import Iterator
 from dataclasses import replace
 from typing import NoReturn
 
@@ -13,7 +11,7 @@ from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.codistill.attempt import Attempt
 from p2pcodistill.core.telemetry.training_events import TrainingRefused
-from p2pcodistill.errors import AbortedAttemptError, BeginAgainError, ConfigError, RefusedError
+from p2pcodistill.errors import BeginAgainError, ConfigError, RefusedError
 from p2pcodistill.federated.global_model import resuming
 from p2pcodistill.federated.global_model.arrivals import OtherKindError, OtherStartError
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
@@ -37,7 +35,7 @@ class Greeting:
     ) -> None:
         self._member, self._publisher, self._gaps, self._saved = member, publisher, gaps, saved
         self._has_checkpoint = saved is not None
-        self._rejoining = Rejoining(attempt, member.clock)
+        self._rejoining = Rejoining(attempt, member.clock, member.report)
         self._published: Contribution | None = None  # by an earlier launch
         self._own_refusal: RefusedError | None = None
         self._finished_run: RunFinished | None = None  # if this launch has found it so
@@ -104,13 +102,12 @@ class Greeting:
                     self._finished_run = member.exchange.inbox().run_finished
                 self.refuse_second_training()
             first_step = origin.empty.metadata.step
-            with self._telling_refusal():
-                self._rejoining.greet(
-                    has_steps=own.metadata.step > first_step,
-                    has_saved_steps=saved is not None
-                    and bool(saved.own.metadata.step > first_step or saved.unpublished),
-                    has_finished=self._finished_run is not None,
-                )
+            self._rejoining.greet(
+                has_steps=own.metadata.step > first_step,
+                has_saved_steps=saved is not None
+                and bool(saved.own.metadata.step > first_step or saved.unpublished),
+                has_finished=self._finished_run is not None,
+            )
             if saved is not None:
                 self._resume_outer(saved)
                 member.partitions.resume(saved.own, member.own)
@@ -150,19 +147,10 @@ class Greeting:
             member.report(TrainingRefused(int(self.began_at_zero)))
             raise finished.refusal
 
-    @contextlib.contextmanager
-    def _telling_refusal(self) -> Iterator[None]:
-        try:
-            yield
-        except AbortedAttemptError:
-            self._member.report(TrainingRefused(0))
-            raise
-
     def awaits_members(self, *, goes_on: bool) -> bool:
         """See `Rejoining.holds`."""
         trained = [name for name, told in self._member.others.items() if told.step]
-        with self._telling_refusal():
-            return self._rejoining.holds(trained, starts_over=self.starts_over, goes_on=goes_on)
+        return self._rejoining.holds(trained, starts_over=self.starts_over, goes_on=goes_on)
 
     def _resume_outer(self, saved: Saved) -> None:
         member = self._member
