@@ -20,7 +20,9 @@ def step_on(device: str) -> Tensor:
     layout = Layout(ModelPart(nn.Linear(12, 20).to(device)).read())
     optimizer = outer.OuterOptimizer(GlobalModelConfig(outer_optimizer="orthogonal"), layout)
     progress_N = torch.randn(layout.num_weights, generator=torch.Generator().manual_seed(0))
-    return torch.cat([piece for _, piece in optimizer.step(progress_N, share=0.5, factor=1.0)])
+    return torch.cat(
+        [piece for _, piece in optimizer.step(progress_N, slice(0, len(progress_N)), share=0.5, factor=1.0)]
+    )
 
 
 @pytest.mark.usefixtures("gpu")

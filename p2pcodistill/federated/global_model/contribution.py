@@ -18,12 +18,11 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.fragments import cut
 from p2pcodistill.core.checkpoint.snapshot import MAX_METADATA_BYTES, METADATA, START, Schema, Snapshot
-from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.errors import ConfigError, MalformedError
 from p2pcodistill.federated.global_model.config import MAX_WEIGHT
 from p2pcodistill.federated.global_model.history import MAX_COUNT, Heard, History
 from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.vectors import Amounts, Joined, is_large, rms, zeros
+from p2pcodistill.federated.global_model.vectors import Amounts, Joined, is_large, rms
 from p2pcodistill.federated.global_model.work import Work
 
 HIDDEN_SHARE = 0.035
@@ -233,14 +232,6 @@ class Layout:
             part.copy_(part.to(dtype))
         return values_P
 
-    def nothing(
-        self, metadata: Metadata, buffers: Mapping[str, Tensor], owners: Owners | None = None
-    ) -> Contribution:
-        """A contribution that adds nothing, and takes next to no memory. Without `owners`, one rank holds all of it."""
-        owners = owners or Owners(self.fragment_sizes)
-        amounts = owners.make(Amounts, owners.make(_zeros, owners, torch.float16))
-        return Contribution(metadata, amounts, owners.make(_zeros, owners, torch.int8), buffers)
-
     @functools.cached_property
     def schema(self) -> Schema:
         """What the frames of all members have in common."""
@@ -279,27 +270,13 @@ class Layout:
         )
 
     def to_snapshot(
-        self,
-        contribution: Contribution,
-        *,
-        step: int,
-        start: Tensor,
-        is_exact: bool,
-        tolerances: Mapping[str, float] | None = None,
+        self, own: Contribution, *, step: int, start: Tensor, is_exact: bool, tolerances: Mapping[str, float]
     ) -> Snapshot:
-        """The snapshot to publish, if the model is one fragment. `start` is as in `record_of`.
-
-        With `is_exact`, the amounts lose nothing, so a member can repeat what others hold. Otherwise, each tensor may be off
-        by its entry in `tolerances` (rms), or without any by `HIDDEN_SHARE` of its size.
-        """
-        amounts = self.split(contribution.amounts.flat_N)
-        record = self.record_of(contribution, start)
-        importance = {IMPORTANCE: contribution.importance_N[0 : self.num_weights]}
+        """What to publish if the model is one fragment. `start` is as in `record_of`, and the rest as in `snapshot_of`."""
+        record = self.record_of(own, start)
+        importance = {IMPORTANCE: own.importance_N[0 : self.num_weights]}
         exact = {name: record[name] for name in self._buffers} | importance | record
-        tensors = amounts | exact
-        if is_exact:
-            return Snapshot(step, tensors, {}, frozenset(tensors))
-        return Snapshot(step, tensors, {}, frozenset(exact), tolerances or tolerances_of(amounts))
+        return snapshot_of(step, self.split(own.amounts.flat_N), exact, tolerances, is_exact=is_exact)
 
     def from_reference(self, reference: Reference) -> Contribution:
         """What a member's frames have decoded to. Raises RefusedError if its metadata is wrong.
@@ -326,14 +303,25 @@ class Layout:
         return Contribution(Metadata.decode(tensors.get(METADATA)), amounts, importance_N, buffers)
 
 
-def tolerances_of(amounts: Mapping[str, Tensor]) -> dict[str, float]:
-    """The error (rms) that a frame may leave in each of these tensors, without an outer optimizer."""
-    return {name: HIDDEN_SHARE * rms(amount.view(-1)) for name, amount in amounts.items()}
+def snapshot_of(
+    step: int,
+    amounts: dict[str, Tensor],
+    exact: dict[str, Tensor],
+    tolerances: Mapping[str, float],
+    *,
+    is_exact: bool,
+) -> Snapshot:
+    """That of one frame, with some `amounts` and the tensors that are always `exact`.
 
-
-@remote
-def _zeros(owners: Owners, dtype: torch.dtype) -> Tensor:
-    return zeros(owners.size, dtype)
+    With `is_exact`, the amounts lose nothing, so a member can repeat what others hold. Otherwise, each tensor may be off
+    by its entry in `tolerances` (rms), or without any by `HIDDEN_SHARE` of its size.
+    """
+    tensors = amounts | exact
+    if is_exact:
+        return Snapshot(step, tensors, {}, frozenset(tensors))
+    told = {name: tolerances[name] for name in amounts if name in tolerances}
+    told = told or {name: HIDDEN_SHARE * rms(amount.view(-1)) for name, amount in amounts.items()}
+    return Snapshot(step, tensors, {}, frozenset(exact), told)
 
 
 def are_finite(buffers: Mapping[str, Tensor]) -> bool:

@@ -78,18 +78,14 @@ class Sum(NamedTuple):
 class ContributionSum:
     """Holds the contributions that count. Their sum is not kept: whoever needs it adds it up piece by piece.
 
-    With `max_share`, a contribution that is longer than that share of all is shortened to it. Without `owners`,
-    the model is one fragment.
+    With `max_share`, a contribution that is longer than that share of all is shortened to it.
     """
 
     is_separable = True
     """Whether a member's contribution can be left out of the `sum`."""
 
-    def __init__(
-        self, start_N: Tensor | StoredVector, max_share: float | None = None, owners: Owners | None = None
-    ) -> None:
-        self._start_N, self._max_share = start_N, max_share
-        self.owners = owners or Owners([len(start_N)])
+    def __init__(self, start_N: Tensor | StoredVector, max_share: float | None, owners: Owners) -> None:
+        self._start_N, self._max_share, self.owners = start_N, max_share, owners
         self._lengths: dict[str, float] = {}
         self.counted: dict[str, Contribution] = {}
         """The contributions that are part of the global model, in the order of the members' names."""

@@ -6,6 +6,7 @@ from collections.abc import Collection
 from dataclasses import replace
 from pathlib import Path
 
+import torch
 from torch import Tensor
 
 from p2pcodistill.core.codistill.attempt import Attempt
@@ -13,7 +14,7 @@ from p2pcodistill.federated.global_model.background import Background, backgroun
 from p2pcodistill.federated.global_model.checkpoints.keeper import Keeper
 from p2pcodistill.federated.global_model.checkpoints.start import RunStart
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Metadata
+from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.coordinator import Coordinator
 from p2pcodistill.federated.global_model.correction import CorrectionVector
 from p2pcodistill.federated.global_model.events import GlobalModelJoined
@@ -26,6 +27,7 @@ from p2pcodistill.federated.global_model.shares import class_rarities
 from p2pcodistill.federated.global_model.training.local_training import SitePlan
 from p2pcodistill.federated.global_model.training.replica import Replica
 from p2pcodistill.federated.global_model.training.start import EarlierLaunch, StartWeights
+from p2pcodistill.federated.global_model.vectors import Amounts
 from p2pcodistill.federated.global_model.work import Work
 
 
@@ -137,13 +139,15 @@ class Launcher:
                 serves_checkpoints=config.serves_checkpoints and config.density is not None,
             ),
         )
-        empty = replica.layout.nothing(metadata, start.buffers, replica.owners)
-        spread = replica.layout, replica.weights.held, replica.owners
+        owners = replica.owners
+        amounts = owners.make(Amounts, owners.zeros(torch.float16))
         return Origin(
-            *spread,
+            replica.layout,
+            replica.weights.held,
+            owners,
             start.weights_N,
             start.samples,
-            empty,
+            Contribution(metadata, amounts, owners.zeros(torch.int8), start.buffers),
             num_spent,
             is_pooled=start.fitted_to is not None,
             checkpoint=checkpoint,

@@ -121,7 +121,7 @@ class OuterOptimizer:
     def step(
         self,
         pseudo_gradient_N: Tensor,
-        fragment: slice | None = None,
+        fragment: slice,
         *,
         share: float,
         factor: float,
@@ -130,7 +130,7 @@ class OuterOptimizer:
         """What the site adds to its contribution for `factor` times `pseudo_gradient_N`, in pieces, each with its place.
         Only the tensors within the place of a `fragment` take the step. `rate_scale` multiplies the outer rate."""
         self.share = share * rate_scale
-        for name, place in self._layout.places_in(fragment or slice(0, self._layout.num_weights)).items():
+        for name, place in self._layout.places_in(fragment).items():
             direction_T = pseudo_gradient_N[place] * factor
             stacked = as_matrices(name, self._layout.shapes[name]) if self._is_orthogonal else None
             if self._is_orthogonal and stacked is None:

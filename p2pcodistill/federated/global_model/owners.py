@@ -86,6 +86,10 @@ class Owners:
         """An unfilled vector."""
         return self.make(_empty, self, dtype)
 
+    def zeros(self, dtype: torch.dtype) -> Tensor:
+        """A vector that takes next to no memory until it is written."""
+        return self.make(_zeros, self, dtype)
+
     def read(self, vector_N: Vector, place: slice) -> Tensor:
         """The numbers at this `place` of the whole vector."""
         return torch.cat([*self._batches(vector_N, place)])
@@ -145,6 +149,11 @@ def _squares(owners: Owners, vector_N: Vector, turns: Sequence[int]) -> float:
 @remote
 def _empty(owners: Owners, dtype: torch.dtype) -> Tensor:
     return vectors.empty(owners.size, dtype)
+
+
+@remote
+def _zeros(owners: Owners, dtype: torch.dtype) -> Tensor:
+    return vectors.zeros(owners.size, dtype)
 
 
 @remote

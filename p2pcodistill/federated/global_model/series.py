@@ -20,7 +20,7 @@ from p2pcodistill.core.checkpoint.codec.frames import FrameHeader
 from p2pcodistill.core.checkpoint.codec.quantize import Quantizers
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.follower import EarlierChain
-from p2pcodistill.core.checkpoint.snapshot import METADATA, Snapshot
+from p2pcodistill.core.checkpoint.snapshot import METADATA
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.series.base import (
@@ -44,7 +44,7 @@ from p2pcodistill.federated.global_model.contribution import (
     Contribution,
     Layout,
     SpreadReference,
-    tolerances_of,
+    snapshot_of,
 )
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.vectors import (
@@ -81,7 +81,7 @@ def ends_version(layout: Layout, frame_step: int) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Publication(Series):
-    """The version of a `contribution` with this `number`. `Layout.to_snapshot` explains the rest."""
+    """The version of a `contribution` with this `number`. `Layout.to_snapshot` takes the rest, too."""
 
     contribution: Contribution
     start: Tensor
@@ -200,7 +200,8 @@ class _FragmentEncoders:
                 return False
             if not is_exact:
                 return self._encoded[index].is_same_memory(amounts.within(self._places[index]))
-            tensors = self._tensors(index, amounts, importance_N)
+            weights, importance = self._tensors(index, amounts, importance_N)
+            tensors = weights | importance
             return tensors.keys() == reference.tensors.keys() and all(
                 torch.equal(tensor, reference.tensors[name]) for name, tensor in tensors.items()
             )
@@ -219,17 +220,10 @@ class _FragmentEncoders:
         tolerances: Mapping[str, float],
         bytes_per_weight: float,
     ) -> Encoded:
-        tensors, place = self._tensors(index, amounts, importance_N), self._places[index]
-        snapshot = Snapshot(step, tensors, {}, frozenset(tensors))
-        if not is_exact:
-            weights = {name: tensors[name] for name in self._held.fragments[index]}
-            told = {name: tolerances[name] for name in weights if name in tolerances}
-            exact = frozenset(tensors.keys() - weights.keys())
-            snapshot = replace(
-                snapshot,
-                buffers=exact,
-                tolerances=told or tolerances_of(weights),
-            )
+        place = self._places[index]
+        snapshot = snapshot_of(
+            step, *self._tensors(index, amounts, importance_N), tolerances, is_exact=is_exact
+        )
         self._encoders[index].limit(math.ceil(bytes_per_weight * (place.stop - place.start)) or None)
         return into_bytes(functools.partial(self._encoders[index].encode, snapshot))
 
@@ -251,10 +245,10 @@ class _FragmentEncoders:
 
     def _tensors(
         self, index: int, amounts: Amounts, importance_N: Tensor | Joined | None
-    ) -> dict[str, Tensor]:
+    ) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
         held = self._held
         tensors = {name: amounts[held.places[name]].view(held.shapes[name]) for name in held.fragments[index]}
-        return tensors if importance_N is None else tensors | {IMPORTANCE: importance_N[self._places[index]]}
+        return tensors, {} if importance_N is None else {IMPORTANCE: importance_N[self._places[index]]}
 
 
 def _amounts_of(held: Layout, references: Mapping[int, Reference]) -> Amounts:

@@ -98,20 +98,19 @@ class Shares:
 
     `own` has the importance that was last told to the others. Whoever has told none is taken to have the same. Beside those
     that are `present`, members that are `gone` still count for the weights that stand out in their importance, such as those
-    of their own classes. All other weights are learnt at full pace. Without `owners`, the model is one fragment.
+    of their own classes. All other weights are learnt at full pace.
     """
 
     def __init__(
         self,
         own: Contribution,
         present: Collection[Contribution],
-        gone: Collection[Contribution] = (),
-        max_share: float | None = None,
-        owners: Owners | None = None,
+        gone: Collection[Contribution],
+        max_share: float | None,
+        owners: Owners,
     ) -> None:
         self._own, self._present, self._max_share = _Claim.of(own), [*map(_Claim.of, present)], max_share
         self._step_ratio = _step_ratio([own.metadata, *(other.metadata for other in present)], max_share)
-        owners = owners or Owners([len(own.importance_N)])
         comparable = filter(self._compares_with, map(_Claim.of, gone))
         self._gone = [(other, _median_excess(self._own, other, owners)) for other in comparable]
 

@@ -51,7 +51,9 @@ def test_the_bound_on_frames_holds_and_is_close(spec: GroupSpec, changes: dict[s
         amounts = torch.randn(layout.num_weights) * torch.rand(layout.num_weights)
         importance = (2 * torch.randn(layout.num_weights)).round().to(torch.int8)
         contribution = Contribution(Metadata(), Amounts(amounts.half()), importance, {})
-        snapshot = layout.to_snapshot(contribution, step=1, start=torch.zeros(1), is_exact=True)
+        snapshot = layout.to_snapshot(
+            contribution, step=1, start=torch.zeros(1), is_exact=True, tolerances={}
+        )
     frame = FrameEncoder(spec.frames).encode(snapshot, io.BytesIO())
     assert 0.8 < frame.num_bytes / capacity_of(state, spec).largest_frame_bytes() <= 1
 

@@ -38,7 +38,7 @@ def contribution(weight: float, importance: list[int] | None = None, **metadata:
 
 
 def share_of(own: Contribution, others: list[Contribution]) -> torch.Tensor:
-    return Shares(own, others)[slice(0, 3)]
+    return Shares(own, others, [], None, Owners([3]))[slice(0, 3)]
 
 
 def test_metadata_survives_its_encoding_and_fields_of_later_versions() -> None:
@@ -122,7 +122,7 @@ def test_the_correction_aims_at_the_frequencies_of_all_and_not_at_equal_ones() -
 def test_the_sum_does_not_depend_on_the_order_of_arrival() -> None:
     torch.manual_seed(0)
     amounts = {name: (10.0**-index * torch.randn(1000)).half() for index, name in enumerate("abcd")}
-    totals = [ContributionSum(torch.full([1000], 0.1)) for _ in range(2)]
+    totals = [ContributionSum(torch.full([1000], 0.1), None, Owners([1000])) for _ in range(2)]
     for total, order in zip(totals, ("abcd", "dcab"), strict=True):
         for name in order:
             total.put(name, Contribution(Metadata(), Amounts(amounts[name]), torch.zeros(1000), {}))

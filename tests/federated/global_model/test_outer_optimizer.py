@@ -13,7 +13,7 @@ from p2pcodistill.core.codistill.saved_state import unpack
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Layout, Metadata
+from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
 from p2pcodistill.federated.global_model.events import GlobalModelFinished, MembersGivenUp
 from p2pcodistill.federated.global_model.outer import OuterOptimizer, inner_product, orthogonalised
 from p2pcodistill.federated.global_model.stepping import Stepper
@@ -24,7 +24,9 @@ LAYOUT = Layout(ModelPart(make_model()).read())
 
 
 def step_of(outer: OuterOptimizer, progress_N: Tensor, share: float) -> Tensor:
-    return torch.cat([piece for _, piece in outer.step(progress_N, share=share, factor=1.0)])
+    return torch.cat(
+        [piece for _, piece in outer.step(progress_N, slice(0, len(progress_N)), share=share, factor=1.0)]
+    )
 
 
 @pytest.mark.parametrize("shape", [(24, 64), (64, 24)])
@@ -115,7 +117,10 @@ def test_the_nesterov_steps_of_the_sites_add_up_to_that_of_a_server() -> None:
 def test_the_momentum_survives_a_kill_also_if_frames_are_later_than_the_checkpoint(num_lost: int) -> None:
     config = GlobalModelConfig(outer_optimizer="orthogonal")
     progress_N = 0.01 * torch.randn(LAYOUT.num_weights, generator=torch.Generator().manual_seed(0))
-    alive, own = OuterOptimizer(config, LAYOUT), LAYOUT.nothing(Metadata(), {})
+    alive, own = (
+        OuterOptimizer(config, LAYOUT),
+        Contribution(Metadata(), Amounts(torch.zeros(LAYOUT.num_weights).half()), Tensor(), {}),
+    )
     for index in range(2 + num_lost):
         amounts = Amounts((own.amounts.flat_N + step_of(alive, progress_N, 0.5)).half())
         own = replace(own, amounts=amounts, metadata=Metadata(num_exchanges=index + 1))

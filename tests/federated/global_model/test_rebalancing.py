@@ -39,7 +39,7 @@ def tug(num_rounds: int, takes_part: Callable[[int], bool]) -> tuple[float, floa
             others = {other: before[other]} if name == "a" or takes_part(index) else {}
             moves, ledger = rebalancing.plan(name, own, others, {0: 3 * STEP}, owners)
             metadata = replace(own.metadata, num_exchanges=index + 1).with_history(rebalanced=ledger)
-            whole = Shares(own, [], owners=owners)
+            whole = Shares(own, [], [], None, owners)
             amounts = with_step(
                 owners,
                 own.amounts,

@@ -28,7 +28,7 @@ from p2pcodistill.core.group.link_messages import FrameReady, FrameTaken, Keyfra
 from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.group.sending import FrameSender
 from p2pcodistill.federated.global_model import vectors
-from p2pcodistill.federated.global_model.contribution import Layout, Metadata
+from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.replay import Replay
 from p2pcodistill.federated.global_model.series import Publication, SeriesEncoder, SeriesFollower
@@ -88,10 +88,10 @@ class Site:
     def publish(self, *, is_exact: bool) -> Tensor:
         layout, owners = self._layout, self._owners
         amounts = owners.make(Amounts, owners.dealt(self.exact_N))
-        own = replace(layout.nothing(self.metadata, {}, owners), amounts=amounts)
+        own = Contribution(self.metadata, amounts, owners.zeros(torch.int8), {})
         self._number += 1
         self.exchange.publish(
-            layout.to_snapshot(own, step=self._number, start=START, is_exact=is_exact)
+            layout.to_snapshot(own, step=self._number, start=START, is_exact=is_exact, tolerances={})
             if self._series is None
             else Publication(self._series, self._number, own, START, is_exact, {}, fits_links=False)
         )

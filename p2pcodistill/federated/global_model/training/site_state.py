@@ -82,7 +82,7 @@ class SiteState:
             return None
         interval = unsynced._asdict()
         if coordinator.correction.replaces:  # training has diverged
-            return interval | {"progress": owners.make(_zeros, owners)}
+            return interval | {"progress": owners.zeros(torch.float32)}
         aligned = coordinator.correction.synced_weights()
         if self._is_sharded or (sharded and owners.is_spread):
             return interval | {"aligned": aligned}  # the loaded weights will be measured against it
@@ -130,11 +130,6 @@ class SiteState:
         return buffers, Unpublished(
             pseudo_gradient_N, Interval(saved["num_steps"], saved.get("num_tokens", 0)), buffers
         )
-
-
-@remote
-def _zeros(owners: Owners) -> Tensor:
-    return vectors.zeros(owners.size, torch.float32)
 
 
 @remote
