@@ -42,8 +42,8 @@ from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.errors import BeginAgainError, GroupError, UserError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.sums.asking import connect_sums
 from p2pcodistill.federated.sums.config import SumsConfig
-from p2pcodistill.federated.sums.link import connect_sums
 from p2pcodistill.federated.sums.rules import Rules
 from p2pcodistill.federated.sums.summing import SumSetup
 from p2pcodistill.simulation.faults import absentees, impostor_of

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from dataclasses import astuple
 from typing import TypeVar
 
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.stopping import StopVote
+from p2pcodistill.core.group.link_messages import ServiceAnswer, ServiceRequest
 from p2pcodistill.federated.sums import masks
-from p2pcodistill.federated.sums.asking import Joiner, SumAnswered, SumAsked, SumLink
+from p2pcodistill.federated.sums.asking import Joiner, SumAnswered, SumAsked, SumLink, read_fields
 from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.federated.sums.summing import Steps, Sums, SumSetup
 
@@ -22,8 +24,8 @@ def sum_in_lockstep(sites: Mapping[str, tuple[SumsConfig, Callable[[Sums], Steps
     def link_of(site: str) -> SumLink:
         joiner: Joiner[SumAsked] = Joiner()
 
-        def send(message: SumAsked) -> None:
-            if (whole := joiner.add(message)) is not None:
+        def send(request: ServiceRequest) -> None:
+            if (whole := joiner.add(read_fields(SumAsked, request.fields))) is not None:
                 asked[site] = whole
 
         return SumLink(send)
@@ -47,10 +49,9 @@ def sum_in_lockstep(sites: Mapping[str, tuple[SumsConfig, Callable[[Sums], Steps
         data = b"".join(masks.add([[asked[site].data] for site in members]))
         for site, it in asked.items():
             present = " ".join(sorted(sites))
-            links[site].hear(
-                SumAnswered(
-                    it.name, it.number, " ".join(members), "", site in members, present=present, data=data
-                )
+            answer = SumAnswered(
+                it.name, it.number, " ".join(members), "", site in members, present=present, data=data
             )
+            links[site].hear(ServiceAnswer(astuple(answer)))
         asked.clear()
     return results

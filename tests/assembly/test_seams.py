@@ -25,8 +25,7 @@ from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.errors import ConfigError, MalformedError
 from p2pcodistill.federated.privacy.events import PrivacySpent
-from p2pcodistill.federated.sums.asking import SumAsked
-from p2pcodistill.federated.sums.link import read_fields
+from p2pcodistill.federated.sums.asking import SumAsked, read_fields
 
 ASKED = SumAsked("rows", 2, "int64 [3]", "a b", True, False, b"123", 0, "brief", None)
 ASKED_IN_VERSION_4 = b"\x9b\x07\xa4rows\x02\xa9int64 [3]\xa3a b\xc3\xc2\xc4\x03123\x00\xa5brief\xc0"

@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, replace
-from typing import Generic, TypeVar
+from dataclasses import astuple, dataclass, fields, replace
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+from p2pcodistill.core.group.link_messages import ServiceAnswer, ServiceRequest
 from p2pcodistill.errors import MalformedError
+
+if TYPE_CHECKING:  # the node imports this module, and no torch
+    from p2pcodistill.core.group.exchange import RankExchange
 
 MAX_PART_BYTES = 128 << 20
 """The most that one site adds to one sum."""
@@ -74,12 +78,25 @@ class SumAnswered:
 _M = TypeVar("_M", SumAsked, SumAnswered)
 
 
-def sliced(message: _M) -> Iterator[_M]:
-    """The messages in which `message` travels. Each says how many bytes follow."""
+def sliced(message: _M) -> Iterator[tuple[Any, ...]]:
+    """The fields of the messages in which `message` travels, which are all that the link sees. Each says how many bytes
+    follow."""
     data = message.data
     for start in range(0, max(1, len(data)), SLICE_BYTES):
         end = start + SLICE_BYTES
-        yield replace(message, data=data[start:end], num_more_bytes=max(0, len(data) - end))
+        yield astuple(replace(message, data=data[start:end], num_more_bytes=max(0, len(data) - end)))
+
+
+def read_fields(kind: type[_M], values: tuple[Any, ...]) -> _M:
+    """The message of this `kind` that has these `values`. They may come from a user's script. Raises MalformedError."""
+    try:
+        message = kind(*values)
+    except TypeError:
+        raise MalformedError(f"a message about a sum cannot have {len(values)} fields") from None
+    for field, value in zip(fields(kind), values, strict=False):
+        if ("None" if value is None else type(value).__name__) not in str(field.type).split(" | "):
+            raise MalformedError(f"the {field.name} of a sum is not a valid {field.type}")
+    return message
 
 
 class Joiner(Generic[_M]):
@@ -104,7 +121,7 @@ class Joiner(Generic[_M]):
 class SumLink:
     """Rank 0's end: its questions go to `send`, and the node's answers come to `hear`, on any thread."""
 
-    def __init__(self, send: Callable[[SumAsked], None]) -> None:
+    def __init__(self, send: Callable[[ServiceRequest], None]) -> None:
         self._send = send
         self._lock = threading.RLock()  # in virtual time, the answer may come while it asks
         self._open: dict[tuple[str, int], SumAsked] = {}
@@ -115,8 +132,8 @@ class SumLink:
         """Never waits."""
         with self._lock:
             self._open[asked.name, asked.number] = asked
-            for message in sliced(asked):
-                self._send(message)
+            for values in sliced(asked):
+                self._send(ServiceRequest(values))
 
     def ask_again(self) -> None:
         """The node of a job is back, and has forgotten the questions."""
@@ -125,10 +142,10 @@ class SumLink:
             for asked in list(self._open.values()):
                 self.ask(asked)
 
-    def hear(self, message: SumAnswered) -> None:
+    def hear(self, answer: ServiceAnswer) -> None:
         """Take a message of the node. Raises MalformedError."""
         with self._lock:
-            whole = self._joiner.add(message)
+            whole = self._joiner.add(read_fields(SumAnswered, answer.fields))
             if whole is not None and self._open.pop((whole.name, whole.number), None) is not None:
                 self._answers[whole.name, whole.number] = whole
 
@@ -136,3 +153,11 @@ class SumLink:
         """The answer, once; None while it has not come."""
         with self._lock:
             return self._answers.pop((name, number), None)
+
+
+def connect_sums(exchange: RankExchange) -> SumLink | None:
+    """The link over which rank 0 asks for sums; None on other ranks."""
+    if exchange.ask_service is None:
+        return None
+    exchange.service_client = link = SumLink(exchange.ask_service)
+    return link

@@ -1,7 +1,7 @@
 """What `join` does at a site with `[sums]`."""
 
 from p2pcodistill.assembly.joining import Joining
-from p2pcodistill.federated.sums.link import connect_sums
+from p2pcodistill.federated.sums.asking import connect_sums
 from p2pcodistill.federated.sums.summing import SumSetup
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import astuple
 from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig
@@ -20,8 +19,7 @@ from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import PeerConnected, PeerDisconnected, Refused
 from p2pcodistill.errors import MalformedError
-from p2pcodistill.federated.sums.asking import Joiner, SumAnswered, SumAsked, sliced
-from p2pcodistill.federated.sums.link import read_fields
+from p2pcodistill.federated.sums.asking import Joiner, SumAnswered, SumAsked, read_fields, sliced
 from p2pcodistill.federated.sums.party import Action, Blame, Party, Send, Serve
 from p2pcodistill.federated.sums.records import MAX_NUMBER, is_text
 from p2pcodistill.federated.sums.rules import Rules
@@ -122,8 +120,8 @@ class SumService(Service[NodeConfig, SiteState]):
                 case Blame(peer, reason):
                     events.append(gossip.TransportRefused(peer, reason))
                 case SumAnswered():
-                    for message in sliced(action):
-                        await world.ranks.send(ServiceAnswer(astuple(message)))
+                    for values in sliced(action):
+                        await world.ranks.send(ServiceAnswer(values))
                 case _:
                     await self.site.report(action)
         return events

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import numbers
 from collections.abc import Callable, Collection, Generator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import astuple, dataclass, replace
 from typing import TypeAlias, TypeVar
 
 import torch
@@ -237,43 +237,37 @@ class Sums:
         assert self._setup is not None and self._stop_vote is not None
         link = self._setup.link
         while True:
-            news: list[object] = []
-            if link is not None:
-                answer = answer or link.answer(asked.name, asked.number)
-                news = [*(self._read(asked, answer, part, may_differ) if answer else (None, "", ""))]
-                news += (
-                    [answer.has_own_part, answer.has_changed, answer.present, answer.absent] if answer else []
-                )
-            members, private, error, *more = self.ranks.broadcast_object(news)
-            if error:
-                raise ConfigError(str(error))
-            if members is not None:
-                self.ranks.broadcast(part)
-                present, absent = (str(names).split() for names in more[2:])
-                return SumResult(
-                    part.to(device),
-                    tuple(str(members).split()),
-                    tuple(str(private).split()),
-                    bool(more[0]),
-                    bool(more[1]),
-                    tuple(present),
-                    tuple(name for name in absent if name not in present),
-                    was_absent=any(name in present for name in absent),
-                )
+            news = None
+            if link is not None and (answer := answer or link.answer(asked.name, asked.number)):
+                error = self._read(asked, answer, part, may_differ) or answer.error
+                news = astuple(replace(answer, error=error, data=b""))
+            if (news := self.ranks.broadcast_object(news)) is not None:
+                break
             self._stop_vote.poll()
             yield
+        if (answer := SumAnswered(*news)).error:
+            raise ConfigError(answer.error)
+        self.ranks.broadcast(part)
+        present, absent = answer.present.split(), answer.absent.split()
+        return SumResult(
+            part.to(device),
+            tuple(answer.members.split()),
+            tuple(answer.private.split()),
+            answer.has_own_part,
+            answer.has_changed,
+            tuple(present),
+            tuple(name for name in absent if name not in present),
+            was_absent=any(name in present for name in absent),
+        )
 
-    def _read(
-        self, asked: SumAsked, answer: SumAnswered, part: Tensor, may_differ: bool
-    ) -> tuple[str, str, str]:
-        """Replace `part` by the total. Returns its members, the private ones, and what has gone wrong."""
+    def _read(self, asked: SumAsked, answer: SumAnswered, part: Tensor, may_differ: bool) -> str | None:
+        """Replace `part` by the total. Returns what has gone wrong, if anything."""
         if answer.has_changed and not asked.is_lasting:
             if not may_differ:
-                why = (
+                return (
                     f"this site has added other numbers to the sum {answer.name!r} before, so its total is out of date: "
                     "restore them, or to sum anew, see `p2pcodistill continue --help`"
                 )
-                return "", "", why
             warn(
                 f"the sum {answer.name!r} has this site's part as it was when that was first published, though it "
                 "differs now. To sum anew, see `p2pcodistill continue --help`",
@@ -285,8 +279,8 @@ class Sums:
                 fixed_point.decode(answer.data, num_parts, part) if num_parts else torch.zeros_like(part)
             )
         except ConfigError as error:
-            return "", "", str(error)
-        return answer.members, answer.private, answer.error
+            return str(error)
+        return None
 
     def state_dict(self) -> dict[str, int]:
         """How many sums of each name have been asked for."""

@@ -16,9 +16,9 @@ from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.group.exchange import GroupExchange
 from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE
 from p2pcodistill.errors import ConfigError, DataError
+from p2pcodistill.federated.sums.asking import connect_sums
 from p2pcodistill.federated.sums.config import EVALUATION_FILE
 from p2pcodistill.federated.sums.events import SCORES_SUM, RowsLacking
-from p2pcodistill.federated.sums.link import connect_sums
 from p2pcodistill.federated.sums.summing import Steps, Sums, SumSetup
 from p2pcodistill.metrics.scores import Scores
 from p2pcodistill.training.config.common_keys import HasLabels, ReadsTables
