@@ -5,6 +5,7 @@ Axes of tensors: N rows, D features, K classes, G settings of a grid. All are fl
 
 from __future__ import annotations
 
+import functools
 from dataclasses import dataclass
 
 import torch
@@ -37,17 +38,9 @@ class Moments:
     @classmethod
     def zeros(cls, num_classes: int, num_features: int, *, has_products: bool = True) -> Moments:
         """Those of no rows."""
-        shapes = (
-            (),
-            (num_classes,),
-            (num_features,),
-            (num_classes, num_features),
-            (num_features, num_features),
-        )
-        count, counts_K, sum_D, sums_KD, gram_DD = (
-            torch.zeros(shape, dtype=torch.float64, device="cpu") for shape in shapes
-        )
-        return cls(count, counts_K, sum_D, sums_KD, gram_DD, has_products)
+        zeros = functools.partial(torch.zeros, dtype=torch.float64, device="cpu")
+        sums_KD, gram_DD = zeros(num_classes, num_features), zeros(num_features, num_features)
+        return cls(zeros(()), zeros(num_classes), zeros(num_features), sums_KD, gram_DD, has_products)
 
     def add(self, features_ND: Tensor, targets_NK: Tensor) -> None:
         """Add rows, whose targets are 1 for their classes and otherwise 0."""
@@ -83,11 +76,8 @@ class Whitened:
         centre_D = moments.sum_D / count
         if not moments.has_products:
             covariance_DD = covariance_DD.diagonal().diag()
-        size, trace, squares = (
-            len(centre_D),
-            float(covariance_DD.trace()),
-            float(covariance_DD.square().sum()),
-        )
+        size = len(centre_D)
+        trace, squares = float(covariance_DD.trace()), float(covariance_DD.square().sum())
         # The oracle approximating shrinkage of Chen et al. 2010, arXiv 0907.4698, equation 23.
         spread = (count + 1 - 2 / size) * (squares - trace**2 / size)
         shrinkage = ((1 - 2 / size) * squares + trace**2) / spread if spread > 0 else 1.0

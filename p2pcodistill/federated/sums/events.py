@@ -159,11 +159,8 @@ def sum_in_words(event: SumAwaited | SumTaken, *, is_exact: bool = False) -> str
     nothing to the user."""
     if isinstance(event, SumTaken):
         if is_exact:
-            return (
-                f"goes on without {', '.join(event.absent)}, which did not come in time"
-                if event.absent
-                else None
-            )
+            absent = ", ".join(event.absent)
+            return f"goes on without {absent}, which did not come in time" if absent else None
         if (event.number or not event.members) and not event.absent:
             return None
         without = f"; {', '.join(event.absent)} did not come in time" if event.absent else ""

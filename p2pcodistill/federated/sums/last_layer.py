@@ -5,6 +5,7 @@ Axes of tensors: B rows of a batch, T tokens, D features, K classes.
 
 from __future__ import annotations
 
+import contextlib
 from collections import deque
 from collections.abc import Callable
 from typing import Any
@@ -25,13 +26,10 @@ class LastLayer:
     def __init__(self, model: nn.Module, probe: Callable[[], Tensor]) -> None:
         calls: deque[Any] = deque(maxlen=8)  # all outputs might not fit into memory
         layers = [module for module in model.modules() if isinstance(module, nn.Linear | nn.Dropout)]
-        hooks = [each.register_forward_hook(lambda *call: calls.append(call)) for each in layers]
-        try:
-            with torch.no_grad(), in_eval_mode(model):
-                logits_BK = probe()
-        finally:
-            for hook in hooks:
-                hook.remove()
+        with contextlib.ExitStack() as hooks, torch.no_grad(), in_eval_mode(model):
+            for each in layers:
+                hooks.enter_context(each.register_forward_hook(lambda *call: calls.append(call)))
+            logits_BK = probe()
         found = [
             call
             for call in calls
@@ -65,11 +63,8 @@ class LastLayer:
         """The features_BD from which the logits of `run` come, as float32 on the CPU."""
         seen: list[Any] = []
         hook = self.linear.register_forward_hook(lambda _, inputs, output: seen.append((inputs[0], output)))
-        try:
-            with torch.no_grad(), in_eval_mode(self.model):
-                logits_BK = run()
-        finally:
-            hook.remove()
+        with hook, torch.no_grad(), in_eval_mode(self.model):
+            logits_BK = run()
         features, output = seen[-1]
         places_B = _places(output, logits_BK)
         if places_B is None:

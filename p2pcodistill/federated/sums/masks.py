@@ -39,12 +39,9 @@ def mask(
     own = X25519PrivateKey.from_private_bytes(secret)
     purpose = msgpack.packb(("p2pcodistill mask 1", run, *sum_id, proposal.rank))
     streams = [
-        (
-            member < mask_key.member,
-            _stream(own.exchange(X25519PublicKey.from_public_bytes(mask_key.key)), purpose),
-        )
-        for mask_key in proposal.mask_keys
-        if mask_key.member != member
+        (member < other, _stream(own.exchange(X25519PublicKey.from_public_bytes(key)), purpose))
+        for other, _, key in proposal.mask_keys
+        if other != member
     ]
     masked = []
     for piece in pieces:

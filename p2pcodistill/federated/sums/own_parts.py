@@ -79,25 +79,18 @@ class OwnParts:
         mask_keys = [
             entry.mask_key for entry in (None if own is None else own.says, held) if entry is not None
         ]
-        is_published = own is not None and own.published is not None
+        published = None if own is None else own.published
         if (
             own is None
             or own.says.mask_key < max(mask_keys)  # the others hold an entry from a disk that was lost
             or own.says != Entry(own.says.mask_key, *terms)  # with a new key, what it has published is void
         ):
-            secret, serial = (
-                os.urandom(KEY_BYTES),
-                max((mask_key.serial for mask_key in mask_keys), default=0) + 1,
-            )
+            secret = os.urandom(KEY_BYTES)
+            serial = max((mask_key.serial for mask_key in mask_keys), default=0) + 1
             mask_key = MaskKey(self.name, min(serial, MAX_NUMBER), masks.public_key(secret))
-            numbers = own.numbers if own is not None and is_published else asked.data
-            own = Own(
-                self.sign(sum_id, Entry(mask_key, *terms)),
-                secret,
-                numbers,
-                None if own is None else own.published,
-            )
-        elif not is_published and own.numbers != asked.data:
+            numbers = own.numbers if own is not None and published is not None else asked.data
+            own = Own(self.sign(sum_id, Entry(mask_key, *terms)), secret, numbers, published)
+        elif published is None and own.numbers != asked.data:
             own = replace(own, numbers=asked.data)
         if own is not tally.own:
             self.store[sum_id] = tally.own = own
@@ -213,9 +206,8 @@ class OwnParts:
         proposal = proposal or self._propose(tally, entered - self.given_up | required, asked)
         is_futile = len(entered) > 1 and not any(tally.entries[name].min_members for name in entered)
         if proposal is None and missing and not is_futile:
-            if (
-                tally.told is not None
-            ):  # the wait begins when there are enough, so that those who come together stay so
+            # The wait begins when there are enough, so that those who come together stay so.
+            if tally.told is not None:
                 tally.since_s = now_s
             return self._wait(sum_id, tally, missing, now_s, is_endless=True)
         if (awaited := missing - self.given_up) and not self.is_overdue(tally, now_s):
@@ -261,15 +253,8 @@ class OwnParts:
     ) -> Total:
         private = tuple(sorted(name for name, entry in tally.entries.items() if entry.is_private))
         absent = tuple(sorted(set(absent).difference(proposal.members)))
-        return Total(
-            proposal.rank,
-            proposal.members,
-            form,
-            absent,
-            private,
-            self.bodies.put(pieces),
-            tuple(sorted(self.members)),
-        )
+        body, roster = self.bodies.put(pieces), tuple(sorted(self.members))
+        return Total(proposal.rank, proposal.members, form, absent, private, body, roster)
 
     @property
     def _min_members(self) -> int:

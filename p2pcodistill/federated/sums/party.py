@@ -294,14 +294,14 @@ class Party:
         return True
 
     def _require_room(self, record: Record) -> None:
+        signer = record.signer
         others = [tally for sum_id, tally in self._open.items() if sum_id != record.sum]
-        said = [
-            [tally.records[kind, record.signer].says for kind in kinds]
-            for tally in others
-            if (kinds := [kind for kind in (Entry, Part, Total) if (kind, record.signer) in tally.records])
-        ]
-        num_bytes = sum(each.body.num_bytes for some in said for each in some if not isinstance(each, Entry))
-        if len(said) >= 2 * MAX_OPEN_SUMS or num_bytes > _MAX_HELD_BYTES:
+        num_open = sum(signer in {*each.entries, *each.parts, *each.totals} for each in others)
+        said = (of_kind.get(signer) for each in others for of_kind in (each.parts, each.totals))
+        if (
+            num_open >= 2 * MAX_OPEN_SUMS
+            or sum(each.body.num_bytes for each in said if each) > _MAX_HELD_BYTES
+        ):
             raise OversizedError(f"{record.signer} has too many sums under way, or too large ones")
 
     def _refuse(self, peer: str, error: RefusedError) -> None:
@@ -402,12 +402,10 @@ class Party:
         if signer is None:
             return
         total = tally.totals[signer]
-        parts = list(tally.parts_for(total.rank).values())
-        sizes = [body.num_bytes for body in parts if self._bodies.has(body)]
+        parts = [*filter(self._bodies.has, tally.parts_for(total.rank).values())]
+        sizes = [body.num_bytes for body in parts]
         if not self._bodies.has(total.body) and sizes == [total.body.num_bytes] * len(total.members):
-            added = self._bodies.put(
-                masks.add([self._bodies.held[body.id] for body in parts if self._bodies.has(body)])
-            )
+            added = self._bodies.put(masks.add([self._bodies.held[body.id] for body in parts]))
             if added != total.body:
                 why = f"the total that {signer} has signed for the sum {sum_id} is not that of its parts"
                 self._actions.append(Refused(signer, SignatureError.reason, why))
@@ -418,9 +416,8 @@ class Party:
             self._finish(sum_id, tally, total, tally.records[Total, signer])
 
     def _finish(self, sum_id: SumId, tally: Tally, total: Total, record: Record | None = None) -> None:
-        self._pass_on(
-            tally
-        )  # so that peers add up what they are fetching, and do not fetch the total as well
+        # So that peers add up what they are fetching, and do not fetch the total as well.
+        self._pass_on(tally)
         del self._open[sum_id]
         self._given_up.discard(self._name)
         self._last_parts.append([part.body for part in tally.parts.values()])
@@ -482,10 +479,10 @@ class Party:
     def _find_closed(self, sum_id: SumId) -> _Closed | None:
         if sum_id not in self._closed and sum_id not in self._open:
             kept = self._store.get(sum_id)
-            if isinstance(kept, Kept) and isinstance(total := kept.total.says, Total):
+            if isinstance(kept, Kept):
                 self._bodies.put(pieces_of(kept.numbers))
                 # Signed anew, since the site may have another key by now.
-                self._remember(_Closed(self._sign(sum_id, total), total, kept.own_digest))
+                self._remember(_Closed(self._sign(sum_id, kept.says), kept.says, kept.own_digest))
         return self._closed.get(sum_id)
 
     def _remember(self, closed: _Closed) -> None:

@@ -37,6 +37,7 @@ MAX_RECORDS = 16
 _HASH_BYTES = 32
 _MAX_PIECES = MAX_PART_BYTES // PIECE_BYTES
 _DOMAIN = b"p2pcodistill sum 1\0"
+_NO_FORM = "a record of a sum has none of the known forms"
 _T = TypeVar("_T")
 
 
@@ -220,46 +221,32 @@ def decode(message: bytes) -> list[Record] | Wanted:
 def read_record(header: object, signature: object) -> Record:
     """A record, whose signature is not verified. Raises MalformedError or OversizedError."""
     header = _exactly(header, bytes)
-    says: Entry | Part | Total
     match _unpack(header):
-        case [0, scope, name, number, signer, serial, key, form, least, is_private]:
-            says = Entry(
-                _mask_key([signer, serial, key]),
-                _text(form),
-                _number(least, MAX_MEMBERS),
-                _exactly(is_private, bool),
-            )
-        case [1, scope, name, number, signer, round_, list(mask_keys), num_bytes, hashes]:
+        case [kind, scope, name, number, signer, *fields]:
+            says = _read_fields(kind, signer, fields)
+            sum_id = SumId(_text(scope), _text(name), _number(number))
+            return Record(sum_id, _text(signer), says, header, _raw(signature, SIGNATURE_BYTES))
+    raise MalformedError(_NO_FORM)
+
+
+def _read_fields(kind: object, signer: object, fields: list[Any]) -> Entry | Part | Total:
+    match kind, *fields:
+        case 0, serial, key, form, least, is_private:
+            mask_key = _mask_key([signer, serial, key])
+            return Entry(mask_key, _text(form), _number(least, MAX_MEMBERS), _exactly(is_private, bool))
+        case 1, round_, list(mask_keys), num_bytes, hashes:
             proposal = Proposal(_number(round_), tuple(map(_mask_key, mask_keys)))
             if signer not in _names(list(proposal.members)):
                 raise MalformedError("a part is for a set of members without its signer")
-            says = Part(proposal, _body(num_bytes, hashes))
-        case [
-            2,
-            scope,
-            name,
-            number,
-            signer,
-            round_,
-            members,
-            digest,
-            form,
-            absent,
-            private,
-            size,
-            hashes,
-            *more,
-        ]:
+            return Part(proposal, _body(num_bytes, hashes))
+        case 2, round_, members, digest, form, absent, private, size, hashes, *more:
             names = _names(members)
             rank = _number(round_), -len(names), _raw(digest, _HASH_BYTES)
             roster = _names(more[0] if len(more) == 1 else [] if not more else None)
-            says = Total(
+            return Total(
                 rank, names, _text(form), _names(absent), _names(private), _body(size, hashes), roster
             )
-        case _:
-            raise MalformedError("a record of a sum has none of the known forms")
-    sum_id = SumId(_text(scope), _text(name), _number(number))
-    return Record(sum_id, _text(signer), says, header, _raw(signature, SIGNATURE_BYTES))
+    raise MalformedError(_NO_FORM)
 
 
 def _unpack(data: bytes) -> Any:

@@ -103,12 +103,8 @@ class FolderSumStore:
             return None
         match msgpack.unpackb(content[_HASH_BYTES:]):
             case [1, "own", header, signature, secret, numbers, round_, mask_keys]:
-                published = (
-                    Proposal(round_, tuple(MaskKey(*mask_key) for mask_key in mask_keys))
-                    if mask_keys
-                    else None
-                )
-                return Own(read_record(header, signature), secret, numbers, published)
+                last = Proposal(round_, tuple(MaskKey(*mask_key) for mask_key in mask_keys))
+                return Own(read_record(header, signature), secret, numbers, last if mask_keys else None)
             case [1, "total", header, signature, numbers, own_digest]:
                 return Kept(read_record(header, signature), numbers, own_digest)
             case [1, "contributors", first_sums]:
@@ -119,15 +115,8 @@ class FolderSumStore:
         fields: tuple[object, ...]
         if isinstance(value, Own):
             entry, last = value.entry, value.published or Proposal(0, ())
-            fields = (
-                "own",
-                entry.header,
-                entry.signature,
-                value.secret,
-                value.numbers,
-                last.round,
-                last.mask_keys,
-            )
+            signed = entry.header, entry.signature
+            fields = "own", *signed, value.secret, value.numbers, last.round, last.mask_keys
         elif isinstance(value, FirstSums):
             fields = "contributors", [(member, *first) for member, first in value.by_member.items()]
         else:
