@@ -24,8 +24,7 @@ from p2pcodistill.federated.results.status import ResultStatus
 if TYPE_CHECKING:
     from p2pcodistill.federated.cross_site.events import ConsensusSaved
     from p2pcodistill.federated.cross_site.status import CrossSiteStatus
-    from p2pcodistill.federated.global_model.budget_status import BudgetState
-    from p2pcodistill.federated.global_model.status import GlobalModelState, GlobalModelStatus
+    from p2pcodistill.federated.global_model.status import BudgetState, GlobalModelState, GlobalModelStatus
     from p2pcodistill.federated.privacy.events import PrivacySpent
     from p2pcodistill.federated.privacy.status import PrivacyStatus
     from p2pcodistill.federated.sums.events import RegressionFitted

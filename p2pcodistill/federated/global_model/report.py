@@ -5,7 +5,7 @@ from __future__ import annotations
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.federated.global_model.events import GlobalModelJoined
-from p2pcodistill.federated.global_model.status import GLOBAL_MODEL_EVENTS, event_in_words
+from p2pcodistill.federated.global_model.status import event_in_words
 from p2pcodistill.report.outgoing import Item, Kind, Sender
 from p2pcodistill.report.part import ReportPart
 
@@ -15,7 +15,7 @@ class GlobalModelReport(ReportPart):
 
     def news(self, event: Event, state: SiteState) -> str | None:
         """See `event_in_words`."""
-        return event_in_words(event, state.site) if isinstance(event, GLOBAL_MODEL_EVENTS) else None
+        return event_in_words(event, state.site)
 
     def sent(self, event: Event, time_s: float, sender: Sender) -> list[Item]:
         """The site's frames are contributions, which all members get."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections import deque
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -11,7 +12,6 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.state.site import Shortfall
 from p2pcodistill.core.telemetry.state.waits import WAITS, names_in_words, wait_in_words
 from p2pcodistill.core.words import named
-from p2pcodistill.federated.global_model.budget_status import BudgetState
 from p2pcodistill.federated.global_model.events import (
     BudgetSpent,
     ContributionLeftOut,
@@ -28,16 +28,7 @@ from p2pcodistill.federated.global_model.events import (
 if TYPE_CHECKING:
     from p2pcodistill.assembly.state import SiteState
 
-GLOBAL_MODEL_EVENTS = (
-    ContributionLeftOut,
-    GlobalModelFinished,
-    MembersAwaited,
-    MembersGivenUp,
-    RolledBack,
-    SetbackFound,
-    TrainingBegunAgain,
-    TroublesChanged,
-)
+_NUM_RECENT = 10
 _MIN_KEPT_SHARE = 0.5
 """The cap shortens honest contributions a little, too."""
 _TROUBLES = {
@@ -61,7 +52,7 @@ class GlobalModelState:
     setback: SetbackFound | None = None
 
     def update(self, event: Event) -> None:
-        """Take one of `GLOBAL_MODEL_EVENTS` into account."""
+        """Take an event into account."""
         match event:
             case MembersAwaited():
                 self.awaited = event if event.members else None
@@ -84,6 +75,32 @@ class GlobalModelState:
         return [told for event in events if event is not None and (told := event_in_words(event, site))]
 
 
+@dataclass(slots=True)
+class BudgetState:
+    """The budget in the workers' current launch."""
+
+    spent: BudgetSpent
+    _recent: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=_NUM_RECENT))
+
+    def update(self, event: BudgetSpent, time_s: float) -> None:
+        """Take an event of this time into account."""
+        self.spent = event
+        self._recent.append((time_s, event.share))
+
+    @property
+    def in_words(self) -> str:
+        """As in `34 % of the tokens`. It only says 100 % at the end."""
+        return f"{int(100 * self.spent.share)} % of the tokens"
+
+    @property
+    def time_left_s(self) -> float | None:
+        """Seconds until the budget is spent, at the members' recent speed."""
+        (first_s, first_share), (last_s, last_share) = self._recent[0], self._recent[-1]
+        if last_share <= first_share:
+            return None
+        return max(0.0, (1 - last_share) * (last_s - first_s) / (last_share - first_share))
+
+
 @dataclass
 class GlobalModelStatus(StatePart):
     """The part of a site's state that concerns the global model."""
@@ -101,7 +118,7 @@ class GlobalModelStatus(StatePart):
                 self.launch, self.budget = GlobalModelState(event), None
                 for name in state.learning.teachers.keys() - {*event.members}:  # they have been revoked
                     del state.learning.teachers[name]
-            case _ if self.launch is not None and isinstance(event, GLOBAL_MODEL_EVENTS):
+            case _ if self.launch is not None:
                 self.launch.update(event)
                 if isinstance(event, MembersAwaited):
                     state.times.note_wait(event.reason if event.members else None, state.time_s)
@@ -120,7 +137,7 @@ class GlobalModelStatus(StatePart):
 
 
 def event_in_words(event: Event, site: str) -> str | None:
-    """What `site` tells its user when one of `GLOBAL_MODEL_EVENTS` happens; None if there is nothing to say."""
+    """What `site` tells its user of an event of the global model; None if there is nothing to say."""
     match event:
         case MembersAwaited(reason="checkpoint" | "fork" | "revert") if event.members:
             return wait_in_words(event.members, event.reason)
@@ -210,12 +227,8 @@ def shortfalls_of(state: GlobalModelState, site: str) -> list[tuple[str, bool]]:
             "to sum anew while all nodes run, see `p2pcodistill continue --help`. If the others have left for good, list "
             "them under `retired`, or have the lead run `p2pcodistill revoke --keep`"
         )
-        found.append(
-            (
-                f"at least half of the members were missing from its sums, and may have another model; {advice}",
-                True,
-            )
-        )
+        why = "at least half of the members were missing from its sums, and may have another model"
+        found.append((f"{why}; {advice}", True))
     elif end.lacks_majority and not (end.differing or end.refused):
         advice = "run the same command again while their nodes run"
         found.append(
@@ -223,24 +236,16 @@ def shortfalls_of(state: GlobalModelState, site: str) -> list[tuple[str, bool]]:
         )
     if end.has_unseen_data:
         advice = "to go on from this model with them, see `p2pcodistill continue --help`"
-        found.append(
-            (
-                f"its data have changed since it trained, and nothing was trained on the new ones; {advice}",
-                True,
-            )
-        )
+        why = "its data have changed since it trained, and nothing was trained on the new ones"
+        found.append((f"{why}; {advice}", True))
     # If the cap holds all who have finished, it was set by members that hardly trained.
     finished = end.steps.keys() - {*end.unfinished, *end.retired}
     holds_all = all(end.capped.get(name, 1.0) < _MIN_KEPT_SHARE for name in finished)
     for name, kept_share in end.capped.items():
         if kept_share < _MIN_KEPT_SHARE:
             advice = "check that site, and that most members have trained"
-            found.append(
-                (
-                    f"global_model.max_share holds {name} to {kept_share:.2g} of its contribution; {advice}",
-                    holds_all,
-                )
-            )
+            why = f"global_model.max_share holds {name} to {kept_share:.2g} of its contribution"
+            found.append((f"{why}; {advice}", holds_all))
     for name, event in state.left_out.items():
         if name == site:
             dropped = f"it dropped {state.num_dropped} of its intervals, the last before step {event.step} ({event.why})"
