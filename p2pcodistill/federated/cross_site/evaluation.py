@@ -223,11 +223,9 @@ class CrossSite:
         link = self._context.link
         near = near_starts_of(self._part.read()) if link is None else link.start.near
         like = {name: file for name, file in files.items() if not places[name]}
-        consensus = (
-            None
-            if self._ranks.rank
-            else self._save_consensus(like, near, changed, is_expected=expects_consensus)
-        )
+        consensus = None
+        if not self._ranks.rank:
+            consensus = self._save_consensus(like, near, changed, is_expected=expects_consensus)
         if self._ranks.broadcast_object(consensus is not None):
             if self.only_tests:
                 self._check_constants(consensus, files)
@@ -365,6 +363,5 @@ def _described(schema: Schema, tensors: dict[str, Whole], header: Header) -> tup
         "aliases": dict(schema.aliases),
         "base_tag": schema.base_tag.to_bytes().hex() if schema.base_tag else "",
     }
-    return {name: tensors[name] for name in schema.tensors if name in tensors}, header.model_copy(
-        update=update
-    )
+    held = {name: tensors[name] for name in schema.tensors if name in tensors}
+    return held, header.model_copy(update=update)

@@ -343,10 +343,8 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
         """Ask each idle peer for a file that it holds."""
         offered, downloads, stalled = self._offered(), self._transfers.downloads, self._transfers.stalled()
         for peer, download in list(downloads.items()):
-            if peer in stalled or download.kept not in (
-                offered.get(download.member),
-                self._change_of(download.member),
-            ):
+            current = offered.get(download.member), self._change_of(download.member)
+            if peer in stalled or download.kept not in current:
                 self._retry_later(peer, download.kept)
         for member in self._lacking():
             fetched = [each.member for each in downloads.values()]

@@ -104,8 +104,8 @@ class Partitions:
         """`own`, once it has scaled back for what the member `name` has `told` to have learnt in parallel; None if that
         is nothing new. `weights` are those of all members. Without them, no mean is taken, and this only keeps count."""
         history = own.metadata.history
-        known = history.apart.get(name, Apart())
-        theirs = told.history.apart.get(self._site, Apart())
+        known = own.metadata.apart_from(name)
+        theirs = told.apart_from(self._site)
         num_new = theirs.num_own - known.num_settled
         if num_new <= 0:
             return None
@@ -121,7 +121,7 @@ class Partitions:
             followed = followed | {name: theirs.num_own}
         amounts = own.amounts
         if weights and num_parallel:
-            apart = {each: history.apart.get(each, Apart()) for each in weights}
+            apart = {each: own.metadata.apart_from(each) for each in weights}
             ours = sum(
                 weight * (apart[each].num_met if apart[each].num_open else known.num_open)
                 for each, weight in weights.items()
@@ -195,8 +195,8 @@ class Partitions:
 def has_rejoined(site: str, own: Metadata, name: str, told: Metadata) -> bool:
     """Whether the member `name` has `told` that it knows of any time that `site` is training apart from it. Its earlier
     versions may be of any age: a new launch finds them on its disk, and a backlog begins with them."""
-    ours = own.history.apart.get(name, Apart())
-    num_known = told.history.apart.get(site, Apart()).num_settled
+    ours = own.apart_from(name)
+    num_known = told.apart_from(site).num_settled
     return not ours.num_open or num_known > ours.num_own - ours.num_open
 
 
@@ -237,7 +237,7 @@ def unsettled(metadata_of: Mapping[str, Metadata]) -> list[str]:
         and any(
             known.num_open
             and other in metadata_of
-            and metadata_of[other].history.apart.get(name, Apart()).num_own > known.num_settled
+            and metadata_of[other].apart_from(name).num_own > known.num_settled
             for other, known in metadata.history.apart.items()
         )
     ]

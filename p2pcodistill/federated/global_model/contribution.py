@@ -20,7 +20,7 @@ from p2pcodistill.core.checkpoint.fragments import cut
 from p2pcodistill.core.checkpoint.snapshot import MAX_METADATA_BYTES, METADATA, START, Schema, Snapshot
 from p2pcodistill.errors import ConfigError, MalformedError
 from p2pcodistill.federated.global_model.config import MAX_WEIGHT
-from p2pcodistill.federated.global_model.history import MAX_COUNT, Heard, History
+from p2pcodistill.federated.global_model.history import MAX_COUNT, Apart, Heard, History
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.vectors import Amounts, Joined, is_large, rms
 from p2pcodistill.federated.global_model.work import Work
@@ -79,6 +79,10 @@ class Metadata:
         return (
             min(1.0, self.step / self.num_steps) if self.num_steps else float(self.is_final and self.step > 0)
         )
+
+    def apart_from(self, name: str) -> Apart:
+        """What this member counts of its times apart from the member `name`."""
+        return self.history.apart.get(name, Apart())
 
     def with_history(self, **changes: Any) -> Metadata:
         """This metadata, with these fields of its history replaced."""

@@ -16,7 +16,7 @@ from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.events import BudgetSpent, MembersGivenUp
 from p2pcodistill.federated.global_model.forks import num_heard
-from p2pcodistill.federated.global_model.history import MAX_COUNT, Apart
+from p2pcodistill.federated.global_model.history import MAX_COUNT
 from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.pace import Pace, Reason, Waiting
 from p2pcodistill.federated.global_model.rounds import Rounds
@@ -58,9 +58,8 @@ class BudgetPace(Pace):
         self._joined_round = 0
         self._has_given_way = False  # since it last joined
         self._num_rests = 0  # in a row
-        self._copy_steps: dict[
-            str, int
-        ] = {}  # of the last frame with which each member has renewed its chain
+        self._copy_steps: dict[str, int] = {}
+        """Of the last frame with which each member has renewed its chain."""
 
     # --- what arrives ------------------------------------------------------------------------------------------------
 
@@ -135,7 +134,7 @@ class BudgetPace(Pace):
         be far from either, and so would add up both sides."""
         member = self._member
         num_unheard = member.own.metadata.num_exchanges - num_heard(metadata, member.roster.site)
-        if self._apart(name).num_open and num_unheard > member.sides.max_late:
+        if member.own.metadata.apart_from(name).num_open and num_unheard > member.sides.max_late:
             return True
         return member.state is State.TRAINING and any(
             _lacks(metadata, other, told) and _lacks(told, name, metadata)
@@ -160,10 +159,8 @@ class BudgetPace(Pace):
         rounds = self._rounds
         if name not in self._member.trusted or name in self._member.deferred or not rounds.is_present(name):
             return False
-        return not self._apart(name).num_open or rounds.taken[name] >= rounds.own - self._num_turns
-
-    def _apart(self, name: str) -> Apart:
-        return self._member.own.metadata.history.apart.get(name, Apart())
+        is_apart = self._member.own.metadata.apart_from(name).num_open > 0
+        return not is_apart or rounds.taken[name] >= rounds.own - self._num_turns
 
     def trouble_of(self, name: str) -> str | None:
         rounds = self._rounds
@@ -363,4 +360,4 @@ class BudgetPace(Pace):
 
 def _lacks(own: Metadata, other: str, told: Metadata) -> bool:
     """Whether a member trains apart from the `other`, and without some steps of which that has `told`."""
-    return own.history.apart.get(other, Apart()).num_open > 0 and num_heard(own, other) < told.num_exchanges
+    return own.apart_from(other).num_open > 0 and num_heard(own, other) < told.num_exchanges

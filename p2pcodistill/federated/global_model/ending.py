@@ -142,9 +142,8 @@ class Ending:
             if metadata.num_exchanges
         ]
         made_of: tuple[object, ...] = (versions, member.config.max_share, *member.known.checksums())
-        if (
-            self._is_sent_in_doubt
-        ):  # the others may hold two forms of this version, so only equal digests agree
+        # The others may then hold two forms of this version, so only equal digests agree.
+        if self._is_sent_in_doubt:
             made_of += (member.roster.site,)
         return hashlib.sha256(repr(made_of).encode()).hexdigest()[:16]
 

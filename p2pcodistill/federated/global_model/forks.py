@@ -165,8 +165,8 @@ def decide(
 
 def _num_unsettled(told: Mapping[str, Metadata], name: str, other: str) -> int:
     """The exchanges that the member `name` has made without the `other`, and of which that has not heard."""
-    ours = told[name].history.apart.get(other, Apart())
-    return min(ours.num_open, ours.num_own - told[other].history.apart.get(name, Apart()).num_settled)
+    ours = told[name].apart_from(other)
+    return min(ours.num_open, ours.num_own - told[other].apart_from(name).num_settled)
 
 
 def _tokens_per_exchange(metadata: Metadata) -> int:
@@ -218,7 +218,7 @@ def reverted(site: str, told: Mapping[str, Metadata], winner: str, kept: int, nu
     }
     apart = {}
     for name, known in own.history.apart.items():
-        num_settled = told.get(name, Metadata()).history.apart.get(site, Apart()).num_settled
+        num_settled = told.get(name, Metadata()).apart_from(site).num_settled
         apart[name] = Apart(min(known.num_own, num_settled), 0, known.num_settled)
     reverts = (*own.history.reverts.get(site, ()), Revert(own.num_exchanges + 1, kept))[-MAX_REVERTS:]
     work = replace(

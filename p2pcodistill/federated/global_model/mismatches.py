@@ -83,9 +83,8 @@ class Mismatches:
         return self._member.own.metadata.work.first or FirstUpdates()
 
     def _tell(self, **told: int | str) -> None:
-        own = self._member.own
-        work = replace(own.metadata.work, first=replace(self._first, **told))  # type: ignore[arg-type]
-        self._member.own = replace(own, metadata=replace(own.metadata, work=work))
+        first = replace(self._first, **told)  # type: ignore[arg-type]
+        self._member.tell(work=replace(self._member.own.metadata.work, first=first))
 
     # --- what it finds -----------------------------------------------------------------------------------------------
 

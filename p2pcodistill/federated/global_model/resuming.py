@@ -13,7 +13,7 @@ from torch import Tensor
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.absence import Mark
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
-from p2pcodistill.federated.global_model.history import MAX_LINEAGE, Apart, History, PastStage
+from p2pcodistill.federated.global_model.history import MAX_LINEAGE, History, PastStage
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.vectors import Amounts
 from p2pcodistill.federated.global_model.work import Interval, Work
@@ -191,7 +191,7 @@ def has_left_model(site: str, saved: Metadata, own: Metadata) -> bool:
     """Whether the site trained apart when it `saved` its checkpoint, and has given way or scaled back since. The change of
     its contribution is then no sum of steps, and the outer optimizer's state belongs to a model that is gone."""
     for name, before in saved.history.apart.items():
-        now = own.history.apart.get(name, Apart())
+        now = own.apart_from(name)
         if before.num_open and (now.num_own < before.num_own or now.num_settled > before.num_settled):
             return True
     return _has_reverted(site, saved, own)

@@ -123,9 +123,8 @@ class Rounds:
     def _stands_out(self, name: str, late_steps: int, *, is_told: bool = False) -> bool:
         """Whether `late_steps` of the member `name` make it slow. Of two sites, neither is: they only have one link."""
         # A site only looks between steps, which may add one.
-        if (late_steps - 1) * self._to_lateness <= _SLOW_STRETCH * self._fast_steps or self._named[
-            name
-        ] is None:
+        needed_steps = (late_steps - 1) * self._to_lateness
+        if needed_steps <= _SLOW_STRETCH * self._fast_steps or self._named[name] is None:
             return False
         of_others = [
             max(self._underway_steps(other), is_told * told_steps, *self._lateness_steps.get(other, ()))

@@ -74,10 +74,8 @@ def require_start(plan: SitePlan, config: NodeConfig) -> None:
             f"global_model.initial_weights_from has to be one of {', '.join(plan.training_members)}"
         )
     last = recorded_rollback(plan.run_folder)[0]
-    if table.rollback <= last.rollback and (table.rollback, table.checkpoint) != (
-        last.rollback,
-        last.checkpoint,
-    ):
+    is_other = (table.rollback, table.checkpoint) != (last.rollback, last.checkpoint)
+    if is_other and table.rollback <= last.rollback:
         raise RunFolderError(
             f"{plan.run_folder} has followed a rollback that the file lacks. To go on, the lead, or else this site, "
             f"runs: p2pcodistill continue FILE --from {last.checkpoint or 'initial'} --rollback {last.rollback}"

@@ -108,9 +108,8 @@ class _LossOfChange:
 @contextlib.contextmanager
 def _accounting() -> Iterator[None]:
     with warnings.catch_warnings():
-        warnings.simplefilter(
-            "ignore"
-        )  # of the rough bound that only sizes its grid, and of log(0) at a rate of 1
+        # It warns of the rough bound that only sizes its grid, and of log(0) at a rate of 1.
+        warnings.simplefilter("ignore")
         try:
             yield
         except (ValueError, RuntimeError, MemoryError, OverflowError) as error:

@@ -83,9 +83,8 @@ class RowGradients:
                 raise _coupled(f"a single row cannot be computed ({error})") from None
         for gradients_BN in (together_BN, alone_BN):  # as in a step; and NaN would pass any comparison
             gradients_BN[~gradients_BN.norm(dim=1).isfinite()] = 0.0
-        limits_B = (_ROUGH_TOLERANCE if any(is_rough) else _TOLERANCE) * alone_BN.norm(
-            dim=1
-        ) + 1e-4 * clip_norm
+        tolerance = _ROUGH_TOLERANCE if any(is_rough) else _TOLERANCE
+        limits_B = tolerance * alone_BN.norm(dim=1) + 1e-4 * clip_norm
         if bool(((together_BN - alone_BN).norm(dim=1) > limits_B).any()):
             advice = f"; {_ONE_BY_ONE}" if self._max_rows > 1 else ""
             raise _coupled("a row's gradient in a batch is not that of the row alone", advice)
@@ -171,14 +170,8 @@ class RowGradients:
         try:
             hooks = self._hooks(self._model, loss_reduction="sum", strict=False)
         except NotImplementedError:
-            name = next(
-                (
-                    name
-                    for name, each in self._model.named_modules()
-                    if each in self._layers and [*each.buffers()]
-                ),
-                "a layer",
-            )
+            trained = (item for item in self._model.named_modules() if item[1] in self._layers)
+            name = next((name for name, layer in trained if [*layer.buffers()]), "a layer")
             raise ConfigError(
                 f"{name!r} cannot be trained row by row: freeze it, or for a batch norm, use GroupNorm at all sites"
             ) from None

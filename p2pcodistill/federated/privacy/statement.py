@@ -105,9 +105,8 @@ def _of_a_change(balance: Balance) -> str:
     )
     try:
         epsilon = math.ceil(10 * epsilon_of_change(plan, balance.header.noise_multiplier)) / 10
-    except (
-        ConfigError
-    ):  # its grid is larger than that for the plan, whose guarantee then has to be applied twice
+    except ConfigError:
+        # Its grid is larger than that for the plan, whose guarantee then has to be applied twice.
         delta = min(1.0, (1 + math.exp(plan.epsilon)) * plan.delta)
         return f"{change}. For that, epsilon = {2 * plan.epsilon:g} and delta = {delta:.2g}."
     return (

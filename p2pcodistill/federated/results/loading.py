@@ -69,12 +69,9 @@ class _Loading:
 
     def __init__(self, module: nn.Module, file: WeightsFile, kept: WeightsFile | None) -> None:
         self._own = own = dict(own_tensors(module))
-        self._transient, self._path, self._header = (
-            transient_buffers(module),
-            file.path,
-            (kept or file).header,
-        )
-        header, renamed = self._header, dict[str, str]()
+        self._transient, self._path = transient_buffers(module), file.path
+        self._header = header = (kept or file).header
+        renamed: dict[str, str] = {}
         if not file.tensors.keys() <= own.keys():  # a `state_dict` may have names of its own
             names = {id(each): name for name, each in reversed(own.items())}
             state = own_state(module, keep_vars=True)

@@ -138,10 +138,6 @@ class WeightsFile:
         except OSError as error:
             raise MalformedError(f"cannot read {self.path}: {error}") from None
 
-    def tensor(self, name: str) -> Tensor:
-        """A new tensor on the host."""
-        return self.tensors[name].tensor()
-
 
 def save(
     tensors: Mapping[str, Tensor | Whole], header: Header, path: Path, *, with_digest: bool = False

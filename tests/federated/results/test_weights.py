@@ -53,7 +53,7 @@ def test_views_and_wide_complex_numbers_come_back(tmp_path):
     numbers = torch.randn(4, 3, dtype=torch.complex128)
     tensors = {"conjugate": numbers.conj(), "turned": numbers.real.T, "one": numbers.real[1:2, 0]}
     file = weights.save(tensors, HEADER, tmp_path / "file")
-    assert all(file.tensor(name).equal(each) for name, each in tensors.items())
+    assert all(file.tensors[name].tensor().equal(each) for name, each in tensors.items())
 
 
 def test_each_number_is_read_once_and_in_bounded_pieces(tmp_path):
@@ -73,7 +73,7 @@ def test_a_file_that_changes_while_it_is_read_is_refused(tmp_path):
     file = weights.save({"a": torch.ones(4)}, HEADER, tmp_path / "file")
     file.path.write_bytes(file.path.read_bytes()[:-1])
     with pytest.raises(MalformedError, match="cut off"):
-        file.tensor("a")
+        file.tensors["a"].tensor()
     weights.save({"a": torch.zeros(4)}, HEADER, file.path)
     with pytest.raises(MalformedError, match="replaced"):
-        file.tensor("a")
+        file.tensors["a"].tensor()

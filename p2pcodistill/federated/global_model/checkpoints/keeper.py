@@ -56,7 +56,6 @@ class Keeper:
     def __init__(self, store: CheckpointStore, member: Member) -> None:
         self._store = store
         self._member = member
-        self._report = member.report
         self._num_bytes = 4 * member.owners.num_weights
         self._took_s = [4 * member.owners.size / _ASSUMED_BYTES_PER_S]
         self._launched_s = member.clock()
@@ -229,7 +228,7 @@ class Keeper:
             found = SetbackFound(pair[0].digest, pair[0].notes.val_loss, pair[1].notes.val_loss)
         if found != self._setback:
             self._setback = found
-            self._report(found)
+            self._member.report(found)
         if max_gb == 0:  # this stops the writing, and erases nothing
             return
         for each in surplus(listed, max_bytes):

@@ -113,10 +113,8 @@ class FileTransfers(Generic[DownloadT]):
 
     def put_last(self, peer: str, digest: str) -> None:
         """The same without a pause, so that only those come first which have been due for longer."""
-        self._retries[peer, digest] = (
-            self._site.world.clock(),
-            self._retries.get((peer, digest), (0.0, 0.0))[1],
-        )
+        _, pause_s = self._retries.get((peer, digest), (0.0, 0.0))
+        self._retries[peer, digest] = self._site.world.clock(), pause_s
         self.drop(peer)
 
     def due_s(self, peer: str, digest: str) -> float:

@@ -220,9 +220,8 @@ def _cosines(
         if is_watched and owners.turns[turn].start <= place.start < owners.turns[turn].stop:
             own = product = of_weights = 0.0
             for piece in pieces(place):
-                sample = slice(
-                    None, None, (piece.stop - piece.start) // _SAMPLE | 1
-                )  # odd, to vary the columns
+                stride = (piece.stop - piece.start) // _SAMPLE | 1  # odd, to vary the columns
+                sample = slice(None, None, stride)
                 gradient_S = pseudo_gradient_N[piece][sample].double()
                 weights_S = model.at(piece, sample).double()
                 own += float(gradient_S.dot(gradient_S))

@@ -19,10 +19,9 @@ class Publisher:
     def publish(self, *, is_exact: bool) -> None:
         """Send the contribution as it is. Unless it `is_exact`, error feedback puts the residual into later frames."""
         member = self._member
-        metadata = replace(member.own.metadata, serial=member.own.metadata.serial + 1)
-        if metadata.work.budget_tokens and metadata.work.slow is None:
-            metadata = replace(metadata, work=replace(metadata.work, slow=()))
-        member.own = replace(member.own, metadata=metadata)
+        member.tell(serial=member.own.metadata.serial + 1)
+        if (work := member.own.metadata.work).budget_tokens and work.slow is None:
+            member.tell(work=replace(work, slow=()))
         member.last_number = max(member.last_number + 1, self._pace.least_number)
         readers = [*map(member.others.get, member.trusted)]
         member.steps.publish(

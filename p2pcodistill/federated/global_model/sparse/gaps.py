@@ -16,7 +16,6 @@ from p2pcodistill.federated.global_model.absence import has_rejoined
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.forks import num_heard
 from p2pcodistill.federated.global_model.guards.vetting import told_in_stage
-from p2pcodistill.federated.global_model.history import Apart
 from p2pcodistill.federated.global_model.member import Member
 from p2pcodistill.federated.global_model.sparse.checkpoint import StoredCheckpoint, epoch_of
 from p2pcodistill.federated.global_model.sparse.entries import Entry, Link, Route, route
@@ -77,7 +76,7 @@ class Gaps:
     def _may_be_discarded(self, name: str, told: Metadata) -> bool:
         """After a long time apart, only the end of a member's backlog tells whether a mean can be taken."""
         member = self._member
-        ours = member.own.metadata.history.apart.get(name, Apart())
+        ours = member.own.metadata.apart_from(name)
         if not (self._sides.takes_mean and 2 * ours.num_open > self.max_merged):
             return False
         is_back = has_rejoined(self._site, member.own.metadata, name, told)

@@ -191,9 +191,8 @@ class Constants:
         is_statistic = name in self._updates.statistics
         if self._steady is not None and not is_statistic:
             return name not in trained
-        if (
-            is_statistic and not self._updates.count
-        ):  # the site may have loaded the weights with which it had ended
+        # The site may have loaded the weights with which it had ended.
+        if is_statistic and not self._updates.count:
             return False
         # Any change counts for running statistics, and where too few updates have been seen.
         earlier = [member.origin.empty.buffers, *([self._after_first] if self._updates.count > 1 else [])]

@@ -153,9 +153,8 @@ class Weights:
         tensors = self._part.read().tensors
         for name, place in self._layout.places.items():
             if place.stop > place.start:
-                yield tensors[name].detach().to("cpu", torch.float32).reshape(-1) - self._owners.read(
-                    vector_N, place
-                )
+                weights_T = tensors[name].detach().to("cpu", torch.float32).reshape(-1)
+                yield weights_T - self._owners.read(vector_N, place)
 
     def _at_owners(
         self,
