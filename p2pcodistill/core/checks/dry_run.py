@@ -14,7 +14,6 @@ from torch import Tensor, nn
 
 from p2pcodistill.core.checks.base import Check
 from p2pcodistill.core.checks.inference import WHERE
-from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.config.losses import LOSSES
 from p2pcodistill.core.losses.head_logits import HeadLogits, gather_like
 from p2pcodistill.core.losses.outputs import Outputs, are_probabilities
@@ -60,14 +59,15 @@ class DryRun(Check):
         context = self._context
         if not context.gate.has_batches:
             rows = self._distillation.trial_rows(batch)
-            _dry_run(context, rows.logits, rows.inputs, rows.targets)
+            _dry_run(context, rows)
             context.gate.has_batches = True
             if self._distillation.fit is not None:
                 context.judge.check_forward(rows.inputs)
         return batch
 
 
-def _dry_run(context: Context, logits: Tensor, inputs: Any, targets: Any) -> None:
+def _dry_run(context: Context, rows: Batch) -> None:
+    logits = rows.logits
     student, bank, gate, config = context.model, context.teachers, context.gate, context.config
     # Between its two passes, a sharded student has other parameters than its own, and its state must not be read.
     is_sharded = bank.student.is_sharded
@@ -77,19 +77,16 @@ def _dry_run(context: Context, logits: Tensor, inputs: Any, targets: Any) -> Non
     if not gate.outputs.are_numbers(config.loss):
         _require_logits(gate.outputs, logits)
     own = {id(parameter) for parameter in student.parameters()}
-    given = all_tensors(inputs)
-    behind = _weights_behind(logits, given)
-    if (
-        not is_sharded and behind and not behind & own
-    ):  # which working copies of the weights would explain, too
+    behind = _weights_behind(logits, all_tensors(rows.inputs))
+    if not is_sharded and behind and not behind & own:  # working copies of the weights would explain it, too
         context.warn(
             "the logits given to loss do not depend on the weights given to p2pcodistill.join, which peers learn from: if "
             "the model was replaced since, for example by loading it, call join after that"
         )
     for name in bank.kinds:
-        _run_teacher(bank, name, config, gate.outputs, logits=logits, inputs=inputs, own=own)
+        _run_teacher(context, name, logits, rows.inputs, own)
     try:
-        gate.measure(logits, targets)
+        gate.measure(logits, rows.targets)
     except Exception as error:
         if may_pass(error):
             raise
@@ -106,17 +103,9 @@ def _allow_more_graphs() -> None:
         dynamo.config.recompile_limit = max(dynamo.config.recompile_limit, _MIN_GRAPHS)
 
 
-def _run_teacher(
-    bank: TeacherBank,
-    name: str,
-    config: CodistillationConfig,
-    outputs: Outputs,
-    *,
-    logits: Tensor,
-    inputs: Any,
-    own: set[int],
-) -> None:
+def _run_teacher(context: Context, name: str, logits: Tensor, inputs: Any, own: set[int]) -> None:
     """Run the teacher `name`. `own` are the ids of the student's parameters."""
+    bank, config, outputs = context.teachers, context.config, context.gate.outputs
     given = all_tensors(inputs)
     versions = [_version_of(tensor) for tensor in given]
     try:

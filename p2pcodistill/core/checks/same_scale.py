@@ -94,9 +94,8 @@ class SameScale(Check):
         self._num_gaps += finding == _GAP
         if finding == _CERTAIN_GAP or self._num_gaps == _NUM_GAPS:
             self._num_left = self._num_gaps = 0
-            if ranks.min_max(self._is_followed)[
-                1
-            ]:  # as a teacher, the model may apply the loop's factor itself
+            # As a teacher, the model may apply the loop's factor itself.
+            if ranks.min_max(self._is_followed)[1]:
                 self._loop.give_up()
                 self._num_left = _MAX_UPDATES
             elif self._context.config.averaged_do_not_teach:  # so it may never have a teacher

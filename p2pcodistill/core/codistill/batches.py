@@ -11,7 +11,7 @@ from typing import Any, cast
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checks.base import Checks
+from p2pcodistill.core.checks.base import Check
 from p2pcodistill.core.codistill.calling import needs_targets
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.progress import Progress
@@ -34,7 +34,7 @@ class Batches:
         strategies: Sequence[Strategy],
         teaching: Teaching,
         collaboration: Collaboration,
-        checks: Checks,
+        checks: Sequence[Check],
         progress: Progress,
         stopwatch: Stopwatch,
         *,
@@ -139,8 +139,11 @@ class Batches:
     def _terms(self, batch: Batch, step: int) -> list[Tensor | None]:
         self._context.judge.shown.note_training()
         self._context.judge.time.note_batch(math.prod(batch.logits.shape))
-        checked = self._checks.before_loss(batch)
+        checked = batch
+        for check in self._checks:
+            checked = check.before_loss(checked)
         with self._stopwatch.teaching() if self.num_running_teachers(step) else contextlib.nullcontext():
             terms = {each.name: each.loss(checked, step) for each in self._strategies}
-        self._checks.after_loss(batch, terms.get(self._teaching.name))
+        for check in self._checks:
+            check.after_loss(batch, terms.get(self._teaching.name))
         return [*terms.values()]

@@ -79,8 +79,8 @@ class CoreCodistiller:
         self.validations = self.reporter.validations
         """For trainers: the record of the site's validations."""
         has_budget = bool(self._progress.budget_tokens)
-        self._checks.add(
-            *checks_of_training(
+        self._checks.extend(
+            checks_of_training(
                 context, self._teaching, self.validations, distils=self.distils, has_budget=has_budget
             )
         )
@@ -274,7 +274,8 @@ class CoreCodistiller:
         self._num_steps += 1
         self.ending.note_update()
         num_tokens = self._progress.end_update(num_tokens, self._ranks)
-        self._checks.after_update(self._num_steps)
+        for check in self._checks:
+            check.after_update(self._num_steps)
         self._start.after_update()
         may_agree = self._ranks.world_size == 1 or agreement_is_due(self.context.config, self._num_steps)
         self.context.teachers.follow_local()
@@ -303,7 +304,8 @@ class CoreCodistiller:
             may_validate=may_validate and not self.stop_requested,
         )
         self._stop_vote.before_script()
-        self._checks.before_update()
+        for check in self._checks:
+            check.before_update()
 
     def _note_state(self) -> None:
         """Whatever a script does once the training has ended is not the run's time."""
@@ -365,9 +367,11 @@ class CoreCodistiller:
                     self.ending.poll()
             elif self._collaboration.is_held:
                 self._start.before_poll()
-                self._checks.before_poll()
+                for check in self._checks:
+                    check.before_poll()
                 self._collaboration.poll()
-                self._checks.before_update()
+                for check in self._checks:
+                    check.before_update()
                 if not self.is_held:
                     self._start.after_wait()
             else:
@@ -520,7 +524,8 @@ class CoreCodistiller:
 
     def _publish(self, has_changed: bool) -> None:
         if not (self._has_ended or self.stop_requested):
-            self._checks.after_training(self._num_steps)
+            for check in self._checks:
+                check.after_training(self._num_steps)
         self._has_ended = True
         with self._stopwatch.doing("exchanges"):
             self.exchange_s += self._collaboration.publish_last(self._num_steps, has_changed=has_changed)
@@ -644,7 +649,8 @@ class CoreCodistiller:
         if sys.exception() is None and not self.stop_requested:
             self.validations.settle(self._num_steps)
             if not self.validations.is_closed:
-                self._checks.before_close(self._num_steps)
+                for check in self._checks:
+                    check.before_close(self._num_steps)
         self.validations.is_closed = True
         self._collaboration.close()
         self.times.stop(self._num_steps)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 import torch.distributed as dist
 from torch import nn
 
-from p2pcodistill.core.checks.base import Checks
+from p2pcodistill.core.checks.base import Check
 from p2pcodistill.core.checks.registry import checks_of_weights
 from p2pcodistill.core.codistill.batches import Batches
 from p2pcodistill.core.codistill.collaboration import Collaboration
@@ -120,14 +120,13 @@ class Parts:
             _check_for_shards(config, has_predictions=stand_in is not None)
         warn = Warner(report, is_muted=ranks.rank > 0)
         travelling = part if given.exchange is not None and stand_in is None else None
-        self.checks = Checks()
+        self.checks: list[Check] = []
+        """In the order in which they are called. The codistiller adds those of training."""
         if travelling is not None:
             takes_weights = self.collaboration.writes_weights or any(
                 each.tries_weights for each in self.strategies
             )
-            self.checks.add(
-                *checks_of_weights(part, ranks, self.optimizers, warn, takes_weights=takes_weights)
-            )
+            self.checks += checks_of_weights(part, ranks, self.optimizers, warn, takes_weights=takes_weights)
         self.tensors = TensorWatch(travelling)
         self.stop_vote = StopVote(ranks, hears_stop, config.agreement_interval_steps, given.clock)
         self.collaboration.stop_vote = self.stop_vote
