@@ -20,7 +20,7 @@ from p2pcodistill.core.strategies.base import Strategy
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.teachers.run_clock import RunClock
-from p2pcodistill.core.teachers.staleness import Freshness, Limits, staleness_steps
+from p2pcodistill.core.teachers.staleness import Limits, staleness_steps
 from p2pcodistill.core.telemetry.training_events import (
     ProgressTold,
     TeacherExpired,
@@ -237,7 +237,7 @@ class TeacherRounds:
             self._ages.forget(name, version)
             first_trusted = bulletin.trusted_from.get(name, version)
             is_revoked = is_overtaken(version, first_trusted)
-            why = self._limits.note(name, version, Freshness(stale, age_s), is_revoked=is_revoked)
+            why = self._limits.note(name, version, stale, age_s, is_revoked=is_revoked)
             if why is not None:
                 self._exchange.report(TeacherExpired(step, name, *version, stale, age_s, why))
 

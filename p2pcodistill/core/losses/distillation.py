@@ -80,11 +80,7 @@ def distillation_loss(
             f"logits of the shape {tuple(logits_C.shape)}: {loss} needs positions, and two or more classes on the last axis"
         )
     shape = tuple(logits_C.shape if num_rows is None else (num_rows, *logits_C.shape[1:]))
-    for teacher_logits_C in teacher_logits_NC:
-        if teacher_logits_C.shape != shape:
-            raise ValueError(
-                f"a teacher's logits have the shape {tuple(teacher_logits_C.shape)}, the student's {shape}"
-            )
+    require_shape(teacher_logits_NC, shape)
     if (compare := row.at_positions) is not None:  # autocast lowers the precision of none of these operations
         student_C = (logits_C if num_rows is None else logits_C[:num_rows]).float() / temperature
         teachers_NC = [teacher_C.detach().float() / temperature for teacher_C in teacher_logits_NC]
@@ -98,6 +94,13 @@ def distillation_loss(
     compared = _Compared(shape, weights_N, aggregation, temperature, row.minus_entropy)
     psi: Tensor = _CrossEntropy.apply(logits_C, teacher_logits_NC, mask, compared)  # type: ignore[no-untyped-call]
     return psi
+
+
+def require_shape(teachers_NC: Iterable[Any], shape: tuple[int, ...]) -> None:
+    """Raise ValueError unless the logits of all teachers have the student's `shape`."""
+    for theirs in (tuple(teacher_C.shape) for teacher_C in teachers_NC):
+        if theirs != shape:
+            raise ValueError(f"a teacher's logits have the shape {theirs}, the student's {shape}")
 
 
 def _mean(values: Tensor, mask: Tensor | None) -> Tensor:

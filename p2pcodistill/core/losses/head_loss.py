@@ -13,6 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from p2pcodistill.core.losses.distillation import require_shape
 from p2pcodistill.core.losses.head_logits import HeadLogits, chunks_of, computed
 
 _NUM_SCALED_PARTS = 32
@@ -26,15 +27,9 @@ def chunked_loss(
     student_C: HeadLogits, teachers_NC: Sequence[Tensor | HeadLogits], mask: Tensor | None, loss_of: ChunkLoss
 ) -> Tensor:
     """What `loss_of` would return for all logits, with the same gradient. Raises ValueError if their shapes differ."""
-    for teacher_C in teachers_NC:
-        if teacher_C.shape != student_C.shape:
-            raise ValueError(
-                f"a teacher's logits have the shape {tuple(teacher_C.shape)}, the student's {tuple(student_C.shape)}"
-            )
-    student_PC, teachers_NPC = (
-        student_C.flatten(0, -2),
-        [teacher_C.flatten(0, -2) for teacher_C in teachers_NC],
-    )
+    require_shape(teachers_NC, tuple(student_C.shape))
+    student_PC = student_C.flatten(0, -2)
+    teachers_NPC = [teacher_C.flatten(0, -2) for teacher_C in teachers_NC]
     mask_P = None if mask is None else mask.bool().flatten()
     psi: Tensor = _ChunkedLoss.apply(  # type: ignore[no-untyped-call]
         student_PC.hidden, student_PC.weight, student_PC.bias, student_PC, teachers_NPC, mask_P, loss_of

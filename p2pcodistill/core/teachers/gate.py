@@ -78,8 +78,8 @@ class Verdict:
 class Gate:
     """Watches `teachers`, the same on every rank. `margin` is in the unit of `criterion`; with 0, losses are not compared.
 
-    `loss` and `outputs` are how the student is compared with its teachers. With `tries_means`, means of weights can be on
-    trial, too. It `is_strict` with teachers whose weights are averaged by a fixed share.
+    `loss` is how the student is compared with its teachers. With `tries_means`, means of weights can be on trial, too.
+    It `is_strict` with teachers whose weights are averaged by a fixed share.
     """
 
     def __init__(
@@ -90,12 +90,11 @@ class Gate:
         *,
         criterion: Criterion | None = None,
         loss: DistillationLoss = "soft-cross-entropy",
-        outputs: Outputs | None = None,
         tries_means: bool = False,
         is_strict: bool = False,
     ) -> None:
         self._is_strict = is_strict
-        self.outputs = outputs or Outputs()
+        self.outputs = Outputs()
         """What the model's outputs mean. Like the `criterion`, it may be replaced until the first batch is watched."""
         self.criterion = criterion
         """The script's own; None for the default one of the `outputs`."""

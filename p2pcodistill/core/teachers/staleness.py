@@ -21,33 +21,14 @@ the ages of the same moment, and so decide alike.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
 
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 
 
-@dataclass(frozen=True, slots=True)
-class Freshness:
-    """How fresh the version of a teacher is that is in use."""
-
-    staleness_steps: int = 0
-    age_s: float = 0.0
-
-
 def staleness_steps(newest: Version, in_use: Version) -> int:
     """The number of steps from the version in use to the newest one announced; never negative."""
     return max(0, newest.step - in_use.step)
-
-
-def find_excess(config: CodistillationConfig, freshness: Freshness) -> str | None:
-    """Describe the limit that a teacher exceeds; None if it is within all of them."""
-    stale, age_s = freshness.staleness_steps, freshness.age_s
-    if config.max_staleness_steps is not None and stale > config.max_staleness_steps:
-        return f"{stale} steps behind what it announced; the limit is {config.max_staleness_steps}"
-    if config.max_age_s is not None and age_s > config.max_age_s:
-        return f"{age_s:.0f} s old; the limit is {config.max_age_s:g} s"
-    return None
 
 
 def weigh_by_age(
@@ -94,18 +75,27 @@ class Limits:
         return self._ages_s.get(teacher, 0.0)
 
     def note(
-        self, teacher: str, version: Version, freshness: Freshness, *, is_revoked: bool = False
+        self, teacher: str, version: Version, stale_steps: int, age_s: float, *, is_revoked: bool = False
     ) -> str | None:
         """Note how fresh the version in use is. A version that `is_revoked` always exceeds the limits.
 
         Returns the reason if the version exceeds a limit and did not before, otherwise None.
         """
-        self._ages_s[teacher] = freshness.age_s
-        self.staleness_steps[teacher] = freshness.staleness_steps
-        why = "its key has been revoked at this site" if is_revoked else find_excess(self._config, freshness)
+        self._ages_s[teacher] = age_s
+        self.staleness_steps[teacher] = stale_steps
+        why = "its key has been revoked at this site" if is_revoked else self._excess(stale_steps, age_s)
         is_news = self._expired.get(teacher) != version
         if why is None:
             self._expired.pop(teacher, None)
         else:
             self._expired[teacher] = version
         return why if is_news else None
+
+    def _excess(self, stale_steps: int, age_s: float) -> str | None:
+        """Describe the limit that a teacher exceeds; None if it is within all of them."""
+        config = self._config
+        if config.max_staleness_steps is not None and stale_steps > config.max_staleness_steps:
+            return f"{stale_steps} steps behind what it announced; the limit is {config.max_staleness_steps}"
+        if config.max_age_s is not None and age_s > config.max_age_s:
+            return f"{age_s:.0f} s old; the limit is {config.max_age_s:g} s"
+        return None

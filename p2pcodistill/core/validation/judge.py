@@ -113,16 +113,16 @@ class Judge:
         """Whether a function that is running now should `show` its batches."""
         self.has_been_served = validate is not None
         """Whether there has ever been a validation."""
-        self.shown = ShownBatches(bank, gate, ranks, forward, -1)
+        self._new_batches = functools.partial(ShownBatches, bank, gate, ranks, forward)
+        self.shown = self._new_batches(-1)
         self.shown_step = -1
         """When any rank has last been shown batches, as far as the ranks have agreed."""
         self._step = self._check_step = 0
         self._replay = Replay.SAME
         self._due: frozenset[str] = frozenset()
         self._have_due_run = self._only_shows = self._changes_outputs = False
-        self._trusts_forward = (
-            forward is forward_stateless
-        )  # if a check tells nothing, as on a ruined teacher
+        # That counts if a check tells nothing, as on a ruined teacher.
+        self._trusts_forward = forward is forward_stateless
         self._judges_weights = judges_weights
         self._retry_steps = {"function": 0, "batches": 0, "mixing": 0}
         self._trusts_criterion = True
@@ -150,10 +150,7 @@ class Judge:
         has_loss = self.gate.criterion is not None or self.gate.outputs.kind != "none"
         if (self.wants_batches or not self.is_asking) and batch.targets is not None and has_loss:
             if step != self.shown.step:
-                last, self.shown = (
-                    self.shown,
-                    ShownBatches(self.bank, self.gate, self.ranks, self.forward, step),
-                )
+                last, self.shown = self.shown, self._new_batches(step)
                 if not is_trainers:  # it has no loop whose variables could be read
                     self._doubt_replay(last, batch)
             self.shown.add(batch)
@@ -282,7 +279,7 @@ class Judge:
         try:
             with self.time.spending(purpose), torch.no_grad():
                 if self.draw is not None and self.shown.step != self._step:
-                    self.shown = ShownBatches(self.bank, self.gate, self.ranks, self.forward, self._step)
+                    self.shown = self._new_batches(self._step)
                     with same_random_numbers(self.bank.device):
                         drawn = self.draw(self._step)
                         self.shown.kept = [KeptBatch(*each, None, self.bank.device) for each in drawn]

@@ -44,9 +44,8 @@ class Direction:
         """The function has given the model `own`, and `guessed` while it guessed. NaN stands for a failure."""
         self.step = step
         self._curve.append(self.note(own))
-        if guessed == own or math.isnan(
-            guessed
-        ):  # it validates another model, or the noise did not get through
+        if guessed == own or math.isnan(guessed):
+            # It validates another model, or the noise did not get through.
             self.is_loss = falls(self._curve)
         elif not math.isfinite(own) or math.isclose(own, guessed, rel_tol=_MARGIN):
             self.is_loss = self.is_loss or None  # an earlier score may have been chance

@@ -8,13 +8,7 @@ from helpers.wording import Naming
 from p2pcodistill.core.checkpoint.ages import MAX_HEARD_VERSIONS, AgeClock
 from p2pcodistill.core.checkpoint.manifest import MAX_CREDIBLE_INCARNATION, Version
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.core.teachers.staleness import (
-    Freshness,
-    Limits,
-    find_excess,
-    staleness_steps,
-    weigh_by_age,
-)
+from p2pcodistill.core.teachers.staleness import Limits, staleness_steps, weigh_by_age
 
 
 class Clock:
@@ -52,17 +46,17 @@ def test_staleness_is_what_was_missed_and_never_negative(
     ],
 )
 def test_a_limit_is_over_when_it_is_exceeded(config: dict[str, float], why: str | None) -> None:
-    assert find_excess(CodistillationConfig(**config), Freshness(50, 30.0)) == why
+    assert Limits(CodistillationConfig(**config)).note("tokyo", Version(1, 50), 50, 30.0) == why
 
 
 def test_a_revoked_teacher_is_over_every_limit_until_it_is_restored() -> None:
     limits = Limits(CodistillationConfig())
     version = Version(1, 50)
-    assert limits.note("tokyo", version, Freshness()) is None
-    why = limits.note("tokyo", version, Freshness(), is_revoked=True)
+    assert limits.note("tokyo", version, 0, 0.0) is None
+    why = limits.note("tokyo", version, 0, 0.0, is_revoked=True)
     assert why is not None and "revoked" in why and limits.expired == {"tokyo"}
-    assert limits.note("tokyo", version, Freshness(), is_revoked=True) is None, "it is told once"
-    assert limits.note("tokyo", version, Freshness()) is None and not limits.expired
+    assert limits.note("tokyo", version, 0, 0.0, is_revoked=True) is None, "it is told once"
+    assert limits.note("tokyo", version, 0, 0.0) is None and not limits.expired
 
 
 def test_a_weight_halves_for_each_half_life_and_the_rest_adds_up_to_one() -> None:
