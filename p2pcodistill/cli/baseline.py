@@ -20,7 +20,7 @@ from p2pcodistill.assembly.script_events import ScriptCompared
 from p2pcodistill.cli.mirror import environment, hidden_folder, originals_of, run_guarded
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.config.site import identity_file_of
-from p2pcodistill.core.node import Node
+from p2pcodistill.core.node.process import Node
 from p2pcodistill.core.node.workers.supervise import StopSwitch
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, RunPaths, is_locked, lock_folder
 from p2pcodistill.core.telemetry.event import Event

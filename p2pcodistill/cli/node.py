@@ -194,8 +194,7 @@ def _node(options: argparse.Namespace) -> int:
 
         from p2pcodistill.assembly.node import FEATURES
         from p2pcodistill.core.config.site import run_folder_of
-        from p2pcodistill.core.node import Node
-        from p2pcodistill.core.node.process import RESTARTING
+        from p2pcodistill.core.node.process import RESTARTING, Node
         from p2pcodistill.core.node.workers.program import require_program
         from p2pcodistill.core.runfolder import RunPaths
         from p2pcodistill.report.part import parts_of

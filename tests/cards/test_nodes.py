@@ -29,7 +29,8 @@ from p2pcodistill.cli.commands import main
 from p2pcodistill.core.config.site import PeerConfig
 from p2pcodistill.core.gossip.codec import decode_message
 from p2pcodistill.core.gossip.messages import Statement
-from p2pcodistill.core.node import Node, process
+from p2pcodistill.core.node import process
+from p2pcodistill.core.node.process import Node
 from p2pcodistill.core.transport.zeromq import ZeroMQTransport
 from p2pcodistill.federated.global_model.events import MembersAwaited
 

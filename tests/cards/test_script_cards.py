@@ -24,7 +24,8 @@ from p2pcodistill.cards.card import Card
 from p2pcodistill.cards.config import FIELDS
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.group.program import digest_script
-from p2pcodistill.core.node import Node, process
+from p2pcodistill.core.node import process
+from p2pcodistill.core.node.process import Node
 from p2pcodistill.core.node.workers import supervise
 from p2pcodistill.core.node.workers.traceback_type import exception_in
 from p2pcodistill.core.run_state import RunState

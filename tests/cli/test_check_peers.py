@@ -25,7 +25,7 @@ from p2pcodistill.core.gossip.codec import encode_message
 from p2pcodistill.core.gossip.handshake import Handshake
 from p2pcodistill.core.gossip.messages import PROTOCOL_VERSION, Ballast, Terms
 from p2pcodistill.core.identity import Identity
-from p2pcodistill.core.node import Node
+from p2pcodistill.core.node.process import Node
 from p2pcodistill.core.runfolder import lock_folder
 from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import Opened, Received

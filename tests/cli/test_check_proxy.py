@@ -21,7 +21,7 @@ from p2pcodistill.cli.checking import check_peers
 from p2pcodistill.cli.checking.check_peers import PeerCheck, PeerFindings, Stage, try_peers
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.identity import Identity
-from p2pcodistill.core.node import Node
+from p2pcodistill.core.node.process import Node
 
 
 class Members:

@@ -241,7 +241,7 @@ def stopping_at_once(monkeypatch):
         node._folder.close()
         return SimpleNamespace(reason="stopped", exit_status=0)
 
-    monkeypatch.setattr("p2pcodistill.core.node.Node.run", stop_at_once)
+    monkeypatch.setattr("p2pcodistill.core.node.process.Node.run", stop_at_once)
 
 
 @pytest.mark.parametrize(("edges", "learns"), [("berlin tokyo {}", False), ("tokyo berlin {}", True)])
@@ -394,7 +394,7 @@ def test_a_node_loads_only_what_it_needs_and_then_collects_garbage_again(folder)
         "unneeded = {'torch', 'numpy', 'p2pcodistill.core.node.workers.attached', 'rich.console', "
         "'p2pcodistill.report.summary', 'p2pcodistill.report.history', "
         "'cryptography.hazmat.primitives.serialization'}\n"
-        "print('p2pcodistill.core.node' in sys.modules, sorted(unneeded & sys.modules.keys()))\n"
+        "print('p2pcodistill.core.node.process' in sys.modules, sorted(unneeded & sys.modules.keys()))\n"
         "print(gc.isenabled(), 'PYDANTIC_DISABLE_PLUGINS' in os.environ)"
     )
     result = subprocess.run([sys.executable, "-c", program], cwd=folder, capture_output=True, text=True)
@@ -403,9 +403,9 @@ def test_a_node_loads_only_what_it_needs_and_then_collects_garbage_again(folder)
 
 def test_a_node_and_its_workers_load_nothing_of_the_laboratory() -> None:
     program = (
-        "import sys, p2pcodistill.cli, p2pcodistill.core.node, p2pcodistill.report.terminal.live\n"
+        "import sys, p2pcodistill.cli, p2pcodistill.core.node.process, p2pcodistill.report.terminal.live\n"
         "import p2pcodistill.training.trainer.main\n"
-        "p2pcodistill.cli.commands._parser('node'), p2pcodistill.core.node.Node, p2pcodistill.join\n"
+        "p2pcodistill.cli.commands._parser('node'), p2pcodistill.core.node.process.Node, p2pcodistill.join\n"
         "print([name for name in sys.modules if name.startswith('p2pcodistill.simulation')])"
     )
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "[]\n"

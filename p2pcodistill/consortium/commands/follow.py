@@ -37,8 +37,8 @@ from p2pcodistill.consortium.study.folder import StudyFolder, cards_in
 from p2pcodistill.consortium.study.membership import StudyMembership
 from p2pcodistill.consortium.study.service import RunListService, StudyService
 from p2pcodistill.core.gossip.statements import sign_statement
-from p2pcodistill.core.node import Node
 from p2pcodistill.core.node.plan import upload_caps_of
+from p2pcodistill.core.node.process import Node
 from p2pcodistill.core.node.workers.program import require_program
 from p2pcodistill.core.node.workers.supervise import StopSwitch
 from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths, lock_folder

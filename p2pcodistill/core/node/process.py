@@ -27,7 +27,7 @@ from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar
 from p2pcodistill.core.checkpoint.store import room
 from p2pcodistill.core.checkpoint.store.store import FrameStore
 from p2pcodistill.core.config.roster import Status
-from p2pcodistill.core.config.site import ConfigT
+from p2pcodistill.core.config.site import ConfigT, CoreConfig
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip.finished_run import leaves_weights
 from p2pcodistill.core.gossip.role import Role
@@ -48,11 +48,12 @@ from p2pcodistill.core.node.membership.trust import Trust
 from p2pcodistill.core.node.plan import CorePlan
 from p2pcodistill.core.node.service import Service, ServiceFactory
 from p2pcodistill.core.node.site import TICK_S, Site
-from p2pcodistill.core.node.workers import NodeHooks, RankNews, Workers, workers_of
 from p2pcodistill.core.node.workers.absent import NoWorkers
+from p2pcodistill.core.node.workers.base import NodeHooks, RankNews, Workers
+from p2pcodistill.core.node.workers.launched import LaunchedWorkers
 from p2pcodistill.core.node.workers.supervise import StopSwitch, first_of
 from p2pcodistill.core.node.world import World
-from p2pcodistill.core.runfolder import FULL_DISK, KEPT_MODEL_FILE, is_full_disk
+from p2pcodistill.core.runfolder import FULL_DISK, KEPT_MODEL_FILE, RunPaths, is_full_disk
 from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.log import EventLog
@@ -539,6 +540,22 @@ class Node(Generic[ConfigT, StateT]):
         for name, why in self._plan.out_of_reach.items():
             if name not in self.state.peers.known and self._awaited is None:
                 self._events.write(Refused(name, UnansweredError.reason, why))
+
+
+def workers_of(
+    config: CoreConfig,
+    plan: CorePlan[Any],
+    folder: RunPaths,
+    events: EventLog,
+    stop: StopSwitch,
+    node: NodeHooks,
+) -> Workers:
+    """The workers that `config` asks for. They hold nothing that needs closing, except while they `run`."""
+    if config.job.listen is None:
+        return LaunchedWorkers(config, plan, folder, events, stop, node)
+    from p2pcodistill.core.node.workers.attached import AttachedWorkers  # other nodes start sooner without it
+
+    return AttachedWorkers(config, plan, folder, events, stop, node)
 
 
 def on_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:

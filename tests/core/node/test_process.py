@@ -14,7 +14,8 @@ from p2pcodistill.core.config.site import PeerConfig
 from p2pcodistill.core.gossip import finished_run
 from p2pcodistill.core.gossip.provenance import Standing
 from p2pcodistill.core.group.link_messages import EventHappened
-from p2pcodistill.core.node import Node, Outcome, process
+from p2pcodistill.core.node import process
+from p2pcodistill.core.node.process import Node, Outcome
 from p2pcodistill.core.telemetry.node_events import GroupExited, GroupStarted
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import AttemptBegun, TrainingEnded, TrainingStarted

@@ -61,7 +61,9 @@ from p2pcodistill.core.group.link_messages import (
 )
 from p2pcodistill.core.group.receiving import NotDeliveredError
 from p2pcodistill.core.identity import Identity
-from p2pcodistill.core.node.workers import NodeHooks, RankNews, attached, workers_of
+from p2pcodistill.core.node.process import workers_of
+from p2pcodistill.core.node.workers import attached
+from p2pcodistill.core.node.workers.base import NodeHooks, RankNews
 from p2pcodistill.core.node.workers.supervise import StopSwitch
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.log import EventLog

@@ -6,7 +6,8 @@ from unittest.mock import AsyncMock, Mock
 from helpers.patience import GENEROUS_S
 
 from p2pcodistill.core.group.link_messages import ChainBroken, Joined, Left
-from p2pcodistill.core.node.workers import NodeHooks, launched
+from p2pcodistill.core.node.workers import launched
+from p2pcodistill.core.node.workers.base import NodeHooks
 
 
 async def test_last_words_are_awaited_although_those_of_the_launch_before_came_late(monkeypatch):
