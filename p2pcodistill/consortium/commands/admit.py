@@ -8,8 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from p2pcodistill.cli.output import tell
-from p2pcodistill.consortium.commands.list_warnings import warn_of_addresses
-from p2pcodistill.consortium.commands.signing import signing
+from p2pcodistill.consortium.commands.signing import signing, warn_of_addresses
 from p2pcodistill.consortium.members import MAX_MEMBERS, fingerprint
 from p2pcodistill.consortium.request import MAX_REQUEST_CHARS, PREFIX, is_unfinished, parse_requests, terms_of
 from p2pcodistill.core.files.encoding import decode

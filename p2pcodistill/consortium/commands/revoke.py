@@ -7,9 +7,8 @@ import sys
 from collections.abc import Iterator, Sequence
 
 from p2pcodistill.cli.output import tell
-from p2pcodistill.consortium.commands.list_warnings import warn_of_addresses
 from p2pcodistill.consortium.commands.rollback import WayBack
-from p2pcodistill.consortium.commands.signing import Signing, signing
+from p2pcodistill.consortium.commands.signing import Signing, signing, warn_of_addresses
 from p2pcodistill.consortium.members import MemberList
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.errors import ConfigError

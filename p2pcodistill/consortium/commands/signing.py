@@ -205,3 +205,14 @@ def signing(path: Path, key_path: Path | None = None, *, is_edited: bool = False
             stack.callback(os.close, folder)
             fcntl.flock(folder, fcntl.LOCK_EX)
         yield Signing(path, key_path, is_edited=is_edited)
+
+
+def warn_of_addresses(listed: MemberList) -> None:
+    """Say so if the sites cannot do without one member. Two sites need each other anyway."""
+    reachable = [member.name for member in listed.members if member.address]
+    others = [member.name for member in listed.members if not member.address and not member.only_relays]
+    if len(reachable) == 1 and len(others) > 1:
+        tell(
+            f"Warning: only {reachable[0]} has an address. While its node is off, the other sites cannot reach each other. "
+            "To avoid that, one of them accepts again with --address, or you admit a relay."
+        )

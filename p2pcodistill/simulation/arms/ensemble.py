@@ -15,7 +15,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted
 from p2pcodistill.simulation.arms.learner import Learner, Tell
 from p2pcodistill.simulation.arms.run import ArmRun
-from p2pcodistill.training.trainer.predictions import save_predictions
+from p2pcodistill.training.trainer.model_file import save_predictions
 
 
 class MeanPrediction(nn.Module):

@@ -21,8 +21,7 @@ from p2pcodistill.metrics.scores import FEW_ROWS
 from p2pcodistill.training.trainer.home.own_loop import keep_logit_shift
 from p2pcodistill.training.trainer.home.verdict import forget_own_model
 from p2pcodistill.training.trainer.learner import Learner
-from p2pcodistill.training.trainer.model_file import folder_of, save_model
-from p2pcodistill.training.trainer.predictions import save_predictions
+from p2pcodistill.training.trainer.model_file import folder_of, save_model, save_predictions
 
 if TYPE_CHECKING:
     from p2pcodistill.training.trainer.exact.summing import Summed

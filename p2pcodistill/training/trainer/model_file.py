@@ -1,4 +1,7 @@
-"""Writes the final model into the run folder, and checks early that this will be possible."""
+"""Writes the final model into the run folder, and checks early that this will be possible.
+
+Its predictions on held-out examples are kept there too, so that models can be compared later without the models themselves.
+"""
 
 from __future__ import annotations
 
@@ -11,11 +14,11 @@ from torch import nn
 
 from p2pcodistill.core.checkpoint.snapshot import Schema, take_snapshot
 from p2pcodistill.core.diagnostics import warn
-from p2pcodistill.core.files.atomic import replacing, sync
+from p2pcodistill.core.files.atomic import replacing, sync, write_durably
 from p2pcodistill.core.files.private import FOLDER_MODE, make_private
 from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE, RunPaths
 from p2pcodistill.errors import GroupError
-from p2pcodistill.training.tasks.base import SaveFolder
+from p2pcodistill.training.tasks.base import Predictions, SaveFolder
 from p2pcodistill.training.tasks.model_folder import TASK_FILE
 
 
@@ -79,3 +82,13 @@ def save_model_file(model: nn.Module, path: Path) -> None:
     with replacing(path, path.with_name(f"{path.name}.part"), is_synced=True) as staged:
         save_file(snapshot.tensors, staged, metadata=snapshot.aliases)
         make_private(staged)
+
+
+def save_predictions(predictions: Predictions, path: Path) -> None:
+    """Write predictions as safetensors, all or nothing: `probabilities_NC` (float32) and `labels_N` (int64), with
+    `inputs_digest` in the metadata."""
+    tensors = {
+        "probabilities_NC": predictions.probabilities_NC.float().contiguous(),
+        "labels_N": predictions.labels_N.long().contiguous(),
+    }
+    write_durably(path, save(tensors, {"inputs_digest": predictions.inputs_digest}))

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import functools
 from collections import ChainMap
+from collections.abc import Mapping
 
 import torch
 import torch.distributed as dist
+from torch import Tensor, nn
 
 from p2pcodistill.core.models.forward import map_tensors
 from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths
@@ -17,7 +19,6 @@ from p2pcodistill.training.data.inventory import Inventory
 from p2pcodistill.training.tasks.device import require_same_device
 from p2pcodistill.training.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
 from p2pcodistill.training.trainer.corrected_data import load_fitting, read_by, why_refused
-from p2pcodistill.training.trainer.kept_weights import kept_state, restore_weights
 from p2pcodistill.training.trainer.learner import Learner
 from p2pcodistill.training.trainer.rng import random_states, restore_random_states
 from p2pcodistill.training.trainer.state import TrainingState
@@ -225,4 +226,22 @@ class Restarts:
         self._codistiller.context.warn(
             f"step {checkpoint.step} was saved by {num_earlier} rank(s), and there are {self._num_workers} now: the "
             f"site's batch changes from {before} to {now}"
+        )
+
+
+def kept_state(model: nn.Module, *, keeps_frozen: bool) -> dict[str, Tensor]:
+    """What a restart needs of `model`. Frozen weights that do not travel are loaded again from where they came."""
+    parameters = model.named_parameters(remove_duplicate=False)
+    left_out = {name for name, parameter in parameters if not (keeps_frozen or parameter.requires_grad)}
+    return {name: tensor for name, tensor in model.state_dict().items() if name not in left_out}
+
+
+def restore_weights(model: nn.Module, saved: Mapping[str, Tensor], *, keeps_frozen: bool) -> None:
+    """Load what `kept_state` has returned. Raises GroupError if that does not fit."""
+    loaded = model.load_state_dict(saved, strict=keeps_frozen)
+    trained = {name for name, parameter in model.named_parameters() if parameter.requires_grad}
+    if lost := [*loaded.unexpected_keys, *trained.intersection(loaded.missing_keys)]:
+        raise GroupError(
+            f"the training checkpoint does not fit the model, beginning with {lost[0]!r}: install the versions of "
+            "transformers and peft that the run began with, or start a new run"
         )

@@ -36,8 +36,7 @@ from p2pcodistill.training.tasks.model_folder import describe_model
 from p2pcodistill.training.tasks.table.exact_model import COEFFICIENTS_FILE, Regression
 from p2pcodistill.training.tasks.table.exact_rows import ExactRows
 from p2pcodistill.training.tasks.table.saved import describe_table_model
-from p2pcodistill.training.trainer.model_file import save_model
-from p2pcodistill.training.trainer.predictions import save_predictions
+from p2pcodistill.training.trainer.model_file import save_model, save_predictions
 
 OTHER_SITES_FILE = "other-sites.safetensors"
 """In the training folder: what the sums have shown of the other sites' rows, for an own model that is made later."""

@@ -21,8 +21,8 @@ from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.sums.asking import BRIEFLY
 from p2pcodistill.federated.sums.events import StepsJudged
 from p2pcodistill.federated.sums.summing import Steps
-from p2pcodistill.training.trainer.kept_weights import kept_state
 from p2pcodistill.training.trainer.learner import Learner
+from p2pcodistill.training.trainer.resuming import kept_state
 from p2pcodistill.training.trainer.rng import random_states, restore_random_states
 
 _START_FILE = "head-start.safetensors"
