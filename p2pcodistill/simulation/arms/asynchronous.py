@@ -67,7 +67,7 @@ def run(arm: ArmRun) -> None:
         worker.send(num_bytes(gradients, precision), server)
         set_gradients(rounded(gradients, precision), server.model)
         put(buffers_of(worker.model), buffers_of(server.model))
-        server.training.reporter.meter.add(losses[index], None)
+        server.training.reporter.count_step(losses[index])
         sum_staleness += server.num_steps - fetched_at[index]
         server.training.update()
         server.metrics["mean_staleness_updates"] = sum_staleness / server.num_steps

@@ -224,7 +224,7 @@ class Training:
         """
         if self._private is not None:  # its batch is as large as all accumulated batches
             loss = self._private.backward()
-            self.reporter.meter.add(loss, None)
+            self.reporter.count_step(loss)
             return loss
         losses: list[Tensor] = []
         distillation_losses: list[Tensor] = []
@@ -246,10 +246,7 @@ class Training:
         self.state.optimizer.zero_grad()
         accumulate_gradient(self.student, self._config.gradient_accumulation_steps, next_loss)
         loss = torch.stack(losses).mean()
-        if self.is_rank_zero:  # only rank 0 measures, which empties the meter
-            self.reporter.meter.add(
-                loss, torch.stack(distillation_losses).mean() if distillation_losses else None
-            )
+        self.reporter.count_step(loss, distillation_losses)
         return loss
 
     def update(self) -> None:

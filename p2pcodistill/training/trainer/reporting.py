@@ -2,10 +2,20 @@
 
 from __future__ import annotations
 
-from p2pcodistill.core.telemetry.training_events import Evaluated, TaskDescribed, TrainingStarted
+from collections.abc import Sequence
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.codistill.training_log import tokens_per_s
+from p2pcodistill.core.telemetry.training_events import (
+    Evaluated,
+    StepMeasured,
+    TaskDescribed,
+    TrainingStarted,
+)
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.training.trainer.learner import Learner
-from p2pcodistill.training.trainer.meter import Meter
 from p2pcodistill.training.trainer.state import TrainingState
 
 
@@ -20,15 +30,40 @@ class Reporter:
         self.restart_meter()
 
     def restart_meter(self) -> None:
-        """Leave the time that has passed so far out of the next report of speed."""
-        self.meter = Meter(self._state.clock, self._codistiller.exchange_s, self._codistiller.num_tokens)
+        """Leave the time and the steps that have passed so far out of the next report of progress."""
+        self._since_s = self._state.clock()
+        self._since_exchange_s = self._codistiller.exchange_s
+        self._since_num_tokens = self._codistiller.num_tokens
+        self._losses: list[Tensor] = []
+        self._distillation_losses: list[Tensor] = []
+
+    def count_step(self, loss: Tensor, distillation_losses: Sequence[Tensor] = ()) -> None:
+        """Its `loss`, and the `distillation_losses` of its batches, stay on the device until `progress` is called."""
+        if self._state.rank != 0:  # only rank 0 reports, which empties the lists
+            return
+        self._losses.append(loss)
+        if distillation_losses:
+            self._distillation_losses.append(_mean(distillation_losses))
 
     def progress(self, rate: float) -> None:
-        """Report what the `meter` has measured, and the learning `rate` of the last update."""
-        codistiller = self._codistiller
-        if self._state.rank == 0:
-            num_tokens = codistiller.num_tokens if codistiller.counts_tokens else None
-            codistiller.report(self.meter.measure(self._state.step, rate, codistiller.exchange_s, num_tokens))
+        """Report the means over the steps since the last call, and the learning `rate` of the last update."""
+        if self._state.rank != 0:
+            return
+        codistiller, loss = self._codistiller, float(_mean(self._losses))
+        duration_s = self._state.clock() - self._since_s
+        num_tokens = codistiller.num_tokens if codistiller.counts_tokens else None
+        event = StepMeasured(
+            self._state.step,
+            loss,
+            float(_mean(self._distillation_losses)) if self._distillation_losses else None,
+            rate,
+            len(self._losses) / duration_s if duration_s else 0.0,  # in virtual time, right after a restart
+            codistiller.exchange_s - self._since_exchange_s,
+            duration_s,
+            tokens_per_s(self._since_num_tokens, num_tokens, duration_s),
+        )
+        self.restart_meter()
+        codistiller.report(event)
 
     def start(self) -> None:
         """Describe the task and the training."""
@@ -71,3 +106,7 @@ class Reporter:
         self._codistiller.report(
             Evaluated(state.step, evaluation.loss, duration_s, metrics, learner.offers.num_held_out)
         )
+
+
+def _mean(losses: Sequence[Tensor]) -> Tensor:
+    return torch.stack([*losses]).mean()

@@ -498,7 +498,7 @@ def test_only_the_rank_that_reports_collects_measurements(spec: GroupSpec, launc
     training.is_rank_zero, training.state.rank = False, 1
     training.run()
     assert training.num_steps == spec.training.num_steps
-    assert training.reporter.meter._losses == []
+    assert training.reporter._losses == []
 
 
 def test_a_crash_after_the_model_was_written_is_repaired(
