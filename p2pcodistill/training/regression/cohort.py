@@ -41,7 +41,7 @@ from p2pcodistill.training.regression.marks import SLIGHT_SHARE, find_extreme_va
 from p2pcodistill.training.regression.merging import Meaning, joined, neighbours, taken_together
 from p2pcodistill.training.regression.scales import MAX_STEPS, Declared
 from p2pcodistill.training.regression.summing import Array, SumAnewError, Summing, add_up
-from p2pcodistill.training.regression.tally import MAX_IN_KEY, MAX_KEYS, Count, Key, hashed, tally
+from p2pcodistill.training.regression.tally import MAX_IN_KEY, MAX_KEYS, Key, hashed, tally
 from p2pcodistill.training.regression.thresholds import Contest, Thresholds, Verdict, count_people
 
 GAP, OTHER = "", "(Other)"
@@ -404,12 +404,12 @@ def agree_on_thresholds(
     consent: Key = (_Kind.PRECISION, 0, 0, 0)
     if tells_precision:
         keys.append(consent)
-    counts = yield from tally("counts", dict.fromkeys(keys if adds else (), 0))
+    counts = yield from tally("counts", keys if adds else ())
     if counts is None:
         raise DataError(
             f"the sites have over {MAX_KEYS:,} columns, too many for an exact fit: leave some out"
         )
-    asked = {key[1]: count.num_sites for key, count in counts.items() if key[0] == _Kind.MIN_ROWS}
+    asked = {key[1]: count for key, count in counts.items() if key[0] == _Kind.MIN_ROWS}
     if not asked:
         raise DataError(
             "no site may add its rows: too few have the rows that their sums.min_rows asks for, or the company that "
@@ -420,7 +420,7 @@ def agree_on_thresholds(
     num_sites = sum(asked.values())
     _require_agreement(counts, settings, num_sites)
     lots = [key for key in counts if key[0] == _Kind.LOT]
-    rules = {key[2:]: count.num_sites for key, count in counts.items() if key[0] == _Kind.RULE}
+    rules = {key[2:]: count for key, count in counts.items() if key[0] == _Kind.RULE}
     return Thresholds(
         max(asked),
         num_sites,
@@ -428,7 +428,7 @@ def agree_on_thresholds(
         secret,
         checks_pairs=rules.get(hashed("terms")) != num_sites,
         checks_jointly=num_sites in (1, sum(rules.values())),
-        tells_precision=consent in counts and counts[consent].num_sites == num_sites,
+        tells_precision=counts.get(consent) == num_sites,
     )
 
 
@@ -737,10 +737,8 @@ def _moments_of(own: Columns, values_N: Array) -> Array:
     return np.array([own.by_group(~np.isnan(values_N)), own.by_group(filled_N), own.by_group(filled_N**2)])
 
 
-def _require_agreement(counts: Mapping[Key, Count], settings: Sequence[str], num_sites: int) -> None:
-    shared = {
-        key[2:] for key, count in counts.items() if key[0] == _Kind.SETTING and count.num_sites == num_sites
-    }
+def _require_agreement(counts: Mapping[Key, int], settings: Sequence[str], num_sites: int) -> None:
+    shared = {key[2:] for key, count in counts.items() if key[0] == _Kind.SETTING and count == num_sites}
     if unshared := [each for each in settings if hashed(each) not in shared]:
         more = f", and {len(unshared) - _MAX_NAMED} more" if len(unshared) > _MAX_NAMED else ""
         raise ConfigError(

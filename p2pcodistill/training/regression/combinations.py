@@ -119,7 +119,7 @@ def find_combinations(
         for factors_S in proposed
         for place in np.flatnonzero(factors_S).tolist()
     ]
-    if (told := (yield from tally(name, dict.fromkeys(keys, 0)))) is None:
+    if (told := (yield from tally(name, keys))) is None:
         raise DataError("too many columns nearly follow from others for an exact fit: leave some out")
     found: dict[tuple[int, int], Array] = defaultdict(lambda: np.zeros(1 + len(sets), np.int64))
     for first, second, place, factor in told:

@@ -137,12 +137,12 @@ def find_common_values(
 
 def _tally(name: str, keys: Iterable[Key]) -> Summing[dict[Key, int]]:
     """How many sites have each key."""
-    if (counts := (yield from tally(name, dict.fromkeys(keys, 0)))) is None:
+    if (counts := (yield from tally(name, keys))) is None:
         raise DataError(
             f"the sites have over {MAX_KEYS:,} categories, too many for an exact fit: leave out columns with many "
             "categories, or remove [sums] to train by steps"
         )
-    return {key: count.num_sites for key, count in counts.items()}
+    return counts
 
 
 def _claims_of(ranks: Mapping[Key, int], has_categories: bool) -> Summing[dict[tuple[int, ...], list[int]]]:

@@ -137,7 +137,7 @@ def choose_fills(
         offers = {_nearest(own, column, best, thresholds.min_rows), earlier.get(column, best)}
         keys += [key_of_number(place, each) for each in offers if 0 < abs(each - best) <= leeway]
     fills = [[best] for best, _ in wanted.values()]
-    for key in (yield from tally(name, dict.fromkeys(keys, 0))) or ():
+    for key in (yield from tally(name, keys)) or ():
         fills[key[0]].append(number_of(key))
     votes = [
         _votes_on(np.array(offered), own.numbers[column], earlier.get(column))

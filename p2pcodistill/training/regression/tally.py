@@ -1,4 +1,4 @@
-"""Counts by key, summed across sites that do not know each other's keys.
+"""Counts the sites that have each key, although they do not know each other's keys.
 
 Each site adds its keys to three cells of a table. A cell of the total that holds only one key gives it back, and taking it
 out of its other cells frees more: an invertible Bloom lookup table (Goodrich and Mitzenmacher 2011).
@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import hashlib
 import struct
-from collections.abc import Mapping
-from typing import NamedTuple, TypeAlias
+from collections.abc import Iterable
+from typing import TypeAlias
 
 import numpy as np
 
@@ -21,13 +21,6 @@ MAX_IN_KEY = (1 << 24) - 1
 _WIDTHS = (512, 4096, 32768)
 """A table gives back a little over twice its width in keys. If that is not all, the next one is tried."""
 MAX_KEYS = 2 * _WIDTHS[-1]
-
-
-class Count(NamedTuple):
-    """How many sites have a key, and the sum of what they have counted for it."""
-
-    num_sites: int
-    total: int
 
 
 def hashed(text: str) -> tuple[int, int]:
@@ -47,13 +40,14 @@ def number_of(key: Key) -> float:
     return float(struct.unpack(">d", key[1].to_bytes(3) + key[2].to_bytes(3) + key[3].to_bytes(2))[0])
 
 
-def tally(name: str, counts: Mapping[Key, int]) -> Summing[dict[Key, Count] | None]:
-    """The keys of all sites in their order, given this site's `counts`. None if there are far more than `MAX_KEYS`."""
+def tally(name: str, keys: Iterable[Key]) -> Summing[dict[Key, int] | None]:
+    """How many sites have each key, in the keys' order, given this site's `keys`. None for far more than `MAX_KEYS`."""
+    own = {*keys}
     for width in _WIDTHS:
         cells = np.zeros((3 * width, 7), np.int64)
-        for key, count in counts.items():
+        for key in own:
             places, check = _places_of(key, width)
-            cells[places] += [1, *key, check, count]
+            cells[places] += [1, *key, check, 0]  # the last column is unused, but part of the sum
         (total,) = yield from add_up(f"{name}-{width}", cells)
         if (found := _peel(total.astype(np.int64), width)) is not None:
             return dict(sorted(found.items()))
@@ -66,19 +60,19 @@ def _places_of(key: tuple[int, ...], width: int) -> tuple[list[int], int]:
     return [row * width + number % width for row, number in enumerate(numbers)], check
 
 
-def _peel(cells: Array, width: int) -> dict[Key, Count] | None:
-    found: dict[Key, Count] = {}
+def _peel(cells: Array, width: int) -> dict[Key, int] | None:
+    found: dict[Key, int] = {}
     waiting = np.flatnonzero(cells[:, 0]).tolist()
     while waiting and len(found) <= len(cells):
         place = waiting.pop()
-        num_sites, *sums, count = cell = cells[place].tolist()
+        num_sites, *sums, _ = cell = cells[place].tolist()
         if num_sites <= 0 or any(each % num_sites for each in sums):
             continue
         first, second, third, fourth, check = (each // num_sites for each in sums)
         key = first, second, third, fourth
         places, expected = _places_of(key, width)
         if check == expected and place in places:
-            found[key] = Count(num_sites, count)
+            found[key] = num_sites
             cells[places] -= cell
             waiting += places
     return None if cells.any() else found

@@ -51,25 +51,15 @@ def table_at(site: int, frame: pd.DataFrame) -> dict[tuple[str, str], list[str]]
 
 
 @settings(max_examples=20, derandomize=True, deadline=None)
-@given(
-    st.lists(
-        st.dictionaries(st.tuples(*[st.sampled_from([0, 1, MAX_IN_KEY])] * 4), st.integers(0, 10**9)),
-        min_size=1,
-        max_size=4,
-    )
-)
-def test_a_tally_has_the_keys_of_all_sites(sites: list[dict]) -> None:
-    expected = {
-        key: (sum(key in each for each in sites), sum(each.get(key, 0) for each in sites))
-        for site in sites
-        for key in site
-    }
+@given(st.lists(st.lists(st.tuples(*[st.sampled_from([0, 1, MAX_IN_KEY])] * 4)), min_size=1, max_size=4))
+def test_a_tally_has_the_keys_of_all_sites(sites: list[list]) -> None:
+    expected = {key: sum(key in each for each in sites) for site in sites for key in site}
     assert together([tally("counts", each) for each in sites]) == [expected] * len(sites)
 
 
 def test_a_tally_grows_with_its_keys() -> None:
-    counts, log = {(index, 0, 0, 0): index for index in range(3000)}, list[Part]()
-    assert {key: count.total for key, count in together([tally("counts", counts)], log)[0].items()} == counts
+    keys, log = [(index, 0, 0, 0) for index in range(3000)], list[Part]()
+    assert together([tally("counts", keys)], log)[0] == dict.fromkeys(keys, 1)
     assert len(log) == 2
 
 
