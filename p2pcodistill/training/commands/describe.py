@@ -17,7 +17,7 @@ from p2pcodistill.training.regression.paper_table import (
 
 def require_describable(config: NodeConfig) -> None:
     """Raise ConfigError unless the site has a table, and has agreed to sums."""
-    if not config.uses_task or not isinstance(config.task, TableConfig) or config.job.listen is not None:
+    if not config.uses_task or not isinstance(config.task, TableConfig):
         raise ConfigError("--describe is for sites whose node runs the task table itself: leave it out here")
     if config.sums is None or (config.peers and config.global_model is None):
         raise ConfigError(

@@ -22,24 +22,6 @@ class TakesPretrained(Protocol):
 
 
 @runtime_checkable
-class TakesAdapters(Protocol):
-    """A task that can train adapters beside the weights of its pretrained model."""
-
-    @property
-    def adapter_rank(self) -> int:
-        """Their rank; 0 for none."""
-
-
-@runtime_checkable
-class CanFreezeBody(Protocol):
-    """A task that can train the last layer of its pretrained model alone."""
-
-    @property
-    def head_only(self) -> bool:
-        """Whether it does."""
-
-
-@runtime_checkable
 class ReadsTables(Protocol):
     """A task whose examples can be the rows of tables."""
 
@@ -72,6 +54,6 @@ def pretrained_of(task: DataSource) -> str | None:
 
 def trains_adapters(task: DataSource) -> bool:
     """Whether `task` adds adapters to a pretrained model."""
-    if pretrained_of(task) is None or (isinstance(task, CanFreezeBody) and task.head_only):
+    if pretrained_of(task) is None or getattr(task, "head_only", False):
         return False
-    return isinstance(task, TakesAdapters) and task.adapter_rank > 0
+    return getattr(task, "adapter_rank", 0) > 0

@@ -97,12 +97,7 @@ class ImagesConfig(DataSource):
         """See `DataSource`."""
         if self.pretrained is None:
             return {}
-        tables = for_fine_tuning(self.adapter_rank or self.head_only)
-        if (
-            self.exchanges_predictions
-        ):  # weights cannot be averaged, and a model says nothing before it has learnt
-            return {**tables, "codistillation": {"burn_in_steps": 100, "exchange_interval_steps": 100}}
-        return tables
+        return for_fine_tuning(self.adapter_rank or self.head_only, self.exchanges_predictions)
 
     @model_validator(mode="after")
     def _check_keys(self) -> Self:

@@ -90,12 +90,7 @@ class TextClassificationConfig(DataSource):
 
     def suggested(self) -> Mapping[str, Mapping[str, Any]]:
         """See `DataSource`."""
-        tables = for_fine_tuning(self.adapter_rank)
-        if (
-            self.exchanges_predictions
-        ):  # weights cannot be averaged, and a model says nothing before it has learnt
-            return {**tables, "codistillation": {"burn_in_steps": 100, "exchange_interval_steps": 100}}
-        return tables
+        return for_fine_tuning(self.adapter_rank, self.exchanges_predictions)
 
     def suggested_with_global_model(self) -> Mapping[str, Mapping[str, Any]]:
         """Sites with different labels drift apart quickly, and the adapters of a classifier are small to send."""

@@ -204,8 +204,17 @@ def model_in(base_folder: Path, pretrained: str) -> str:
     return str(folder.absolute()) if folder.is_dir() else pretrained
 
 
-def for_fine_tuning(adapter_rank: int) -> Mapping[str, Mapping[str, Any]]:
+def for_fine_tuning(
+    adapter_rank: int, exchanges_predictions: bool = False
+) -> Mapping[str, Mapping[str, Any]]:
     """Defaults for pretrained models: a short run with small steps, in which teachers are useful from the start."""
+    codistillation: dict[str, Any] = {
+        "burn_in_steps": 0,
+        "averaging_share": 0.5,
+        "exchange_interval_steps": 25 if adapter_rank else 50,
+    }
+    if exchanges_predictions:  # weights cannot be averaged, and a model says nothing before it has learnt
+        codistillation = {"burn_in_steps": 100, "exchange_interval_steps": 100}
     return {
         "training": {
             "num_steps": 300,
@@ -216,11 +225,7 @@ def for_fine_tuning(adapter_rank: int) -> Mapping[str, Mapping[str, Any]]:
             "weight_decay": 0.01,
             "decay_norms_and_biases": False,
         },
-        "codistillation": {
-            "burn_in_steps": 0,
-            "averaging_share": 0.5,
-            "exchange_interval_steps": 25 if adapter_rank else 50,
-        },
+        "codistillation": codistillation,
     }
 
 
