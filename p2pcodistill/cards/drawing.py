@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from p2pcodistill.cards.overview import Overview, metric_in_words
@@ -54,13 +55,7 @@ def chart_of(overview: Overview) -> Chart | None:
     curves = {name: curve.points for name, curve in told.items() if curve.metric == metric}
     steps, values = zip(*(point for points in curves.values() for point in points), strict=True)
     xs, ys = _ticks(0, max(*steps, 5)), _ticks(min(values), max(values))
-
-    def x(step: float) -> float:
-        return round(_LEFT + (_RIGHT - _LEFT) * step / xs[-1], 1)
-
-    def y(value: float) -> float:
-        return round(_BOTTOM - (_BOTTOM - _TOP) * (value - ys[0]) / (ys[-1] - ys[0]), 1)
-
+    x, y = _axis(xs, _LEFT, _RIGHT), _axis(ys, _BOTTOM, _TOP)
     return Chart(
         metric_in_words(metric),
         {name: [(x(step), y(value)) for step, value in points] for name, points in curves.items()},
@@ -79,13 +74,7 @@ def calibration_of(overview: Overview) -> Chart | None:
     barred = curves.get(advice.compared.recommended, [])
     highest = max(max(point[:2]) for points in curves.values() for point in points)
     ticks = _ticks(0, max(highest, 0.001, *(point[3] for point in barred)))
-
-    def x(share: float) -> float:
-        return round(_LEFT + (_RIGHT - _LEFT) * share / ticks[-1], 1)
-
-    def y(share: float) -> float:
-        return round(_BOTTOM - (_BOTTOM - _TOP) * share / ticks[-1], 1)
-
+    x, y = _axis(ticks, _LEFT, _RIGHT), _axis(ticks, _BOTTOM, _TOP)
     return Chart(
         "predicted risk" if advice.rate else "probability of the predicted class",
         {model: [(x(point[0]), y(point[1])) for point in points] for model, points in curves.items()},
@@ -93,6 +82,11 @@ def calibration_of(overview: Overview) -> Chart | None:
         [(y(tick), f"{tick:.5g}") for tick in ticks],
         bars=[(x(predicted), y(low), y(high)) for predicted, _, low, high in barred],
     )
+
+
+def _axis(ticks: list[float], start: int, end: int) -> Callable[[float], float]:
+    """Where values go, if the first tick is at `start` and the last at `end`."""
+    return lambda value: round(start + (end - start) * (value - ticks[0]) / (ticks[-1] - ticks[0]), 1)
 
 
 def _ticks(low: float, high: float) -> list[float]:

@@ -16,9 +16,10 @@ REFRESH_S = 5
 
 
 @functools.cache
-def _environment() -> jinja2.Environment:
+def environment(*folders: Path) -> jinja2.Environment:
+    """For the templates in `folders`, and those beside this file. It keeps the ones that it has compiled."""
     return jinja2.Environment(
-        loader=jinja2.FileSystemLoader(Path(__file__).parent),
+        loader=jinja2.FileSystemLoader([*folders, Path(__file__).parent]),
         autoescape=True,
         undefined=jinja2.StrictUndefined,
         trim_blocks=True,
@@ -28,7 +29,7 @@ def _environment() -> jinja2.Environment:
 
 def render_sections(overview: Overview) -> Markup:
     """The sections of the node's page, with which the report of a site's run begins, too."""
-    sections = _environment().get_template("sections.html")
+    sections = environment().get_template("sections.html")
     return Markup(
         sections.render(
             overview=overview,
@@ -46,5 +47,5 @@ def render_sections(overview: Overview) -> Markup:
 
 def render_page(overview: Overview) -> str:
     """The page that a node serves, which browsers load again every `REFRESH_S`."""
-    page = _environment().get_template("page.html")
+    page = environment().get_template("page.html")
     return page.render(overview=overview, sections=render_sections(overview), refresh_s=REFRESH_S)
