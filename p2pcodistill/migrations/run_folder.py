@@ -3,6 +3,9 @@
 from collections.abc import Mapping
 from typing import Any
 
+MOVED_FOLDERS = {"baseline/training": "training/baseline"}
+"""Where 0.1.0 kept the checkpoints of the baseline in a run folder, and where they belong."""
+
 
 def upgraded_description(stored: Mapping[str, Any], now: Mapping[str, Any]) -> dict[str, Any]:
     """`config.json` by dotted keys. Up to 0.2.0, it has the default of `task.max_tokens`, which files `now` leave open."""

@@ -1,4 +1,4 @@
-"""What training checkpoints hold: the codistiller's state, and a task's position in its data."""
+"""What training checkpoints hold: the state of the codistiller and of the reference loop, and a position in the data."""
 
 import json
 import math
@@ -72,6 +72,12 @@ def _of_contribution(own: dict[str, Any]) -> dict[str, Any]:
             for name, each in own["before"].items()
         }
     return own
+
+
+def upgraded_loop(shared: Mapping[str, Any]) -> dict[str, Any]:
+    """What the ranks of the reference loop have in common. 0.1.0 saved neither the run's length nor pooled class counts,
+    releases up to 0.3.0 no rollback, and those up to 0.11.0 no inventory of the data."""
+    return {"num_steps": None, "pooled_counts": None, "rollback": 0, "data": None, **shared}
 
 
 def upgraded_position(position: Mapping[str, Any], step_batch_size: int) -> Mapping[str, Any]:

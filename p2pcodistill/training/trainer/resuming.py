@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 from collections import ChainMap
 from collections.abc import Mapping
+from dataclasses import replace
 
 import torch
 import torch.distributed as dist
@@ -15,6 +16,7 @@ from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths
 from p2pcodistill.core.telemetry.training_events import TrainingCheckpointed, TrainingRefused
 from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.codistiller import Codistiller
+from p2pcodistill.migrations.training_state import upgraded_loop
 from p2pcodistill.training.data.inventory import Inventory
 from p2pcodistill.training.tasks.device import require_same_device
 from p2pcodistill.training.trainer.checkpoints import TrainingCheckpoint, TrainingCheckpoints
@@ -39,17 +41,19 @@ def open_checkpoints(
         kept_interval_steps=spec.training.kept_checkpoint_interval_steps,
         maps_files=device.type == "cuda",
     )
-    checkpoint = load_fitting(checkpoints, learner.model)
-    if checkpoint is not None and spec.group.device == "auto":
+    if (checkpoint := load_fitting(checkpoints, learner.model)) is None:
+        return checkpoints, None
+    checkpoint = replace(checkpoint, shared=upgraded_loop(checkpoint.shared))
+    if spec.group.device == "auto":
         require_same_device(checkpoint.shared["device"], device)
-    if checkpoint is not None and checkpoint.earlier_ranks and learner.offers.resume_from_ranks is None:
+    if checkpoint.earlier_ranks and learner.offers.resume_from_ranks is None:
         num_earlier = len(checkpoint.earlier_ranks)
         raise GroupError(
             f"the training checkpoint of step {checkpoint.step} is of {num_earlier} rank(s), and this task cannot "
             f"deal its data anew: set group.num_ranks = {num_earlier}, or give the task a method resume_from_ranks"
         )
-    if checkpoint is not None and spec.training.num_passes:
-        learner.take_length(checkpoint.shared.get("num_steps", spec.training.num_steps))
+    if spec.training.num_passes:
+        learner.take_length(checkpoint.shared["num_steps"] or spec.training.num_steps)
     return checkpoints, checkpoint
 
 
@@ -151,7 +155,7 @@ class Restarts:
 
     def resume(self, checkpoint: TrainingCheckpoint | None) -> TrainingCheckpoint | None:
         """Returns the `checkpoint` if training goes on from it. Raises GroupError if the data have changed too much."""
-        if checkpoint is not None and checkpoint.shared.get("rollback", 0) < self._rollback:
+        if checkpoint is not None and checkpoint.shared["rollback"] < self._rollback:
             self._resume_data(checkpoint)
             self._has_abandoned_checkpoints = True
             checkpoint = None
@@ -171,7 +175,7 @@ class Restarts:
                 spec.task.data, learner.offers.num_examples or 0, spec.training_folder.parent, choose
             )
             self._data = self._trained_data = inventory.state_dict()
-            if checkpoint is not None and checkpoint.step and (saved := checkpoint.shared.get("data")):
+            if checkpoint is not None and checkpoint.step and (saved := checkpoint.shared["data"]):
                 self._trained_data, change = saved, inventory.compare(saved)
                 is_trained = not learner.has_budget and checkpoint.step >= spec.training.num_steps
                 why = why_refused(spec, change, is_trained=is_trained)

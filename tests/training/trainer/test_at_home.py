@@ -14,6 +14,7 @@ import pytest
 import torch
 from cards.test_training import task_of, write_rows
 from core.codistill.scripted import ScriptedExchange
+from helpers.archives import unpack
 from helpers.lone_sites import spec_of
 from torch import nn
 from torch.nn import functional
@@ -143,13 +144,21 @@ def test_a_baseline_is_the_same_training_and_resumes_after_a_stop(tmp_path: Path
     spec = site(tmp_path, has_baseline=True)
     stopped = run(spec, share=None, stops=[False] * 14)
     assert [event.step for event in stopped if isinstance(event, BaselineAdvanced)][-1] == 12
-    (tmp_path / "training/baseline").rename(tmp_path / "baseline/training")  # where earlier releases had it
     events = run(spec, share=None)
     assert [event.step for event in events if isinstance(event, BaselineAdvanced)] == [0, 14, 16, 18]
     assert events[-1].differences == {"global-lone": [0, 0, 0]} and events[-1].place == "model"
     assert weights(tmp_path / "model") == weights(tmp_path / "baseline/model"), (
         "without peers, the run is alone too"
     )
+
+
+def test_a_baseline_that_was_stopped_under_0_1_0_goes_on(tmp_path: Path) -> None:
+    unpack(Path(__file__).with_name("stored-baseline-0.1.0.tar.xz"), tmp_path)
+    spec = site(tmp_path, has_baseline=True, task={"name": "table", "classes": ["benign", "malignant"]})
+    events = run(spec, share=None)
+    assert [event.step for event in events if isinstance(event, BaselineAdvanced)] == [0, 14, 16, 18]
+    assert events[-1].losses["lone"] == pytest.approx(events[-1].losses["global"], rel=1e-3)
+    assert not (tmp_path / "baseline/training").exists()
 
 
 def overfitting_site(tmp_path: Path, **training: Any) -> GroupSpec:

@@ -58,7 +58,7 @@ class OpeningSums(_Summing):
     ) -> None:
         super().__init__(training)
         self._offers, self._fallback = training.learner.offers, fallback
-        self.pooled_counts: list[float] | None = None if saved is None else saved.get("pooled_counts")
+        self.pooled_counts: list[float] | None = None if saved is None else saved["pooled_counts"]
         """The class counts of all members, for which this site stands; None if it tells its own."""
         self._tell_pooled_counts()
         sums_classes = self._summed_counts is not None and saved is None

@@ -25,6 +25,7 @@ from p2pcodistill.federated.own_model.events import BaselineAdvanced
 from p2pcodistill.federated.own_model.own_training import Measured
 from p2pcodistill.federated.own_model.recommendation import forget
 from p2pcodistill.metrics.paired import RowLosses
+from p2pcodistill.migrations.run_folder import MOVED_FOLDERS
 from p2pcodistill.training.data.inventory import digest_of_data
 from p2pcodistill.training.tasks.base import pinned
 from p2pcodistill.training.trainer.home.verdict import measure
@@ -117,11 +118,12 @@ def _noted_rows(spec: GroupSpec) -> str | None:
 
 
 def _lone_spec(spec: GroupSpec, folder: Path, *, is_rank_zero: bool) -> GroupSpec:
-    """Its checkpoints are among those of the run, and go with them. Earlier releases kept them in `folder`."""
+    """Its checkpoints are among those of the run, and go with them."""
+    for former, present in MOVED_FOLDERS.items():
+        with contextlib.suppress(OSError):  # usually there is nothing to move
+            if not (folder.parent / present).exists():
+                (folder.parent / former).rename(folder.parent / present)
     training_folder = spec.training_folder / BASELINE_FOLDER
-    if not training_folder.exists():
-        with contextlib.suppress(OSError):
-            (folder / "training").rename(training_folder)
     for path in (folder, training_folder):
         make_folder(path)
     if is_rank_zero and (described := spec.model_path.with_name(CONFIG_FILE)).exists():

@@ -12,6 +12,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.own_model.own_training import Measured, make_own_model
 from p2pcodistill.federated.own_model.recommendation import digest_in
+from p2pcodistill.migrations.training_state import upgraded_loop
 from p2pcodistill.training.config.custom import CustomTaskConfig
 from p2pcodistill.training.config.length import budget_of, of_length
 from p2pcodistill.training.tasks.device import choose_device
@@ -31,12 +32,10 @@ def with_its_length(spec: GroupSpec) -> GroupSpec:
     shared = (
         TrainingCheckpoints(spec.training_folder, None).newest_shared() if has_open_length(spec) else None
     )
-    if shared is None or "num_steps" not in shared:
+    if shared is None or (num_steps := upgraded_loop(shared)["num_steps"]) is None:
         return spec
     table = spec.global_model and spec.global_model.model_copy(update={"num_tokens": None})
-    return spec.model_copy(
-        update={"training": of_length(spec.training, shared["num_steps"]), "global_model": table}
-    )
+    return spec.model_copy(update={"training": of_length(spec.training, num_steps), "global_model": table})
 
 
 def codistil_saved(
