@@ -166,7 +166,7 @@ class TrainingCheckpoints:
 
         Raises MachineError if there are checkpoints but none can be read.
         """
-        steps = self._agreed_steps()
+        steps: list[int] = self._ranks.broadcast_object(self._steps()[:_MAX_LISTED_CHECKPOINTS])
         for step in steps:
             checkpoint = self._read(step)
             if self.all_agree(checkpoint is not None):
@@ -239,10 +239,6 @@ class TrainingCheckpoints:
             return []
         found = (_STEP_FOLDER.fullmatch(path.name) for path in self._folder.iterdir())
         return sorted((int(match.group(1)) for match in found if match), reverse=True)
-
-    def _agreed_steps(self) -> list[int]:
-        steps: list[int] = self._ranks.broadcast_object(self._steps()[:_MAX_LISTED_CHECKPOINTS])
-        return steps
 
     def all_agree(self, vote: bool) -> bool:
         """Whether all ranks, which have to call this together, vote for it."""

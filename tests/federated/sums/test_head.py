@@ -435,7 +435,7 @@ def test_an_own_model_takes_up_the_sites_head_if_that_helps_and_spares_other_cla
     weight_KD = HeadStart(learner).layer.linear.weight
     before_KD, loss_before = weight_KD.clone(), learner.evaluate(learner.model).loss
     codistiller = Codistiller(learner.model, CodistillationConfig(), exchange=None, teachers=[])
-    with OwnLoop(learner, learner.model, shift_K=None).student_of(codistiller):
+    with OwnLoop(learner, learner.model, codistiller.context.ranks, shift_K=None).student_of(codistiller):
         assert (learner.evaluate(learner.model).loss < loss_before / 2) == does_help
         assert (weight_KD != before_KD).any(1).tolist() == [does_help, does_help, False]
         torch.testing.assert_close(weight_KD.sum(0), before_KD.sum(0), atol=1e-3, rtol=0)

@@ -16,7 +16,7 @@ from safetensors.numpy import save
 
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.files.private import FOLDER_MODE
-from p2pcodistill.core.runfolder import BASELINE_FOLDER, OWN_MODEL_FILE, PREDICTIONS_FILE, RunPaths
+from p2pcodistill.core.runfolder import PREDICTIONS_FILE
 from p2pcodistill.federated.own_model.choice import GLOBAL, LONE, OWN, compare_models
 from p2pcodistill.federated.own_model.events import ModelsCompared
 from p2pcodistill.metrics.survival import estimate_concordance
@@ -36,6 +36,7 @@ from p2pcodistill.training.tasks.model_folder import describe_model
 from p2pcodistill.training.tasks.table.exact_model import COEFFICIENTS_FILE, Regression
 from p2pcodistill.training.tasks.table.exact_rows import ExactRows
 from p2pcodistill.training.tasks.table.saved import describe_table_model
+from p2pcodistill.training.trainer.home.verdict import model_paths
 from p2pcodistill.training.trainer.model_file import save_model, save_predictions
 
 OTHER_SITES_FILE = "other-sites.safetensors"
@@ -85,11 +86,7 @@ class ExactHome:
         self._rows, self._pooled, self._design = rows, pooled, pooled.design
         self._question = rows.question(is_shared=True)
         self.sample = self._question.sample(self._design, rows.rows)
-        self._paths = {
-            GLOBAL: RunPaths(run_folder).model,
-            OWN: run_folder / OWN_MODEL_FILE,
-            LONE: RunPaths(run_folder / BASELINE_FOLDER).model,
-        }
+        self._paths = model_paths(run_folder)
         self.compared: tuple[ModelsCompared, Sample] | None = None
         """Once `make` has ended: the models' figures, and the rows that they are from. A single row allows none."""
 

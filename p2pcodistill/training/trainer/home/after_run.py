@@ -34,18 +34,13 @@ def finish_at_home(training: Training) -> None:
 
 def codistil_own_model(training: Training) -> Measured | None:
     """On every rank: make and save the own model of a `training` that has ended with a global one; see `make_own_model`."""
-    spec = training.learner.spec
-    ranks = training.codistiller.context.ranks
+    spec, codistiller = training.learner.spec, training.codistiller
     return make_own_model(
-        training.codistiller,
+        codistiller,
         OwnLoop(
-            training.learner,
-            training.student,
-            shift_K=training.codistiller.logit_shift,
-            rank=ranks.rank,
-            num_ranks=ranks.world_size,
+            training.learner, training.student, codistiller.context.ranks, shift_K=codistiller.logit_shift
         ),
-        num_steps=own_steps(training.codistiller.own_model_share, spec.training.num_steps),
+        num_steps=own_steps(codistiller.own_model_share, spec.training.num_steps),
         digest=_digest_of(training),
         folder=spec.training_folder / OWN_PROGRESS_FOLDER,
     )

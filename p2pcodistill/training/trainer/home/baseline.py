@@ -10,8 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import numpy as np
-from safetensors import SafetensorError, safe_open
-from safetensors.numpy import save
+from safetensors import SafetensorError
+from safetensors.numpy import load_file, save
 from torch import nn
 
 from p2pcodistill.assembly.config import GroupSpec
@@ -176,11 +176,10 @@ class _Best:
 
 def _read(path: Path) -> Measured | None:
     try:
-        with safe_open(path, framework="numpy") as file:
-            arrays = {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
+        arrays = load_file(path)
     except (SafetensorError, OSError):
         return None
-    rows = {name: arrays.pop(name) for name in _ROW_FIELDS if name in arrays}
+    rows: dict[str, Any] = {name: arrays.pop(name) for name in _ROW_FIELDS if name in arrays}
     loss = float(arrays.pop("loss")[0])
     metrics = {name.removeprefix("metric."): float(value[0]) for name, value in arrays.items()}
     return Measured(RowLosses(**rows) if rows else loss, metrics)

@@ -61,7 +61,7 @@ def codistil_saved(
     digest = digest_in(model, model.parent)
     return learner, make_own_model(
         codistiller,
-        OwnLoop(learner, learner.model, shift_K=read_logit_shift(spec, digest)),
+        OwnLoop(learner, learner.model, codistiller.context.ranks, shift_K=read_logit_shift(spec, digest)),
         num_steps=num_steps,
         digest=digest + made_from,
         folder=spec.training_folder / OWN_PROGRESS_FOLDER,

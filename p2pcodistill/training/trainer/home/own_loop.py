@@ -12,6 +12,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.assembly.config import GroupSpec
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.files.private import FOLDER_MODE
 from p2pcodistill.core.models.forward import State, map_tensors
@@ -51,29 +52,20 @@ def read_logit_shift(spec: GroupSpec, digest: str) -> Tensor | None:
 
 
 class OwnLoop:
-    """Implements `own_training.Loop`. `student` is the learner's model, wrapped for this `rank` of `num_ranks`.
+    """Implements `own_training.Loop`. `student` is the learner's model, wrapped for these `ranks`.
 
     `shift_K` gives the logits the site's class frequencies.
     """
 
-    def __init__(
-        self,
-        learner: Learner,
-        student: nn.Module,
-        *,
-        shift_K: Tensor | None,
-        rank: int = 0,
-        num_ranks: int = 1,
-    ) -> None:
-        self._learner, self._student, self._rank = learner, student, rank
+    def __init__(self, learner: Learner, student: nn.Module, ranks: Ranks, *, shift_K: Tensor | None) -> None:
+        self._learner, self._student, self._rank = learner, student, ranks.rank
         self._shift_K = shift_K
         self._config = config = learner.spec.training
         self._optimizer = make_optimizer(config, learner.model)
         set_step(self._optimizer, config, max(0, config.num_steps - 1))  # for the weight decay of the end
         steady = config.model_copy(update={"learning_rate_schedule": "constant", "learning_rate_drops": ()})
-        self.peak_rates = [learning_rate(steady, config.warmup_steps, num_workers=num_ranks)] * len(
-            self.groups
-        )
+        peak_rate = learning_rate(steady, config.warmup_steps, num_workers=ranks.world_size)
+        self.peak_rates = [peak_rate] * len(self.groups)
         self._smoothing = LabelSmoothing(config)
         self._state: State = None
 

@@ -82,6 +82,12 @@ def _has_log_loss(learner: Learner) -> bool:
     return learner.offers.outputs == "classes"
 
 
+def model_paths(run_folder: Path) -> dict[str, Path]:
+    """Where `save_model` is told to write each of a site's models."""
+    lone = RunPaths(run_folder / BASELINE_FOLDER).model
+    return {GLOBAL: RunPaths(run_folder).model, OWN: run_folder / OWN_MODEL_FILE, LONE: lone}
+
+
 def announce(
     choice: ModelsCompared,
     run_folder: Path,
@@ -94,11 +100,7 @@ def announce(
 
     `digest` is that of the global model; "" without one. `global_model` says where that is, if elsewhere. Raises OSError.
     """
-    files = {
-        GLOBAL: global_model or RunPaths(run_folder).model,
-        OWN: run_folder / OWN_MODEL_FILE,
-        LONE: RunPaths(run_folder / BASELINE_FOLDER).model,
-    }
+    files = model_paths(run_folder) | ({GLOBAL: global_model} if global_model else {})
     places = {name: saved_as(file) for name, file in files.items()}
     recommend(choice, run_folder / RECOMMENDATION_FILE, places, digest, report)
 
