@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated
+from typing import Annotated, Any
 
 from pydantic import Field
 
 from p2pcodistill.core.config.site import PublicIdentityText
-from p2pcodistill.core.config.strict import SiteName, StrictModel, read_by
+from p2pcodistill.core.config.strict import SiteName, StrictModel, parse_model, read_by
 from p2pcodistill.core.identity import tidy_address
 
 Address = Annotated[str, read_by(tidy_address)]
@@ -32,3 +33,10 @@ class ConsortiumConfig(StrictModel):
     addresses: dict[SiteName, Address] = Field(default_factory=dict)
     """Where this site reaches members, if not at the address in the list, such as `{ tokyo = "tcp://127.0.0.1:5601" }` for a
     tunnel."""
+
+
+def consortium_in(table: Mapping[str, Any], source: str | Path) -> ConsortiumConfig | None:
+    """That of the site whose file, `source`, has this `table`; None if it has no lead. Raises ConfigError."""
+    if not isinstance(table.get("consortium"), dict):
+        return None
+    return parse_model(ConsortiumConfig, table["consortium"], source=f"{source}, [consortium]")

@@ -264,7 +264,7 @@ def with_members(config: NodeConfig, listed: MemberList, *, is_waiting: bool) ->
         "revoked": tuple(name for name in revoked if name in names),
         "retired": tuple(name for name in names if name in retired and name not in revoked),
         "members": () if is_waiting else (*listed.training_names, *unplaced),
-        "relays": tuple(_reachable(peers)),
+        "relays": _reachable(peers),
     }
     if config.global_model is not None and listed.start is not None:
         update["global_model"] = config.global_model.model_copy(update=dict(listed.start))
@@ -278,20 +278,15 @@ def with_members(config: NodeConfig, listed: MemberList, *, is_waiting: bool) ->
         former_keys={name: keys for name, keys in former.items() if keys},
         dormant=tuple(name for name in revoked if name not in names),
     )
-    config = config.with_departures(departures)
     own = listed.find(config.name)
     if is_waiting or own is None:
-        return config.model_copy(update=update | {"topology": "full"})
-    needs_relays = own.address is None and not any(peer.only_relays for peer in peers)
-    return config.model_copy(
-        update=update
-        | {
-            "relays": tuple(_reachable(peer for peer in peers if not peer.only_tests))[
-                : MAX_RELAYS * needs_relays
-            ]
-        }
-    )
+        update["topology"] = "full"
+    elif own.address is None and not any(peer.only_relays for peer in peers):
+        update["relays"] = _reachable(peer for peer in peers if not peer.only_tests)[:MAX_RELAYS]
+    else:
+        update["relays"] = ()
+    return config.with_departures(departures).model_copy(update=update)
 
 
-def _reachable(peers: Iterable[PeerConfig]) -> list[str]:
-    return [peer.name for peer in peers if peer.address is not None]
+def _reachable(peers: Iterable[PeerConfig]) -> tuple[str, ...]:
+    return tuple(peer.name for peer in peers if peer.address is not None)

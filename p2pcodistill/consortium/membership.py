@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.consortium.config import ConsortiumConfig
+from p2pcodistill.consortium.config import ConsortiumConfig, consortium_in
 from p2pcodistill.consortium.members import MemberList, fingerprint, with_members
 from p2pcodistill.consortium.revocations import Revocations
 from p2pcodistill.consortium.run_file import RunFile
@@ -55,13 +55,10 @@ def require_lead(run_file: RunFile, consortium: ConsortiumConfig, path: Path) ->
 
 def with_run_file(table: Mapping[str, Any], base_folder: Path, *, source: str) -> dict[str, Any]:
     """A site's `table`, together with the settings of the run's file if it names one. Raises ConfigError."""
-    if not isinstance(table.get("consortium"), dict):
+    if (consortium := consortium_in(table, source)) is None:
         return dict(table)
-    consortium = parse_model(ConsortiumConfig, table["consortium"], source=f"{source}, [consortium]")
-    settings, run_source = (
-        read_run_file(consortium, base_folder).settings,
-        str(base_folder / consortium.run_file),
-    )
+    settings = read_run_file(consortium, base_folder).settings
+    run_source = str(base_folder / consortium.run_file)
     return merge_settings(settings, table, base_folder=base_folder, source=source, run_source=run_source)
 
 

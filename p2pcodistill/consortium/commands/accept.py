@@ -14,7 +14,7 @@ from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.config.tasks.base import DATA_FRAME
 from p2pcodistill.cards.config import FIELDS, FIGURES, OF_SCRIPTS
 from p2pcodistill.cli.output import tell
-from p2pcodistill.consortium.config import ConsortiumConfig
+from p2pcodistill.consortium.config import ConsortiumConfig, consortium_in
 from p2pcodistill.consortium.last_day import require_not_over
 from p2pcodistill.consortium.members import Member, MemberList, fingerprint
 from p2pcodistill.consortium.membership import (
@@ -234,9 +234,8 @@ def _first(options: argparse.Namespace, run_file: RunFile, path: Path) -> _Agree
 
 def _again(options: argparse.Namespace, run_file: RunFile, path: Path) -> _Agreement:
     table = load_toml(path)
-    if not isinstance(table.get("consortium"), dict):
+    if (before := consortium_in(table, path)) is None:
         raise ConfigError(f"{path} exists already, and belongs to no lead's run: accept in another folder")
-    before = parse_model(ConsortiumConfig, table["consortium"], source=f"{path}, [consortium]")
     require_lead(run_file, before, options.run_file)
     if given := [flag_of(key) for key in OWN_FLAGS if getattr(options, key)]:
         raise ConfigError(

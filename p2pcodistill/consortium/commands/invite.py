@@ -8,7 +8,6 @@ import contextlib
 from p2pcodistill.cli.output import tell
 from p2pcodistill.consortium.commands.signed_commit import sign_new_commit
 from p2pcodistill.consortium.commands.signing import signing
-from p2pcodistill.core.config.site import run_folder_of
 from p2pcodistill.errors import RefusedError
 
 
@@ -34,7 +33,7 @@ def invite(options: argparse.Namespace) -> None:
             f"Signed {lead.run_path} with new settings. Send it to all sites: each has to accept it again, and restart its "
             "node."
         )
-        if run_folder_of(lead.config, lead.path.parent).exists():
+        if lead.run_folder and lead.run_folder.exists():
             tell(
                 "A run folder keeps the task and training of its first start. If these have changed, change `run`, too."
             )

@@ -9,7 +9,6 @@ from typing import Any
 from p2pcodistill.cli.output import tell
 from p2pcodistill.consortium.commands.signing import Signing
 from p2pcodistill.consortium.site_file import set_key
-from p2pcodistill.core.config.site import run_folder_of
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.errors import ConfigError, UserError
 
@@ -57,8 +56,8 @@ def sign_new_commit(lead: Signing) -> bool:
         UserError: As `Signing.sign`.
     """
     config, settings = lead.config, lead.run_file.settings
-    has_begun = config is not None and run_folder_of(config, lead.path.parent).exists()
     is_new = config is not None and config.consortium and config.consortium.agreed != lead.former.settings
+    has_begun = lead.run_folder is not None and lead.run_folder.exists()
     if has_begun or not (is_new or len(lead.former.members) == 1):
         return False
     commit = commit_to_sign(settings)

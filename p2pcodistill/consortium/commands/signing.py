@@ -17,7 +17,7 @@ from typing import Any
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.cli.output import tell
-from p2pcodistill.consortium.config import ConsortiumConfig
+from p2pcodistill.consortium.config import consortium_in
 from p2pcodistill.consortium.members import MemberList, fingerprint
 from p2pcodistill.consortium.membership import (
     MembershipState,
@@ -59,11 +59,8 @@ class Signing:
             self.run_file, self.revocations = self._read_edited()
         else:
             self.config, membership = MembershipState.of_file(path)
-            self.run_path, newest, self.revocations = (
-                membership.path,
-                membership.newest,
-                membership.revocations,
-            )
+            self.run_path, self.revocations = membership.path, membership.revocations
+            newest = membership.newest
             self.run_file = RunFile(membership.run_file.settings, newest.listed, newest.statement)
             if newest.listed.settings != membership.run_file.listed.settings:
                 raise ConfigError(str(membership.objection))
@@ -72,13 +69,10 @@ class Signing:
         self.key = self._load_key(key_path)
 
     def _read_edited(self) -> tuple[RunFile, Revocations]:
-        if not isinstance(self._table.get("consortium"), dict):
+        if (consortium := consortium_in(self._table, self.path)) is None:
             raise ConfigError(
                 f"{self.path} has no [consortium]: give the lead's own file, which `new --lead` wrote"
             )
-        consortium = parse_model(
-            ConsortiumConfig, self._table["consortium"], source=f"{self.path}, [consortium]"
-        )
         self.run_path = self.path.parent / consortium.run_file
         edited = RunFile.read(self.run_path, may_be_edited=True)
         require_lead(edited, consortium, self.run_path)
