@@ -241,9 +241,8 @@ class Codistillation(Callback):  # type: ignore[misc]
         self._finish(trainer, pl_module, can_validate=trainer.strategy.broadcast(has_loss))
 
     def on_fit_end(self, trainer: Trainer, pl_module: LightningModule) -> None:
-        if (
-            self._codistiller is not None
-        ):  # resumed from the last step, Lightning skips training and its hooks
+        # Resumed from the last step, Lightning skips training and its hooks.
+        if self._codistiller is not None:
             self._begin(trainer, self._codistiller)
             has_own_model = self._codistiller.is_connected and not self._codistiller.has_global_model
             if has_own_model:

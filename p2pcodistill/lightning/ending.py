@@ -80,9 +80,8 @@ class _OwnLoop:
     def __init__(self, trainer: Trainer, pl_module: LightningModule, path: Path) -> None:
         self._trainer, self._module, self._path = trainer, pl_module, path
         self._batches: Iterator[Any] | None = None
-        if (
-            pl_module.device != trainer.strategy.root_device
-        ):  # it has resumed from the last step, and was torn down
+        if pl_module.device != trainer.strategy.root_device:
+            # It has resumed from the last step, and was torn down.
             trainer.strategy.model_to_device()
             trainer.strategy.load_optimizer_state_dict(
                 {"optimizer_states": [optimizer.state_dict() for optimizer in trainer.optimizers]}

@@ -226,13 +226,10 @@ class Comparison:
     def _mask(self, logits: Tensor, step: Step) -> Tensor | None:
         """The tokens that are no padding, if there are outputs for each token."""
         mask = step.batch.get("attention_mask")
-        is_by_token = isinstance(mask, Tensor) and logits.ndim == 3 and self._outputs.class_axis == -1
-        is_decoder = getattr(self._config, "is_encoder_decoder", False)
-        return (
-            mask
-            if is_by_token and mask is not None and mask.shape == logits.shape[:2] and not is_decoder
-            else None
-        )
+        if not isinstance(mask, Tensor) or getattr(self._config, "is_encoder_decoder", False):
+            return None
+        is_by_token = logits.ndim == 3 and self._outputs.class_axis == -1 and mask.shape == logits.shape[:2]
+        return mask if is_by_token else None
 
     def _show_own_loss(self, codistiller: Codistiller, step: Step, *, is_first: bool) -> Tensor:
         num_rows = next(

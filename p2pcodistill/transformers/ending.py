@@ -34,7 +34,7 @@ from p2pcodistill.federated.own_model.own_training import (
 from p2pcodistill.federated.own_model.recommendation import forget, forget_unless_for
 from p2pcodistill.transformers.checkpoints import is_of_site, is_replaceable
 from p2pcodistill.transformers.logits import fit_to_copy
-from p2pcodistill.transformers.trials import on_trial
+from p2pcodistill.transformers.trials import on_trial, replaced
 
 OWN_MODEL_FOLDER, GLOBAL_MODEL_FOLDER, FINAL_MODEL_FOLDER = "own-model", "global-model", "final-model"
 _OWN_MARK = ".p2pcodistill"
@@ -52,8 +52,7 @@ def end_training(trainer: Any) -> None:
     if trainer.args.load_best_model_at_end and not (codistiller.has_global_model or trainer.is_cut_short):
         codistiller.publish(has_changed=True)
     # Outside of training, some evaluations leave the model in half precision.
-    trainer.is_in_train = True
-    try:
+    with replaced(trainer, is_in_train=True):
         with on_trial(trainer):
             updates.finish(evaluate if can_evaluate else None)
         if codistiller.stop_requested:  # the trainer may have made all of its steps
@@ -78,8 +77,6 @@ def end_training(trainer: Any) -> None:
             updates.conclude()
         if not codistiller.stop_requested:
             _keep_only_the_best(trainer)
-    finally:
-        trainer.is_in_train = False
 
 
 def export(trainer: Any, which: Export, folder: Path) -> None:
@@ -194,17 +191,16 @@ class _OwnLoop:
 
     @contextlib.contextmanager
     def student_of(self, codistiller: Codistiller) -> Iterator[OwnModel]:
-        trainer, handler = self._trainer, self._trainer.callback_handler
+        trainer = self._trainer
         if trainer.corrects_labels:
             shift_last_bias(codistiller)
         with fit_to_copy(trainer.model):
             own = student_of(codistiller)
-        callbacks, handler.callbacks = handler.callbacks, []
-        is_training, trainer.own_model = trainer.model.training, own
+        is_training = trainer.model.training
         try:
-            yield own
+            with replaced(trainer.callback_handler, callbacks=[]), replaced(trainer, own_model=own):
+                yield own
         finally:
-            handler.callbacks, trainer.own_model = callbacks, None
             trainer.model.train(is_training)
             trainer.model.zero_grad()
 

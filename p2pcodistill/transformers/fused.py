@@ -43,11 +43,8 @@ def teach(
 ) -> HeadLogits:
     """Run a teacher without computing its logits. `outermost` is called, because adapters and FSDP2 need that."""
     outputs: list[Any] = []
-    hook = model.base_model.register_forward_hook(lambda _, __, output: outputs.append(output))
-    try:
+    with model.base_model.register_forward_hook(lambda _, __, output: outputs.append(output)):
         outermost(*arguments, **{**keywords, "logits_to_keep": 1})
-    finally:
-        hook.remove()
     return head_logits(model, outputs[-1])
 
 

@@ -100,11 +100,8 @@ def observed(model: nn.Module) -> Iterator[list[Call]]:
         if torch.is_grad_enabled() or not is_training:
             calls.append(Call(arguments, keywords, output))
 
-    hook = model.register_forward_hook(note, with_kwargs=True)
-    try:
+    with model.register_forward_hook(note, with_kwargs=True):
         yield calls
-    finally:
-        hook.remove()
 
 
 class LogitsRecorder:

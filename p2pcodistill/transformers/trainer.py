@@ -360,12 +360,8 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
     def _validate(self, model: nn.Module, inputs: Any, *args: Any, **kwargs: Any) -> Any:
         """`compute_loss` for a batch of the evaluation set, which the codistiller gets to see."""
         batch = dict(inputs)
-        self._comparison.student.is_validating = True
-        try:
-            with observed(model) as calls:
-                result = super().compute_loss(model, inputs, *args, **kwargs)
-        finally:
-            self._comparison.student.is_validating = False
+        with replaced(self._comparison.student, is_validating=True), observed(model) as calls:
+            result = super().compute_loss(model, inputs, *args, **kwargs)
         loss = result[0] if isinstance(result, tuple) else result
         # Of several calls, some may be those of a reference model.
         if len(calls) == 1 and self._comparison.student.has_logits(calls[0]):
@@ -604,11 +600,20 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
                 loss = loss * (self.accelerator.num_processes // self.get_tp_size())
         return loss - loss.detach()
 
-    def note_evaluation(self, loss: float, metrics: Mapping[str, float]) -> None:
-        """Tell the node and the gate how the model does on the evaluation set."""
-        self.codistiller.log(val_loss=loss, **metrics)
+    def note_evaluation(self, metrics: Mapping[str, float]) -> None:
+        """Tell the node and the gate how the model does on the evaluation set, if these `metrics` have its loss."""
+        prefix = self.evaluation_prefix
+        named = {key.removeprefix(prefix): value for key, value in metrics.items() if key.startswith(prefix)}
+        if "loss" not in named:
+            return
+        others = {
+            name: value
+            for name, value in named.items()
+            if isinstance(value, int | float) and name not in ("loss", "runtime") and "per_second" not in name
+        }
+        self.codistiller.log(val_loss=named["loss"], **others)
         if self._comparison.uses_own_loss:
-            self.codistiller.note_held_out_loss(loss)
+            self.codistiller.note_held_out_loss(named["loss"])
 
 
 class _LiveOptimizer:
@@ -655,18 +660,7 @@ class _Steps(TrainerCallback):  # type: ignore[misc]
             control.should_save = control.should_evaluate = False
 
     def on_evaluate(self, *_: Any, metrics: Mapping[str, float], **__: Any) -> None:
-        prefix = self._trainer.evaluation_prefix
-        if self._trainer.is_in_train and f"{prefix}loss" in metrics:
-            named = {
-                key.removeprefix(prefix): value for key, value in metrics.items() if key.startswith(prefix)
-            }
-            others = {
-                name: value
-                for name, value in named.items()
-                if isinstance(value, int | float)
-                and name not in ("loss", "runtime")
-                and "per_second" not in name
-            }
-            self._trainer.note_evaluation(named["loss"], others)
-        if self._trainer.is_in_train and (held_out := held_out_of(self._codistiller)):
-            held_out.clear()  # of several sets, only the first counts
+        if self._trainer.is_in_train:
+            self._trainer.note_evaluation(metrics)
+            if held_out := held_out_of(self._codistiller):
+                held_out.clear()  # of several sets, only the first counts
