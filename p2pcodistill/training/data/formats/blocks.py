@@ -133,17 +133,19 @@ class _PlainLines:
 
 
 def _block_of(parsed: Any, rows: range, numbers: Mapping[str, int], texts: Mapping[str, int]) -> Block | None:
+    """The columns' own `to_numpy` would import pandas, which takes longer than to parse 100,000 rows."""
     import numpy as np
 
     if parsed.num_rows != len(rows):  # a blank line, or a line break within quotes
         return None
     block = Block(rows, {}, {})
     for name, place in numbers.items():
-        column = parsed.column(str(place))
-        block.numbers[name] = column.to_numpy()
-        if np.count_nonzero(np.isfinite(block.numbers[name])) + column.null_count != len(rows):
+        (batch,) = parsed.select([str(place)]).combine_chunks().to_batches()
+        block.numbers[name] = batch.to_tensor(null_to_nan=True).to_numpy()[:, 0]
+        if np.count_nonzero(np.isfinite(block.numbers[name])) + batch.column(0).null_count != len(rows):
             return None
     for name, place in texts.items():
         column = parsed.column(str(place)).combine_chunks()
-        block.texts[name] = column.dictionary.to_pylist(), column.indices.to_numpy()
+        indices = np.frombuffer(column.indices.buffers()[1], np.int32)[column.offset :][: len(rows)]
+        block.texts[name] = column.dictionary.to_pylist(), indices
     return block

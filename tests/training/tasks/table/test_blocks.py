@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import random
+import subprocess
+import sys
 from pathlib import Path
 from typing import Any
 
@@ -135,3 +137,14 @@ def test_blocks_change_nothing(tmp_path: Path, num_faults: int) -> None:
             assert found == outcome(path, config)[0], seed
         num_in_blocks += num_parts > 1
     assert num_in_blocks >= (num_files / 5 if num_faults else num_files)
+
+
+def test_blocks_are_read_without_importing_pandas() -> None:
+    program = (
+        "import io, sys; from p2pcodistill.training.data.formats.blocks import Layout, read_blocks\n"
+        "text, layout = io.StringIO('1.5,x\\nNA,y\\n2,x\\n'), Layout(',', 2, '.', ['NA'], ['total'])\n"
+        "(block,) = read_blocks(text, layout, 1, {'a': 0}, {'b': 1})\n"
+        "print(block.numbers['a'].tolist(), block.texts['b'][1].tolist(), 'pandas' in sys.modules)"
+    )
+    told = subprocess.check_output([sys.executable, "-c", program], text=True)
+    assert told == "[1.5, nan, 2.0] [0, 1, 0] False\n"
