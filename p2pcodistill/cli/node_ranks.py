@@ -139,7 +139,7 @@ def ranks_in_words(config: NodeConfig) -> str:
     ranks = counted(num_ranks, "rank")
     is_hidden = os.environ.get(_VISIBLE) == "" or (config.uses_task and config.group.device == "cpu")
     try:
-        num_gpus = 0 if is_hidden or not any(map(os.path.exists, _DRIVERS)) else count_gpus()
+        num_gpus = 0 if is_hidden or not has_gpu_driver() else count_gpus()
     except UnusableGpusError:
         return f"{ranks} on the CPU, as PyTorch cannot use the GPUs"
     except DeviceError:  # the workers will say what is wrong
@@ -153,6 +153,11 @@ def ranks_in_words(config: NodeConfig) -> str:
     gpus = "cuda:0" if num_ranks == 1 else f"cuda:0 to cuda:{num_ranks - 1}"
     spare = f" of {counted(num_gpus, 'GPU')}" if num_gpus > num_ranks else ""
     return f"{ranks} on {gpus}{spare}{_limit()}"
+
+
+def has_gpu_driver() -> bool:
+    """Whether this machine may have GPUs. Unlike asking PyTorch, this takes no time."""
+    return any(map(os.path.exists, _DRIVERS))
 
 
 def count_gpus() -> int:

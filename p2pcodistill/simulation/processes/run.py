@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, TextIO
 
 from p2pcodistill.assembly.mirror.originals import Originals
+from p2pcodistill.cli.node_ranks import has_gpu_driver
 from p2pcodistill.core.node.workers.program import require_program
 from p2pcodistill.core.runfolder import SCENARIO_FILE, lock_folder
 from p2pcodistill.errors import ConfigError, GroupError
@@ -289,7 +290,8 @@ class NodeProcesses:
         self._originals = originals
         self._setup = setup
         self._run_root = run_root
-        self._gpus = Gpus(visible_gpus() if scenario.has_script and scenario.group.device != "cpu" else [])
+        deals_gpus = scenario.has_script and scenario.group.device != "cpu" and has_gpu_driver()
+        self._gpus = Gpus(visible_gpus() if deals_gpus else [])
         self._scenario = scenario
         self._folder = folder
         self._node_command = tuple(node_command)
