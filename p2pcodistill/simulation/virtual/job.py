@@ -74,7 +74,10 @@ def main(arguments: Sequence[str]) -> int:
             _print_to(Path(log))
             if scenario.synthetic is None:
                 take_gpu(int(seat))
-            return do_job(scenario, Path(folder), int(index), num_threads=int(num_threads))
+            status = do_job(scenario, Path(folder), int(index), num_threads=int(num_threads))
+            sys.stdout.flush()
+            sys.stderr.flush()
+            os._exit(status)  # as a real rank does: to take all modules apart can take longer than the job
         running[pid] = index
 
 
