@@ -28,6 +28,7 @@ from p2pcodistill.cli.parsing import CommandParser
 from p2pcodistill.cli.report import add_report
 from p2pcodistill.cli.status import add_status
 from p2pcodistill.cli.topology_arguments import add_topology
+from p2pcodistill.core.models.garbage import collect_rarely
 from p2pcodistill.errors import MachineError, UserError, escaped, may_pass
 
 USER_ERROR_STATUS = UserError.exit_status
@@ -66,7 +67,9 @@ then:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Run one command and return the exit status."""
+    """Run one command and return the exit status. Without `arguments`, it is that of this process."""
+    if arguments is None and sys.argv[1:2] != ["node"]:  # a node's garbage may hold whole checkpoints
+        collect_rarely()
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):  # not every terminal or log can show every character
             stream.reconfigure(errors="replace")

@@ -10,6 +10,7 @@ from pathlib import Path
 
 from p2pcodistill.cli.commands import run
 from p2pcodistill.core.group.orphans import die_with_parent
+from p2pcodistill.core.models.garbage import collect_rarely
 from p2pcodistill.errors import UserError
 from p2pcodistill.federated.own_model.recommendation import forget
 
@@ -34,6 +35,8 @@ def main() -> int:
         def reply(error: UserError) -> None:
             os.write(request["reply"], json.dumps([type(error).__name__, str(error)]).encode())
 
+        if request["arguments"][0] != "node":  # as on the command line
+            collect_rarely()
         return run(request["arguments"], options, reply)
     except KeyboardInterrupt:
         return 128 + signal.SIGINT

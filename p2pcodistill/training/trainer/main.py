@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import json
 import logging
 import os
@@ -21,6 +20,7 @@ from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.distributed.ranks import COLLECTIVE_TIMEOUT, new_gloo_group
 from p2pcodistill.core.group.joining import tell_node
 from p2pcodistill.core.group.orphans import die_with_parent
+from p2pcodistill.core.models.garbage import collect_rarely
 from p2pcodistill.core.runfolder import blame_machine_if_trained
 from p2pcodistill.errors import GroupError, UserError
 from p2pcodistill.federated.results.kept import save_all_deferred
@@ -29,10 +29,6 @@ from p2pcodistill.training.config.table import DESCRIBE_VARIABLE, TableConfig
 from p2pcodistill.training.tasks.device import choose_device
 from p2pcodistill.training.trainer.home.after_run import finish_at_home
 from p2pcodistill.training.trainer.loop import Training
-
-_FULL_COLLECTION_THRESHOLD = 200
-"""Python's is 10, with which it searches all objects eight times while the libraries of a pretrained model are imported.
-That takes a second, and frees next to nothing. Young objects are collected as often as ever."""
 
 
 def main() -> int:
@@ -109,7 +105,7 @@ def _local_rank() -> int:
 
 def run_and_exit(run: Callable[[], int]) -> NoReturn:
     """End this rank with the status that `run` returns."""
-    gc.set_threshold(*gc.get_threshold()[:2], _FULL_COLLECTION_THRESHOLD)
+    collect_rarely()
     try:
         status = run()
         save_all_deferred()
