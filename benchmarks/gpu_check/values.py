@@ -281,7 +281,9 @@ def reference_loop(scale: Scale) -> Iterator[Finding]:
 
         def launch() -> Learner:
             times = StepTimes(VirtualConfig(), seed=0)
-            return Learner(spec.site, spec, lambda *_: None, times, teachers={"tokyo": 1.0}, board=board)
+            learner = Learner(spec.site, spec, lambda *_: None, times, teachers=["tokyo"])
+            learner.checkpoints.update(board.newest)
+            return learner
 
         stopped = launch()
         first, *_, last = (_update(stopped) for _ in range(5 * scale.num_steps))

@@ -44,7 +44,7 @@ _ADAPTIVITY = 1e-3
 
 
 def run(arm: ArmRun) -> None:
-    """See `run.ArmModule`."""
+    """See `run.run_arm`."""
     rate, momentum = arm.config.outer_learning_rate, arm.config.outer_momentum
     if arm.config.kind == "fedavg":
         rate, momentum = 1.0, 0.0

@@ -48,7 +48,7 @@ def _mean(logits_N: Sequence[Tensor]) -> Tensor:
 
 
 def run(arm: ArmRun) -> None:
-    """See `run.ArmModule`. The log is the first member's, with evaluations of the ensemble instead of its own.
+    """See `run.run_arm`. The log is the first member's, with evaluations of the ensemble instead of its own.
 
     Times are those of the slowest member, since the ensemble needs all of them.
     """

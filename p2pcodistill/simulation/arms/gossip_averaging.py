@@ -20,7 +20,7 @@ from p2pcodistill.simulation.arms.weights import num_bytes, num_parameter_tensor
 
 
 def run(arm: ArmRun) -> None:
-    """See `run.ArmModule`."""
+    """See `run.run_arm`."""
     learners = {learner.name: learner for learner in start_learners(arm)}
     models = {name: weights_of(learner.model) for name, learner in learners.items()}
     replicas = {

@@ -9,17 +9,20 @@ from __future__ import annotations
 import dataclasses
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import Future
 from typing import Any
 
 from torch import Tensor, nn
 
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.codistill.exchange import Inbox
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import TrafficMeasured
 from p2pcodistill.core.telemetry.training_events import Evaluated, StepMeasured, TrainingEnded
 from p2pcodistill.federated.codistiller import Codistiller
-from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.virtual.step_time import StepTimes
 from p2pcodistill.training.tasks.device import choose_device
 from p2pcodistill.training.trainer.loop import Training
@@ -33,8 +36,8 @@ class Learner:
     """Trains `spec` under the name of a site or worker, and passes its events to `tell`.
 
     If a step's gradient is the mean over the batches of `num_workers` workers, the arm has to combine them. `share` (k, n)
-    means that it reads the k-th of n parts of a site's data. `teachers`, given with their weights, publish on `board`. It
-    starts at `now_s`.
+    means that it reads the k-th of n parts of a site's data. It learns from those of its `teachers` that are in
+    `checkpoints`, and starts at `now_s`.
     """
 
     def __init__(
@@ -46,8 +49,7 @@ class Learner:
         *,
         num_workers: int = 1,
         share: tuple[int, int] = (0, 1),
-        teachers: Mapping[str, float] | None = None,
-        board: MemoryBoard | None = None,
+        teachers: Sequence[str] = (),
         now_s: float = 0.0,
     ) -> None:
         self.name = name
@@ -56,10 +58,10 @@ class Learner:
         """Metrics that the arm adds to each evaluation."""
         self.traffic_of: Sequence[Learner] = (self,)
         """The learners whose total traffic is reported in its log."""
-        self._tell, self._step_times, self._spec = tell, step_times, spec
-        self._teachers, self._board = dict(teachers or {}), board or MemoryBoard()
-        self._sent: dict[str, int] = {}
-        self._received: dict[str, int] = {}
+        self.checkpoints: dict[str, Reference] = {}
+        """What its teachers' frames have decoded to."""
+        self._tell, self._step_times, self._spec, self._teachers = tell, step_times, spec, teachers
+        self._sent, self._received = Counter[str](), Counter[str]()
         self._told: TrafficMeasured | None = None
         self._codistiller: Codistiller
         self._device = choose_device(spec.group, num_local_ranks=1, local_rank=0)
@@ -114,8 +116,8 @@ class Learner:
 
     def send(self, num_bytes: int, to: Learner) -> None:
         """Count `num_bytes` as sent to another learner. The arm adds the time that it takes."""
-        self._sent[to.name] = self._sent.get(to.name, 0) + num_bytes
-        to._received[self.name] = to._received.get(self.name, 0) + num_bytes
+        self._sent[to.name] += num_bytes
+        to._received[self.name] += num_bytes
 
     def _traffic(self) -> TrafficMeasured | None:
         """The traffic so far; None if there was none."""
@@ -131,13 +133,37 @@ class Learner:
         self._codistiller = make_codistiller(
             model,
             self._spec.codistillation,
-            exchange=self._board.exchange(self.name, self._teachers, on_event=self.report),
-            teachers=(self._teachers,),
+            exchange=_GivenCheckpoints(self.checkpoints, self.report),
+            teachers=(dict.fromkeys(self._teachers, 1.0),),
             num_students=0,
             clock=lambda: self.now_s,
             **options,
         )
         return self._codistiller
+
+
+@dataclasses.dataclass
+class _GivenCheckpoints:
+    """The `Exchange` of a learner, which teaches nobody."""
+
+    checkpoints: Mapping[str, Reference]
+    on_event: Callable[[Event], None]
+
+    def inbox(self) -> Inbox:
+        return Inbox({name: Offer(name, 0, held.step, "", ()) for name, held in self.checkpoints.items()})
+
+    def prepare(self, offer: Offer) -> Future[Reference]:
+        future: Future[Reference] = Future()
+        future.set_result(self.checkpoints[offer.teacher])
+        return future
+
+    def report(self, event: Event) -> None:
+        self.on_event(event)
+
+    def _do_nothing(self, *_: object, **__: object) -> None:
+        pass
+
+    publish = forget = close = _do_nothing
 
 
 def wait_for_each_other(learners: Sequence[Learner]) -> None:

@@ -8,22 +8,20 @@ from __future__ import annotations
 
 import importlib
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Protocol
+from typing import Any
 
 import networkx as nx
 
 from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.core.transport.shaper import BYTES_PER_MBIT
 from p2pcodistill.simulation.arms.kinds import POOLED_SITE
 from p2pcodistill.simulation.arms.learner import Learner, Tell
-from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.data import task_of_site
 from p2pcodistill.simulation.files import NodeFiles
 from p2pcodistill.simulation.jobs import Job, seeded_training
@@ -33,13 +31,6 @@ from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.virtual.logs import VirtualLogs
 from p2pcodistill.simulation.virtual.specs import spec_of_node
 from p2pcodistill.simulation.virtual.step_time import StepTimes
-
-
-class ArmModule(Protocol):
-    """The module of a kind."""
-
-    def run(self, arm: ArmRun) -> None:
-        """Run `arm` to its end."""
 
 
 class ArmRun:
@@ -136,8 +127,7 @@ class ArmRun:
         tell: Tell | None = None,
         num_workers: int = 1,
         share: tuple[int, int] = (0, 1),
-        teachers: Mapping[str, float] | None = None,
-        board: MemoryBoard | None = None,
+        teachers: Sequence[str] = (),
         codistillation: CodistillationConfig | None = None,
         now_s: float = 0.0,
         **training: Any,
@@ -170,7 +160,7 @@ class ArmRun:
                 "codistillation": codistillation or spec.codistillation,
             }
         )
-        tell = tell or (self.tell(site) if site in self._places else _tell_nobody)
+        tell = tell or (self.tell(site) if site in self._places else lambda _time_s, _event: None)
         return Learner(
             name,
             spec,
@@ -179,18 +169,12 @@ class ArmRun:
             num_workers=num_workers,
             share=share,
             teachers=teachers,
-            board=board,
             now_s=now_s,
         )
-
-
-def _tell_nobody(_time_s: float, _event: Event) -> None:
-    pass
 
 
 def run_arm(arm: ArmRun) -> None:
     """Run an arm whose kind has a module."""
     name = arm.config.of_kind.module
     assert name is not None, "other kinds run as nodes or copies"
-    module: ArmModule = importlib.import_module(f"p2pcodistill.simulation.arms.{name}")
-    module.run(arm)
+    importlib.import_module(f"p2pcodistill.simulation.arms.{name}").run(arm)

@@ -21,7 +21,7 @@ from p2pcodistill.simulation.arms.workers import make_workers
 
 
 def run(arm: ArmRun) -> None:
-    """See `run.ArmModule`."""
+    """See `run.run_arm`."""
     precision = arm.config.precision or "float32"
     workers = make_workers(arm, first_reports=True)
     first, *others = workers

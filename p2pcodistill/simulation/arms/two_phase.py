@@ -6,39 +6,40 @@ it once. In the log, its steps continue from `teacher_steps`, so that they count
 
 from __future__ import annotations
 
+import io
+from contextlib import suppress
+
+from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.node_events import FramePublished
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted
+from p2pcodistill.errors import NonFiniteError
 from p2pcodistill.simulation.arms.ensemble import MeanPrediction, train_side_by_side
 from p2pcodistill.simulation.arms.learner import Learner, Tell, wait_for_each_other
 from p2pcodistill.simulation.arms.run import ArmRun
 from p2pcodistill.simulation.arms.steps import count_steps
-from p2pcodistill.simulation.board import MemoryBoard
 
 _STUDENT = "student+"  # no site can have this name, and with it the same seed
 
 
 def run(arm: ArmRun) -> None:
-    """See `run.ArmModule`."""
+    """See `run.run_arm`."""
     teacher_steps = arm.config.teacher_steps or arm.training.num_steps
     tell = arm.tell()
     members = _train_ensemble(arm, teacher_steps, tell)
-    board = MemoryBoard()
     student = arm.learner(
         arm.sites[0],
         name=_STUDENT,
         is_result=True,
         tell=lambda time_s, event: tell(time_s, count_steps(event, lambda step: step + teacher_steps)),
-        teachers={member.name: 1.0 for member in members},
-        board=board,
+        teachers=[member.name for member in members],
         codistillation=_as_student(arm),
         now_s=members[0].now_s,
     )
     student.traffic_of = (student, *members)
     for member in members:
-        _send(member, student, board, arm)
+        _send(member, student, arm)
     ensemble = MeanPrediction([member.training.state.kept_model for member in members])
     student.metrics["teacher_loss"] = student.training.learner.evaluate(ensemble).loss
     while student.training.is_under_way:
@@ -78,12 +79,14 @@ def _train_ensemble(arm: ArmRun, num_steps: int, tell: Tell) -> list[Learner]:
     return members
 
 
-def _send(member: Learner, student: Learner, board: MemoryBoard, arm: ArmRun) -> None:
-    """Publish a member as a keyframe, and count its bytes as sent, unless it was trained at the student's site."""
-
-    def count(event: Event) -> None:
-        if isinstance(event, FramePublished) and member.name != arm.sites[0]:
-            member.send(event.num_bytes, student)
-
-    exchange = board.exchange(member.name, (), frames=arm.scenario.frames, on_event=count)
-    exchange.publish(take_snapshot(member.training.state.kept_model, member.num_steps))
+def _send(member: Learner, student: Learner, arm: ArmRun) -> None:
+    """Give the student a member as a keyframe, and count its bytes as sent, unless it was trained at the student's site."""
+    encoder = FrameEncoder(arm.scenario.frames)
+    with suppress(NonFiniteError):  # a member that has diverged teaches nothing
+        frame = encoder.encode(
+            take_snapshot(member.training.state.kept_model, member.num_steps), io.BytesIO()
+        )
+        assert encoder.reference is not None
+        student.checkpoints[member.name] = encoder.reference
+        if member.name != arm.sites[0]:
+            member.send(frame.num_bytes, student)
