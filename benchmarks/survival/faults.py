@@ -28,9 +28,9 @@ from p2pcodistill.core.checkpoint.manifest import DEFAULT_CHUNK_BYTES
 from p2pcodistill.core.runfolder import SCENARIO_FILE
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.simulation.data import prepare_data
-from p2pcodistill.simulation.faults import afflicted
 from p2pcodistill.simulation.files import node_files, simulator_events, write_scenario
 from p2pcodistill.simulation.jobs import make_jobs
+from p2pcodistill.simulation.scenario.faults import CUTS, FaultConfig
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.virtual.job import run_job
@@ -135,6 +135,11 @@ def report(name: str, losses: Losses) -> None:
         codistilled_fault_free=round(mean_loss(losses, FAULT_FREE, CODISTILLED, healthy), 4),
         codistilled=round(mean_loss(losses, name, CODISTILLED, healthy), 4),
     )
+
+
+def afflicted(faults: Sequence[FaultConfig]) -> frozenset[str]:
+    """The sites with a fault of their own, rather than one of their connections."""
+    return frozenset(site for fault in faults if fault.kind not in (*CUTS, "heal") for site in fault.sites)
 
 
 def healthy_sites(scenario: ScenarioConfig) -> tuple[str, ...]:

@@ -5,14 +5,13 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 
 from p2pcodistill.assembly.simulation_events import FaultInjected
-from p2pcodistill.simulation.scenario.faults import FaultConfig
+from p2pcodistill.simulation.scenario.faults import CUTS, FaultConfig
 
 _OF_ANY_SITE = frozenset({"restart", "replace", "heal", "join"})
 """Kinds whose `at_step` refers to the most advanced of all sites, because their own sites may be down or cut off."""
 _STARTS = frozenset({"join", "restart", "replace"})
 _TURNS_BAD = frozenset({"corrupt", "hostile"})
 _ENDS = frozenset({"kill", "leave"}) | _TURNS_BAD
-_OF_SURROUNDINGS = frozenset({"partition", "black-hole", "heal"})
 
 
 class FaultSchedule:
@@ -79,11 +78,6 @@ def absentees(faults: Sequence[FaultConfig]) -> frozenset[str]:
     return frozenset(site for site, gone in is_gone.items() if gone)
 
 
-def afflicted(faults: Sequence[FaultConfig]) -> frozenset[str]:
-    """The sites with a fault of their own, rather than one of their connections."""
-    return frozenset(site for fault in faults if fault.kind not in _OF_SURROUNDINGS for site in fault.sites)
-
-
 def told(fault: FaultConfig, site: str, step: int) -> FaultInjected:
     """The event for the simulator's log when `fault` happens to `site`, which has completed `step` steps."""
     return FaultInjected(site, fault.kind, step, fault.factor, fault.offset_s, fault.does)
@@ -98,21 +92,22 @@ class Partitions:
     """Which sites are separated. Sites of the same partition stay connected to each other."""
 
     def __init__(self) -> None:
-        self._parts: list[tuple[set[str], frozenset[str]]] = []
+        self._parts: list[tuple[set[str], FaultConfig]] = []
 
-    def cut_off(self, sites: Collection[str], from_sites: Collection[str] = ()) -> None:
-        """Separate `sites` from `from_sites`, by default from all others."""
-        self._parts.append((set(sites), frozenset(from_sites)))
+    def apply(self, fault: FaultConfig) -> None:
+        """A cut separates its sites from its `from_sites`, by default from all others. `heal` reconnects its sites to all
+        that are not cut off themselves."""
+        if fault.kind in CUTS:
+            self._parts.append((set(fault.sites), fault))
+        elif fault.kind == "heal":
+            for part, _ in self._parts:
+                part.difference_update(fault.sites)
 
-    def heal(self, sites: Collection[str]) -> None:
-        """Reconnect `sites` to all sites that are not cut off themselves."""
-        for part, _ in self._parts:
-            part.difference_update(sites)
-
-    def separate(self, first: str, second: str) -> bool:
-        """Whether the two sites are separated now."""
-        for part, others in self._parts:
-            for inner, outer in ((first, second), (second, first)):
-                if inner in part and outer not in part and (not others or outer in others):
-                    return True
-        return False
+    def separate(self, first: str, second: str) -> set[str]:
+        """The kinds of the cuts that separate the two sites now."""
+        return {
+            cut.kind
+            for part, cut in self._parts
+            for inner, outer in ((first, second), (second, first))
+            if inner in part and outer not in part and (not cut.from_sites or outer in cut.from_sites)
+        }

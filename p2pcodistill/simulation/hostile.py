@@ -11,7 +11,7 @@ import random
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias
 
 from p2pcodistill.core.checkpoint.manifest import (
     DIGEST_BYTES,
@@ -22,6 +22,7 @@ from p2pcodistill.core.checkpoint.manifest import (
     digest_chunks,
     sign_manifest,
 )
+from p2pcodistill.core.checkpoint.store.store import Store
 from p2pcodistill.core.gossip.codec import (
     MAX_HEADER_BYTES,
     decode_message,
@@ -29,7 +30,9 @@ from p2pcodistill.core.gossip.codec import (
     finished_text,
     lane_of,
 )
+from p2pcodistill.core.gossip.handshake import members_digest
 from p2pcodistill.core.gossip.messages import (
+    HELLO_VERSION,
     Announce,
     Chunk,
     Finished,
@@ -43,6 +46,7 @@ from p2pcodistill.core.gossip.messages import (
     Terms,
     Want,
 )
+from p2pcodistill.core.gossip.role import Role
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.errors import RefusedError
@@ -97,6 +101,15 @@ class HostileSite:
         self._frames: dict[str, tuple[SignedManifest, bytes]] = {}  # frames that it can serve, by id
         self._last = self._made_up() if newest is None else newest.manifest
         self._said = deque([] if newest is None else [newest], maxlen=_MAX_SAID)
+
+    @classmethod
+    def in_place_of(cls, role: Role, store: Store[Any, Any], does: Deed, seed: int = 0) -> HostileSite:
+        """It goes on from what the honest site with this `role` has left in its `store`."""
+        digests = members_digest(role.members), role.topology_digest
+        hello, own = Hello(HELLO_VERSION, role.run, *digests, store.incarnation, 0), store.frames(role.name)
+        newest = own[-1].signed if own else None
+        others = [member for member in role.members if member != role.name]
+        return cls(role.name, role.identity, does, hello=hello, newest=newest, others=others, seed=seed)
 
     # --- input -------------------------------------------------------------------------------------------------------
 

@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
+from benchmarks.survival.faults import afflicted
 from p2pcodistill.assembly.simulation_events import FaultInjected
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.simulation.faults import (
     FaultSchedule,
     Partitions,
     absentees,
-    afflicted,
     joiners,
     told,
 )
@@ -107,20 +107,19 @@ def test_the_event_of_a_fault_has_its_details() -> None:
 
 def test_partitions_separate_their_sites_from_all_others() -> None:
     partitions = Partitions()
-    partitions.cut_off(["a", "b"])
-    partitions.cut_off(["c"])
-    assert [partitions.separate(*pair) for pair in ("ab", "ac", "ad", "cd", "de")] == [
-        False,
-        True,
-        True,
-        True,
-        False,
-    ]
-    partitions.heal(["a"])
-    assert [partitions.separate(*pair) for pair in ("ab", "ad", "ac", "bd")] == [True, False, True, True]
-    partitions.cut_off(["d"], ["e"])
-    assert partitions.separate("e", "d") and not partitions.separate("d", "f")
-    partitions.heal(["d"])
-    assert not partitions.separate("e", "d")
-    partitions.heal(["b", "c"])
-    assert not any(partitions.separate(*pair) for pair in ("ab", "ac", "bd", "cd"))
+
+    def apart(*pairs: str) -> list[set[str]]:
+        return [partitions.separate(*pair) for pair in pairs]
+
+    cut, dark, none = {"partition"}, {"black-hole"}, set[str]()
+    partitions.apply(fault("partition", "a", "b", at_s=0))
+    partitions.apply(fault("black-hole", "c", at_s=0))
+    assert apart("ab", "ac", "ad", "cd", "de") == [none, cut | dark, cut, dark, none]
+    partitions.apply(fault("heal", "a", at_s=0))
+    assert apart("ab", "ad", "ac", "bd") == [cut, none, dark, cut]
+    partitions.apply(fault("partition", "d", from_sites=["e"], at_s=0))
+    assert apart("ed", "df") == [cut, none]
+    partitions.apply(fault("heal", "d", at_s=0))
+    assert apart("ed") == [none]
+    partitions.apply(fault("heal", "b", "c", at_s=0))
+    assert not any(apart("ab", "ac", "bd", "cd"))

@@ -20,6 +20,7 @@ from p2pcodistill.simulation.processes.links import (
     neighbour_pairs,
     upload_caps,
 )
+from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 
@@ -120,9 +121,9 @@ async def test_only_what_is_shaped_or_cut_off_goes_through_a_relay_and_one_side_
 
         assert await connects()
         partition, _ = scenario.faults
-        links.separate(partition)
+        links.apply(partition)
         assert not await connects()
-        links.heal(["c"])
+        links.apply(FaultConfig(kind="heal", sites=("c",), at_s=0.0))
         assert await connects()
         carried = {tuple(event.sites): event.num_cuts for event in links.measure()}
         assert carried.keys() == {("a", "b"), ("b", "c"), ("c", "d")}
@@ -141,7 +142,7 @@ async def test_a_black_hole_between_two_sites_is_no_black_hole_for_others(tmp_pa
     await links.open()
     try:
         assert links.address("a", "b", real) == real, "which needs no relay"
-        links.separate(scenario.faults[0])
+        links.apply(scenario.faults[0])
         host, _, port = str(links.address("b", "c", real)).removeprefix("tcp://").partition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         over = asyncio.create_task(reader.read())
@@ -151,7 +152,7 @@ async def test_a_black_hole_between_two_sites_is_no_black_hole_for_others(tmp_pa
                     break
                 await asyncio.sleep(0.01)
         assert not over.done(), "the connection stays"
-        links.heal(["b"])
+        links.apply(FaultConfig(kind="heal", sites=("b",), at_s=0.0))
         assert await over == b""
         writer.close()
     finally:

@@ -19,8 +19,6 @@ from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.core.checkpoint.store.frame_files import StoredFrame
 from p2pcodistill.core.checkpoint.store.store import FrameStore
 from p2pcodistill.core.config.strict import load_toml, parse_model
-from p2pcodistill.core.gossip.handshake import members_digest
-from p2pcodistill.core.gossip.messages import HELLO_VERSION, Hello
 from p2pcodistill.core.group.orphans import die_with_parent
 from p2pcodistill.core.transport.base import Closed, Opened, Received
 from p2pcodistill.core.transport.zeromq import ZeroMQTransport
@@ -56,23 +54,8 @@ class HostileNode:
         self._does = does
         self._interval_steps = config.codistillation.exchange_interval_steps
         self._store = FrameStore(plan.run_folder / "store", site=name, keys=plan.keys)
-        own = self._store.frames(name)
         self._sound = checkpoint_to_ruin(self._store, name) if does == "ruin" else ()
-        self._hostile = HostileSite(
-            name,
-            plan.identity,
-            does,
-            hello=Hello(
-                HELLO_VERSION,
-                config.run,
-                members_digest(plan.keys),
-                plan.topology.digest,
-                self._store.incarnation,
-                0,
-            ),
-            newest=own[-1].signed if own else None,
-            others=[member for member in plan.keys if member != name],
-        )
+        self._hostile = HostileSite.in_place_of(plan.role(), self._store, does)
         self._transport = ZeroMQTransport(plan.identity, config.listen, plan.endpoints, run=config.run)
 
     async def run(self) -> None:

@@ -322,12 +322,9 @@ class JobRun:
             case "clock":
                 for name in fault.sites:
                     self._clocks[name].set(fault.offset_s or 0.0)
-            case "partition" | "black-hole":
+            case "partition" | "black-hole" | "heal":
                 assert self._links is not None
-                self._links.separate(fault)
-            case "heal":
-                assert self._links is not None
-                self._links.heal(fault.sites)
+                self._links.apply(fault)
             case "slow-down":
                 for name in fault.sites:
                     self._slow_down(name, fault.factor or 1.0, tasks)

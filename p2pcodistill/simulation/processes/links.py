@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import zlib
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 
 from p2pcodistill.assembly.simulation_events import LinkCarried
@@ -139,11 +139,11 @@ class JobLinks:
         """`network`: the sites are in network namespaces, where the kernel shapes links that only have a bandwidth."""
         self._network = network
         self._rates: dict[tuple[str, str], Rates] = {}
-        self._cuts = {kind: Partitions() for kind in CUTS}
+        self._cuts = Partitions()
         endangered = Partitions()
         for fault in scenario.faults:
             if fault.kind in CUTS:
-                endangered.cut_off(fault.sites, fault.from_sites)
+                endangered.apply(fault)
         self._links: dict[tuple[str, str], ShapedLink] = {}
         for (a, b), (there, back) in link_shapes(scenario, topology).items():
             is_calm = not endangered.separate(a, b)
@@ -172,24 +172,16 @@ class JobLinks:
         """The address that `dialler` is given for `peer`, which listens at `address`; None: it has to wait for the peer."""
         return self._dialled.get((dialler, peer), address)
 
-    def separate(self, fault: FaultConfig) -> None:
-        """Start a `partition` or `black-hole`."""
-        self._cuts[fault.kind].cut_off(fault.sites, fault.from_sites)
-        self._apply_cuts()
-
-    def heal(self, sites: Collection[str]) -> None:
-        """Reconnect `sites`."""
-        for cuts in self._cuts.values():
-            cuts.heal(sites)
-        self._apply_cuts()
-
-    def _apply_cuts(self) -> None:
-        for (a, b), link in self._links.items():
-            if self._cuts["partition"].separate(a, b):
+    def apply(self, fault: FaultConfig) -> None:
+        """Start a `partition` or `black-hole`, or `heal` one."""
+        self._cuts.apply(fault)
+        for ends, link in self._links.items():
+            kinds = self._cuts.separate(*ends)
+            if "partition" in kinds:
                 link.block()
             else:
                 link.unblock()
-            link.black_hole(self._cuts["black-hole"].separate(a, b))
+            link.black_hole("black-hole" in kinds)
 
     def measure(self) -> list[LinkCarried]:
         """What each link has carried so far. Links shaped by the kernel are only included after `close`."""

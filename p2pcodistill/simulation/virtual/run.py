@@ -11,8 +11,6 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 
 from p2pcodistill.core.checkpoint.manifest import Manifest, SignedManifest, sign_manifest, verify_manifest
-from p2pcodistill.core.gossip.handshake import members_digest
-from p2pcodistill.core.gossip.messages import HELLO_VERSION, Hello
 from p2pcodistill.core.gossip.role import Role
 from p2pcodistill.core.identity import Identity, PublicIdentity
 from p2pcodistill.core.topology.flooded import flooded_neighbours
@@ -60,7 +58,7 @@ class VirtualRun:
         self._on_fault = on_fault
         self._schedule = FaultSchedule(faults)
         self._absent = joiners(faults)
-        self._cuts = {kind: Partitions() for kind in CUTS}
+        self._cuts = Partitions()
         self._max_steps: dict[str, int] = {}
         identities = {member: seeded_identity(settings.seed, member) for member in topology.members}
         members = {member: identity.public for member, identity in identities.items()}
@@ -127,17 +125,15 @@ class VirtualRun:
     def apply(self, fault: FaultConfig) -> None:
         """Inject `fault` now."""
         self._on_fault(self.clock.now_s, fault)
-        match fault.kind:
-            case "partition" | "black-hole":
-                self._cuts[fault.kind].cut_off(fault.sites, fault.from_sites)
-                self._separate()
-            case "heal":
-                for cuts in self._cuts.values():
-                    cuts.heal(fault.sites)
-                self._separate()
-            case _:
-                for name in fault.sites:
-                    self._befall(self.sites[name], fault)
+        if fault.kind in (*CUTS, "heal"):
+            self._cuts.apply(fault)
+            for ends, link in self.links.items():
+                kinds = self._cuts.separate(*ends)
+                link.block("partition" in kinds)
+                link.darken("black-hole" in kinds)
+        else:
+            for name in fault.sites:
+                self._befall(self.sites[name], fault)
 
     # --- inside ------------------------------------------------------------------------------------------------------
 
@@ -154,9 +150,9 @@ class VirtualRun:
                     machines[name].links[peer] = link
 
     def _befall(self, site: VirtualNode, fault: FaultConfig) -> None:
+        if site.name in self.hostile and fault.kind in ("kill", "leave", "replace", "hostile"):
+            self.hostile.pop(site.name).end()
         match fault.kind:
-            case "kill" | "leave" if site.name in self.hostile:
-                self.hostile.pop(site.name).end()
             case "kill":
                 site.kill()
             case "leave":
@@ -164,8 +160,6 @@ class VirtualRun:
             case "restart" | "join":
                 site.start()
             case "replace":
-                if site.name in self.hostile:
-                    self.hostile.pop(site.name).end()
                 site.kill()
                 site.forget()
                 site.start()
@@ -182,33 +176,10 @@ class VirtualRun:
     def _turn(self, site: VirtualNode, fault: FaultConfig) -> None:
         """Replace the site with a hostile one."""
         assert fault.does is not None
-        if site.name in self.hostile:
-            self.hostile.pop(site.name).end()
         site.kill()
-        role, own = self._roles[site.name], site.store.frames(site.name)
-        hostile = HostileSite(
-            site.name,
-            role.identity,
-            fault.does,
-            hello=Hello(
-                HELLO_VERSION,
-                role.run,
-                members_digest(role.members),
-                role.topology_digest,
-                site.store.incarnation,
-                0,
-            ),
-            newest=own[-1].signed if own else None,
-            others=[member for member in self.topology.members if member != site.name],
-            seed=self.settings.seed,
-        )
+        hostile = HostileSite.in_place_of(self._roles[site.name], site.store, fault.does, self.settings.seed)
         self.hostile[site.name] = HostileEndpoint(site.name, hostile, site.links, self.clock)
         self.hostile[site.name].start()
-
-    def _separate(self) -> None:
-        for ends, link in self.links.items():
-            link.block(self._cuts["partition"].separate(*ends))
-            link.darken(self._cuts["black-hole"].separate(*ends))
 
     def _require_all_faults(self) -> None:
         if pending := self._schedule.pending:
