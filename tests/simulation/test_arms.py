@@ -37,9 +37,8 @@ from p2pcodistill.simulation.arms.gossip_averaging import mixing_weights
 from p2pcodistill.simulation.arms.kinds import KINDS
 from p2pcodistill.simulation.arms.replica import Replica
 from p2pcodistill.simulation.arms.rounds import ModelsBefore
-from p2pcodistill.simulation.arms.run import ArmRun
+from p2pcodistill.simulation.arms.run import ArmRun, make_workers
 from p2pcodistill.simulation.arms.weights import put, weights_of
-from p2pcodistill.simulation.arms.workers import make_workers
 from p2pcodistill.simulation.data import prepare_data
 from p2pcodistill.simulation.files import node_files, write_scenario
 from p2pcodistill.simulation.jobs import Job, make_jobs

@@ -50,7 +50,7 @@ def test_a_hostile_site_hurts_nobody(does: str) -> None:
     fault = {"kind": "hostile", "sites": ["b"], "at_step": 200, "does": does}
     run, again = Run(fault), Run(fault)
     assert run.records == again.records
-    assert run.run.network.hostile["b"].num_misdeeds > 30
+    assert run.run.network.hostile["b"].site.num_misdeeds > 30
     for neighbour in ("a", "c"):
         assert run.of("peer-quarantined", site=neighbour, peer="b")
         assert run.last_step("b", neighbour) <= 200

@@ -16,9 +16,8 @@ from torch import Tensor
 from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import StepMeasured
-from p2pcodistill.simulation.arms.learner import Tell
-from p2pcodistill.simulation.arms.run import ArmRun
-from p2pcodistill.simulation.arms.steps import count_steps
+from p2pcodistill.simulation.arms.learner import Tell, count_steps
+from p2pcodistill.simulation.arms.run import ArmRun, make_workers
 from p2pcodistill.simulation.arms.weights import (
     buffers_of,
     gradients_of,
@@ -28,7 +27,6 @@ from p2pcodistill.simulation.arms.weights import (
     set_gradients,
     weights_of,
 )
-from p2pcodistill.simulation.arms.workers import make_workers
 
 
 def run(arm: ArmRun) -> None:

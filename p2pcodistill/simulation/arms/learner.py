@@ -32,6 +32,9 @@ Tell = Callable[[float, Event], None]
 """(virtual seconds, event)."""
 
 
+_STEPS = ("step", "start_step", "num_steps")
+
+
 class Learner:
     """Trains `spec` under the name of a site or worker, and passes its events to `tell`.
 
@@ -171,3 +174,11 @@ def wait_for_each_other(learners: Sequence[Learner]) -> None:
     latest_s = max(learner.now_s for learner in learners)
     for learner in learners:
         learner.now_s = latest_s
+
+
+def count_steps(event: Event, change: Callable[[int], int]) -> Event:
+    """`event` with `change` applied to each of its steps, for arms that count them differently from the training loop."""
+    fields: dict[str, Any] = {
+        name: change(value) for name in _STEPS if (value := getattr(event, name, None)) is not None
+    }
+    return dataclasses.replace(event, **fields)

@@ -6,7 +6,7 @@ Gradients travel by a ring all-reduce. Buffers, such as running means, are the f
 from __future__ import annotations
 
 from p2pcodistill.simulation.arms.learner import wait_for_each_other
-from p2pcodistill.simulation.arms.run import ArmRun
+from p2pcodistill.simulation.arms.run import ArmRun, make_workers
 from p2pcodistill.simulation.arms.weights import (
     count_all_reduce,
     gradients_of,
@@ -17,7 +17,6 @@ from p2pcodistill.simulation.arms.weights import (
     set_gradients,
     weights_of,
 )
-from p2pcodistill.simulation.arms.workers import make_workers
 
 
 def run(arm: ArmRun) -> None:

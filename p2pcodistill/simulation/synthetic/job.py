@@ -10,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pcodistill.assembly.simulation_events import SyntheticMeasured
+from p2pcodistill.core.node.world import MEASURE_INTERVAL_S
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import TrainingEnded
 from p2pcodistill.core.topology.build import build_topology
@@ -23,12 +24,12 @@ from p2pcodistill.simulation.processes.links import connected_pairs, link_shapes
 from p2pcodistill.simulation.report.synthetic import Curve, SyntheticResult, SyntheticSite
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
-from p2pcodistill.simulation.scenario.synthetic import RESULT_FILE, SyntheticConfig
+from p2pcodistill.simulation.scenario.synthetic import RESULT_FILE
 from p2pcodistill.simulation.synthetic.run import SyntheticRun
 from p2pcodistill.simulation.synthetic.site import SyntheticModel, SyntheticSchedule
 from p2pcodistill.simulation.synthetic.spread import SpreadTracker
 from p2pcodistill.simulation.virtual.logs import VirtualLogs
-from p2pcodistill.simulation.virtual.surroundings import TRAFFIC_INTERVAL_S, VirtualSettings
+from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
 
 MAX_SITES_IN_DETAIL = 40
 """With more sites, the result does not list when each site first learnt from each other one."""
@@ -36,30 +37,16 @@ _NUM_MEASUREMENTS = 100
 _NUM_TIMES = 200
 
 
-def run_synthetic_job(job: Job, scenario: ScenarioConfig, folder: Path) -> None:
-    """Run `job`, and write its result and events into the run folder. Raises GroupError if a fault never happened."""
-    synthetic = scenario.synthetic
-    assert synthetic is not None
-    logs = VirtualLogs()
-    try:
-        run = _SyntheticJob(job, scenario, synthetic, folder, logs)
-        (folder / job.run / RESULT_FILE).write_text(run.run().to_json(), encoding="utf-8")
-    finally:
-        logs.flush()
+class SyntheticJob:
+    """`job` of a `scenario` with `[synthetic]`, in the run folder `folder`."""
 
-
-class _SyntheticJob:
-    def __init__(
-        self,
-        job: Job,
-        scenario: ScenarioConfig,
-        synthetic: SyntheticConfig,
-        folder: Path,
-        logs: VirtualLogs,
-    ) -> None:
+    def __init__(self, job: Job, scenario: ScenarioConfig, folder: Path, logs: VirtualLogs) -> None:
+        synthetic = scenario.synthetic
+        assert synthetic is not None
         self._job, self._synthetic, self._logs = job, synthetic, logs
         self._step_time_s = scenario.virtual.step_time_s
         self._simulator_path = simulator_events(job, folder)
+        self._result_path = folder / job.run / RESULT_FILE
         self._logs_of: dict[str, Path] = {}
         if synthetic.event_logs:
             for place in node_files(job, folder):
@@ -86,7 +73,7 @@ class _SyntheticJob:
                 seed=job.seed,
                 caps=upload_caps(scenario, self._topology),
                 pairs=connected_pairs(scenario, self._topology),
-                traffic_interval_s=TRAFFIC_INTERVAL_S if synthetic.event_logs else None,
+                traffic_interval_s=MEASURE_INTERVAL_S if synthetic.event_logs else None,
             ),
             shapes=link_shapes(scenario, self._topology),
             faults=scenario.faults,
@@ -95,8 +82,8 @@ class _SyntheticJob:
             on_fault=self._note_fault,
         )
 
-    def run(self) -> SyntheticResult:
-        """Run the job to its end, and return its result."""
+    def run(self) -> None:
+        """Run the job to its end, and write its result. Raises GroupError if a fault never happened."""
         begun_s = time.process_time()
         interval_s = self._synthetic.num_steps * self._step_time_s / _NUM_MEASUREMENTS
         self._run.network.clock.call_later(interval_s, self._measure, interval_s)
@@ -104,7 +91,7 @@ class _SyntheticJob:
         network = self._run.network
         for link in network.links.values():
             self._write(network.clock.now_s, link.measure())
-        return self._result(time.process_time() - begun_s)
+        self._result_path.write_text(self._result(time.process_time() - begun_s).to_json(), encoding="utf-8")
 
     # --- events --------------------------------------------------------------------------------------------------------
 

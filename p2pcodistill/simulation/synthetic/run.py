@@ -9,7 +9,6 @@ from dataclasses import replace
 
 from p2pcodistill.assembly import simulation_events
 from p2pcodistill.core.checkpoint.manifest import DEFAULT_CHUNK_BYTES
-from p2pcodistill.core.gossip.protocol import DEFAULT_WINDOW_BYTES
 from p2pcodistill.core.node.link_meter import choose_chunk_bytes
 from p2pcodistill.core.telemetry import node_events, training_events
 from p2pcodistill.core.telemetry.event import Event as TelemetryEvent
@@ -71,9 +70,7 @@ class SyntheticRun:
         on_event: OnEvent | None = None,
         on_fault: Callable[[float, FaultConfig], None] = lambda _time_s, _fault: None,
     ) -> None:
-        settings = settings or VirtualSettings(
-            chunk_bytes=DEFAULT_CHUNK_BYTES, window_bytes=DEFAULT_WINDOW_BYTES
-        )
+        settings = settings or VirtualSettings()
         shapes = shapes_in_file(topology) if shapes is None else shapes
         shortest_bytes = (
             settings.chunk_bytes * _least_chunk_bytes(topology, settings, shapes) // DEFAULT_CHUNK_BYTES

@@ -14,10 +14,11 @@ class SpreadTracker:
     def __init__(self, members: tuple[str, ...]) -> None:
         self._row = {member: index for index, member in enumerate(members)}
         num_members = len(members)
-        # By site and origin. A site knows itself from the start.
-        self._times_s: npt.NDArray[np.float64] = np.full((num_members, num_members), np.inf)
-        self._hops = np.zeros((num_members, num_members), np.uint16)
-        np.fill_diagonal(self._times_s, 0.0)
+        self.times_s: npt.NDArray[np.float64] = np.full((num_members, num_members), np.inf)
+        """When each site (row) first learnt from each origin (column), in member order; infinite if it never did."""
+        self.hops = np.zeros((num_members, num_members), np.uint16)
+        """Over how many hops that was, in the same layout; 0 if it never happened."""
+        np.fill_diagonal(self.times_s, 0.0)  # a site knows itself from the start
         self._num_missing = [num_members - 1] * num_members
 
     def update(self, time_s: float, site: str, knowledge: Knowledge) -> None:
@@ -25,22 +26,12 @@ class SpreadTracker:
         row = self._row[site]
         if not self._num_missing[row]:
             return
-        times_s = self._times_s[row]
+        times_s = self.times_s[row]
         fresh = np.flatnonzero((knowledge != 0) & np.isinf(times_s))
         if len(fresh):
             times_s[fresh] = time_s
-            self._hops[row, fresh] = hops_of(knowledge)[fresh]
+            self.hops[row, fresh] = hops_of(knowledge)[fresh]
             self._num_missing[row] -= len(fresh)
-
-    @property
-    def times_s(self) -> npt.NDArray[np.float64]:
-        """When each site (row) first learnt from each origin (column), in member order; infinite if it never did."""
-        return self._times_s.copy()
-
-    @property
-    def hops(self) -> npt.NDArray[np.uint16]:
-        """Over how many hops that was, in the same layout; 0 if it never happened."""
-        return self._hops.copy()
 
     @property
     def known_ratio(self) -> float:
@@ -56,4 +47,4 @@ class SpreadTracker:
     @property
     def complete_s(self) -> float | None:
         """When every site had learnt from every other; None if that has not happened."""
-        return float(self._times_s.max()) if self.is_complete else None
+        return float(self.times_s.max()) if self.is_complete else None

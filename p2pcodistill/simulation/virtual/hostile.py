@@ -16,13 +16,8 @@ class HostileEndpoint:
     def __init__(
         self, name: str, hostile: HostileSite, links: Mapping[str, VirtualLink], clock: VirtualClock
     ) -> None:
-        self._name, self._hostile, self._links, self._clock = name, hostile, links, clock
+        self._name, self.site, self._links, self._clock = name, hostile, links, clock
         self._is_up = False
-
-    @property
-    def num_misdeeds(self) -> int:
-        """See `HostileSite`."""
-        return self._hostile.num_misdeeds
 
     def start(self) -> None:
         """Replace the site, which must be down."""
@@ -40,22 +35,22 @@ class HostileEndpoint:
 
     def opened(self, peer: str) -> None:
         """See `wires.Endpoint`."""
-        self._send(self._hostile.opened(peer))
+        self._send(self.site.opened(peer))
 
     def closed(self, peer: str, why: str) -> None:
         """See `wires.Endpoint`."""
-        self._hostile.closed(peer)
+        self.site.closed(peer)
 
     def received(self, peer: str, payload: Payload) -> None:
         """See `wires.Endpoint`."""
-        self._send(self._hostile.received(peer, payload))
+        self._send(self.site.received(peer, payload))
 
     def rejected(self, peer: str, reason: str, why: str) -> None:
         """See `wires.Endpoint`. Ignored."""
 
     def _tick(self) -> None:
         if self._is_up:
-            self._send(self._hostile.tick())
+            self._send(self.site.tick())
             self._clock.call_later(TICK_S, self._tick)
 
     def _send(self, spoken: Iterable[Spoken]) -> None:

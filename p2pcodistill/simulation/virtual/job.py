@@ -22,13 +22,13 @@ from p2pcodistill.core.group.orphans import die_with_parent
 from p2pcodistill.core.runfolder import SCENARIO_FILE
 from p2pcodistill.errors import UserError
 from p2pcodistill.simulation.faults import impostor_of
-from p2pcodistill.simulation.files import NodeFiles, loopback, write_node_files
+from p2pcodistill.simulation.files import loopback, write_node_files
 from p2pcodistill.simulation.jobs import Job, make_jobs
 from p2pcodistill.simulation.processes.machines import add_impostor
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.gpus import only_gpus, visible_gpus
-from p2pcodistill.simulation.synthetic.job import run_synthetic_job
+from p2pcodistill.simulation.synthetic.job import SyntheticJob
 from p2pcodistill.simulation.virtual.logs import VirtualLogs
 from p2pcodistill.training.config.common_keys import pretrained_of
 from p2pcodistill.training.tasks.folder import task_module
@@ -120,29 +120,26 @@ def do_job(scenario: ScenarioConfig, folder: Path, index: int, *, num_threads: i
 
 def run_job(job: Job, scenario: ScenarioConfig, folder: Path) -> None:
     """Run all sites of `job`. `scenario` is that of the run folder."""
-    if scenario.synthetic is not None:
-        run_synthetic_job(job, scenario, folder)
-        return
-    addresses = [loopback(_FIRST_PORT + index) for index in range(len(job.sites))]
-    places = {place.site: place for place in write_node_files(job, scenario, folder, addresses=addresses)}
-    for fault in scenario.of_arm(job.arm).faults:
-        if fault.kind == "impostor":
-            for name in fault.sites:
-                places[impostor_of(name)] = add_impostor(places[name], port=_FIRST_PORT + len(places))
     logs = VirtualLogs()
     try:
-        _train(job, scenario, folder, places, logs)
+        if scenario.synthetic is None:
+            _train(job, scenario, folder, logs)
+        else:
+            SyntheticJob(job, scenario, folder, logs).run()
     finally:
         logs.flush()
 
 
-def _train(
-    job: Job, scenario: ScenarioConfig, folder: Path, places: dict[str, NodeFiles], logs: VirtualLogs
-) -> None:
+def _train(job: Job, scenario: ScenarioConfig, folder: Path, logs: VirtualLogs) -> None:
     import torch  # late, with all that trains: synthetic jobs do not need it
 
     from p2pcodistill.simulation.virtual.training_job import TrainingJob
 
+    addresses = [loopback(_FIRST_PORT + index) for index in range(len(job.sites))]
+    places = {place.site: place for place in write_node_files(job, scenario, folder, addresses=addresses)}
+    for fault in scenario.of_arm(job.arm).faults:
+        for name in fault.sites if fault.kind == "impostor" else ():
+            places[impostor_of(name)] = add_impostor(places[name], port=_FIRST_PORT + len(places))
     torch.set_num_threads(job.num_threads)
     if job.arm.of_kind.module is None:
         TrainingJob(job, scenario.of_arm(job.arm), folder, places, logs).run()

@@ -13,9 +13,6 @@ from p2pcodistill.core.telemetry.event import Event as TelemetryEvent
 from p2pcodistill.core.transport.shaper import UploadCaps
 from p2pcodistill.simulation.virtual.clock import VirtualClock
 
-TRAFFIC_INTERVAL_S = MEASURE_INTERVAL_S
-DEFAULT_FAULT_POLL_S = 0.1
-
 OnEvent = Callable[[float, str, TelemetryEvent], None]
 """(virtual seconds, site, event)."""
 
@@ -31,9 +28,9 @@ class VirtualSettings:
     """Size of a chunk in memory, before scaling."""
     window_bytes: int = DEFAULT_WINDOW_BYTES
     """Also before scaling."""
-    traffic_interval_s: float | None = TRAFFIC_INTERVAL_S
+    traffic_interval_s: float | None = MEASURE_INTERVAL_S
     """None: traffic is measured only once, at the end."""
-    fault_poll_s: float = DEFAULT_FAULT_POLL_S
+    fault_poll_s: float = 0.1
     """How often to check whether a fault that waits for a step is due."""
     caps: Mapping[str, UploadCaps] = field(default_factory=dict)
     """Upload caps by site; sites without an entry have none."""
