@@ -136,13 +136,12 @@ def split_scenario_text(scenario: ScenarioConfig, task: LanguageModelConfig) -> 
     names, data = scenario.site_names, scenario.data
     max_kept_bytes = 0 if data.held_out else data.max_held_out_bytes
     has_pieces = data.vocabulary_size is not None or task.has_documents
+    split_text = functools.partial(split_corpus, text_column=task.text_column, format=task.format)
     if scenario.sites[0].data:
         # Every site contributes equally to the held-out text, so that no site is evaluated only on its own kind of text.
         splits = [
-            split_corpus(
+            split_text(
                 site.data,
-                text_column=task.text_column,
-                format=task.format,
                 group_column=task.group_column,
                 num_shards=1,
                 max_shard_bytes=data.max_bytes_per_site,
@@ -155,10 +154,8 @@ def split_scenario_text(scenario: ScenarioConfig, task: LanguageModelConfig) -> 
         )
         shards = tuple(split.shard_documents[0] for split in splits)
     else:
-        split = split_corpus(
+        split = split_text(
             data.paths,
-            text_column=task.text_column,
-            format=task.format,
             group_column=task.group_column,
             num_shards=len(names) + (1 if data.unlabelled else 0),
             max_shard_bytes=data.max_bytes_per_site,
@@ -167,10 +164,8 @@ def split_scenario_text(scenario: ScenarioConfig, task: LanguageModelConfig) -> 
         )
         held_out, shards = split.held_out_documents, split.shard_documents
     if data.held_out:
-        given = split_corpus(
+        given = split_text(
             data.held_out,
-            text_column=task.text_column,
-            format=task.format,
             num_shards=1,
             max_shard_bytes=data.max_held_out_bytes,
             max_held_out_bytes=0,

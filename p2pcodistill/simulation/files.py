@@ -333,7 +333,7 @@ def _node_config(
         max_upload_mbit=own.max_upload_mbit,
         cross_site=scenario.cross_site and job.arm.kind == "codistilled",
         **workers,
-        codistillation=scenario.codistillation.model_copy(update={"start": _start_of(site, job, scenario)}),
+        codistillation=scenario.codistillation.model_copy(update={"start": _start_of(site, scenario)}),
         frames=scenario.frames,
         global_model=scenario.global_model,
         sums=scenario.sums if job.arm.of_kind.module is None else None,
@@ -350,6 +350,6 @@ def _training_of(site: SiteRun, job: Job, scenario: ScenarioConfig) -> TrainingC
     return training.model_copy(update={"initialisation_seed": seed})
 
 
-def _start_of(site: SiteRun, job: Job, scenario: ScenarioConfig) -> str:
+def _start_of(site: SiteRun, scenario: ScenarioConfig) -> str:
     joins = [fault for fault in scenario.faults if fault.kind == "join" and site.name in fault.sites]
     return joins[0].start if joins else "fresh"

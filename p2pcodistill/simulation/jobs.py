@@ -73,7 +73,8 @@ def make_jobs(scenario: ScenarioConfig) -> list[Job]:
     A lone site has the same name (hence the same initialisation and order of examples) and the same data as in a codistilled
     arm.
     """
-    jobs = []
+    jobs, is_virtual = [], scenario.mode == "virtual"
+    group = scenario.group.with_exported_threads() if scenario.has_script else scenario.group
     for seed in scenario.seeds:
         for arm in scenario.arms:
             names = scenario.sites_of(arm)
@@ -87,18 +88,7 @@ def make_jobs(scenario: ScenarioConfig) -> list[Job]:
                     parts = [(SiteRun(POOLED_SITE, scenario.pool_of(arm)),)]
             cost = _cost(scenario, arm)
             jobs += [
-                Job(
-                    arm,
-                    seed,
-                    part,
-                    scenario.group.num_ranks,
-                    (
-                        scenario.group.with_exported_threads() if scenario.has_script else scenario.group
-                    ).num_threads,
-                    cost,
-                    is_one_process=scenario.mode == "virtual",
-                )
-                for part in parts
+                Job(arm, seed, part, group.num_ranks, group.num_threads, cost, is_virtual) for part in parts
             ]
     return jobs
 

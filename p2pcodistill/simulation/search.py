@@ -112,12 +112,7 @@ def _at_edge(chosen: Settings, tried: list[Settings]) -> list[str]:
     """The keys whose best value is the smallest or largest number that was tried. Of two values, both are."""
     keys = []
     for key, value in chosen.items():
-        values = _numbers(tried, key)
-        if len(values) >= 2 and value in (min(values), max(values)):
+        numbers = {of[key] for of in tried if type(of[key]) in (int, float)}  # without booleans
+        if len(numbers) >= 2 and value in (min(numbers), max(numbers)):
             keys.append(key)
     return keys
-
-
-def _numbers(tried: list[Settings], key: str) -> set[int | float]:
-    """The numbers that were tried for `key`, without booleans."""
-    return {of[key] for of in tried if isinstance(of[key], int | float) and not isinstance(of[key], bool)}

@@ -142,10 +142,8 @@ class JobRun:
                     running.append(tasks.create_task(self._run_site(name, site)))
                 await asyncio.wait(running)
                 follower.cancel()
-                for impostor in self._impostors.values():
-                    impostor.cancel()
-                for crawl in self._crawls.values():
-                    crawl.cancel()
+                for task in (*self._impostors.values(), *self._crawls.values()):
+                    task.cancel()
             self._read_events()
             self._require_all_faults()
             for place in places:

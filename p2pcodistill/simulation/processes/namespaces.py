@@ -17,10 +17,10 @@ import shutil
 import socket
 import subprocess
 import sys
-import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeAlias, TypeVar
+from typing import TypeAlias
 
 from p2pcodistill.errors import NamespaceError
 
@@ -38,7 +38,6 @@ _MAX_QUEUE_MS = 50
 Rates: TypeAlias = tuple[float | None, float | None]
 """Megabits per second from the first of two sites to the second, and back; None: unlimited."""
 
-Made = TypeVar("Made")
 _counter = itertools.count()
 
 
@@ -81,7 +80,8 @@ class SiteNetwork:
 
     def make_socket(self, site: str) -> socket.socket:
         """A TCP socket in the namespace of `site`, for use by this process."""
-        return _in_namespace(self._namespaces[site], socket.socket)
+        with ThreadPoolExecutor(1) as temporary:  # a thread stays in the namespace that it has entered
+            return temporary.submit(_socket_in, self._namespaces[site]).result()
 
     def open(self, rates: Mapping[tuple[str, str], Rates]) -> None:
         """Create the namespaces, and a pair of devices for each pair of sites in `rates`. Raises NamespaceError."""
@@ -197,26 +197,8 @@ def _run(*command: str, lines: Sequence[str] = ()) -> str:
     return done.stdout
 
 
-def _in_namespace(namespace: str, make: Callable[[], Made]) -> Made:
-    """Call `make` inside `namespace`, on a temporary thread, and return its result."""
-    made: list[Made] = []
-    failed: list[OSError] = []
-
-    def run() -> None:
-        try:
-            entry = os.open(_FOLDER / namespace, os.O_RDONLY | os.O_CLOEXEC)
-            try:
-                if ctypes.CDLL(None, use_errno=True).setns(entry, _CLONE_NEWNET) != 0:
-                    raise OSError(ctypes.get_errno(), f"cannot enter the namespace {namespace}")
-            finally:
-                os.close(entry)
-            made.append(make())
-        except OSError as error:
-            failed.append(error)
-
-    thread = threading.Thread(target=run, name="in-namespace")
-    thread.start()
-    thread.join()
-    if failed:
-        raise failed[0]
-    return made[0]
+def _socket_in(namespace: str) -> socket.socket:
+    with (_FOLDER / namespace).open("rb") as entry:
+        if ctypes.CDLL(None, use_errno=True).setns(entry.fileno(), _CLONE_NEWNET) != 0:
+            raise OSError(ctypes.get_errno(), f"cannot enter the namespace {namespace}")
+    return socket.socket()

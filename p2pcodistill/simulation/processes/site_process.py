@@ -8,6 +8,7 @@ import signal
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import psutil
@@ -23,28 +24,21 @@ _SLICE_S = 0.02
 _LOOK_INTERVAL_S = 0.5
 
 
+@dataclass(eq=False)
 class SiteProcess:
-    """One site's node, one process at a time. `is_expected_to_end`: this object ended the current or last one."""
+    """One site's node, one process at a time."""
 
-    def __init__(
-        self,
-        place: NodeFiles,
-        *,
-        node_command: Sequence[str],
-        stop_timeout_s: float,
-        environment: Mapping[str, str] | None = None,
-        command_prefix: Sequence[str] = (),
-        working_folder: Path | None = None,
-    ) -> None:
-        """`environment` is added to this process's own. `command_prefix` precedes every command, and must `exec` it."""
-        self.place = place
-        self._node_command = tuple(node_command)
-        self._stop_timeout_s = stop_timeout_s
-        self._command_prefix = tuple(command_prefix)
-        self._environment = dict(environment or {})
-        self._working_folder = working_folder
-        self._process: asyncio.subprocess.Process | None = None
-        self.is_expected_to_end = False
+    place: NodeFiles
+    node_command: Sequence[str]
+    stop_timeout_s: float
+    environment: Mapping[str, str] = field(default_factory=dict)
+    """What is added to this process's own."""
+    command_prefix: Sequence[str] = ()
+    """It precedes every command, and must `exec` it."""
+    working_folder: Path | None = None
+    is_expected_to_end: bool = False
+    """Whether this object ended the current or last process."""
+    _process: asyncio.subprocess.Process | None = None
 
     @property
     def is_running(self) -> bool:
@@ -58,16 +52,16 @@ class SiteProcess:
             # Fork in this thread, which lives as long as the process: on Linux, a child's parent-death signal is tied to the
             # thread that created it.
             self._process = await asyncio.create_subprocess_exec(
-                *self._command_prefix,
-                *(command or self._node_command),
+                *self.command_prefix,
+                *(command or self.node_command),
                 "--die-with-parent",
                 str(os.getpid()),
                 str(self.place.node_file.absolute()),
-                cwd=self._working_folder,
+                cwd=self.working_folder,
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                env=os.environ | self._environment | {"PYTHONUNBUFFERED": "1", MAY_DIVERGE_VARIABLE: "yes"},
+                env=os.environ | self.environment | {"PYTHONUNBUFFERED": "1", MAY_DIVERGE_VARIABLE: "yes"},
                 start_new_session=True,  # Ctrl-C should only reach this process, which then stops the nodes
             )
 
@@ -101,7 +95,7 @@ class SiteProcess:
         with suppress(ProcessLookupError):
             self._process.terminate()
         try:
-            await asyncio.wait_for(self._process.wait(), self._stop_timeout_s)
+            await asyncio.wait_for(self._process.wait(), self.stop_timeout_s)
         except TimeoutError:
             self.kill_now()
             await self._process.wait()
