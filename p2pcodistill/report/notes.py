@@ -11,8 +11,8 @@ from rich.filesize import decimal
 from p2pcodistill.core.telemetry.state.ending import cautions_of, has_declined_all, tell_endings
 from p2pcodistill.core.words import printable
 from p2pcodistill.report.arms import KINDS, ArmResult
-from p2pcodistill.report.convergence import convergence_of_arms
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.part import verdicts_of
 from p2pcodistill.report.teaching import never_averaged
 from p2pcodistill.report.terminal.progress import refusals_in_words
 
@@ -48,6 +48,20 @@ def notes(summary: Mapping[str, Any], arms: Sequence[ArmResult]) -> list[str]:
             "there is no gap that could be closed."
         )
     return found
+
+
+def convergence_of_arms(arms: Sequence[ArmResult], *, is_simulated: bool = True) -> Iterator[str]:
+    """Whether they were too short or too long: a sentence for each codistilled one of the `arms`, and for a site's own run;
+    for each site if they differ."""
+    has_seeds = len({arm.seed for arm in arms}) > 1
+    for arm in arms:
+        told: dict[str, str] = {}
+        for site, history in arm.sites.items() if arm.kind == "codistilled" or not is_simulated else ():
+            if sentences := [words for _, words in verdicts_of(history.state, is_simulated=is_simulated)]:
+                told.setdefault("; ".join(sentences), site)
+        name = f"{arm.name}, seed {arm.seed}" if has_seeds else arm.name
+        for words, site in told.items():
+            yield f"{name}, {site}: {words}" if len(told) > 1 else f"{name}: {words}"
 
 
 def _on_training(history: SiteHistory, num_steps: int) -> Iterator[str]:

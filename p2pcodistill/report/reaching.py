@@ -27,6 +27,14 @@ class Point:
     metrics: Mapping[str, float]
 
 
+AXES: Mapping[str, Callable[[Point], float]] = {
+    "steps": lambda point: float(point.step),
+    "seconds": lambda point: point.seconds,
+    "bytes": lambda point: float(point.num_bytes),
+}
+"""The amounts that an arm takes to reach a loss."""
+
+
 def mean_curve(histories: Sequence[SiteHistory], *, is_joint: bool = False) -> list[Point]:
     """A point for each step that was evaluated by every site that had started by then: sites may join late.
 
@@ -88,7 +96,5 @@ def steps_ratio(curve: Sequence[Point], baseline: Sequence[Point]) -> float | No
     best = best_loss(baseline)
     if best is None or not curve:
         return None
-    steps, baseline_steps = (
-        amount_for_good(of, best, lambda point: float(point.step)) for of in (curve, baseline)
-    )
+    steps, baseline_steps = (amount_for_good(of, best, AXES["steps"]) for of in (curve, baseline))
     return steps / baseline_steps if steps is not None and baseline_steps else None

@@ -15,12 +15,11 @@ from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.runfolder import CONFIG_FILE, EVENTS_FILE, PREDICTIONS_FILE
 from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.report.arms import ArmResult
-from p2pcodistill.report.convergence import convergence_of_arms
 from p2pcodistill.report.federation import overview_lines, read_overview
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.model_files import model_lines
 from p2pcodistill.report.model_tables import write_tables
-from p2pcodistill.report.notes import step_in_words
+from p2pcodistill.report.notes import convergence_of_arms, step_in_words
 from p2pcodistill.report.outgoing import OUTGOING_FILE, Outgoing
 from p2pcodistill.report.part import parts_of
 from p2pcodistill.report.recorded import (

@@ -9,7 +9,7 @@ had heard of.) An edge ends with the student's training or its node, and goes on
 from __future__ import annotations
 
 import heapq
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import TypeAlias
 
@@ -120,8 +120,7 @@ class StepsBehindTracker:
     @property
     def mean_steps(self) -> float | None:
         """Mean over time and edges; None without edges."""
-        total_s = sum(self.seconds_at.values())
-        return sum(steps * s for steps, s in self.seconds_at.items()) / total_s if total_s else None
+        return mean_over_time(self.seconds_at)
 
     def _end(self, edge: EdgeStepsBehind, time_s: float) -> None:
         if not edge.is_over:
@@ -146,6 +145,12 @@ class StepsBehindTracker:
             edge.num_step_seconds += edge.steps * elapsed_s
             edge.duration_s += elapsed_s
             edge.since_s = time_s
+
+
+def mean_over_time(seconds_at: Mapping[int, float], of: Callable[[int], float] = float) -> float | None:
+    """The mean of a function `of` the steps behind, given how long edges were so many behind; None if they never were."""
+    total_s = sum(seconds_at.values())
+    return sum(of(steps) * seconds for steps, seconds in seconds_at.items()) / total_s if total_s else None
 
 
 def _in_order_of_time(records_of: Mapping[str, Iterable[Record]]) -> Iterator[tuple[float, str, Event]]:

@@ -156,7 +156,7 @@ def _compare(arms: Sequence[ArmResult], *, has_gap: bool) -> dict[str, Any]:
         for seed in sorted({arm.seed for arm in arms})
     ]
     figures = _headlines(arms)
-    figures |= {name: _mean([seed[name] for seed in by_seed]) for name in _MEANS_OVER_SEEDS}
+    figures |= {name: mean_of_all([seed[name] for seed in by_seed]) for name in _MEANS_OVER_SEEDS}
     if not has_gap:
         for each in (figures, *by_seed):
             each["gap_closed_ratio"] = None
@@ -212,17 +212,17 @@ def _gap_closed(losses: Mapping[Kind, float | None]) -> float | None:
 
 def _mean_final_loss(arms: Iterable[ArmResult], kind: Kind) -> float | None:
     histories = [history for arm in arms if arm.kind == kind for history in arm.sites.values()]
-    return _mean([_finite(h.final_val_loss) if h.reached_end else None for h in histories])
+    return mean_of_all([_finite(h.final_val_loss) if h.reached_end else None for h in histories])
 
 
 def _mean_final_metric(arms: Iterable[ArmResult], kind: Kind, name: str) -> float | None:
     histories = [history for arm in arms if arm.kind == kind for history in arm.sites.values()]
-    return _mean([_finite(h.final_metrics.get(name)) if h.reached_end else None for h in histories])
+    return mean_of_all([_finite(h.final_metrics.get(name)) if h.reached_end else None for h in histories])
 
 
 def _mean_seconds(arms: Iterable[ArmResult], kind: Kind) -> float | None:
     histories = [history for arm in arms if arm.kind == kind for history in arm.sites.values()]
-    return _mean([h.duration_s or None if h.reached_end and h.has_steps else None for h in histories])
+    return mean_of_all([h.duration_s or None if h.reached_end and h.has_steps else None for h in histories])
 
 
 def _baseline_curve(arms: Iterable[ArmResult]) -> list[Point]:
@@ -321,7 +321,8 @@ def _sum(values: Sequence[float | None]) -> float | None:
     return sum(known) if known and len(known) == len(values) else None
 
 
-def _mean(values: Sequence[float | None]) -> float | None:
+def mean_of_all(values: Sequence[float | None]) -> float | None:
+    """None unless there are `values`, and all are known."""
     total = _sum(values)
     return None if total is None else total / len(values)
 

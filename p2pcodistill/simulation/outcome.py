@@ -17,12 +17,11 @@ from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import GroupError, RunFolderError
 from p2pcodistill.report.against_alone import sites_in_words, verdict_table
 from p2pcodistill.report.arms import KINDS, ArmResult, headline_arms
-from p2pcodistill.report.columns import FittedTable
-from p2pcodistill.report.convergence import convergence_of_arms
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.main_metric import LOGGED_UNIT
 from p2pcodistill.report.model_files import file_lines
 from p2pcodistill.report.model_tables import tables_of_arms, write_tables
+from p2pcodistill.report.notes import convergence_of_arms
 from p2pcodistill.report.recorded import loss_unit_of_task
 from p2pcodistill.report.results import REPORT_FILE, RESULT_FILE, tell, write_summary
 from p2pcodistill.report.story import harmed_sites, story
@@ -66,18 +65,13 @@ def report(
     Raises GroupError if a site that no fault removed has not finished training, and RunFolderError if there is nothing to
     report yet or the run has another format.
     """
-    write = _report_training if scenario.synthetic is None else _report_synthetic
-    write(scenario, folder, stream, out or folder, baseline, is_partial)
-
-
-def _report_training(
-    scenario: ScenarioConfig,
-    folder: Path,
-    stream: TextIO,
-    out: Path,
-    baseline: str | None,
-    is_partial: bool,
-) -> None:
+    out = out or folder
+    if scenario.synthetic is not None:
+        if baseline is not None:
+            raise RunFolderError(
+                f"{folder} is a run without training, which has no baseline: leave out --baseline"
+            )
+        return _report_synthetic(scenario, folder, stream, out, is_partial)
     from p2pcodistill.report.html.document import (
         write_report,  # late: matplotlib takes a second, and nodes should not wait for it
     )
@@ -144,7 +138,8 @@ def _report_training(
             *remarks,
             *trials,
         ]
-        _write_result(out, scenario.title, comparison or table(summary), facts)
+        text = markdown(comparison or table(summary), heading=scenario.title, facts=facts)
+        write_whole(out / RESULT_FILE, text.encode())
     told = [] if missing else story(summary)
     tables: list[RenderableType] = []
     for name, models in by_arm.items():
@@ -196,7 +191,7 @@ def _compare(
     wanted = scenario.report
     if not (scenario.claims or wanted.curves or wanted.metrics or wanted.bars or baseline is not None):
         return None
-    figures = arm_figures(arms, _folders(scenario, folder))
+    figures = arm_figures(arms, {(job.arm.name, job.seed): folder / job.run for job in make_jobs(scenario)})
     if baseline is not None and baseline not in figures:
         raise RunFolderError(
             f"{folder} has no arm {baseline!r} to compare with: choose one of {', '.join(figures)}"
@@ -262,34 +257,11 @@ def _has_gap(scenario: ScenarioConfig) -> bool:
     return has_own and scenario.pool_of(pooled) == scenario.sites_of(codistilled)
 
 
-def _write_result(out: Path, title: str, result: Comparison | FittedTable, facts: Sequence[str]) -> None:
-    """Write the printed result as Markdown."""
-    if isinstance(result, Comparison):
-        text = markdown(result, heading=title, facts=facts)
-    else:
-        text = "\n".join([f"## {title}", "", *[f"- {fact}" for fact in facts], "", result.markdown()])
-    write_whole(out / RESULT_FILE, text.encode())
-
-
-def _folders(scenario: ScenarioConfig, folder: Path) -> dict[tuple[str, int], Path]:
-    """The folder of each arm under each seed, which contains the folders of its sites."""
-    return {(job.arm.name, job.seed): folder / job.run for job in make_jobs(scenario)}
-
-
 def _report_synthetic(
-    scenario: ScenarioConfig,
-    folder: Path,
-    stream: TextIO,
-    out: Path,
-    baseline: str | None,
-    is_partial: bool,
+    scenario: ScenarioConfig, folder: Path, stream: TextIO, out: Path, is_partial: bool
 ) -> None:
     from p2pcodistill.simulation.report.synthetic_html import write_synthetic_report
 
-    if baseline is not None:
-        raise RunFolderError(
-            f"{folder} is a run without training, which has no baseline: leave out --baseline"
-        )
     jobs = make_jobs(scenario)
     paths = [folder / job.run / SYNTHETIC_RESULT_FILE for job in jobs]
     missing = [
@@ -318,7 +290,8 @@ def _report_synthetic(
     changes = describe_changes(folder)
     if not missing:
         seeds = ", ".join(map(str, scenario.seeds))
-        _write_result(out, scenario.title, synthetic_table(summary), [f"seeds {seeds}", *changes])
+        text = markdown(synthetic_table(summary), heading=scenario.title, facts=[f"seeds {seeds}", *changes])
+        write_whole(out / RESULT_FILE, text.encode())
     tell([synthetic_table(summary)], [*missing, *changes], out, stream)
 
 

@@ -116,7 +116,7 @@ def test_bytes_add_up_across_restarts_of_a_node() -> None:
 
 def test_edges_are_listed_with_their_bytes_and_drawn() -> None:
     results = EdgeResults.of({"tokyo": TOKYO, "berlin": [*BERLIN, traffic(30, tokyo=1234)]})
-    (edge,) = results.rows
+    (edge,) = results.edges
     assert (edge.teacher, edge.student, edge.num_bytes, edge.num_versions) == ("berlin", "tokyo", 1234, 3)
     assert edge.max_steps_behind == 10
     figure = steps_behind_picture(results, {"berlin": "#123456"}, with_timeline=True)

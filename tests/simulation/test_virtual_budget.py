@@ -12,6 +12,7 @@ from torch import nn
 
 from p2pcodistill.assembly.joining import Join
 from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.node.world import MEASURE_INTERVAL_S
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import FramePublished
 from p2pcodistill.core.telemetry.records import to_record
@@ -21,7 +22,7 @@ from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.link_shape import LinkShape
 from p2pcodistill.simulation.synthetic.run import SyntheticRun
 from p2pcodistill.simulation.synthetic.site import SyntheticModel, SyntheticSchedule
-from p2pcodistill.simulation.virtual.surroundings import TRAFFIC_INTERVAL_S, VirtualSettings
+from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
 
 NUM_STEPS = 300
 THIN = LinkShape(bandwidth_mbit=0.06, latency_ms=20)
@@ -83,7 +84,7 @@ def test_a_thin_link_costs_precision_before_freshness() -> None:
     torch.set_num_threads(1)
     try:
         measured, again, unmeasured = (
-            Told(interval_s) for interval_s in (TRAFFIC_INTERVAL_S, TRAFFIC_INTERVAL_S, None)
+            Told(interval_s) for interval_s in (MEASURE_INTERVAL_S, MEASURE_INTERVAL_S, None)
         )
     finally:
         torch.set_num_threads(num_threads)

@@ -5,12 +5,11 @@ Everything that comes from a file or a peer is escaped. The pictures are inline 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
-from markupsafe import Markup
 from matplotlib.figure import Figure
 
 from p2pcodistill.cards.model_table import ModelTable
@@ -56,6 +55,19 @@ if TYPE_CHECKING:
     from p2pcodistill.training.report import RegressionResults
 
 
+_FACTORS = {
+    "bytes_vs_all_reduce_ratio": (
+        "fewer bytes sent than with all-reduce",
+        "the bytes that all-reduce would have sent",
+    ),
+    "bytes_vs_fp16_ratio": (
+        "smaller checkpoints than plain 16-bit weights",
+        "as large checkpoints as plain 16-bit weights",
+    ),
+}
+"""What a tile says if the traffic was so many times smaller, or larger."""
+
+
 def write_report(
     path: Path,
     *,
@@ -86,6 +98,7 @@ def write_report(
         steps_behind_picture(edges, figures.site_colours(arms), with_timeline=has_timeline) if edges else None
     )
     states = states_picture(topology, codistilled.sites) if topology and codistilled else None
+    shown_edges = edge_rows(edges.edges) if edges else []
     page = render(
         Path(__file__).with_name("template.html"),
         title=title,
@@ -95,7 +108,7 @@ def write_report(
         outgoing=outgoing,
         model_tables=model_tables or {},
         tiles=_tiles(summary) if overview is None and not summary.get("against_alone") else [],
-        transport_tiles=_transport_tiles(summary) if overview is None else [],
+        transport_tiles=[*_transport_tiles(summary)] if overview is None else [],
         quality=quality_table(summary) if summary["is_compared"] else None,
         verdicts=verdict_table(summary["ways"]) if summary.get("against_alone") else None,
         has_script="against_alone" in summary,
@@ -115,17 +128,13 @@ def write_report(
         times=_site_table(summary, _time_figures),
         teaching=teaching_of_arms(arms, is_compared=summary["is_compared"]),
         models=_models(summary) if any(h.has_steps for arm in arms for h in arm.sites.values()) else "",
-        pictures=_pictures(arms, summary)
-        | {
-            "steps_behind": Markup(figures.to_svg(steps_behind, "steps-behind") if steps_behind else ""),
-            "states": Markup(figures.to_svg(states, "states") if states else ""),
-        },
+        pictures=figures.to_svgs(_pictures(arms, summary) | {"steps_behind": steps_behind, "states": states}),
         state_rows=state_rows(codistilled.sites) if states and codistilled else [],
         has_timeline=has_timeline,
         num_sites=len(codistilled.sites) if codistilled else 0,
-        edge_rows=edge_rows(edges.rows) if edges else [],
+        edge_rows=shown_edges,
         link_rows=link_rows(codistilled.sites) if codistilled else [],
-        num_edges_left_out=len(edges.edges) - len(edges.rows) if edges else 0,
+        num_edges_left_out=len(edges.edges) - len(shown_edges) if edges else 0,
         configurations={configuration_name: configuration_text},
         versions=dict(versions),
     )
@@ -153,7 +162,7 @@ def _headline(summary: Summary, overview: Overview | None, regression: Regressio
     return f"{regression.fitted.in_words} {outcome}".strip()
 
 
-def _tiles(summary: Summary) -> list[dict[str, str]]:
+def _tiles(summary: Summary) -> list[tuple[str, str]]:
     """The headline figures, without those that cannot be determined."""
     num_seeds = len(summary["by_seed"])
     over_seeds = f", mean of {num_seeds} seeds" if num_seeds > 1 else ""
@@ -163,48 +172,22 @@ def _tiles(summary: Summary) -> list[dict[str, str]]:
         f"{kind} {score(metric, finals[kind])}" for kind in ("alone", "pooled") if finals[kind] is not None
     ]
     read_less = "; the pooled site has read less" if has_pooled_read_less(summary) else ""
+    name = f"held-out {metric_in_words(metric)}" + (f"; {', '.join(others)}" if others else "")
+    gap, steps = summary["gap_closed_ratio"], summary["steps_to_baseline_loss_ratio"]
     tiles = [
-        {
-            "value": score(metric, finals["codistilled"]),
-            "meaning": f"held-out {metric_in_words(metric)}" + (f"; {', '.join(others)}" if others else ""),
-        },
-        {
-            "value": percent(summary["gap_closed_ratio"]),
-            "meaning": f"of the gap between alone and pooled closed{over_seeds}{read_less}",
-        },
-        {
-            "value": number(summary["steps_to_baseline_loss_ratio"], 2),
-            "meaning": f"of the steps to reach the lone sites' best loss{over_seeds}",
-        },
+        (score(metric, finals["codistilled"]), name),
+        (percent(gap), f"of the gap between alone and pooled closed{over_seeds}{read_less}"),
+        (number(steps, 2), f"of the steps to reach the lone sites' best loss{over_seeds}"),
     ]
-    return [tile for tile in tiles if tile["value"] != ABSENT]
+    return [(value, meaning) for value, meaning in tiles if value != ABSENT]
 
 
-def _transport_tiles(summary: Summary) -> list[dict[str, str]]:
+def _transport_tiles(summary: Summary) -> Iterator[tuple[str, str]]:
     """What the exchange has cost, without figures that cannot be determined."""
-    tiles = [
-        _factor(
-            summary["bytes_vs_all_reduce_ratio"],
-            "fewer bytes sent than with all-reduce",
-            "the bytes that all-reduce would have sent",
-        ),
-        _factor(
-            summary["bytes_vs_fp16_ratio"],
-            "smaller checkpoints than plain 16-bit weights",
-            "as large checkpoints as plain 16-bit weights",
-        ),
-    ]
-    return [tile for tile in tiles if tile["value"] != ABSENT]
-
-
-def _factor(ratio: float | None, smaller: str, larger: str) -> dict[str, str]:
-    """A tile for something that is `ratio` times smaller, or larger."""
-    if ratio is None or is_smaller(ratio):
-        return {
-            "value": ABSENT if ratio is None else f"{ratio:.{0 if ratio >= 100 else 1}f}×",
-            "meaning": smaller,
-        }
-    return {"value": times(1 / ratio), "meaning": larger}
+    for key, (smaller, larger) in _FACTORS.items():
+        if (ratio := summary[key]) is not None:
+            factor = f"{ratio:.{0 if ratio >= 100 else 1}f}×"
+            yield (factor, smaller) if is_smaller(ratio) else (times(1 / ratio), larger)
 
 
 def _site_table(summary: Summary, figures_of: Callable[[Mapping[str, Any]], dict[str, str]]) -> FittedTable:
@@ -281,7 +264,7 @@ def _models(summary: Summary) -> str:
     return f"{whose}: {'; or '.join(phrases)}." if phrases else ""
 
 
-def _pictures(arms: Sequence[ArmResult], summary: Summary) -> dict[str, Markup]:
+def _pictures(arms: Sequence[ArmResult], summary: Summary) -> dict[str, Figure | None]:
     histories = [history for arm in arms for history in arm.sites.values()]
     drawn: dict[str, Figure | None] = dict.fromkeys(("learning_curves", "training_curve", "ages", "traffic"))
     if not any(history.has_steps for history in histories):
@@ -292,9 +275,7 @@ def _pictures(arms: Sequence[ArmResult], summary: Summary) -> dict[str, Markup]:
         drawn["training_curve"] = training_curve(histories[0])
     if any(h.has_steps for arm in arms if arm.kind == "codistilled" for h in arm.sites.values()):
         drawn |= {"ages": staleness_and_lag(arms), "traffic": traffic(arms)}
-    drawn["weights"] = fitted_weights(arms)
-    # matplotlib escapes the text that it writes into SVG.
-    return {name: Markup(figures.to_svg(figure, name) if figure else "") for name, figure in drawn.items()}
+    return drawn | {"weights": fitted_weights(arms)}
 
 
 def quality_table(summary: Summary) -> dict[str, Any]:

@@ -58,21 +58,12 @@ class EdgeResults:
         order = sorted(edges, key=lambda edge: (rank.get(edge.student, 0), rank.get(edge.teacher, len(rank))))
         return cls(tuple(order), tracker)
 
-    @property
-    def rows(self) -> tuple[EdgeResult, ...]:
-        """The edges that a table shows."""
-        return table_rows(self.edges)
-
-
-def table_rows(edges: Sequence[EdgeResult]) -> tuple[EdgeResult, ...]:
-    """The edges that a table shows: all, or of many those furthest behind."""
-    if len(edges) <= MAX_ROWS:
-        return tuple(edges)
-    return tuple(sorted(edges, key=lambda edge: -edge.mean_steps_behind)[:MAX_ROWS])
-
 
 def edge_rows(edges: Sequence[EdgeResult]) -> list[list[str]]:
-    """Table cells: teacher, student, bytes sent to the student, versions learnt from, mean and maximum steps behind."""
+    """Table cells: teacher, student, bytes sent to the student, versions learnt from, mean and maximum steps behind. Of
+    more than MAX_ROWS edges, those furthest behind."""
+    if len(edges) > MAX_ROWS:
+        edges = sorted(edges, key=lambda edge: -edge.mean_steps_behind)[:MAX_ROWS]
     return [
         [
             edge.teacher,

@@ -28,14 +28,14 @@ from __future__ import annotations
 
 import itertools
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import Any, TypeAlias
 
 import numpy as np
 
 from p2pcodistill.metrics.calibration import calibration_error
-from p2pcodistill.report.reaching import Point, amount_for_good, amount_to_loss, best_loss
+from p2pcodistill.report.reaching import AXES, amount_for_good, amount_to_loss, best_loss
 from p2pcodistill.simulation.report.arm_figures import ArmFigures, over_common_sites
 from p2pcodistill.simulation.report.claim_config import ClaimConfig
 from p2pcodistill.simulation.report.measures import (
@@ -125,8 +125,8 @@ class _Compared:
         return self.aim
 
 
-_Measure: TypeAlias = Callable[[_Compared], Mapping[str, float]]
-"""Figures by seed."""
+_Measure: TypeAlias = Callable[[_Compared], Mapping[Any, float]]
+"""Figures by seed, or by a pair of seeds."""
 
 
 def settle(
@@ -160,21 +160,22 @@ def _settle(claim: ClaimConfig, arms: Mapping[str, ArmFigures], num_seeds: int) 
 def _settle_compared(of: _Compared) -> Settled:
     claim, name = of.claim, None if of.against is None else of.against.name
     try:
-        figures = _FIGURES[claim.measure](of)
+        figures = {str(seed): figure for seed, figure in _FIGURES[claim.measure](of).items()}
         figure = _spread(figures)
         if claim.measure == "gap-closed":
             figure = replace(figure, mean=_mean_gap_closed(of))
     except (_NoFigure, ValueError) as reason:  # predictions of other examples, for one, cannot be compared
         return Settled(claim, name, {}, None, None, why=str(reason))
-    never = _never(of) if claim.measure in _AXES else ()
+    amounts = _amounts(of) if claim.measure in _AXES else ()
+    never = {str(seed): in_all < whole for seed, amount, in_all, whole in amounts if amount is None}
     verdict = _judge(claim, figure)
     if never:
         # The figure is only a lower bound. And an arm that took less than its baseline in all might still have got there.
         unsure = {"reproduced"} if claim.at_most is not None else {"contradicted"}
-        if _took_less(of, never):
+        if any(never.values()):
             unsure = {"reproduced", "contradicted"}
         verdict = "not at this scale" if verdict in unsure else verdict
-    return Settled(claim, name, figures, figure, verdict, never)
+    return Settled(claim, name, figures, figure, verdict, tuple(never))
 
 
 def _how_it_fares(settled: Settled) -> tuple[int, float]:
@@ -233,49 +234,29 @@ def _spread(figures: Mapping[str, float]) -> Spread:
     return spread_of(figures.values())
 
 
-def _named(figures: Mapping[int, float]) -> dict[str, float]:
-    return {str(seed): figure for seed, figure in figures.items()}
-
-
 # --- measures -----------------------------------------------------------------------------------------------------
 
 
-_AXES: Mapping[str, Callable[[Point], float]] = {
-    "steps-ratio": lambda point: float(point.step),
-    "seconds-ratio": lambda point: point.seconds,
-    "bytes-ratio": lambda point: float(point.num_bytes),
-}
+_AXES = {f"{name}-ratio": axis for name, axis in AXES.items()}
 
 
-def _amount_ratio(of: _Compared) -> dict[str, float]:
-    axis, figures = _AXES[of.claim.measure], {}
+def _amounts(of: _Compared) -> Iterator[tuple[int, float | None, float, float]]:
+    """For each seed: what the arm takes to the baseline's best loss, if it gets there; what it has taken in all; and what
+    the baseline took."""
+    axis = _AXES[of.claim.measure]
     for seed, curve in of.arm.curves.items():
         best = _best_loss(of.baseline, seed)
         whole = amount_to_loss(of.baseline.curves[seed], best, axis)
         if not curve or not whole:
             raise _NoFigure(f"{of.baseline.name} took none, so there is no ratio to it")
-        amount = amount_for_good(curve, best, axis)
-        figures[str(seed)] = amount / whole if amount is not None else max(1.0, axis(curve[-1]) / whole)
-    return figures
+        yield seed, amount_for_good(curve, best, axis), axis(curve[-1]), whole
 
 
-def _never(of: _Compared) -> tuple[str, ...]:
-    axis = _AXES[of.claim.measure]
-    return tuple(
-        str(seed)
-        for seed, curve in of.arm.curves.items()
-        if amount_for_good(curve, _best_loss(of.baseline, seed), axis) is None
-    )
-
-
-def _took_less(of: _Compared, seeds: Sequence[str]) -> bool:
-    """Whether the arm took less in all, under one of `seeds`, than the baseline took to its best loss."""
-    axis, baseline = _AXES[of.claim.measure], of.baseline
-    return any(
-        axis(curve[-1]) < (amount_to_loss(baseline.curves[seed], _best_loss(baseline, seed), axis) or 0.0)
-        for seed, curve in of.arm.curves.items()
-        if str(seed) in seeds
-    )
+def _amount_ratio(of: _Compared) -> dict[int, float]:
+    return {
+        seed: max(1.0, in_all / whole) if amount is None else amount / whole
+        for seed, amount, in_all, whole in _amounts(of)
+    }
 
 
 def _best_loss(baseline: ArmFigures, seed: int) -> float:
@@ -287,7 +268,7 @@ def _best_loss(baseline: ArmFigures, seed: int) -> float:
     return best
 
 
-def _gap_closed(of: _Compared) -> dict[str, float]:
+def _gap_closed(of: _Compared) -> dict[int, float]:
     gained = paired_differences(of.baseline.final_losses, of.arm.final_losses)
     gaps = paired_differences(of.baseline.final_losses, of.towards.final_losses)
     without = [str(seed) for seed, gap in gaps.items() if not gap > 0]
@@ -295,7 +276,7 @@ def _gap_closed(of: _Compared) -> dict[str, float]:
         raise _NoFigure(
             f"{of.towards.name} is no better than {of.baseline.name} under seed {', '.join(without)}: no gap"
         )
-    return _named(paired_ratios(gained, gaps))
+    return paired_ratios(gained, gaps)
 
 
 def _mean_gap_closed(of: _Compared) -> float:
@@ -323,7 +304,7 @@ def _churn_ratio(of: _Compared) -> dict[str, float]:
     return paired_ratios(_churn_of(of.arm), theirs)
 
 
-def _arm_churn(of: _Compared) -> dict[str, float]:
+def _arm_churn(of: _Compared) -> dict[int, float]:
     figures = {}
     for seed, predicted in of.arm.predictions.items():
         theirs = of.baseline.predictions.get(seed, {})
@@ -337,14 +318,14 @@ def _arm_churn(of: _Compared) -> dict[str, float]:
                     f"the predictions of {of.arm.name} and {of.baseline.name} are not in the same order"
                 )
             apart.append(churn(own.probabilities_NC, other.probabilities_NC))
-        figures[str(seed)] = math.fsum(apart) / len(apart)
+        figures[seed] = math.fsum(apart) / len(apart)
     return figures
 
 
 def _of_predictions(measure: Callable[[Probabilities, Labels], float]) -> _Measure:
     """A measure of each site's final predictions, mean over sites."""
 
-    def figures_of(of: _Compared) -> dict[str, float]:
+    def figures_of(of: _Compared) -> dict[int, float]:
         figures = {}
         for seed, predicted in of.arm.predictions.items():
             values = [
@@ -352,18 +333,18 @@ def _of_predictions(measure: Callable[[Probabilities, Labels], float]) -> _Measu
             ]
             if not values:
                 raise _NoFigure(f"{of.arm.name} has left no predictions")
-            figures[str(seed)] = math.fsum(values) / len(values)
+            figures[seed] = math.fsum(values) / len(values)
         return figures
 
     return figures_of
 
 
-def _diversity(of: _Compared) -> dict[str, float]:
+def _diversity(of: _Compared) -> dict[int, float]:
     figures = {}
     for seed, predicted in of.arm.predictions.items():
         if len(predicted) < 2:
             raise _NoFigure(f"{of.arm.name} has not left the predictions of two sites")
-        figures[str(seed)] = diversity([read().probabilities_NC for read in predicted.values()])
+        figures[seed] = diversity([read().probabilities_NC for read in predicted.values()])
     return figures
 
 
@@ -376,20 +357,20 @@ def _metric_of(arm: ArmFigures, claim: ClaimConfig) -> dict[int, float]:
 
 
 _FIGURES: Mapping[str, _Measure] = {
-    "final-loss": lambda of: _named(of.arm.final_losses),
-    "loss-difference": lambda of: _named(paired_differences(of.arm.final_losses, of.baseline.final_losses)),
-    "loss-ratio": lambda of: _named(paired_ratios(of.arm.final_losses, of.baseline.final_losses)),
+    "final-loss": lambda of: of.arm.final_losses,
+    "loss-difference": lambda of: paired_differences(of.arm.final_losses, of.baseline.final_losses),
+    "loss-ratio": lambda of: paired_ratios(of.arm.final_losses, of.baseline.final_losses),
     **dict.fromkeys(_AXES, _amount_ratio),
     "gap-closed": _gap_closed,
     "churn": lambda of: _churn_of(of.arm),
     "churn-ratio": _churn_ratio,
     "arm-churn": _arm_churn,
-    "training-loss": lambda of: _named(of.arm.training_losses),
+    "training-loss": lambda of: of.arm.training_losses,
     "calibrated-loss": _of_predictions(calibrated_log_loss),
     "calibration-error": _of_predictions(calibration_error),
     "diversity": _diversity,
-    "metric": lambda of: _named(_metric_of(of.arm, of.claim)),
-    "metric-difference": lambda of: _named(
-        paired_differences(_metric_of(of.arm, of.claim), _metric_of(of.baseline, of.claim))
+    "metric": lambda of: _metric_of(of.arm, of.claim),
+    "metric-difference": lambda of: paired_differences(
+        _metric_of(of.arm, of.claim), _metric_of(of.baseline, of.claim)
     ),
 }

@@ -229,6 +229,18 @@ def outcome_in_words(settled: Settled) -> str:
     return words
 
 
+def claim_cells(settled: Settled) -> dict[str, str]:
+    """What all views say of a claim."""
+    return {
+        "text": settled.claim.text,
+        "source": settled.claim.source,
+        "measure": measure_in_words(settled),
+        "seen": with_spread(settled.figure),
+        "claimed": bound_in_words(settled.claim),
+        "outcome": outcome_in_words(settled),
+    }
+
+
 def claims_table(comparison: Comparison) -> Table:
     """The claims and their outcomes, for a terminal."""
     table = Table(
@@ -241,13 +253,9 @@ def claims_table(comparison: Comparison) -> Table:
     table.add_column("seen", justify="right", no_wrap=True)
     table.add_column("claimed", justify="right")
     table.add_column("verdict")
-    for settled in comparison.settled:
-        table.add_row(
-            Text(f"{escaped(settled.claim.text)} ({measure_in_words(settled)})"),
-            Text(with_spread(settled.figure)),
-            Text(bound_in_words(settled.claim)),
-            Text(outcome_in_words(settled)),
-        )
+    for of in map(claim_cells, comparison.settled):
+        claim = f"{escaped(of['text'])} ({of['measure']})"
+        table.add_row(*map(Text, (claim, of["seen"], of["claimed"], of["outcome"])))
     return table
 
 
@@ -301,19 +309,14 @@ def _difference(row: ArmRow, baseline: str | None) -> str:
     return difference
 
 
-def markdown(comparison: Comparison, *, heading: str, facts: Sequence[str]) -> str:
+def markdown(result: Comparison | FittedTable, *, heading: str, facts: Sequence[str]) -> str:
     """The result as a section of a Markdown file, so that no figures have to be copied by hand."""
     lines = [f"## {heading}", "", *[f"- {fact}" for fact in facts], ""]
-    if comparison.settled:
-        claims = [
-            (
-                f"{settled.claim.text} ({measure_in_words(settled)})",
-                settled.claim.source or ABSENT,
-                with_spread(settled.figure),
-                bound_in_words(settled.claim),
-                outcome_in_words(settled),
-            )
-            for settled in comparison.settled
-        ]
+    if isinstance(result, FittedTable):
+        return "\n".join([*lines, result.markdown()])
+    if claims := [
+        (f"{of['text']} ({of['measure']})", of["source"] or ABSENT, of["seen"], of["claimed"], of["outcome"])
+        for of in map(claim_cells, result.settled)
+    ]:
         lines.append(markdown_table(("claim", "source", "seen", "claimed", "verdict"), claims))
-    return "\n".join([*lines, arms_table(comparison).markdown()])
+    return "\n".join([*lines, arms_table(result).markdown()])

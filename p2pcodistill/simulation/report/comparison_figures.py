@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
-from functools import partial
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 from matplotlib.axes import Axes
@@ -19,7 +18,7 @@ from p2pcodistill.cards.overview import metric_in_words
 from p2pcodistill.report.html.figures import INK, PANEL_SHARE, SITE_COLOURS, new_figure, style
 from p2pcodistill.report.html.labels import LineEnd, label_ends
 from p2pcodistill.report.html.learning_curves import EARLY_SHARE
-from p2pcodistill.report.reaching import Point
+from p2pcodistill.report.reaching import AXES, Point
 from p2pcodistill.simulation.report.arm_figures import ArmFigures
 from p2pcodistill.simulation.report.comparison import with_spread
 from p2pcodistill.simulation.report.verdicts import Spread
@@ -33,11 +32,7 @@ _LINE_MARKS = ("", "– –  ", "·····  ", "– · –  ")
 """Tells the label of a line from others in the same colour."""
 _MIN_BAR_SHARE = 0.3
 """Bars must differ by at least this share of the longest one, or dots are drawn instead."""
-_AXES: Mapping[CurveAxis, tuple[str, Callable[[Point], float]]] = {
-    "steps": ("step", lambda point: float(point.step)),
-    "seconds": ("seconds of training", lambda point: point.seconds),
-    "bytes": ("bytes sent", lambda point: float(point.num_bytes)),
-}
+_LABELS = {"steps": "step", "seconds": "seconds of training", "bytes": "bytes sent"}
 
 
 class Look(NamedTuple):
@@ -85,9 +80,11 @@ def loss_curves(
     `looks` defaults to `looks_of_arms`. An arm that used none of `axis` (a lone site sends no bytes) is a horizontal line at
     its final loss. Bytes are on a logarithmic scale, as one arm may send a thousand times as many as another.
     """
-    label, amount = _AXES[axis]
-    value = _loss_of if metric is None else partial(_metric_of, metric)
-    means = {name: _mean_over_seeds(arm, amount, value) for name, arm in arms.items()}
+
+    def value(point: Point) -> float:
+        return point.loss if metric is None else point.metrics.get(metric, math.nan)
+
+    means = {name: _mean_over_seeds(arm, AXES[axis], value) for name, arm in arms.items()}
     amounts_taken = [point[0] for line in means.values() for point in line if point[0] > 0]
     if not amounts_taken:
         return None
@@ -114,7 +111,7 @@ def loss_curves(
             last = f"{losses[-1]:.3f}" if is_whole else _why_no_figure(arms[name])
             ends.append(LineEnd(amounts[-1], losses[-1], f"{mark}{name}  {last}", colour))
         axes.set_ylim(*_loss_range([line for line in means.values() if line]))
-        axes.set_xlabel(label)
+        axes.set_xlabel(_LABELS[axis])
         name = "held-out loss" if metric is None else metric_in_words(metric)
         axes.set_ylabel(f"{name} ({loss_unit})" if metric is None else name)
         axes.set_title(f"{name[:1].upper()}{name[1:]} over {axis}")
@@ -197,14 +194,6 @@ def _write_at(axes: Axes, of: Spread, place: int, digits: int) -> None:
         va="center",
         fontsize=9,
     )
-
-
-def _loss_of(point: Point) -> float:
-    return point.loss
-
-
-def _metric_of(metric: str, point: Point) -> float:
-    return point.metrics.get(metric, math.nan)
 
 
 def _why_no_figure(arm: ArmFigures) -> str:

@@ -6,18 +6,14 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from markupsafe import Markup
 from matplotlib.figure import Figure
 
-from p2pcodistill.report.html.figures import save_png, to_svg
+from p2pcodistill.report.html.figures import save_png, to_svgs
 from p2pcodistill.simulation.report.claim_config import MeasureName
 from p2pcodistill.simulation.report.comparison import (
     Comparison,
     arms_table,
-    bound_in_words,
-    measure_in_words,
-    outcome_in_words,
-    with_spread,
+    claim_cells,
 )
 from p2pcodistill.simulation.report.comparison_figures import (
     CurveAxis,
@@ -61,13 +57,10 @@ def draw_comparison(
     return {name: figure for name, figure in drawn.items() if figure is not None}
 
 
-def save_pictures(pictures: dict[str, Figure], folder: Path) -> list[Path]:
-    """Save each as a PNG in `folder`. Returns the paths."""
-    paths = []
+def save_pictures(pictures: dict[str, Figure], folder: Path) -> None:
+    """Save each as a PNG in `folder`."""
     for name, figure in pictures.items():
-        paths.append(folder / f"{name}.png")
-        save_png(figure, paths[-1])
-    return paths
+        save_png(figure, folder / f"{name}.png")
 
 
 def comparison_section(
@@ -76,17 +69,7 @@ def comparison_section(
     """The values for the template. `paper` says what the paper reports, and is shown above the claims."""
     return {
         "paper": paper,
-        "claims": [
-            {
-                "text": settled.claim.text,
-                "source": settled.claim.source,
-                "measure": measure_in_words(settled),
-                "seen": with_spread(settled.figure),
-                "claimed": bound_in_words(settled.claim),
-                "outcome": outcome_in_words(settled),
-            }
-            for settled in comparison.settled
-        ],
+        "claims": [*map(claim_cells, comparison.settled)],
         "arms": arms_table(comparison),
-        "pictures": [Markup(to_svg(figure, name)) for name, figure in pictures.items()],
+        "pictures": [*to_svgs(pictures).values()],
     }

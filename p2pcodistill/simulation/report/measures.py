@@ -31,9 +31,13 @@ def churn(probabilities_NC: Probabilities, others_NC: Probabilities) -> float:
 
     With two classes, this is the mean absolute difference in the probability of the positive one, which the paper measures
     (Anil et al. 2018, Table 1); with more, it is the total variation distance. Between *independent* retrains it is churn;
-    between models that taught each other, it is `diversity`.
+    between models that taught each other, it is `diversity`. Raises ValueError for other examples or classes.
     """
-    return float(np.abs(_same_shape(probabilities_NC, others_NC)).sum(axis=1).mean() / 2)
+    if probabilities_NC.shape != others_NC.shape or probabilities_NC.ndim != 2:
+        raise ValueError(
+            f"cannot compare predictions of the shapes {probabilities_NC.shape} and {others_NC.shape}"
+        )
+    return float(np.abs(probabilities_NC.astype(np.float64) - others_NC).sum(axis=1).mean() / 2)
 
 
 def diversity(models: Sequence[Probabilities]) -> float:
@@ -57,7 +61,8 @@ def calibrated_log_loss(probabilities_NC: Probabilities, labels_N: Labels) -> fl
     """
     if not np.isfinite(probabilities_NC).all():
         return math.nan
-    logits_NC, places_N = _log(probabilities_NC), np.arange(len(labels_N))
+    logits_NC = np.log(np.maximum(probabilities_NC.astype(np.float64), _LOWEST_PROBABILITY))
+    places_N = np.arange(len(labels_N))
 
     def loss_at(temperature: float) -> float:
         scaled_NC = logits_NC / temperature
@@ -65,20 +70,3 @@ def calibrated_log_loss(probabilities_NC: Probabilities, labels_N: Labels) -> fl
         return float(np.mean(np.log(np.exp(scaled_NC).sum(axis=1)) - scaled_NC[places_N, labels_N]))
 
     return min(map(loss_at, _TEMPERATURES))
-
-
-def _same_shape(probabilities_NC: Probabilities, others_NC: Probabilities) -> NDArray[np.float64]:
-    """Their difference. Raises ValueError if they are not of the same examples and classes."""
-    if probabilities_NC.shape != others_NC.shape or probabilities_NC.ndim != 2:
-        raise ValueError(
-            f"cannot compare predictions of the shapes {probabilities_NC.shape} and {others_NC.shape}"
-        )
-    difference_NC: NDArray[np.float64] = probabilities_NC.astype(np.float64) - others_NC
-    return difference_NC
-
-
-def _log(probabilities_NC: Probabilities) -> NDArray[np.float64]:
-    logs_NC: NDArray[np.float64] = np.log(
-        np.maximum(probabilities_NC.astype(np.float64), _LOWEST_PROBABILITY)
-    )
-    return logs_NC

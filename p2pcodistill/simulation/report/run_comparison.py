@@ -16,7 +16,6 @@ from p2pcodistill.report.figure_words import ABSENT
 from p2pcodistill.report.recorded import RecordedRun
 from p2pcodistill.simulation.report.arm_figures import ArmFigures, arm_figures
 from p2pcodistill.simulation.report.comparison import (
-    ArmRow,
     Comparison,
     compare,
     markdown,
@@ -271,26 +270,20 @@ def _shorten(text: str) -> str:
 
 def group_headline(group: RunGroup) -> str:
     """The outcome, in a sentence or two."""
-    finished = [row for row in group.comparison.rows if row.is_finished and row.final_loss is not None]
+    rows = group.comparison.rows
+    finished = [(row.final_loss, row) for row in rows if row.is_finished and row.final_loss is not None]
     if not finished:
         return "No arm has finished: there is nothing to compare yet."
-    best = min(finished, key=_mean_loss)
-    sentence = (
-        f"The lowest final held-out loss is {with_spread(best.final_loss)} {group.loss_unit} ({best.name})"
-    )
+    loss, best = min(finished, key=lambda each: each[0].mean)
+    sentence = f"The lowest final held-out loss is {with_spread(loss)} {group.loss_unit} ({best.name})"
     if best.difference is not None:
         difference = with_spread(best.difference, signed=True)
         sentence += f", {difference} from the baseline ({group.comparison.baseline})"
     elif best.name == group.comparison.baseline and len(finished) > 1:
         sentence += ", the baseline itself"
-    if best.final_loss is not None and best.final_loss.num > 1:
+    if loss.num > 1:
         sentence += "; means over seeds, ± half their range"
     return f"{sentence}."
-
-
-def _mean_loss(row: ArmRow) -> float:
-    assert row.final_loss is not None, "only of arms that have one"
-    return row.final_loss.mean
 
 
 RUN_HEADINGS = ("run", "arms", "seeds", "steps", "parameters", "task", "seconds by", "folder")
@@ -316,10 +309,9 @@ def runs_markdown(comparison: RunComparison, *, heading: str) -> str:
     parts = [f"# {heading}\n", markdown_table(RUN_HEADINGS, map(run_cells, comparison.runs))]
     if comparison.notes:
         parts.append("".join(f"- {note}\n" for note in comparison.notes))
-    parts += [
-        markdown(group.comparison, heading=group.title, facts=[group_headline(group), _baseline_fact(group)])
-        for group in comparison.groups
-    ]
+    for group in comparison.groups:
+        units = f"losses in {group.loss_unit}; the baseline is {group.comparison.baseline}"
+        parts.append(markdown(group.comparison, heading=group.title, facts=[group_headline(group), units]))
     if comparison.differing:
         rows = ([key, *values] for key, values in comparison.differing.items())
         parts += [
@@ -327,7 +319,3 @@ def runs_markdown(comparison: RunComparison, *, heading: str) -> str:
             markdown_table(["setting", *(run.name for run in comparison.runs)], rows),
         ]
     return "\n".join(parts)
-
-
-def _baseline_fact(group: RunGroup) -> str:
-    return f"losses in {group.loss_unit}; the baseline is {group.comparison.baseline}"

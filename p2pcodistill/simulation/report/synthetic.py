@@ -8,11 +8,14 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, TypeAlias
 
+from pydantic import TypeAdapter
+
 from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.figure_words import byte_count, number, percent
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.html.edges import EdgeResult
-from p2pcodistill.report.summary import Summary
+from p2pcodistill.report.steps_behind import mean_over_time
+from p2pcodistill.report.summary import Summary, mean_of_all
 
 Curve: TypeAlias = list[list[float]]
 """Rows of a time in seconds, and the values at that time."""
@@ -93,21 +96,13 @@ class SyntheticResult:
     @property
     def mean_steps_behind(self) -> float | None:
         """Mean over time and edges."""
-        total_s = sum(seconds for _, seconds in self.seconds_at_steps_behind)
-        return (
-            sum(steps * seconds for steps, seconds in self.seconds_at_steps_behind) / total_s
-            if total_s
-            else None
-        )
+        return mean_over_time(dict(self.seconds_at_steps_behind))
 
     @property
     def up_to_date_ratio(self) -> float | None:
         """Share of the time, over all edges, in which students were less than an exchange behind."""
-        total_s = sum(seconds for _, seconds in self.seconds_at_steps_behind)
-        if not total_s:
-            return None
         interval_steps = self.exchange_interval_steps
-        return sum(s for steps, s in self.seconds_at_steps_behind if steps < interval_steps) / total_s
+        return mean_over_time(dict(self.seconds_at_steps_behind), lambda steps: steps < interval_steps)
 
     @property
     def num_bytes_sent(self) -> int:
@@ -121,16 +116,7 @@ class SyntheticResult:
     @classmethod
     def from_json(cls, text: str) -> SyntheticResult:
         """The inverse of `to_json`."""
-        table: dict[str, Any] = json.loads(text)
-        table["sites"] = tuple(
-            SyntheticSite(**site | {"faults": tuple((kind, step) for kind, step in site["faults"])})
-            for site in table["sites"]
-        )
-        table["edges"] = tuple(EdgeResult(**edge) for edge in table["edges"])
-        for name in ("seconds_at_steps_behind", "by_hops", "arrivals_s"):
-            table[name] = tuple(tuple(row) for row in table[name])
-        known = {field.name for field in dataclasses.fields(cls)}  # older runs have more
-        return cls(**{name: value for name, value in table.items() if name in known})
+        return TypeAdapter(cls).validate_json(text)
 
 
 def summarise_synthetic(scenario_name: str, results: Sequence[SyntheticResult]) -> Summary:
@@ -158,7 +144,7 @@ def summarise_synthetic(scenario_name: str, results: Sequence[SyntheticResult]) 
         "num_edges": len(first.edges),
         "num_steps": first.num_steps,
         "seeds": [result.seed for result in results],
-        **{name: _mean([figures[name] for figures in by_seed]) for name in _FIGURES},
+        **{name: mean_of_all([figures[name] for figures in by_seed]) for name in _FIGURES},
         "by_seed": by_seed,
     }
 
@@ -190,11 +176,6 @@ def _figures(result: SyntheticResult) -> dict[str, Any]:
         "processor_s": result.processor_s,
         "num_events": result.num_events,
     }
-
-
-def _mean(values: Sequence[float | None]) -> float | None:
-    known = [value for value in values if value is not None]
-    return sum(known) / len(known) if len(known) == len(values) else None
 
 
 def synthetic_headline(summary: Summary) -> str:
@@ -271,8 +252,3 @@ def seconds(duration_s: float) -> str:
     if duration_s < 7200:
         return f"{duration_s / 60:.1f} min"
     return f"{duration_s / 3600:.1f} h"
-
-
-def states_of(sites: Sequence[SyntheticSite]) -> Mapping[str, SiteHistory]:
-    """The sites' histories, by name, for tables and drawings of their states."""
-    return {site.name: site.history() for site in sites}

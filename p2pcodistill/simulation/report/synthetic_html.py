@@ -6,7 +6,6 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from markupsafe import Markup
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter, MaxNLocator, PercentFormatter
@@ -14,7 +13,7 @@ from matplotlib.ticker import EngFormatter, MaxNLocator, PercentFormatter
 from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.report.figure_words import ABSENT, byte_count, number, percent
 from p2pcodistill.report.html import figures
-from p2pcodistill.report.html.edges import edge_rows, table_rows
+from p2pcodistill.report.html.edges import edge_rows
 from p2pcodistill.report.html.page import render
 from p2pcodistill.report.html.states import state_rows, states_picture
 from p2pcodistill.report.html.steps_behind_figures import draw_histogram, draw_timeline
@@ -23,7 +22,6 @@ from p2pcodistill.simulation.report.synthetic import (
     SyntheticResult,
     seconds,
     share,
-    states_of,
     synthetic_headline,
 )
 
@@ -45,7 +43,7 @@ def write_synthetic_report(
 
     `result` is that of the first seed.
     """
-    histories = states_of(result.sites)
+    histories = {site.name: site.history() for site in result.sites}
     drawn = {
         "steps_behind": steps_behind_picture(result),
         "spread": spread_picture(result),
@@ -53,7 +51,7 @@ def write_synthetic_report(
         "traffic": traffic_picture(result),
         "states": states_picture(topology, histories),
     }
-    shown_edges = table_rows(result.edges)
+    shown_edges = edge_rows(result.edges)
     shown_states = state_rows(histories)
     path.write_text(
         render(
@@ -63,9 +61,9 @@ def write_synthetic_report(
             tiles=_tiles(summary),
             num_seeds=len(summary["seeds"]),
             first_seed=result.seed,
-            pictures={name: Markup(figures.to_svg(f, name) if f else "") for name, f in drawn.items()},
+            pictures=figures.to_svgs(drawn),
             rows=[_row(figures_of_seed) for figures_of_seed in summary["by_seed"]],
-            edge_rows=edge_rows(shown_edges),
+            edge_rows=shown_edges,
             num_edges_left_out=len(result.edges) - len(shown_edges),
             state_rows=[[*row[:3], row[4]] for row in shown_states],  # without stalest teachers
             num_states_left_out=len(result.sites) - len(shown_states),
@@ -76,22 +74,19 @@ def write_synthetic_report(
     )
 
 
-def _tiles(summary: Summary) -> list[dict[str, str]]:
+def _tiles(summary: Summary) -> list[tuple[str, str]]:
     known_s, per_link = summary["everyone_knows_everyone_s"], summary["by_seed"][0]["bytes_per_link"]
     return [
-        {"value": str(summary["num_sites"]), "meaning": f"sites, {summary['topology']}"},
-        {
-            "value": number(summary["mean_steps_behind"], 1),
-            "meaning": "steps that students were behind, mean over time and links",
-        },
-        {
-            "value": percent(summary["up_to_date_ratio"]),
-            "meaning": "of the time, students were less than an exchange behind",
-        },
-        {"value": seconds(known_s), "meaning": "until knowledge from every site had reached every other"}
+        (str(summary["num_sites"]), f"sites, {summary['topology']}"),
+        (
+            number(summary["mean_steps_behind"], 1),
+            "steps that students were behind, mean over time and links",
+        ),
+        (percent(summary["up_to_date_ratio"]), "of the time, students were less than an exchange behind"),
+        (seconds(known_s), "until knowledge from every site had reached every other")
         if known_s is not None
-        else {"value": share(summary["known_ratio"]), "meaning": "of all pairs of sites knew of each other"},
-        {"value": byte_count(per_link["median"]), "meaning": "carried by a link one way, median"},
+        else (share(summary["known_ratio"]), "of all pairs of sites knew of each other"),
+        (byte_count(per_link["median"]), "carried by a link one way, median"),
     ]
 
 
