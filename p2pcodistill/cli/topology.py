@@ -5,24 +5,33 @@ Everything is calculated from the graph, the size of the model and that of its c
 
 from __future__ import annotations
 
+import argparse
 import functools
 import json
 import math
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
-from typing import Any, TextIO
+from typing import Any
 
-from p2pcodistill.cli.job_plan import USUAL_LINKS_MBIT, Job, advise, plan
+from p2pcodistill.cli.job_plan import (
+    CONTRIBUTION_BITS,
+    USUAL_LINKS_MBIT,
+    Job,
+    advise,
+    even_tensors,
+    parse_ranks,
+    plan,
+)
 from p2pcodistill.cli.link_time import transfer_s
+from p2pcodistill.cli.model_sizes import read_tensor_sizes
 from p2pcodistill.core.config.site import CoreSpec
 from p2pcodistill.core.identity import check_site_name
-from p2pcodistill.core.topology.build import build_topology, default_members
-from p2pcodistill.core.topology.density import CODEC_BITS
+from p2pcodistill.core.topology.build import build_topology, default_members, map_files
+from p2pcodistill.core.topology.density import CODEC_BITS, adaptive_bits
 from p2pcodistill.core.topology.graph import LinkAttributes, Topology
 from p2pcodistill.core.topology.named import MAX_SITES
 from p2pcodistill.core.topology.statistics import (
-    Range,
     diameter,
     longest_way_s,
     measure_spread,
@@ -67,15 +76,18 @@ class Assumptions:
     def __post_init__(self) -> None:
         for name, value in asdict(self).items():
             if value is not None and not 0 < value < math.inf:
-                flag = {"num_parameters": "parameters", "num_trained": "trained"}.get(name, name).replace(
-                    "_", "-"
-                )
+                flag = name.removeprefix("num_").replace("_", "-")
                 raise ConfigError(f"--{flag} must be greater than 0, not {value:g}")
+
+    @property
+    def num_travelling(self) -> float:
+        """The parameters in a checkpoint."""
+        return self.num_trained or self.num_parameters
 
     @property
     def num_checkpoint_bytes(self) -> float:
         """The size of one checkpoint in transit."""
-        return (self.num_trained or self.num_parameters) * self.bits / 8
+        return self.num_travelling * self.bits / 8
 
     @property
     def teacher_share(self) -> float:
@@ -116,39 +128,63 @@ def members_for(spec: str, members: Sequence[str] | None, num_sites: int | None)
         raise TopologyError(f"{spec}: {error}") from None
 
 
-def describe(
-    spec: str,
-    *,
-    members: Sequence[str] | None,
-    num_sites: int | None,
-    assumptions: Assumptions,
-    picture: Path | None,
-    as_json: bool,
-    stream: TextIO,
-    job: Job | None = None,
-) -> int:
-    """Print the figures of the topology `spec` and the plan of the `job`, and draw the graph into the file `picture`.
-    Raises UserError or OSError."""
+def describe(options: argparse.Namespace) -> int:
+    """Print the figures of the topology and the plan of any job, and draw the graph. Raises UserError or OSError."""
+    assumptions, job = _assumed(options)
+    spec, picture = map_files(options.spec, _find_graph_file), options.draw
     if picture is not None and picture.suffix not in PICTURE_SUFFIXES:
         raise ConfigError(f"--draw {picture}: the file must end in {', '.join(PICTURE_SUFFIXES)}")
-    topology = build_topology(spec, members_for(spec, members, num_sites))
+    members = None if options.members is None else options.members.split(",")
+    topology = build_topology(spec, members_for(spec, members, options.num_sites))
     facts = figures(topology, assumptions)
     if job is not None:
         facts |= _job_figures(topology, facts, job, assumptions)
     if picture is not None:
-        from p2pcodistill.core.topology.drawing import (
-            save_picture,  # here, as importing matplotlib takes time
-        )
+        from p2pcodistill.core.topology.drawing import save_picture  # late: matplotlib takes time
 
         save_picture(topology, picture, title=spec)
-    if as_json:
-        print(json.dumps({"topology": spec, **facts}, indent=2), file=stream)
+    if options.json:
+        print(json.dumps({"topology": spec, **facts}, indent=2))
         return 0
-    for line in _lines(spec, facts, assumptions, job):
-        print(line, file=stream)
+    print(spec, *aligned_lines([*_rows(facts, assumptions, job).items()]), sep="\n  ")
     if picture is not None:
-        print(f"drawn in {picture}", file=stream)
+        print(f"drawn in {picture}")
     return 0
+
+
+def _find_graph_file(given: str) -> str:
+    """`given`; but if there is no such file, and one of that name comes with the package, that one."""
+    path = Path(given)
+    installed = Path(__file__).parents[1] / "topologies" / path.name
+    is_by_name = path.parent in (Path(), Path("topologies"))
+    return str(installed) if is_by_name and not path.exists() and installed.is_file() else given
+
+
+def _assumed(options: argparse.Namespace) -> tuple[Assumptions, Job | None]:
+    bits = CODEC_BITS[options.codec] if options.bits is None else options.bits
+    if options.codec == "adaptive" and options.bits is None:
+        bits = adaptive_bits(
+            options.exchanges, is_fine_tuned=options.trained is not None, is_averaged=options.average
+        )
+        if options.global_model and options.trained is None:
+            bits = CONTRIBUTION_BITS
+    ranks = parse_ranks("1" if options.ranks is None else options.ranks)
+    sizes = None if options.model is None else read_tensor_sizes(options.model)
+    assumptions = Assumptions(
+        num_parameters=options.parameters if sizes is None else sum(sizes.values()),
+        num_trained=options.trained,
+        bits=bits,
+        step_s=options.step_s,
+        exchange_interval_steps=options.exchange_interval_steps,
+        exchange_interval_s=options.exchange_interval_s,
+    )
+    of_job = (options.ranks, options.link_mbit, options.round_trip_ms)
+    if not (sizes or options.global_model or options.average or any(value is not None for value in of_job)):
+        return assumptions, None
+    trained = sizes if sizes and options.trained is None else even_tensors(assumptions.num_travelling)
+    num_frozen = round(assumptions.num_parameters - assumptions.num_travelling)
+    link = options.link_mbit, options.round_trip_ms
+    return assumptions, Job(trained, num_frozen, ranks, options.global_model, *link, options.average)
 
 
 def figures(topology: Topology, assumptions: Assumptions) -> dict[str, Any]:
@@ -158,14 +194,7 @@ def figures(topology: Topology, assumptions: Assumptions) -> dict[str, Any]:
     students = num_students(topology)
     num_bytes = assumptions.num_checkpoint_bytes
     count = len(topology.members)
-    num_all_reduce_bytes = (
-        2
-        * (count - 1)
-        / count
-        * _FP32_BYTES
-        * (assumptions.num_trained or assumptions.num_parameters)
-        * assumptions.interval_steps
-    )
+    num_step_bytes = 2 * (count - 1) / count * _FP32_BYTES * assumptions.num_travelling
     slowest = _slowest_link(topology, num_bytes)
     return {
         "num_sites": count,
@@ -183,7 +212,7 @@ def figures(topology: Topology, assumptions: Assumptions) -> dict[str, Any]:
         "checkpoint_bytes": num_bytes,
         "upload_bytes": {key: value * num_bytes for key, value in asdict(students).items()},
         "download_bytes": {key: value * num_bytes for key, value in asdict(teachers).items()},
-        "all_reduce_bytes": num_all_reduce_bytes,
+        "all_reduce_bytes": num_step_bytes * assumptions.interval_steps,
         "has_losses": any(link.loss_ratio for link in topology.links.values()),
         "slowest_link": slowest and {"from": slowest[0][0], "to": slowest[0][1], "checkpoint_s": slowest[1]},
         "teacher_compute_ratio": {
@@ -261,175 +290,112 @@ def _spread_s(
 # --- text --------------------------------------------------------------------------------------------------------------
 
 
-def _lines(spec: str, facts: dict[str, Any], assumptions: Assumptions, job: Job | None) -> list[str]:
-    period = facts["period_exchanges"]
-    is_schedule = period > 1
-    at_once = Range(**facts["teachers_at_once"])
-    teachers, students = Range(**facts["teachers"]), Range(**facts["students"])
-    gap, hops, interval_s = facts["spectral_gap"], facts["diameter_hops"], assumptions.interval_s
-    pace = f"{_seconds(interval_s)} per exchange"
-    if assumptions.exchange_interval_s is None:
-        pace += f" ({assumptions.exchange_interval_steps} steps of {assumptions.step_s:g} s)"
-    rows: list[tuple[str, str]] = [
-        ("sites", f"{facts['num_sites']:,}"),
-        ("edges, teacher -> student", f"{facts['num_edges']:,}"),
-    ]
-    if is_schedule:
-        rows += [
-            ("schedule", f"repeats after {period:,} exchanges"),
-            ("teachers at a time", _range(at_once)),
-        ]
-    rows += [
-        ("teachers per site", _range(teachers)),
-        ("students per site", _range(students)),
-        (
-            "diameter",
-            "none: some sites cannot learn from some others" if hops is None else counted(hops, "hop"),
-        ),
-        ("spectral gap", "not computed for this many sites" if gap is None else _gap(gap)),
-    ]
-    if is_schedule and gap is not None:
-        rows[-1] = (
-            "spectral gap per exchange",
-            _gap(gap) if gap < 1 else "1.000: averages are exact within a period",
-        )
-    if facts["cut_off"]:
-        ends = facts["cut_off"]
-        rows.append(
-            (
-                "knowledge reaches everyone",
-                f"never: {ends['never_reached']} learns nothing of {ends['origin']}",
-            )
+def _rows(facts: dict[str, Any], assumptions: Assumptions, job: Job | None) -> dict[str, str]:
+    """What there is to say, by its heading."""
+    period, gap, hops = facts["period_exchanges"], facts["spectral_gap"], facts["diameter_hops"]
+    slowest, interval_s = facts["slowest_link"], assumptions.interval_s
+    rows = {"sites": f"{facts['num_sites']:,}", "edges, teacher -> student": f"{facts['num_edges']:,}"}
+    if period > 1:
+        rows["schedule"] = f"repeats after {period:,} exchanges"
+        rows["teachers at a time"] = _range(facts["teachers_at_once"])
+    rows["teachers per site"] = _range(facts["teachers"])
+    rows["students per site"] = _range(facts["students"])
+    rows["diameter"] = (
+        "none: some sites cannot learn from some others" if hops is None else counted(hops, "hop")
+    )
+    if period > 1 and gap is not None:
+        rows["spectral gap per exchange"] = (
+            _gap(gap) if gap < 1 else "1.000: averages are exact within a period"
         )
     else:
-        mean = f"{facts['spread_mean_exchanges']:.1f}"
-        rows += [
-            (
-                "knowledge reaches everyone",
-                f"after {counted(facts['spread_exchanges'], 'exchange')}, mean {mean}",
-            ),
-            ("  which takes", f"{_seconds(facts['spread_s'])}, at {pace}{_with_links(facts)}"),
-        ]
+        rows["spectral gap"] = "not computed for this many sites" if gap is None else _gap(gap)
+
+    if ends := facts["cut_off"]:
+        rows["knowledge reaches everyone"] = (
+            f"never: {ends['never_reached']} learns nothing of {ends['origin']}"
+        )
+    else:
+        most, mean = counted(facts["spread_exchanges"], "exchange"), facts["spread_mean_exchanges"]
+        rows["knowledge reaches everyone"] = f"after {most}, mean {mean:.1f}"
+        pace = f"{_seconds(interval_s)} per exchange"
+        if assumptions.exchange_interval_s is None:
+            pace += f" ({assumptions.exchange_interval_steps} steps of {assumptions.step_s:g} s)"
+        on_links = ", plus the time on the links" if slowest else ""
+        rows["  which takes"] = f"{_seconds(facts['spread_s'])}, at {pace}{on_links}"
+
     what = "parameters" if assumptions.num_trained is None else "trained parameters"
-    size = f"{_scaled(assumptions.num_trained or assumptions.num_parameters)} {what} at {assumptions.bits:.3g} bits"
+    size = f"{_scaled(assumptions.num_travelling)} {what} at {assumptions.bits:.3g} bits"
+    rows["checkpoint size"] = f"{_bytes(facts['checkpoint_bytes'])}: {size}"
+    rows["upload per site and exchange"] = _range_of_bytes(facts["upload_bytes"])
+    rows["download per site and exchange"] = _range_of_bytes(facts["download_bytes"])
     all_reduce = facts["all_reduce_bytes"]
-    rows += [
-        ("checkpoint size", f"{_bytes(facts['checkpoint_bytes'])}: {size}"),
-        ("upload per site and exchange", _range_of_bytes(facts["upload_bytes"])),
-        ("download per site and exchange", _range_of_bytes(facts["download_bytes"])),
-    ]
-    if all_reduce and (most := max(facts["upload_bytes"]["most"], facts["download_bytes"]["most"])):
-        rows.append(
-            (
-                "  fp32 ring all-reduce",
-                f"{_bytes(all_reduce)} each way in these {assumptions.interval_steps:,.0f} steps, "
-                f"{all_reduce / most:,.0f} times as much",
-            )
+    if all_reduce and (most_bytes := max(facts["upload_bytes"]["most"], facts["download_bytes"]["most"])):
+        rows["  fp32 ring all-reduce"] = (
+            f"{_bytes(all_reduce)} each way in these {assumptions.interval_steps:,.0f} steps, "
+            f"{all_reduce / most_bytes:,.0f} times as much"
         )
-    if facts["slowest_link"]:
-        rows.append(("slowest link", _link_line(facts["slowest_link"], interval_s)))
+    if slowest:
+        rows["slowest link"] = _link_line(slowest, interval_s)
     if facts["has_losses"]:
-        rows.append(
-            (
-                "  links with losses",
-                f"up to {MAX_STREAMS} times as slow through a proxy, under gVisor or on macOS",
-            )
+        rows["  links with losses"] = (
+            f"up to {MAX_STREAMS} times as slow through a proxy, under gVisor or on macOS"
         )
-    if facts["teacher_compute_ratio"] is not None and not (job and job.averages):
-        rows += _teacher_rows(facts["teacher_compute_ratio"], teachers, assumptions)
-    if job is not None:
-        rows += _job_rows(facts["job"], job, assumptions)
-    return [spec, *(f"  {line}" for line in aligned_lines(rows))]
+
+    if (compute := facts["teacher_compute_ratio"]) is not None and not (job and job.averages):
+        share = f"+{compute['mean']:.0%} of a training step"
+        if compute["least"] != compute["most"]:
+            share += f" ({compute['least']:+.0%} to {compute['most']:+.0%})"
+        rows["teachers' forward passes"] = (
+            f"{share}, as they take turns; with a fixed weight, so much for each"
+        )
+        part = "" if assumptions.teacher_share == TEACHER_SHARE else ", of what is trained"
+        rows["copies of teachers in memory"] = _range(facts["teachers"]) + part
+    return rows if job is None else rows | _job_rows(facts["job"], job, assumptions.step_s)
 
 
-def _teacher_rows(
-    compute: dict[str, float], teachers: Range, assumptions: Assumptions
-) -> list[tuple[str, str]]:
-    share = f"+{compute['mean']:.0%} of a training step"
-    if compute["least"] != compute["most"]:
-        share += f" ({compute['least']:+.0%} to {compute['most']:+.0%})"
-    is_whole = assumptions.teacher_share == TEACHER_SHARE
-    return [
-        ("teachers' forward passes", f"{share}, as they take turns; with a fixed weight, so much for each"),
-        ("copies of teachers in memory", _range(teachers) + ("" if is_whole else ", of what is trained")),
-    ]
-
-
-def _job_rows(planned: dict[str, Any], job: Job, assumptions: Assumptions) -> list[tuple[str, str]]:
+def _job_rows(planned: dict[str, Any], job: Job, step_s: float) -> dict[str, str]:
     largest = f"up to {_bytes(planned['largest_frame_bytes'])}"
     if planned["num_fragments"] > 1:
         largest += f", for one of {planned['num_fragments']:,} fragments"
     if planned["largest_frame_bytes"] * 1.01 > CoreSpec.model_fields["max_frame_bytes"].default:
         largest += ": raise max_frame_bytes at all sites"
-    rows = [
-        ("largest frame", largest),
-        (
-            "a late start fetches",
-            f"up to {_bytes(planned['keyframe_bytes'])} for each other site that it learns from",
-        ),
-    ]
-    at_ranks = (
+    at_ranks = ", ".join(
         f"{_seconds(each['exchange_s'])} at the busiest of {each['num_ranks']:,} ranks"
         if each["num_ranks"] > 1
         else f"{_seconds(each['exchange_s'])} at a single rank"
         for each in planned["host_times"]
     )
-    rows += [
-        (
-            "processor time of an exchange",
-            f"{', '.join(at_ranks)}, and {_seconds(planned['node_s'])} at the node",
-        ),
-        (
-            "frames of an exchange",
-            f"{job.num_frames:,}, or {_seconds(planned['frames_s'])} at the limit of {MAX_FRAMES_PER_S:g} a second",
-        ),
-    ]
+    at_limit = f"{_seconds(planned['frames_s'])} at the limit of {MAX_FRAMES_PER_S:g} a second"
+    rows = {
+        "largest frame": largest,
+        "a late start fetches": f"up to {_bytes(planned['keyframe_bytes'])} for each other site that it learns from",
+        "processor time of an exchange": f"{at_ranks}, and {_seconds(planned['node_s'])} at the node",
+        "frames of an exchange": f"{job.num_frames:,}, or {at_limit}",
+    }
     for each in planned["shortest_intervals"]:
-        num_steps = max(1, math.ceil(each["interval_s"] / assumptions.step_s))
-        steps = f"{counted(num_steps, 'step')} of {assumptions.step_s:g} s"
-        rows.append(
-            (
-                f"shortest interval at {each['link_mbit']:g} Mbit/s",
-                f"{_seconds(each['interval_s'])}, or {steps}, because of {_LIMITS[each['limited_by']]}",
-            )
-        )
+        steps = f"{counted(max(1, math.ceil(each['interval_s'] / step_s)), 'step')} of {step_s:g} s"
+        interval = f"{_seconds(each['interval_s'])}, or {steps}, because of {_LIMITS[each['limited_by']]}"
+        rows[f"shortest interval at {each['link_mbit']:g} Mbit/s"] = interval
     for each in planned.get("pretraining", ()):
         density = f"density = {each['density']}" if each["density"] else "no density"
         keys = f"exchange_interval_steps = {each['exchange_interval_steps']} and {density}"
-        rows.append(
-            (
-                f"to pre-train at {each['link_mbit']:g} Mbit/s",
-                f"{keys}, if a step takes {assumptions.step_s:g} s",
-            )
-        )
+        rows[f"to pre-train at {each['link_mbit']:g} Mbit/s"] = f"{keys}, if a step takes {step_s:g} s"
+
     teachers = "the teacher for absent members" if job.has_global_model else "teachers"
     for memory in planned["memory"]:
-        num_ranks = memory["num_ranks"]
-        for way, name in (
-            {"ddp": ""}.items() if num_ranks == 1 else {"ddp": ", DDP", "fsdp2": ", FSDP2"}.items()
-        ):
+        num_ranks, ranks = memory["num_ranks"], counted(memory["num_ranks"], "rank")
+        sites = {"ddp": ranks} if num_ranks == 1 else {"ddp": f"{ranks}, DDP", "fsdp2": f"{ranks}, FSDP2"}
+        for way, site in sites.items():
             held = {key.removesuffix("_bytes"): _bytes(num_bytes) for key, num_bytes in memory[way].items()}
-            site = f"{counted(num_ranks, 'rank')}{name}"
-            rows += [
-                (
-                    f"{site}: each device",
-                    f"{held['device_training']} with Adam, and "
-                    + (
-                        "nothing for averaging"
-                        if job.averages
-                        else f"{held['device_teachers']} for {teachers}"
-                    ),
-                ),
-                (f"{site}: host", _on_host(memory[way], num_ranks)),
-            ]
+            more = "nothing for averaging" if job.averages else f"{held['device_teachers']} for {teachers}"
+            rows[f"{site}: each device"] = f"{held['device_training']} with Adam, and {more}"
+            rows[f"{site}: host"] = _on_host(memory[way], num_ranks)
         if any(each["density"] for each in planned.get("pretraining", ())):
-            rows.append(
-                (f"{counted(num_ranks, 'rank')}: host, with a density", _on_host(memory["sparse"], num_ranks))
-            )
+            rows[f"{ranks}: host, with a density"] = _on_host(memory["sparse"], num_ranks)
     further = "teachers in bfloat16 take half"
     if job.averages:
         further = "the copy of the weights in which a site without a validation tries means"
-    return [*rows, ("not counted", f"activations; {further}")]
+    return rows | {"not counted": f"activations; {further}"}
 
 
 def _on_host(memory: dict[str, float], num_ranks: int) -> str:
@@ -443,10 +409,6 @@ def _gap(gap: float) -> str:
     return f"{gap:.3f}" if gap >= 0.001 or gap == 0 else f"{gap:.2g}"
 
 
-def _with_links(facts: dict[str, Any]) -> str:
-    return ", plus the time on the links" if facts["slowest_link"] else ""
-
-
 def _link_line(link: dict[str, Any], interval_s: float) -> str:
     line = f"{link['from']} -> {link['to']}, {_seconds(link['checkpoint_s'])} per checkpoint"
     if link["checkpoint_s"] <= interval_s:
@@ -454,10 +416,10 @@ def _link_line(link: dict[str, Any], interval_s: float) -> str:
     return f"{line}: longer than an exchange interval, so its student lags behind (exchange less often, or send fewer bits)"
 
 
-def _range(counts: Range) -> str:
-    if counts.least == counts.most:
-        return str(counts.most)
-    return f"{counts.least} to {counts.most}, mean {counts.mean:.1f}"
+def _range(counts: dict[str, float]) -> str:
+    if counts["least"] == counts["most"]:
+        return str(counts["most"])
+    return f"{counts['least']} to {counts['most']}, mean {counts['mean']:.1f}"
 
 
 def _range_of_bytes(counts: dict[str, float]) -> str:

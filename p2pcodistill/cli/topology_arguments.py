@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import argparse
-import sys
 from pathlib import Path
 
 from p2pcodistill.cli.parsing import Commands, positive
-from p2pcodistill.core.topology.density import CODEC_BITS, NUM_EXCHANGES, adaptive_bits
+from p2pcodistill.core.topology.density import CODEC_BITS, NUM_EXCHANGES
 
 _EPILOG = """\
 SPEC is a graph:
@@ -157,59 +156,7 @@ def add_topology(commands: Commands) -> None:
     topology.set_defaults(call=_topology)
 
 
-def _find_graph_file(given: str) -> str:
-    """`given`; but if there is no such file, and one of that name comes with the package, that one."""
-    path = Path(given)
-    installed = Path(__file__).parents[1] / "topologies" / path.name
-    is_by_name = path.parent in (Path(), Path("topologies"))
-    return str(installed) if is_by_name and not path.exists() and installed.is_file() else given
-
-
 def _topology(options: argparse.Namespace) -> int:
-    from p2pcodistill.cli.job_plan import CONTRIBUTION_BITS, Job, even_tensors, parse_ranks
-    from p2pcodistill.cli.model_sizes import read_tensor_sizes
-    from p2pcodistill.cli.topology import Assumptions, describe
-    from p2pcodistill.core.topology.build import map_files
+    from p2pcodistill.cli.topology import describe
 
-    bits = CODEC_BITS[options.codec] if options.bits is None else options.bits
-    if options.codec == "adaptive" and options.bits is None:
-        bits = adaptive_bits(
-            options.exchanges, is_fine_tuned=options.trained is not None, is_averaged=options.average
-        )
-        if options.global_model and options.trained is None:
-            bits = CONTRIBUTION_BITS
-    ranks = parse_ranks("1" if options.ranks is None else options.ranks)
-    sizes = None if options.model is None else read_tensor_sizes(options.model)
-    assumptions = Assumptions(
-        num_parameters=options.parameters if sizes is None else sum(sizes.values()),
-        num_trained=options.trained,
-        bits=bits,
-        step_s=options.step_s,
-        exchange_interval_steps=options.exchange_interval_steps,
-        exchange_interval_s=options.exchange_interval_s,
-    )
-    job = None
-    of_job = (options.ranks, options.link_mbit, options.round_trip_ms)
-    if sizes or options.global_model or options.average or any(value is not None for value in of_job):
-        num_trained = options.trained or assumptions.num_parameters
-        trained = sizes if sizes and options.trained is None else even_tensors(num_trained)
-        num_frozen = round(assumptions.num_parameters - num_trained)
-        job = Job(
-            trained,
-            num_frozen,
-            ranks,
-            options.global_model,
-            options.link_mbit,
-            options.round_trip_ms,
-            options.average,
-        )
-    return describe(
-        map_files(options.spec, _find_graph_file),
-        members=None if options.members is None else options.members.split(","),
-        num_sites=options.num_sites,
-        assumptions=assumptions,
-        picture=options.draw,
-        as_json=options.json,
-        job=job,
-        stream=sys.stdout,
-    )
+    return describe(options)
