@@ -214,7 +214,7 @@ def verdict_lines(entries: Sequence[Mapping[str, Any]], judge: str = "simulation
             f"The run took {of['whole_time_ratio']:.2f} times as long as alone, "
             f"and {of['time_ratio']:.2f} without its waiting."
             for of in entries
-            if of.get("whole_time_ratio") and of["time_ratio"]
+            if of["whole_time_ratio"] and of["time_ratio"]
         ]
     elif sites := [*dict.fromkeys(of["site"] for of in entries if _has_too_few(of))]:
         lines.append(
@@ -239,9 +239,8 @@ def _basis(entry: Mapping[str, Any]) -> str:
 
 
 def _has_too_few(entry: Mapping[str, Any]) -> bool:
-    """Whether the sample is known to be too small for the gap. Summaries of earlier releases may have none, or call that
-    gap better or worse."""
-    if not entry.get("sample") or entry["verdict"] in ("unknown", "diverged"):
+    """Whether the sample is known to be too small for the gap."""
+    if not entry["sample"] or entry["verdict"] in ("unknown", "diverged"):
         return False
     return _is_left_to_chance(
         entry["together"]["val_loss"], entry["alone"]["val_loss"], entry["sample"]["count"]
@@ -321,7 +320,7 @@ def verdict_table(entries: Sequence[Mapping[str, Any]]) -> FittedTable:
         keys.insert(0, "arm")
     columns = [Column(key, [entry[key] for entry in entries], is_text=True) for key in keys]
     columns.append(Column("loss (alone)", [cell(entry, "val_loss") for entry in entries]))
-    ratios = [f"{of['time_ratio']:.2f}" if of.get("time_ratio") else ABSENT for of in entries]
+    ratios = [f"{of['time_ratio']:.2f}" if of["time_ratio"] else ABSENT for of in entries]
     columns.append(Column("time / alone", ratios, leaves=1))
     metrics = dict.fromkeys(name for entry in entries for name in entry["together"] if name != "val_loss")
     for index, name in enumerate(metrics):
@@ -331,8 +330,8 @@ def verdict_table(entries: Sequence[Mapping[str, Any]]) -> FittedTable:
     caption = "One seed cannot tell a small difference from chance: add --seeds 0 1 2."
     if (num_seeds := max(entry["num_seeds"] for entry in entries)) > 1:
         caption = f"Means of {num_seeds} seeds. Their spread could explain a tie or a probable difference."
-    if any(of.get("sample") for of in entries):
-        samples = [sample_in_words(of["sample"]) if of.get("sample") else ABSENT for of in entries]
+    if any(of["sample"] for of in entries):
+        samples = [sample_in_words(of["sample"]) if of["sample"] else ABSENT for of in entries]
         columns.insert(len(keys), Column("rests on", samples, is_text=True))
     else:
         caption += f" {_UNCOUNTED}"

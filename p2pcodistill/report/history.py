@@ -36,7 +36,6 @@ from p2pcodistill.core.telemetry.node_events import (
     VersionAnnounced,
 )
 from p2pcodistill.core.telemetry.records import Record
-from p2pcodistill.core.telemetry.state.fetched import Fetched
 from p2pcodistill.core.telemetry.state.scores import ROWS_METRIC
 from p2pcodistill.core.telemetry.state.totals import Elapsed
 from p2pcodistill.core.telemetry.training_events import (
@@ -120,11 +119,11 @@ class SiteHistory:
     precision: str | None = None
     num_teacher_swaps: int = 0
     num_keyframes_published: int = 0
-    num_gatings: dict[str, int] = field(default_factory=dict)
+    num_gatings: Counter[str] = field(default_factory=Counter)
     """Per teacher: how often it was gated off."""
     last_gatings: dict[str, TeacherGated] = field(default_factory=dict)
     """Per teacher: when and why it was last gated off."""
-    num_expiries: dict[str, int] = field(default_factory=dict)
+    num_expiries: Counter[str] = field(default_factory=Counter)
     """Per teacher: how many of its versions exceeded a limit on staleness or age."""
     peers: dict[str, PeerHistory] = field(default_factory=dict)
     """What the site reported about each peer."""
@@ -171,7 +170,8 @@ class SiteHistory:
     def of(cls, records: Iterable[Record]) -> SiteHistory:
         """The history in `records`, which are in order."""
         records = list(records)
-        return cls._of(records, counts_pauses=_has_faults(records))
+        has_faults = any(record.get("event") == FaultInjected.name for record in records)
+        return cls._of(records, counts_pauses=has_faults)
 
     @classmethod
     def _of(cls, records: Iterable[Record], *, counts_pauses: bool) -> SiteHistory:
@@ -249,10 +249,10 @@ class SiteHistory:
                 case FrameRelayed():
                     history.num_bytes_relayed[event.origin] += event.num_bytes + event.num_resent_bytes
                 case TeacherGated():
-                    history.num_gatings[event.teacher] = history.num_gatings.get(event.teacher, 0) + 1
+                    history.num_gatings[event.teacher] += 1
                     history.last_gatings[event.teacher] = event
                 case TeacherExpired():
-                    history.num_expiries[event.teacher] = history.num_expiries.get(event.teacher, 0) + 1
+                    history.num_expiries[event.teacher] += 1
                 case FaultInjected():
                     history.faults.append((event.kind, event.step))
                 case TrainingEnded():
@@ -327,16 +327,6 @@ class SiteHistory:
     def num_bytes_sent(self) -> int:
         """Across restarts of the node, envelopes included."""
         return self.state.num_bytes_sent
-
-    @property
-    def num_bytes_received(self) -> int:
-        """Across restarts of the node, envelopes included."""
-        return self.state.num_bytes_received
-
-    @property
-    def fetched(self) -> dict[str, Fetched]:
-        """Per teacher: what was fetched and learnt from."""
-        return self.state.fetched
 
     @property
     def reached_end(self) -> bool:
@@ -445,7 +435,3 @@ def _without_refused_launches(records: Iterable[Record]) -> Iterator[Record]:
         else:
             yield record
     yield from held
-
-
-def _has_faults(records: Iterable[Record]) -> bool:
-    return any(record.get("event") == FaultInjected.name for record in records)

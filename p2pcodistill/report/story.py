@@ -46,7 +46,7 @@ def harmed_sites(summary: Summary) -> list[str]:
             if of["finished"]:  # a loss that is not finite is stored as None
                 loss = of["final_val_loss"]
                 losses[arm["name"], site, arm["seed"]] = math.nan if loss is None else loss
-                if arm["name"] == compared.get("codistilled") and of.get("num_held_out"):
+                if arm["name"] == compared.get("codistilled") and of["num_held_out"]:
                     counts[site] = of["num_held_out"]
     pairs: dict[str, list[tuple[float, float]]] = {}
     for (name, site, seed), loss in losses.items():

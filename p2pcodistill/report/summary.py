@@ -13,7 +13,7 @@ arms have finished.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import asdict, replace
 from typing import Any, TypeAlias
 
@@ -123,7 +123,7 @@ def summarise(
     summary["main_metric"] = metric = main_metric_of(
         name for arm in arms for history in arm.sites.values() for name in history.final_metrics
     )
-    summary["final_metric"] = {kind: _mean_final_metric(first, kind, metric or "") for kind in KINDS}
+    summary["final_metric"] = _final_means(first, lambda history: history.final_metrics.get(metric or ""))
     if has_script:
         summary["ways"] = ways = against_alone(arms, chosen.get("alone"))
         summary["against_alone"] = [entry for entry in ways if entry["arm"] not in extra_arms]
@@ -172,27 +172,28 @@ def _compare(arms: Sequence[ArmResult], *, has_gap: bool) -> dict[str, Any]:
 
 
 def _headlines(arms: Sequence[ArmResult]) -> dict[str, Any]:
-    losses = {kind: _mean_final_loss(arms, kind) for kind in KINDS}
-    codistilled = [(arm, site) for arm in arms if arm.kind == "codistilled" for site in arm.sites]
-    stalls = [arm.sites[site].exchange_stall_ratio for arm, site in codistilled]
-    known_stalls = [stall for stall in stalls if stall is not None]
-    all_reduced = [_all_reduce_bytes_of(arm, arm.sites[site]) for arm, site in codistilled]
-    sent = sum(arm.sites[site].num_bytes_sent for arm, site in codistilled)
+    losses = _final_means(arms, lambda history: history.final_val_loss)
+    seconds = _final_means(arms, lambda history: history.duration_s or None if history.has_steps else None)
+    codistilled = [
+        (arm, history) for arm in arms if arm.kind == "codistilled" for history in arm.sites.values()
+    ]
+    histories = _histories(arms, "codistilled")
+    stalls = [stall for history in histories if (stall := history.exchange_stall_ratio) is not None]
+    all_reduced = [_all_reduce_bytes_of(arm, history) for arm, history in codistilled]
+    sent = sum(history.num_bytes_sent for history in histories)
     return {
         "gap_closed_ratio": _gap_closed(losses),
-        "steps_to_baseline_loss_ratio": _steps_ratio(
-            [arm.sites[site] for arm, site in codistilled], _baseline_curve(arms)
-        ),
-        "seconds_ratio_vs_alone": _ratio(_mean_seconds(arms, "codistilled"), _mean_seconds(arms, "alone")),
-        "worst_exchange_stall_ratio": max(known_stalls, default=None),
+        "steps_to_baseline_loss_ratio": _steps_ratio(histories, _baseline_curve(arms)),
+        "seconds_ratio_vs_alone": _ratio(seconds["codistilled"], seconds["alone"]),
+        "worst_exchange_stall_ratio": max(stalls, default=None),
         "bytes_vs_all_reduce_ratio": _ratio(_sum(all_reduced), sent),
         "bytes_vs_fp16_ratio": fp16_ratio(
             next((size for arm, _ in codistilled if (size := _num_fp16_bytes(arm))), None),
-            [fetched for arm, site in codistilled for fetched in arm.sites[site].fetched.values()],
+            [fetched for history in histories for fetched in history.state.fetched.values()],
         ),
         "final_val_loss": losses,
-        "final_accuracy": {kind: _mean_final_metric(arms, kind, "accuracy") for kind in KINDS},
-        "data_passes": {kind: _mean_final_metric(arms, kind, "data_passes") for kind in KINDS},
+        "final_accuracy": _final_means(arms, lambda history: history.final_metrics.get("accuracy")),
+        "data_passes": _final_means(arms, lambda history: history.final_metrics.get("data_passes")),
     }
 
 
@@ -210,24 +211,23 @@ def _gap_closed(losses: Mapping[Kind, float | None]) -> float | None:
     return (alone - codistilled) / (alone - pooled)
 
 
-def _mean_final_loss(arms: Iterable[ArmResult], kind: Kind) -> float | None:
-    histories = [history for arm in arms if arm.kind == kind for history in arm.sites.values()]
-    return mean_of_all([_finite(h.final_val_loss) if h.reached_end else None for h in histories])
+def _histories(arms: Iterable[ArmResult], kind: Kind) -> list[SiteHistory]:
+    return [history for arm in arms if arm.kind == kind for history in arm.sites.values()]
 
 
-def _mean_final_metric(arms: Iterable[ArmResult], kind: Kind, name: str) -> float | None:
-    histories = [history for arm in arms if arm.kind == kind for history in arm.sites.values()]
-    return mean_of_all([_finite(h.final_metrics.get(name)) if h.reached_end else None for h in histories])
-
-
-def _mean_seconds(arms: Iterable[ArmResult], kind: Kind) -> float | None:
-    histories = [history for arm in arms if arm.kind == kind for history in arm.sites.values()]
-    return mean_of_all([h.duration_s or None if h.reached_end and h.has_steps else None for h in histories])
+def _final_means(
+    arms: Sequence[ArmResult], of: Callable[[SiteHistory], float | None]
+) -> dict[Kind, float | None]:
+    """For each kind, the mean of a figure `of` its sites, if all have one and have reached their end."""
+    return {
+        kind: mean_of_all([_finite(of(h)) if h.reached_end else None for h in _histories(arms, kind)])
+        for kind in KINDS
+    }
 
 
 def _baseline_curve(arms: Iterable[ArmResult]) -> list[Point]:
     """The mean curve of the lone sites; empty if one of them did not finish, or made no steps."""
-    histories = [history for arm in arms if arm.kind == "alone" for history in arm.sites.values()]
+    histories = _histories(arms, "alone")
     return mean_curve(histories) if all(h.reached_end and h.has_steps for h in histories) else []
 
 
@@ -262,11 +262,11 @@ def _arm_summary(arm: ArmResult, compared: Sequence[ArmResult], *, is_paired: bo
                 "shortfalls": list(ending_of(history.state).shortfalls),
                 "steps_to_baseline_loss_ratio": _steps_ratio([history], baselines[site]),
                 "bytes_sent": history.num_bytes_sent,
-                "bytes_received": history.num_bytes_received,
+                "bytes_received": history.state.num_bytes_received,
                 "bytes_vs_all_reduce_ratio": _ratio(
                     _all_reduce_bytes_of(arm, history), history.num_bytes_sent
                 ),
-                "bytes_vs_fp16_ratio": fp16_ratio(_num_fp16_bytes(arm), history.fetched.values()),
+                "bytes_vs_fp16_ratio": fp16_ratio(_num_fp16_bytes(arm), history.state.fetched.values()),
                 "num_frames_published": history.state.num_published,
                 "num_keyframes_published": history.num_keyframes_published,
                 "num_teacher_swaps": history.num_teacher_swaps,

@@ -107,7 +107,7 @@ def _details(summary: Summary, *, with_time: bool) -> list[str]:
 def _who(kind: Kind, summary: Summary) -> str:
     """The sites of this kind that the headline is about; with their arm, if the run has several of the kind."""
     who = {
-        "codistilled": "the global model" if summary.get("has_global_model") else "codistilled sites",
+        "codistilled": "the global model" if summary["has_global_model"] else "codistilled sites",
         "alone": "lone sites",
         "pooled": "one site with all data pooled",
     }[kind]
@@ -130,14 +130,14 @@ def _site_headline(summary: Summary) -> str:
     metric = summary["main_metric"]
     value = values["metrics"].get(metric)
     if value is not None and (metric != "accuracy" or 0 <= value <= 1):  # a script may log it in another unit
-        few = values.get("num_held_out") and few_rows_caveat(values["num_held_out"])
+        few = values["num_held_out"] and few_rows_caveat(values["num_held_out"])
         where += f", on {few}" if few else ""
         return f"The held-out {metric_in_words(metric)} of {site} is {score(metric, value)} {where}; its {name} {shown}."
     return f"The held-out {name} of {site} {shown} {where}."
 
 
 def _gap_sentence(summary: Summary) -> str:
-    is_global = summary.get("has_global_model")
+    is_global = summary["has_global_model"]
     method, sites = ("the global model", "members") if is_global else ("codistillation", "codistilled sites")
     if summary["gap_closed_ratio"] < 0:
         return f"{method.capitalize()} was worse than being alone."
@@ -194,7 +194,7 @@ def time_lost(site: Mapping[str, Any]) -> str:
     """The share of a site's time that was not training. Without `time_shares`, only exchanges and waiting are known."""
     if not site["num_teacher_swaps"]:
         return ABSENT
-    shares = site.get("time_shares")
+    shares = site["time_shares"]
     return percent(1 - shares["training"]) if shares else percent(site["exchange_stall_ratio"], 2)
 
 
@@ -213,7 +213,7 @@ def table(summary: Summary, *, follows_story: bool = False) -> FittedTable:
             "steps to\nmatch alone", [percent(of["steps_to_baseline_loss_ratio"]) for of in sites], leaves=8
         ),
         Column(
-            "contri-\nbutions" if summary.get("has_global_model") else "teacher\nupdates",
+            "contri-\nbutions" if summary["has_global_model"] else "teacher\nupdates",
             [str(of["num_teacher_swaps"] or ABSENT) for of in sites],
             leaves=4,
         ),
@@ -228,7 +228,7 @@ def table(summary: Summary, *, follows_story: bool = False) -> FittedTable:
     if follows_story:
         gap = [] if summary["gap_closed_ratio"] is None else [_gap_sentence(summary)]
         caption = " ".join([*gap, *_details(summary, with_time=False)])
-    is_one_fit = summary.get("is_exact") and not summary["is_compared"]
+    is_one_fit = summary["is_exact"] and not summary["is_compared"]
     length = "exact fit" if is_one_fit else f"{summary['num_steps']} steps"
     shown = site_table(summary, summary["arms"], columns)
     if not summary["is_compared"]:  # a single site has room for a line for each figure

@@ -77,7 +77,7 @@ def test_curves_and_totals_of_an_uneventful_life(make_events, make_records):
     assert (history.num_parameters, history.device, history.precision) == (940_000, "cpu", "float32")
     assert history.state.num_published == 10
     assert history.num_bytes_sent == 10 * 1_612_000
-    assert history.traffic[-1][1:] == (history.num_bytes_sent, history.num_bytes_received, 500)
+    assert history.traffic[-1][1:] == (history.num_bytes_sent, history.state.num_bytes_received, 500)
     assert history.final_val_loss == history.evaluations[-1][1]
     assert history.exchange_stall_ratio == pytest.approx(0.0009 * 50 / history.duration_s)
     assert history.steps_per_s == pytest.approx(500 / history.duration_s)
@@ -166,7 +166,7 @@ def test_traffic_adds_up_over_restarts_of_the_node():
         (37, 11),
     ]
     assert [p.time_s for p in history.traffic] == [1.0, 2.0, 3.0, 4.0]
-    assert (history.num_bytes_sent, history.num_bytes_received, history.num_node_starts) == (37, 11, 2)
+    assert (history.num_bytes_sent, history.state.num_bytes_received, history.num_node_starts) == (37, 11, 2)
 
 
 def test_a_counter_that_falls_means_a_restart_whose_record_was_lost():
@@ -225,7 +225,7 @@ def test_frames_are_counted_by_kind_and_origin():
     )
     assert (history.state.num_published, history.num_keyframes_published) == (3, 2)
     assert history.state.num_fp16_bytes == 100
-    fetched = {name: (of.num_bytes, of.num_learnt_versions) for name, of in history.fetched.items()}
+    fetched = {name: (of.num_bytes, of.num_learnt_versions) for name, of in history.state.fetched.items()}
     assert fetched == {"tokyo": (81, 1), "oslo": (70, 0)}
 
 

@@ -175,14 +175,14 @@ def test_plain_lines_tell_once_what_cannot_be_published(clock, stream):
     for step in (50, 100):
         view.update("pair", "berlin", to_record(SnapshotSkipped(step, "non-finite", "weight holds NaN")))
     assert stream.getvalue().splitlines() == ["pair berlin: could not publish step 50: weight holds NaN"]
-    lines = screen("title", {"pair": {"berlin": view._sites["pair", "berlin"].progress}}, 100, 24)
+    lines = screen("title", {"pair": {"berlin": view._sites["pair berlin: "].progress}}, 100, 24)
     assert "! berlin could not publish step 100: weight holds NaN" in [line.plain for line in lines]
 
 
 def test_warnings_of_workers_are_shown_until_they_are_started_again(clock, stream):
     view = PlainView("title", stream, clock, interval_s=10)
     view.update("pair", "berlin", to_record(WorkerWarned("training on the CPU")))
-    progress = view._sites["pair", "berlin"].progress
+    progress = view._sites["pair berlin: "].progress
     lines = screen("title", {"pair": {"berlin": progress}}, 100, 24)
     assert "! berlin warns: training on the CPU" in [line.plain for line in lines]
     view.update("pair", "berlin", to_record(GroupStarted(1, 1, 10)))

@@ -185,7 +185,7 @@ def test_what_is_fetched_for_others_is_not_from_a_teacher() -> None:
     relayed = FrameRelayed("oslo", 1, 50, "keyframe", 1000, 24, 0.5)
     events = STARTED, RelayStarted("oslo", "lima"), VersionAnnounced("oslo", 1, 50, 1000), relayed, relayed
     history = history_of(*events)
-    assert history.fetched == {} and history.num_bytes_relayed == {"oslo": 2048}
+    assert history.state.fetched == {} and history.num_bytes_relayed == {"oslo": 2048}
     assert progress_of(*events).staleness_steps == {}
 
 

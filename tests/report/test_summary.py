@@ -323,16 +323,16 @@ def test_what_travelled_is_compared_with_fp16():
     berlin, tokyo = arms[0].sites.values()
     assert summarise("pair", arms, 100)["bytes_vs_fp16_ratio"] is None
     berlin.state.num_fp16_bytes = tokyo.state.num_fp16_bytes = 100
-    berlin.fetched["tokyo"] = Fetched(20, num_learnt_versions=2)
+    berlin.state.fetched["tokyo"] = Fetched(20, num_learnt_versions=2)
     summary = summarise("pair", arms, 100)
     assert summary["bytes_vs_fp16_ratio"] == pytest.approx(10)
     sites = summary["arms"][0]["sites"]
     assert sites["berlin"]["bytes_vs_fp16_ratio"] == pytest.approx(10)
     assert sites["tokyo"]["bytes_vs_fp16_ratio"] is None, "it has fetched nothing"
-    tokyo.fetched["berlin"] = Fetched(80, num_learnt_versions=2)
+    tokyo.state.fetched["berlin"] = Fetched(80, num_learnt_versions=2)
     assert summarise("pair", arms, 100)["bytes_vs_fp16_ratio"] == pytest.approx(4)
     assert "Checkpoints were 4.0 times smaller" in headline(summarise("pair", arms, 100))
-    tokyo.fetched["berlin"].num_bytes = 780
+    tokyo.state.fetched["berlin"].num_bytes = 780
     assert "Checkpoints were 100% larger than plain 16-bit weights." in headline(summarise("pair", arms, 100))
 
 

@@ -312,7 +312,7 @@ def test_stale_gradients_belong_to_the_weights_of_earlier_steps(run: Run) -> Non
             by_hand[name] -= 0.5 * parameter.grad
     assert_same_model(done.model("alone", "a"), by_hand, rtol=1e-5, atol=1e-6)
     assert not torch.equal(done.model("fresh", "a")["readout.weight"], by_hand["readout.weight"])
-    assert set(done.history("codistilled", "a").fetched) == {"b", "c"}
+    assert set(done.history("codistilled", "a").state.fetched) == {"b", "c"}
     assert done.history("codistilled", "a").num_steps == NUM_STEPS
     assert done.end_s("alone", "a") == pytest.approx(done.end_s("fresh", "a") / 2), (
         "two workers share the steps"
@@ -446,7 +446,12 @@ def test_a_two_phase_student_has_the_ensemble_as_its_teacher(run: Run) -> None:
     history = done.history("two-phase")
     assert history.num_parameters is not None
     raw_fp16_bytes = 2 * 2 * history.num_parameters  # one of the three teachers is at the student's site
-    assert 0.5 * raw_fp16_bytes < history.num_bytes_sent == history.num_bytes_received < 1.1 * raw_fp16_bytes
+    assert (
+        0.5 * raw_fp16_bytes
+        < history.num_bytes_sent
+        == history.state.num_bytes_received
+        < 1.1 * raw_fp16_bytes
+    )
     taught = [
         done_at["step"] for done_at in done.records("two-phase") if done_at["event"] == "teacher-swapped"
     ]
@@ -482,7 +487,7 @@ def test_bytes_are_what_the_exchange_would_send(run: Run) -> None:
         assert sent["diloco", site] == pytest.approx(rounds * ring * 2 * size, abs=rounds)
         num_neighbours = 2 if site == "b" else 1
         assert sent["gossip-averaging", site] == rounds * num_neighbours * 2 * size
-        assert done.history("fedavg", site).num_bytes_received == sent["fedavg", site]
+        assert done.history("fedavg", site).state.num_bytes_received == sent["fedavg", site]
     synchronous, asynchronous = done.history("synchronous"), done.history("asynchronous")
     assert synchronous.num_bytes_sent == pytest.approx(3 * NUM_STEPS * ring * 4 * size, abs=3 * NUM_STEPS)
     # Each update sends a gradient to the server and a model back, and each worker fetches the model once at the start.
@@ -639,8 +644,8 @@ def test_arms_have_keys_of_their_own(run: Run) -> None:
         path.stat().st_size for site in SITES for path in data_of(done, "alone", site)
     )
     assert sizes["same"] > 2 * sizes["alone"]
-    assert set(done.history("codistilled", "a").fetched) == {"b"}, "a line has no edge between a and c"
-    assert set(done.history("workers", "a").fetched) == {"b", "c"}
+    assert set(done.history("codistilled", "a").state.fetched) == {"b"}, "a line has no edge between a and c"
+    assert set(done.history("workers", "a").state.fetched) == {"b", "c"}
     batch = {arm: node_config(done, arm, "a")["training"]["batch_size"] for arm in ("codistilled", "workers")}
     assert batch == {"codistilled": 4, "workers": 8}
 
@@ -657,7 +662,7 @@ def data_of(done: Done, arm: str, site: str) -> list[Path]:
 def test_one_way_codistillation_is_a_directed_topology(run: Run, tmp_path: Path) -> None:
     (tmp_path / "one-way.edgelist").write_text("a b\nb c\n")
     done = run({"kind": "codistilled", "topology": "one-way.edgelist"}, {"kind": "alone"})
-    assert {site: set(done.history("codistilled", site).fetched) for site in SITES} == {
+    assert {site: set(done.history("codistilled", site).state.fetched) for site in SITES} == {
         "a": set(),
         "b": {"a"},
         "c": {"b"},

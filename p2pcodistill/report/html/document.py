@@ -233,7 +233,7 @@ def _exchange_figures(values: Mapping[str, Any], has_global_model: bool) -> dict
         ),
         "mean staleness, steps": number(values["mean_staleness_steps"], 1),
         "mean lag, steps": number(values["mean_lag_steps"], 1),
-        "time lost": ABSENT if values.get("time_shares") else time_lost(values),
+        "time lost": ABSENT if values["time_shares"] else time_lost(values),
         "sent": byte_count(values["bytes_sent"]),
         "received": byte_count(values["bytes_received"]),
         "smaller than fp16": times(values["bytes_vs_fp16_ratio"]),
@@ -241,7 +241,7 @@ def _exchange_figures(values: Mapping[str, Any], has_global_model: bool) -> dict
 
 
 def _time_figures(values: Mapping[str, Any]) -> dict[str, str]:
-    shares = shares_in_words(values.get("time_shares") or {})
+    shares = shares_in_words(values["time_shares"] or {})
     total = duration(sum(values["time_spent_s"].values())) if shares else ABSENT
     return {"time measured": total} | {name: shares.get(name, ABSENT) for name in ACTIVITIES}
 

@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
-from types import TracebackType
 from typing import Self, TextIO
 
 from p2pcodistill.assembly.events import EVENTS
@@ -94,6 +93,7 @@ from p2pcodistill.report.terminal.run_progress import RunProgress
 
 MAX_NEWS_CHARACTERS = 4000
 MAX_PROGRESS_CHARACTERS = 120
+_JOBS_INTERVAL_S = 60.0
 WARNING_LABEL = ": warning: "
 """What stands between a site and its warning, for programs that filter these lines."""
 
@@ -104,7 +104,7 @@ class PlainView:
     A site that evaluates more rarely gets a line every `4 * interval_s`. Changes between sites are reported at once:
     teachers that do not teach for now, peers that do not answer or are ignored, relaying, faults. So are refusals, but at
     most every `interval_s` per site, with their number. Each job that finishes gets a line, and so does the state of all
-    jobs after `jobs_interval_s` without one.
+    jobs after a minute without one.
     """
 
     def __init__(
@@ -114,7 +114,6 @@ class PlainView:
         clock: Callable[[], float] = time.monotonic,
         *,
         interval_s: float = 10.0,
-        jobs_interval_s: float = 60.0,
         stamp: Callable[[], str] = str,
     ) -> None:
         """Each line begins with what `stamp` returns, such as the `time_stamp`."""
@@ -123,8 +122,7 @@ class PlainView:
         self._stream = stream
         self._clock = clock
         self._interval_s = interval_s
-        self._jobs_interval_s = jobs_interval_s
-        self._sites: dict[tuple[str, str], _PlainSite] = {}
+        self._sites: dict[str, _PlainSite] = {}
         self._jobs: RunProgress | None = None
         self._jobs_line_s = 0.0
         self._told_jobs: set[int] = set()
@@ -134,55 +132,46 @@ class PlainView:
         self._print(self._title)
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None:
-        for (group, site), shown in self._sites.items():
-            self._print_refusals(group, site, shown)
+    def __exit__(self, *_: object) -> None:
+        for who, shown in self._sites.items():
+            self._print_refusals(who, shown)
 
     def update(self, group: str, site: str, record: Record) -> None:
         """See `View.update`."""
-        shown = self._sites.setdefault((group, site), _PlainSite())
-        state_before = shown.progress.state, shown.progress.state_in_words
-        unpublished_before = shown.progress.unpublished
-        was_waiting = shown.progress.wait is not None
-        event = shown.progress.update(record)
+        who = f"{group} {site}: "
+        shown = self._sites.setdefault(who, _PlainSite())
+        progress = shown.progress
+        state_before = progress.state, progress.state_in_words
+        was_published, was_waiting = progress.unpublished is None, progress.wait is not None
+        event = progress.update(record)
         now_s = self._clock()
-        if unpublished_before is None and shown.progress.unpublished is not None:
-            self._print(f"{group} {site}: {troubles.failed_publishing(shown.progress)}")
+        if was_published and (failure := troubles.failed_publishing(progress)):
+            self._print(who + failure)
         if isinstance(event, TeachersAwaited) and (
             event.phase == "keyframe" or (not was_waiting and event.phase in ("start", "end"))
         ):
-            self._print(f"{group} {site}: {awaited_in_words(event)}")
+            self._print(who + awaited_in_words(event))
         if isinstance(event, TaskDescribed):
-            self._print_facts(f"{group} {site}", event.facts)
-        if event is not None and event is shown.progress.regression and len(self._sites) == 1:
-            for line in estimates_of(shown.progress):  # simulated sites would repeat them
-                self._print(f"{group} {site}: {line}")
-        if event is not None and (news := _news(event, shown.progress)) is not None:
-            self._print(f"{group} {site}: {printable(news, max_characters=MAX_NEWS_CHARACTERS)}")
+            self._print_facts(who, event.facts)
+        if event is not None and event is progress.regression and len(self._sites) == 1:
+            for line in estimates_of(progress):  # simulated sites would repeat them
+                self._print(who + line)
+        if event is not None and (news := _news(event, progress)) is not None:
+            self._print(who + printable(news, max_characters=MAX_NEWS_CHARACTERS))
             if isinstance(event, Refused):
                 shown.told_refusals[event.reason] += event.num_times
         if isinstance(event, ModelsCompared):
-            self._print(f"{group} {site}: {advice_in_words(shown.progress)}")
-        silent_s = now_s - shown.line_s
-        if (
-            (shown.progress.state, shown.progress.state_in_words) != state_before
-            or (
-                isinstance(event, Evaluated | OwnModelAdvanced | BaselineAdvanced | SyntheticMeasured)
-                and silent_s >= self._interval_s
-            )
-            or (
-                (isinstance(event, StepMeasured | StepsCounted) or shown.progress.wait is not None)
-                and silent_s >= 4 * self._interval_s
-            )
-        ):
+            self._print(f"{who}{advice_in_words(progress)}")
+        has_changed = (progress.state, progress.state_in_words) != state_before
+        has_result = isinstance(event, Evaluated | OwnModelAdvanced | BaselineAdvanced | SyntheticMeasured)
+        goes_on = isinstance(event, StepMeasured | StepsCounted) or progress.wait is not None
+        is_due = now_s - shown.line_s >= (1 if has_result else 4) * self._interval_s
+        if has_changed or (is_due and (has_result or goes_on)):
             shown.line_s = now_s
-            who = f"{group} {site}: "
-            self._print(who + describe(shown.progress, MAX_PROGRESS_CHARACTERS - len(self._stamp() + who)))
-        if now_s - shown.refusal_s >= self._interval_s:
-            shown.refusal_s = now_s if self._print_refusals(group, site, shown) else shown.refusal_s
-        if self._jobs is not None and now_s - self._jobs_line_s >= self._jobs_interval_s:
+            self._print(who + describe(progress, MAX_PROGRESS_CHARACTERS - len(self._stamp() + who)))
+        if now_s - shown.refusal_s >= self._interval_s and self._print_refusals(who, shown):
+            shown.refusal_s = now_s
+        if self._jobs is not None and now_s - self._jobs_line_s >= _JOBS_INTERVAL_S:
             running = " | ".join(self._jobs.running())
             self._print_jobs(f"{self._jobs.describe()}; running: {running}")
 
@@ -201,22 +190,22 @@ class PlainView:
         for index, fact in enumerate(facts):
             if (key := ("" if index else who, fact)) not in self._told_facts:
                 self._told_facts.add(key)
-                self._print(f"{who}: {printable(fact, max_characters=MAX_NEWS_CHARACTERS)}")
+                self._print(who + printable(fact, max_characters=MAX_NEWS_CHARACTERS))
 
     def _print_jobs(self, line: str) -> None:
         self._jobs_line_s = self._clock()
         self._print(printable(line))
 
-    def _print_refusals(self, group: str, site: str, shown: _PlainSite) -> bool:
+    def _print_refusals(self, who: str, shown: _PlainSite) -> bool:
         refusals = shown.progress.refusals
         if refusals.by_reason == shown.told_refusals:
             return False
         news, shown.told_refusals = refusals.by_reason - shown.told_refusals, refusals.by_reason.copy()
         if not ABSENCES.isdisjoint(news):
-            self._print(f"{group} {site}: has not reached a peer; {refusals.last_absence}")
+            self._print(f"{who}has not reached a peer; {refusals.last_absence}")
         if not ABSENCES.issuperset(news):
             told = refusals_in_words(refusals.refused)
-            self._print(f"{group} {site}: {told} refused so far; the last: {refusals.last_refused}")
+            self._print(f"{who}{told} refused so far; the last: {refusals.last_refused}")
         return True
 
     def _print(self, line: str) -> None:

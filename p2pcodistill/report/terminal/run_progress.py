@@ -9,8 +9,9 @@ from __future__ import annotations
 import heapq
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from statistics import fmean
 from typing import Literal
 
 from p2pcodistill.core.words import counted
@@ -127,7 +128,11 @@ class RunProgress:
 
     def time_left_s(self) -> float | None:
         """Seconds until the last job ends; None until there is something to go by."""
-        pace_of = _Paces(self.jobs)
+        paces_s: dict[str | None, list[float]] = {}  # by kind; None: of all
+        for job in self.jobs:
+            if (own_s := job.pace_s()) is not None:
+                for kind in (*job.kinds, None):
+                    paces_s.setdefault(kind, []).append(own_s)
         now_s, left_s = self._clock(), 0.0
         for _, jobs in self._stages:
             running: list[tuple[float, int]] = []
@@ -135,9 +140,10 @@ class RunProgress:
             for job in jobs:
                 if job.state == "finished":
                     continue
-                pace_s = pace_of(job)
-                if pace_s is None:
-                    return None
+                if (pace_s := job.pace_s()) is None:  # take that of the most similar jobs that have one
+                    if not paces_s:
+                        return None
+                    pace_s = fmean(next(paces_s[kind] for kind in (*job.kinds, None) if kind in paces_s))
                 item = job.time_left_s(pace_s, now_s), min(job.num_cores, self._num_cores)
                 (running if job.state == "running" else waiting).append(item)
             left_s += _makespan_s(running, waiting, self._num_cores)
@@ -174,26 +180,6 @@ class RunProgress:
         """The groups with waiting jobs, and their number if there are several."""
         groups = Counter(job.group for job in self.jobs if job.state == "waiting")
         return [f"{group} ({count} jobs)" if count > 1 else group for group, count in groups.items()]
-
-
-class _Paces:
-    """The pace of each job: its own, or else the mean of the most similar jobs that have one, or else of all that have
-    one."""
-
-    def __init__(self, jobs: Iterable[JobProgress]) -> None:
-        self._of_kind: dict[str | None, list[float]] = {}
-        for job in jobs:
-            if (pace_s := job.pace_s()) is not None:
-                for kind in (*job.kinds, None):
-                    self._of_kind.setdefault(kind, []).append(pace_s)
-
-    def __call__(self, job: JobProgress) -> float | None:
-        if (own_s := job.pace_s()) is not None:
-            return own_s
-        for kind in (*job.kinds, None):
-            if paces_s := self._of_kind.get(kind):
-                return sum(paces_s) / len(paces_s)
-        return None
 
 
 def _makespan_s(

@@ -334,6 +334,10 @@ def _unfinished(groups: Groups) -> list[tuple[str, SiteState]]:
     ]
 
 
+def _running(groups: Groups) -> list[tuple[str, SiteState]]:
+    return [(who, progress) for who, progress in _named(groups) if progress.state not in ENDED]
+
+
 def _fact_lines(groups: Groups) -> list[Text]:
     """Only of a single site: those of a simulation would fill the screen."""
     progresses = [progress for _, progress in _named(groups)]
@@ -390,15 +394,10 @@ def _warning_lines(groups: Groups) -> list[Text]:
 
 def _peer_lines(groups: Groups) -> list[Text]:
     lines = []
-    for who, progress in _named(groups):
-        if progress.state not in ENDED:
-            lines += [
-                f"! {who} ignores {named(peer)} {why}" for peer, why in quarantined_peers(progress).items()
-            ]
-            lines += [
-                f"! {who} gets no answer from {named(peer)}: others are asked first"
-                for peer in progress.peers.suspected
-            ]
+    for who, progress in _running(groups):
+        lines += [f"! {who} ignores {named(peer)} {why}" for peer, why in quarantined_peers(progress).items()]
+        for peer in progress.peers.suspected:
+            lines.append(f"! {who} gets no answer from {named(peer)}: others are asked first")
     return [Text(printable(line), style="yellow") for line in lines[-MAX_PEER_LINES:]]
 
 
@@ -425,9 +424,9 @@ def _averaging_lines(groups: Groups) -> list[Text]:
     """With whom each site averages, and for whom it waits to keep pace."""
     lines = [
         f"~ {who} {told}"
-        for who, progress in _named(groups)
+        for who, progress in _running(groups)
         for name, teacher in sorted(progress.learning.teachers.items())
-        if progress.state not in ENDED and (told := partner_in_words(name, teacher))
+        if (told := partner_in_words(name, teacher))
     ]
     lines += [
         f"~ {who} {awaited_in_words(progress.wait)}"
@@ -452,26 +451,17 @@ def _weight_lines(groups: Groups) -> list[Text]:
 
 def _link_lines(groups: Groups) -> list[Text]:
     """Neighbours that are cut off, teachers that are reached through relays, and the thinnest links, if there is room."""
-    cut_off = [
-        f"{who} to {named(peer)}: not connected"
-        for who, progress in _named(groups)
-        if progress.state not in (*ENDED, "killed")
-        for peer in progress.missing_neighbours
-        if peer not in progress.peers.relays
-    ]
-    relayed = [
-        f"{who} to {named(teacher)}: through {named(relay)}"
-        for who, progress in _named(groups)
-        if progress.state not in ENDED
-        for teacher, relay in progress.peers.relays.items()
-    ]
-    links = [
-        (link, f"{who} to {named(link.peer)}: {link_sentence(link)}")
-        for who, progress in _named(groups)
-        if progress.state not in ENDED
-        for link in progress.links.values()
-        if link.peer in progress.peers.connected
-    ]
+    cut_off, relayed, links = [], [], []
+    for who, progress in _running(groups):
+        peers = progress.peers
+        for peer in progress.missing_neighbours:
+            if peer not in peers.relays and progress.state != "killed":
+                cut_off.append(f"{who} to {named(peer)}: not connected")
+        for teacher, relay in peers.relays.items():
+            relayed.append(f"{who} to {named(teacher)}: through {named(relay)}")
+        for link in progress.links.values():
+            if link.peer in peers.connected:
+                links.append((link, f"{who} to {named(link.peer)}: {link_sentence(link)}"))
     thinnest = [line for _, line in sorted(links, key=lambda told: rate_mbit(told[0]))]
     styled = [(line, "yellow") for line in cut_off] + [(line, "dim") for line in (*relayed, *thinnest)]
     return [Text(printable(f"~ {line}"), style=style) for line, style in styled[:MAX_LINK_LINES]]

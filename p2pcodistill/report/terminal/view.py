@@ -7,7 +7,6 @@ site's `SiteState`. Nodes import these modules, so they must import neither matp
 from __future__ import annotations
 
 import os
-from types import TracebackType
 from typing import Protocol, Self, TextIO
 
 from p2pcodistill.core.telemetry.records import Record
@@ -21,9 +20,7 @@ class View(Protocol):
 
     def __enter__(self) -> Self: ...
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
-    ) -> None: ...
+    def __exit__(self, *_: object) -> None: ...
 
     def update(self, group: str, site: str, record: Record) -> None:
         """Show what `record` says of `site`. Sites of one `group` (an arm, a run) are shown together."""
