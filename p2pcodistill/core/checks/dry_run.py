@@ -59,15 +59,14 @@ class DryRun(Check):
         context = self._context
         if not context.gate.has_batches:
             rows = self._distillation.trial_rows(batch)
-            _dry_run(context, rows)
+            _dry_run(context, rows.logits, rows.inputs, rows.targets)
             context.gate.has_batches = True
             if self._distillation.fit is not None:
                 context.judge.check_forward(rows.inputs)
         return batch
 
 
-def _dry_run(context: Context, rows: Batch) -> None:
-    logits = rows.logits
+def _dry_run(context: Context, logits: Tensor, inputs: Any, targets: Any) -> None:
     student, bank, gate, config = context.model, context.teachers, context.gate, context.config
     # Between its two passes, a sharded student has other parameters than its own, and its state must not be read.
     is_sharded = bank.student.is_sharded
@@ -77,16 +76,16 @@ def _dry_run(context: Context, rows: Batch) -> None:
     if not gate.outputs.are_numbers(config.loss):
         _require_logits(gate.outputs, logits)
     own = {id(parameter) for parameter in student.parameters()}
-    behind = _weights_behind(logits, all_tensors(rows.inputs))
+    behind = _weights_behind(logits, all_tensors(inputs))
     if not is_sharded and behind and not behind & own:  # working copies of the weights would explain it, too
         context.warn(
             "the logits given to loss do not depend on the weights given to p2pcodistill.join, which peers learn from: if "
             "the model was replaced since, for example by loading it, call join after that"
         )
     for name in bank.kinds:
-        _run_teacher(context, name, logits, rows.inputs, own)
+        _run_teacher(context, name, logits, inputs, own)
     try:
-        gate.measure(logits, rows.targets)
+        gate.measure(logits, targets)
     except Exception as error:
         if may_pass(error):
             raise
