@@ -210,9 +210,22 @@ def _teach(
     error = _distance(bank.predict(inputs, ["tokyo"])["tokyo"], exact)
     yield Finding(f"{name}, {precision}: logits", error, f"at most {max_error} from them", error <= max_error)
     if scale.is_gpu:
-        expected = f"{bank.num_bytes}, within 5%"
-        is_close = abs(num_bytes - bank.num_bytes) <= 0.05 * bank.num_bytes
-        yield Finding(f"{name}, {precision}: bytes", num_bytes, expected, is_close)
+        expected = teachers_bytes(bank)
+        is_close = abs(num_bytes - expected) <= 0.05 * expected
+        yield Finding(f"{name}, {precision}: bytes", num_bytes, f"{expected}, within 5%", is_close)
+
+
+def teachers_bytes(bank: TeacherBank) -> int:
+    """Memory used by the teachers' weights and buffers, without those that they share with the student."""
+    teachers = bank.teachers.values()
+    own = {tensor.data_ptr() for tensor in _tensors_of(bank.student.module)}
+    plain = {tensor.data_ptr(): tensor.nbytes for each in teachers for tensor in _tensors_of(each.module)}
+    packed = {id(tensor): tensor.num_bytes for each in teachers for tensor in each.packed.values()}
+    return sum(size for address, size in plain.items() if address not in own) + sum(packed.values())
+
+
+def _tensors_of(model: nn.Module) -> list[Tensor]:
+    return [*model.parameters(), *model.buffers()]
 
 
 def _forward(model: nn.Module, inputs: Tensor, _state: Any) -> tuple[Tensor, None]:

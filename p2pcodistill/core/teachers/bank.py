@@ -25,7 +25,7 @@ from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import START, Schema
 from p2pcodistill.core.distributed.meeting import have_all_met
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.distributed.shards import full_tensor, to_local
+from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.distributed.transfers import Transfers
 from p2pcodistill.core.models.changed_tensors import describe_change
 from p2pcodistill.core.models.copying import buffers_of, device_of, in_training_mode
@@ -172,21 +172,6 @@ class TeacherBank:
     def teaching(self) -> dict[str, Version]:
         """The `versions` of those that may teach."""
         return {name: version for name, version in self.versions.items() if self.teachers[name].teaches}
-
-    @property
-    def num_bytes(self) -> int:
-        """Memory used by all copies' weights and buffers, without those that they share with the student."""
-        own = {tensor.data_ptr() for tensor in _tensors_of(self.student.module)}
-        plain = {
-            tensor.data_ptr(): tensor.nbytes
-            for teacher in self._slots.values()
-            for tensor in _tensors_of(teacher.module)
-            if tensor.data_ptr() not in own
-        }
-        packed = {
-            id(packed): packed for teacher in self.teachers.values() for packed in teacher.packed.values()
-        }
-        return sum(plain.values()) + sum(tensor.num_bytes for tensor in packed.values())
 
     def check_student(self) -> None:
         """Raise ConfigError unless the student has the tensors and the device that it had when the bank was created."""
@@ -461,11 +446,3 @@ class TeacherBank:
         for name, teacher in self.teachers.items():
             if name in saved:
                 teacher.state = map_tensors(lambda tensor: tensor.to(self.device), saved[name]["state"])
-
-
-def _tensors_of(model: nn.Module) -> list[Tensor]:
-    return [
-        to_local(tensor)
-        for tensor in (*model.parameters(), *model.buffers())
-        if tensor.layout == torch.strided
-    ]

@@ -10,6 +10,7 @@ import torch
 from core.codistill.scripted import reference_of
 from torch import Tensor, nn
 
+from benchmarks.gpu_check.values import teachers_bytes
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.models.forward import forward_stateless
 from p2pcodistill.core.models.part import ModelPart
@@ -42,7 +43,7 @@ def test_only_adapters_travel_and_teachers_own_nothing_else() -> None:
     assert part.state().keys() == {"down.weight", "up.weight"}
     bank = TeacherBank(part, ["a", "b"], forward_stateless)
     adapter_bytes = student.down.weight.nbytes + student.up.weight.nbytes
-    assert bank.num_bytes == 2 * adapter_bytes
+    assert teachers_bytes(bank) == 2 * adapter_bytes
     reference = reference_of(ModelPart.of(peer, "trained"), 3)
     bank.check("a", reference)
     bank.load("a", reference, Version(0, 3))
@@ -193,7 +194,7 @@ def test_teachers_share_a_base_that_bitsandbytes_has_quantised(bits: int, has_ru
     part = ModelPart.of(student, "trained")
     assert part.state().keys() == {"down.weight", "up.weight"}
     bank = TeacherBank(part, ["a"], forward_stateless)
-    assert bank.num_bytes == student.down.weight.nbytes + student.up.weight.nbytes
+    assert teachers_bytes(bank) == student.down.weight.nbytes + student.up.weight.nbytes
     theirs = bank.dry_run(inputs, "a")
     assert torch.equal(student.eval()(inputs), theirs)
 

@@ -15,6 +15,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
+from benchmarks.gpu_check.values import teachers_bytes
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
@@ -90,7 +91,7 @@ def test_a_bank_in_lower_precision_is_smaller_and_loads_in_place(
     student, peers = Tied(256), [Tied(256), Tied(256)]
     bank = TeacherBank(student, ["a", "b"], forward_stateless, precision=precision)
     num_bytes = 2 * (matrix_bytes + 4 * 256 * 4 + 8)  # the batch norm does not change
-    assert bank.num_bytes == num_bytes
+    assert teachers_bytes(bank) == num_bytes
     for step, peer in enumerate(peers):
         peer(torch.arange(10))
         reference = reference_of(peer)
@@ -103,7 +104,7 @@ def test_a_bank_in_lower_precision_is_smaller_and_loads_in_place(
         assert logits.dtype == torch.float32
         assert (logits - expected).norm() < 0.02 * expected.norm()
         assert torch.equal(bank.teachers["b"].module.get_buffer("norm.running_mean"), peer.norm.running_mean)
-    assert bank.num_bytes == num_bytes
+    assert teachers_bytes(bank) == num_bytes
 
 
 def test_teachers_neither_learn_nor_share_memory_with_the_student() -> None:
