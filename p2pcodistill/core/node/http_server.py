@@ -8,15 +8,16 @@ import contextlib
 import shutil
 import socket
 import time
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from http import HTTPStatus
 from pathlib import Path
 from urllib.parse import urlsplit
 
 import p2pcodistill
 from p2pcodistill.core.config.site import CoreConfig
+from p2pcodistill.core.node.prometheus import metrics_of, render
 from p2pcodistill.core.telemetry.state.site import ENDED, CoreState
-from p2pcodistill.core.transport.base import is_ip_literal
+from p2pcodistill.core.transport.base import is_ip_literal, join_address
 from p2pcodistill.core.transport.sockets import explain_bind_error
 from p2pcodistill.errors import AddressError
 
@@ -36,57 +37,27 @@ _CONFINED = (
 )
 
 
-def open_metrics(
-    config: CoreConfig, state: CoreState, run_folder: Path, page: Callable[[], str | None] = lambda: None
-) -> MetricsServer | None:
-    """The server that `config` asks for, if any. It tells of `state` as it is at each request. Raises AddressError."""
-    if config.metrics_port is None:
-        return None
-    from p2pcodistill.core.node.prometheus import metrics_of, render  # other nodes start without its library
-
-    def metrics() -> str:
-        try:
-            free_bytes = shutil.disk_usage(run_folder).free
-        except OSError:  # the disk does not answer, which must not hide everything else
-            free_bytes = None
-        version = p2pcodistill.__version__
-        return render(
-            metrics_of(state, run=config.run, version=version, now_s=time.time(), free_bytes=free_bytes)
-        )
-
-    def readiness() -> tuple[bool, str]:
-        return state.state not in ("stopping", *ENDED), state.state
-
-    address = config.public_address or ""
-    names = {config.metrics_host.lower(), socket.gethostname().lower(), urlsplit(address).hostname or ""}
-    return MetricsServer(
-        config.metrics_host, config.metrics_port, metrics=metrics, readiness=readiness, page=page, names=names
-    )
-
-
 class MetricsServer:
-    """Listens on `host` and `port`. `page`, `metrics` and `readiness` are called for each request: the last returns whether
-    the site is ready, and a word that says what it is doing. `names` are known to be this machine's."""
+    """Tells of `state` as it is at each request, at the `metrics_port` of `config`. `page` makes what is served at `/`."""
 
     def __init__(
-        self,
-        host: str,
-        port: int,
-        *,
-        metrics: Callable[[], str],
-        readiness: Callable[[], tuple[bool, str]],
-        page: Callable[[], str | None] = lambda: None,
-        names: Collection[str] = (),
+        self, config: CoreConfig, state: CoreState, run_folder: Path, page: Callable[[], str | None]
     ) -> None:
         """Listen at once, so that a port in use keeps the node from starting. Raises AddressError."""
-        self._metrics, self._readiness, self._page = metrics, readiness, page
-        self._names, self._num_connections = names, 0
+        self._run, self._state, self._run_folder, self._page = config.run, state, run_folder, page
+        host, port = config.metrics_host, config.metrics_port or 0
+        self._names = {
+            host.lower(),
+            socket.gethostname().lower(),
+            urlsplit(config.public_address or "").hostname,
+        }
+        """These are known to be this machine's."""
+        self._num_connections = 0
         family = socket.AF_INET6 if is_ip_literal(host) and ":" in host else socket.AF_INET
         try:
             self._socket = socket.create_server((host, port), family=family)
         except OSError as error:
-            where = f"tcp://[{host}]:{port}" if ":" in host else f"tcp://{host}:{port}"
-            raise AddressError(f"metrics: {explain_bind_error(where, error)}") from None
+            raise AddressError(f"metrics: {explain_bind_error(join_address(host, port), error)}") from None
         self.port: int = self._socket.getsockname()[1]
 
     def close(self) -> None:
@@ -128,6 +99,16 @@ class MetricsServer:
             return False
         return "accept-language" in headers or headers.get("user-agent", "").startswith("Mozilla/")
 
+    def _metrics(self) -> str:
+        try:
+            free_bytes = shutil.disk_usage(self._run_folder).free
+        except OSError:  # the disk does not answer, which must not hide everything else
+            free_bytes = None
+        version = p2pcodistill.__version__
+        return render(
+            metrics_of(self._state, run=self._run, version=version, now_s=time.time(), free_bytes=free_bytes)
+        )
+
     def _answer(self, request: str, headers: dict[str, str]) -> bytes:
         method, _, rest = request.partition(" ")
         path = rest.partition(" ")[0].partition("?")[0]
@@ -143,8 +124,8 @@ class MetricsServer:
         elif path == "/metrics":
             status, body, kind = HTTPStatus.OK, self._metrics(), _METRICS
         elif path == "/ready":
-            is_ready, word = self._readiness()
-            status, body = HTTPStatus.OK if is_ready else HTTPStatus.SERVICE_UNAVAILABLE, f"{word}\n"
+            is_ready, body = self._state.state not in ("stopping", *ENDED), f"{self._state.state}\n"
+            status = HTTPStatus.OK if is_ready else HTTPStatus.SERVICE_UNAVAILABLE
         else:
             status, body = HTTPStatus.NOT_FOUND, "there are /, /metrics and /ready\n"
         content = body.encode()

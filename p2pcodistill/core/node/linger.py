@@ -40,14 +40,9 @@ async def linger(
     Teachers have the rest of that time, but at most TELL_TIMEOUT_S. `moved` is set whenever something may have changed.
     """
     progress = _Progress(delivered, linger_s)
-    await _wait_until(lambda: neighbours.students_finished, moved, progress.deadline_s)
+    await wait_until(lambda: neighbours.students_finished, moved, progress.deadline_s)
     deadline_s = min(progress.deadline_s(), time.monotonic() + TELL_TIMEOUT_S)
-    await _wait_until(lambda: neighbours.teachers_told, moved, lambda: deadline_s)
-
-
-async def wait_without_limit(condition: Callable[[], bool], moved: asyncio.Event) -> None:
-    """Return when the `condition` holds."""
-    await _wait_until(condition, moved, lambda: math.inf)
+    await wait_until(lambda: neighbours.teachers_told, moved, lambda: deadline_s)
 
 
 async def wait_until_delivered(
@@ -59,7 +54,7 @@ async def wait_until_delivered(
 ) -> None:
     """Return when the peers have what they need of the site's services, or when nothing new has been `delivered` for a
     while. They need not be students."""
-    await _wait_until(is_delivered, moved, _Progress(delivered, min(linger_s, TELL_TIMEOUT_S)).deadline_s)
+    await wait_until(is_delivered, moved, _Progress(delivered, min(linger_s, TELL_TIMEOUT_S)).deadline_s)
 
 
 class _Progress:
@@ -81,9 +76,10 @@ class _Progress:
         return self._deadline_s
 
 
-async def _wait_until(
-    condition: Callable[[], bool], moved: asyncio.Event, deadline_s: Callable[[], float]
+async def wait_until(
+    condition: Callable[[], bool], moved: asyncio.Event, deadline_s: Callable[[], float] = lambda: math.inf
 ) -> None:
+    """Return when the `condition` holds, or at the deadline, if there is one."""
     while not condition():
         left_s = deadline_s() - time.monotonic()
         if left_s <= 0:

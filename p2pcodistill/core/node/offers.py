@@ -34,7 +34,7 @@ class Offers:
         clock: Callable[[], float],
         *,
         steps_of_frames: bool,
-        needed: Callable[[str, tuple[Frame, ...]], tuple[Frame, ...]] = lambda _origin, log: log,
+        needed: Callable[[str, tuple[Frame, ...]], tuple[Frame, ...]],
     ) -> None:
         self._needed = needed
         self._store, self._steps_of_frames = store, steps_of_frames

@@ -41,8 +41,7 @@ from p2pcodistill.core.group.link_messages import (
     ReferenceReady,
     Welcome,
 )
-from p2pcodistill.core.node.http_server import MetricsServer, open_metrics
-from p2pcodistill.core.node.linger import linger, wait_until_delivered, wait_without_limit
+from p2pcodistill.core.node.linger import linger, wait_until, wait_until_delivered
 from p2pcodistill.core.node.membership.former_keys import FormerKeys
 from p2pcodistill.core.node.membership.trust import Trust
 from p2pcodistill.core.node.plan import CorePlan
@@ -195,7 +194,6 @@ class Node(Generic[ConfigT, StateT]):
         self._site = Site(role, world, self._services, StatementStore(self._folder.store))
         if config.only_relays:
             self._transport.serve_as_relay(role.caps, self._site.uploads.is_asked)
-        self._metrics: MetricsServer | None = None
         self.trust = Trust(
             config=config,
             base_folder=base_folder,
@@ -279,11 +277,14 @@ class Node(Generic[ConfigT, StateT]):
         """
         keep_freed_buffers()
         self.afterwards = afterwards
-        outcome = Outcome("failed", 1)
+        outcome, metrics = Outcome("failed", 1), None
         with self._stop.on_signals(self.trust.reload_requested.set if self.trust.reload else None):
             try:
                 await self._transport.open()
-                self._metrics = open_metrics(self._config, self.state, self._folder.path, self._page)
+                if self._config.metrics_port is not None:  # other nodes start without its library
+                    from p2pcodistill.core.node.http_server import MetricsServer
+
+                    metrics = MetricsServer(self._config, self.state, self._folder.path, self._page)
                 self._events.write(
                     NodeStarted(
                         site=self._config.name,
@@ -303,7 +304,7 @@ class Node(Generic[ConfigT, StateT]):
                 if self._awaited is not None:
                     self._events.write(AdmissionAwaited(self._awaited))
                 await self.trust.begin()
-                outcome = await self._run_tasks()
+                outcome = await self._run_tasks([metrics.run] if metrics else [])
             except (OSError, BaseExceptionGroup) as error:
                 raise self._explain(_first_leaf(error)) from error
             finally:
@@ -312,8 +313,8 @@ class Node(Generic[ConfigT, StateT]):
                 with contextlib.suppress(OSError):
                     self._site.flush()
                     self._events.write(NodeStopped(site=self._config.name, reason=outcome.reason))
-                if self._metrics is not None:
-                    self._metrics.close()
+                if metrics is not None:
+                    metrics.close()
                 await self._transport.close()
                 await asyncio.to_thread(self._store.close)  # it may wait for the disk
                 if outcome is RESTARTING and self._stop.is_pressed:  # the signal came while it closed
@@ -325,7 +326,7 @@ class Node(Generic[ConfigT, StateT]):
             self._stop.has_successor = outcome is RESTARTING
         return outcome
 
-    async def _run_tasks(self) -> Outcome:
+    async def _run_tasks(self, servers: Sequence[Callable[[], Awaitable[None]]]) -> Outcome:
         async with asyncio.TaskGroup() as tasks:
             pumps = [
                 tasks.create_task(self._guard(pump), name=pump.__qualname__)
@@ -336,7 +337,7 @@ class Node(Generic[ConfigT, StateT]):
                     self._site.signer.run,
                     self._pump_uploads,
                     self._tell_who_is_out_of_reach,
-                    *([self._metrics.run] if self._metrics else []),
+                    *servers,
                 )
             ]
             pumps += [
@@ -419,7 +420,7 @@ class Node(Generic[ConfigT, StateT]):
             if self.state.peers.connected or self.state.step != self.served_step:
                 # A site that only teaches is there for nothing else, and its students may start much later.
                 if "linger_s" not in self._config.model_fields_set:
-                    waiting = wait_without_limit(lambda: not self.state.awaited_students, site.moved)
+                    waiting = wait_until(lambda: not self.state.awaited_students, site.moved)
                     await _until(self._stop.requested, waiting)
                 lingering = linger(
                     site.gossip, site.moved, linger_s=self._config.linger_s, delivered=delivered
@@ -502,9 +503,8 @@ class Node(Generic[ConfigT, StateT]):
                     await self._workers.send(FinishRecorded())
             case Left():
                 await self._site.feed(gossip.KeyframeUnavailable())
-                if not (
-                    self.state.has_finished or self.state.is_fixed
-                ):  # otherwise, the script may still evaluate its model
+                # Otherwise, the script may still evaluate its model.
+                if not (self.state.has_finished or self.state.is_fixed):
                     await self._site.feed(gossip.RanksStopped())
             case _:
                 await self._site.pass_to_services(message)
@@ -518,10 +518,8 @@ class Node(Generic[ConfigT, StateT]):
     async def _pump_ticks(self) -> None:
         while True:
             await asyncio.sleep(TICK_S)
-            if self.state.state in (
-                "restarting",
-                "failed",
-            ):  # ranks that crash do not say that they have left
+            # Ranks that crash do not say that they have left.
+            if self.state.state in ("restarting", "failed"):
                 await self._site.feed(gossip.RanksStopped())
             await self._site.tick()
 

@@ -79,9 +79,9 @@ class Signer:
         gossip_lock: asyncio.Lock,
         announce: Callable[[SignedManifest], Awaitable[None]],
         chunk_bytes: Callable[[int], int],
-        copies: Copies | None = None,
-        starts: Starts | None = None,
-        keep_checkpoint: Callable[[Manifest, Path | bytes], Awaitable[None]] | None = None,
+        copies: Copies,
+        starts: Starts,
+        keep_checkpoint: Callable[[Manifest, Path | bytes], Awaitable[None]],
     ) -> None:
         self._keep_checkpoint = keep_checkpoint
         self._copies, self._starts = copies, starts
@@ -141,10 +141,10 @@ class Signer:
         """Publish or refuse one frame, and tell rank 0 which. The one before must have been taken."""
         launch = self._launch
         try:
-            if self._starts and isinstance(ready, ReferenceReady) and ready.codec == GUESS:
+            if isinstance(ready, ReferenceReady) and ready.codec == GUESS:
                 await self._starts.take(ready, source)
                 return
-            if self._copies and isinstance(ready, ReferenceReady) and await self._copies.take(ready, source):
+            if isinstance(ready, ReferenceReady) and await self._copies.take(ready, source):
                 return
             frame = await self._hash(ready, source)
             async with self._gossip_lock:  # incarnation and chains stay what they are
@@ -153,7 +153,7 @@ class Signer:
                     await self._keep(frame, ready.origin, Version(ready.incarnation, ready.step))
                 elif launch <= self._muted_launch:
                     self._store.medium.discard(source)
-                elif launch == self._launch and self._keep_checkpoint and ready.codec.startswith(CHECKPOINT):
+                elif launch == self._launch and ready.codec.startswith(CHECKPOINT):
                     manifest = self._manifest(frame, CHECKPOINT, Version(0, ready.step), base=None)
                     await self._keep_checkpoint(manifest, source)
                 elif launch == self._launch:

@@ -14,7 +14,7 @@ from p2pcodistill.core.config.site import PeerConfig
 from p2pcodistill.core.gossip import finished_run
 from p2pcodistill.core.gossip.provenance import Standing
 from p2pcodistill.core.group.link_messages import EventHappened
-from p2pcodistill.core.node import process
+from p2pcodistill.core.node import http_server, process
 from p2pcodistill.core.node.process import Node, Outcome
 from p2pcodistill.core.telemetry.node_events import GroupExited, GroupStarted
 from p2pcodistill.core.telemetry.records import to_record
@@ -49,6 +49,11 @@ def make_node(tmp_path, monkeypatch):
         return Node(config, base_folder=tmp_path, features=FEATURES)
 
     return make
+
+
+async def test_without_a_metrics_port_nobody_listens(make_node, monkeypatch):
+    monkeypatch.setattr(http_server, "MetricsServer", lambda *_: pytest.fail("it listens"))
+    assert (await make_node(0.0).run()).reason == "finished"
 
 
 async def test_a_launch_begins_with_an_empty_outbox(make_node):

@@ -12,7 +12,7 @@ from helpers.patience import GENEROUS_S
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.core.node.http_server import MAX_LINE_BYTES, MetricsServer, open_metrics
+from p2pcodistill.core.node.http_server import MAX_LINE_BYTES, MetricsServer
 from p2pcodistill.core.node.prometheus import metrics_of, render
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import (
@@ -93,8 +93,7 @@ async def ask(port: int, request: bytes) -> str:
 
 
 async def test_requests_are_answered_from_the_present_state(state: SiteState, tmp_path: Path) -> None:
-    server = open_metrics(NodeConfig(name="berlin", metrics_port=0), state, tmp_path)
-    assert server is not None
+    server = MetricsServer(NodeConfig(name="berlin", metrics_port=0), state, tmp_path, lambda: None)
     running = asyncio.create_task(server.run())
     start(state)
     try:
@@ -120,8 +119,7 @@ async def test_the_page_is_refused_to_browsers_under_a_name_that_a_web_site_coul
     state: SiteState, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(socket, "gethostname", lambda: "Berlin.example")
-    server = open_metrics(NodeConfig(name="berlin", metrics_port=0), state, tmp_path, lambda: "page")
-    assert server is not None
+    server = MetricsServer(NodeConfig(name="berlin", metrics_port=0), state, tmp_path, lambda: "page")
     running = asyncio.create_task(server.run())
 
     async def status(path: str, host: str, header: str) -> int:
@@ -149,11 +147,10 @@ async def test_the_page_is_refused_to_browsers_under_a_name_that_a_web_site_coul
         server.close()
 
 
-def test_without_a_port_nobody_listens_and_a_port_in_use_is_named(state: SiteState, tmp_path: Path) -> None:
-    assert open_metrics(NodeConfig(name="berlin"), state, tmp_path) is None
+def test_a_port_in_use_is_named(state: SiteState, tmp_path: Path) -> None:
     with socket.create_server(("127.0.0.1", 0)) as taken:
         port = taken.getsockname()[1]
         with pytest.raises(
             AddressError, match=f"metrics: cannot listen on tcp://127.0.0.1:{port}: the port is in use"
         ):
-            MetricsServer("127.0.0.1", port, metrics=str, readiness=lambda: (True, ""))
+            MetricsServer(NodeConfig(name="berlin", metrics_port=port), state, tmp_path, lambda: None)

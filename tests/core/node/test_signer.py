@@ -5,6 +5,7 @@ import contextlib
 import dataclasses
 import errno
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from core.node.worlds import BERLIN, IDENTITIES, Recorder
@@ -12,7 +13,9 @@ from helpers.patience import GENEROUS_S
 
 from p2pcodistill.core.checkpoint.manifest import MAX_CREDIBLE_INCARNATION, MIN_CHUNK_BYTES, Version
 from p2pcodistill.core.group.link_messages import FrameReady, ReferenceReady
+from p2pcodistill.core.node.copies import Copies
 from p2pcodistill.core.node.signer import Signer
+from p2pcodistill.core.node.starts import Starts
 
 SCHEMA = b"s" * 32
 
@@ -38,6 +41,9 @@ class Desk(Recorder):
             gossip_lock=self.lock,
             announce=self.announce,
             chunk_bytes=lambda num_bytes: self.chunk_bytes,
+            copies=Copies(self.world, AsyncMock()),
+            starts=Starts(self.world, AsyncMock()),
+            keep_checkpoint=AsyncMock(),
         )
 
     async def announce(self, signed):

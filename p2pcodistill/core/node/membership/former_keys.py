@@ -24,9 +24,8 @@ class FormerKeys:
         held: Iterable[SignedManifest] = (),
     ) -> None:
         self._former = {keys[name]: olds for name, olds in former.items()}
-        self._resumed: dict[
-            PublicIdentity, Version
-        ] = {}  # the earliest version that each present key has signed
+        self._resumed: dict[PublicIdentity, Version] = {}
+        """The earliest version that each present key has signed."""
         for signed in held:
             with contextlib.suppress(SignatureError, ReplayedError):
                 self.verify(signed.body, signed.signature, keys[signed.manifest.origin])

@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
 from collections.abc import Callable
 
 from p2pcodistill.core.group.link_messages import NodeOrder
-from p2pcodistill.core.node.workers.supervise import StopSwitch
+from p2pcodistill.core.node.workers.supervise import StopSwitch, first_of
 
 LOOK_INTERVAL_S = 1.0
 
@@ -26,7 +24,5 @@ class NoWorkers:
     async def run(self) -> bool:
         """See `Workers.run`."""
         while self._is_needed() and not self._stop.requested.is_set():
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(LOOK_INTERVAL_S):
-                    await self._stop.requested.wait()
+            await first_of(self._stop.requested, timeout_s=LOOK_INTERVAL_S)
         return not self._stop.requested.is_set()

@@ -26,7 +26,6 @@ from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, RUN_FOLDER_VARIAB
 from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.core.files.private import FILE_MODE, private
 from p2pcodistill.core.node.workers.program import require_program
-from p2pcodistill.core.node.workers.traceback_type import exception_in, library_error_in
 from p2pcodistill.errors import GroupError, MachineError
 
 MAX_RESTART_DELAY_S = 60.0
@@ -104,9 +103,8 @@ class Group:
             "OMP_NUM_THREADS": exported or str(spec.group.num_threads),
             "PYTHONUNBUFFERED": "1",
         }
-        if (
-            spec.group.device == "cpu"
-        ):  # which scripts with accelerate, or the trainer of transformers, do not find out
+        # Scripts with accelerate, or the trainer of transformers, do not find this out.
+        if spec.group.device == "cpu":
             environment.setdefault("ACCELERATE_USE_CPU", "true")
         if spec.group.launch == "plain":
             for name in (*_ALONE, *_OF_A_SLURM_TASK, "MASTER_PORT", "TORCHELASTIC_RUN_ID"):
@@ -157,15 +155,8 @@ class Group:
         """The last lines that this launch's ranks wrote, for the message about a failed group."""
         return log_tail(self._log_path, from_bytes=self._log_offset_bytes)
 
-    def exception(self) -> str | None:
-        """The type of the exception with which this launch's log ends, if any."""
-        return exception_in(self._long_tail())
-
-    def library_error(self) -> str | None:
-        """The message of that exception, if it is one of the library's that a restart would repeat."""
-        return library_error_in(self._long_tail())
-
-    def _long_tail(self) -> str:
+    def long_tail(self) -> str:
+        """Enough of this launch's log to hold the traceback with which it ends, if any."""
         return log_tail(self._log_path, max_lines=_LOG_TAIL_BYTES, from_bytes=self._log_offset_bytes)
 
     def fatal_signal(self, status: int) -> str | None:

@@ -17,6 +17,7 @@ from p2pcodistill.core.config.site import GroupConfig, LaunchSpec
 from p2pcodistill.core.group.orphans import kill_descendants
 from p2pcodistill.core.node.workers.group_process import Group, restart_delay_s, shorten_log
 from p2pcodistill.core.node.workers.spawning import SpawnWatch
+from p2pcodistill.core.node.workers.traceback_type import exception_in, library_error_in
 from p2pcodistill.core.run_state import RunState, after_exit
 from p2pcodistill.core.telemetry.log import EventLog, EventTail
 from p2pcodistill.core.telemetry.node_events import (
@@ -125,11 +126,9 @@ class StopSwitch:
             elif reload is not None:
                 reload()
 
-        for number in _HANDLED:
-            if number is signal.SIGHUP:
-                loop.add_signal_handler(number, hang_up)
-            else:
-                loop.add_signal_handler(number, self.press, number)
+        for number in (signal.SIGINT, signal.SIGTERM):
+            loop.add_signal_handler(number, self.press, number)
+        loop.add_signal_handler(signal.SIGHUP, hang_up)
         try:
             yield
         finally:
@@ -359,7 +358,8 @@ class Supervisor:
             fatal_signal = group.fatal_signal(status) if ended_by_itself else None
             # A rank that fails may abort on its way out. Before any other signal, a traceback was only logged.
             has_raised = ended_by_itself and status != 0 and fatal_signal in (None, "SIGABRT")
-            raised = (group.exception(), group.library_error()) if has_raised else (None, None)
+            tail = group.long_tail() if has_raised else ""
+            raised = exception_in(tail), library_error_in(tail)
             end = GroupEnd(status, group.last_words(), fatal_signal, were_starting, *raised)
             return end if status and not self._has_finished else end._replace(state=self._state_at_exit(spec))
         finally:
@@ -393,9 +393,8 @@ class Supervisor:
             warnings.pass_on()
             if self._silent_s is None:
                 continue
-            self._silent_s += (
-                HANG_CHECK_INTERVAL_S  # not measured with a clock, which goes on while a job is suspended
-            )
+            # Not measured with a clock, which goes on while a job is suspended.
+            self._silent_s += HANG_CHECK_INTERVAL_S
             if 0 < self._config.hang_timeout_s < self._silent_s:
                 self._events.write(GroupHung(self._silent_s))
                 return
