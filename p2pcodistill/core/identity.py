@@ -105,9 +105,8 @@ def _unpack(prefix: str, text: str, what: str) -> bytes:
 
 def excerpt_with(curve_key: bytes) -> str:
     """Some characters of every public identity with this connection key, which is all that a connection shows."""
-    aligned = curve_key[
-        -KEY_BYTES % 3 :
-    ]  # Base64 spells three bytes at a time, and the signing key comes first
+    # Base64 spells three bytes at a time, and the signing key comes first.
+    aligned = curve_key[-KEY_BYTES % 3 :]
     return base64.urlsafe_b64encode(aligned).decode()[:_EXCERPT_CHARS]
 
 

@@ -357,11 +357,8 @@ def require_same_run(
         require_room(path, [CONFIG_FILE])
     before = upgraded_description(flatten(defaults) | theirs, ours)
     for key in [*theirs, *ours]:
-        if before.get(key) != ours.get(key) and not {
-            key,
-            key.partition(".")[0],
-            ".".join(key.split(".")[:2]),
-        } & {*may_change}:
+        key_and_tables = {key, key.partition(".")[0], ".".join(key.split(".")[:2])}
+        if before.get(key) != ours.get(key) and key_and_tables.isdisjoint(may_change):
             # Deeper tables have any keys that the user likes.
             is_unknown = key not in ours and key.count(".") < 2
             if is_unknown and ours.keys() < theirs.keys():

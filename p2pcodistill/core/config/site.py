@@ -122,7 +122,7 @@ class PeerConfig(StrictModel):
 
     name: SiteName
     """The peer's name."""
-    public_identity: Annotated[str, read_by(lambda text: str(PublicIdentity.parse(text)))] | None = None
+    public_identity: PublicIdentityText | None = None
     """The line that `p2pcodistill keygen` printed at the peer's site; none: not known yet, so the peer cannot connect."""
     address: Annotated[str, read_by(tidy_address)] | None = None
     """Where the peer listens, `tcp://host:port`. Leave it out for a peer behind NAT, which dials this site."""
@@ -343,17 +343,12 @@ class CoreConfig(StrictModel):
                 raise ConfigError(
                     f"the public identities of {name!r} and {other!r} have a key in common: ask each site for its own"
                 )
-        for name in self.relays:
-            if name not in names:
+        listed_as = {"relay": self.relays, "revoked member": self.revoked, "retired member": self.retired}
+        for kind, members in listed_as.items():
+            if strangers := [name for name in members if name not in names]:
                 raise ConfigError(
-                    f"the relay {name!r} is not one of this site's peers ({', '.join(names) or 'it has none'})"
+                    f"the {kind} {strangers[0]!r} is not one of this site's peers ({', '.join(names) or 'it has none'})"
                 )
-        for key, gone in (("revoked", self.revoked), ("retired", self.retired)):
-            for name in gone:
-                if name not in names:
-                    raise ConfigError(
-                        f"the {key} member {name!r} is not one of this site's peers ({', '.join(names) or 'it has none'})"
-                    )
         if unknown := [name for name in self.former_keys if name not in (self.name, *names)]:
             raise ConfigError(
                 f"former_keys lists {unknown[0]!r}, which is neither this site nor one of its peers"

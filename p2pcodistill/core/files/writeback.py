@@ -22,9 +22,8 @@ class EarlyWriteback:
         num_bytes = self._file.write(data)
         self._num_bytes += num_bytes
         if self._num_bytes - self._num_begun_bytes >= WRITEBACK_BYTES:
-            end = (
-                self._num_bytes - self._num_bytes % WRITEBACK_BYTES
-            )  # a page that is being written may block its writer
+            # A page that is being written may block its writer.
+            end = self._num_bytes - self._num_bytes % WRITEBACK_BYTES
             _begin_writeback(self._file.fileno(), self._num_begun_bytes, end - self._num_begun_bytes)
             self._num_begun_bytes = end
         return num_bytes

@@ -287,9 +287,8 @@ def _why_none_arrived(state: CoreState, name: str, teacher: TeacherState) -> Sho
         return Shortfall(
             f"{never}it only came online after this site's last step; {together}", is_fault=False
         )
-    of_proxy = (
-        one for one in state.refusals.open if one.reason == ProxyError.reason
-    )  # on the way to a relay
+    # The proxy may be on the way to a relay.
+    of_proxy = (one for one in state.refusals.open if one.reason == ProxyError.reason)
     of_stranger = (
         one for one in reversed(state.refusals.open) if one.peer is None and one.reason != "configuration"
     )

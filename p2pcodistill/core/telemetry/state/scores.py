@@ -55,10 +55,8 @@ class ScoreState:
         """
         before, rows = self.metric, event.num_rows or int(event.metrics.get(ROWS_METRIC) or 0)
         num_rows = rows if rows > 0 else None
-        self.is_outdated = bool(self.num_rows and not event.is_logged) and (LOSS, num_rows) != (
-            before,
-            self.num_rows,
-        )
+        continues_curve = (LOSS, num_rows) == (before, self.num_rows)
+        self.is_outdated = bool(self.num_rows and not event.is_logged) and not continues_curve
         if self.is_outdated:
             return
         self.figures = figures_of(event.val_loss, event.metrics)

@@ -290,9 +290,8 @@ class CoreState:
                 self.num_published += 1
                 self._num_frame_bytes = max(self._num_frame_bytes or 0, event.num_bytes)
                 self.published_s = self.time_s
-                if (
-                    event.step >= self._unpublished_step
-                ):  # an earlier one may be late, or be repeated as a keyframe
+                # An earlier one may be late, or be repeated as a keyframe.
+                if event.step >= self._unpublished_step:
                     self.unpublished = None
                 self.num_fp16_bytes = self.plain_bytes(event)
             case Evaluated():

@@ -347,9 +347,8 @@ class TeacherTracker:
                 for teacher in self.teachers.values():
                     self._count(teacher)
                     teacher.is_unmeasured = False
-            case TrainingStarted(num_steps=0) if (
-                self._loaded
-            ):  # a script only tells this with its first `log`
+            case TrainingStarted(num_steps=0) if self._loaded:
+                # A script only tells this with its first `log`.
                 if event.start_step == 0:
                     for name in self._gated_earlier & self.teachers.keys():
                         self.teachers[name].gated = None
