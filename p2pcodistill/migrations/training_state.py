@@ -60,8 +60,10 @@ def _of_member(member: dict[str, Any]) -> dict[str, Any]:
 
 
 def _of_contribution(own: dict[str, Any]) -> dict[str, Any]:
-    """0.1.0 saved no history, and 0.2.0 no work. Up to 0.5.0, only sparse steps said which versions were those `before`."""
-    own = {"history": "{}", "before": {}, "work": "{}", "outer": None} | own
+    """0.1.0 saved no history, and 0.2.0 neither work nor tokens. Up to 0.5.0, only sparse steps said which versions were
+    those `before`."""
+    own = {"history": "{}", "before": {}, "work": "{}", "outer": None, "unpublished": None} | own
+    own["unpublished"] = own["unpublished"] and {"num_tokens": 0} | own["unpublished"]
     if "marks" not in own:
         num_open = {name: counts[1] for name, counts in json.loads(own["history"]).get("apart", {}).items()}
         own["marks"] = {

@@ -21,6 +21,13 @@ def test_a_member_that_was_apart_under_0_5_0_knows_the_version_before(amounts, b
     assert entries == given
 
 
+@pytest.mark.parametrize(("counted", "num_tokens"), [({}, 0), ({"num_tokens": 96}, 96)])
+def test_the_open_interval_of_a_member_under_0_2_0_has_no_tokens(counted, num_tokens):
+    own = {"amounts": {"vector": 0}, "unpublished": {"num_steps": 3, "progress": {"vector": 1}} | counted}
+    member = upgraded({"global_model": {"samples": {}, "own": own}})["global_model"]
+    assert member["own"]["unpublished"] == own["unpublished"] | {"num_tokens": num_tokens}
+
+
 def test_the_state_of_a_script_s_own_strategy_is_left_alone():
     assert upgraded({"distillation": {"count": 3}}) == {"distillation": {"count": 3}}
 

@@ -109,7 +109,7 @@ class SiteState:
     def read_resumed(self) -> tuple[Mapping[str, Tensor], Unpublished | None]:
         """The buffers of the training checkpoint, and the pseudo-gradient that it holds. On every rank, while the model has
         the checkpoint's weights."""
-        saved = (self.own or {}).get("unpublished")
+        saved = None if self.own is None else self.own["unpublished"]
         weights = self._weights
         pseudo_gradient_N = None
         has_checkpoint = self.own is not None or self._is_sharded
@@ -127,9 +127,8 @@ class SiteState:
         pseudo_gradient_N = (
             saved["progress"] if pseudo_gradient_N is None else self._owners.set_aside(pseudo_gradient_N)
         )
-        return buffers, Unpublished(
-            pseudo_gradient_N, Interval(saved["num_steps"], saved.get("num_tokens", 0)), buffers
-        )
+        interval = Interval(saved["num_steps"], saved["num_tokens"])
+        return buffers, Unpublished(pseudo_gradient_N, interval, buffers)
 
 
 @remote
