@@ -26,9 +26,12 @@ def _services() -> Services:
 
 
 def _join(joining: Joining) -> None:
-    from p2pcodistill.federated.sums.joining import join
+    from p2pcodistill.federated.sums.asking import connect_sums
+    from p2pcodistill.federated.sums.summing import SumSetup
 
-    join(joining)
+    table, exchange, is_private = joining.spec.sums, joining.exchange, joining.privacy is not None
+    assert table is not None and exchange is not None, "a node has switched the feature on"
+    joining.options["sums"] = SumSetup(table, connect_sums(exchange), is_private, joining.script.weight)
 
 
 def _check(config: NodeConfig) -> None:
