@@ -86,7 +86,7 @@ def test_dense_and_sparse_members_refuse_each_other() -> None:
     consortium.start("ab")
     consortium.wait(1.5)
 
-    assert consortium.of(TeacherRefused, "a")[0].why == Naming("update", "global_model.density")
+    assert consortium.of(TeacherRefused, "a")[0].why == Naming("dense", "global_model.density")
     assert consortium.of(TeacherRefused, "b")[0].why == Naming("sparse", "global_model.density")
 
 
