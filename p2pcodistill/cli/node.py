@@ -229,8 +229,8 @@ def _node(options: argparse.Namespace) -> int:
                 f"training needs another {'--run' if config.consortium is None else 'name, which the lead gives'}."
             )
             status = asyncio.run(baseline.conclude())
-            _show_result(options, config, base_folder)
-            return status or _status_of_result(config, run_folder_of(config, base_folder))
+            of_result = _show_result(options, config, base_folder)
+            return status or of_result
 
     tells_gain = baseline is not None and config.cards is not None and "gain" in config.cards.fields
     started_in = Path.cwd() if tells_gain else Path()  # the lone run changes the folder while the node runs
@@ -290,8 +290,8 @@ def _node(options: argparse.Namespace) -> int:
         status = outcome.exit_status
         if baseline is not None and not status:
             status = await baseline.conclude()
-        _show_result(options, config, started_in / base_folder)
-        return status or _status_of_result(config, node.run_folder)
+        of_result = _show_result(options, config, started_in / base_folder)
+        return status or of_result
 
     with contextlib.ExitStack() as contexts:
         for hooks in all_hooks:
@@ -308,23 +308,14 @@ def _hooks_of(config: NodeConfig, options: argparse.Namespace) -> list[CommandHo
     return [make() for make in made if make]
 
 
-def _status_of_result(config: NodeConfig, run_folder: Path) -> int:
-    from p2pcodistill.cli.node_result import lacks_result
-
-    return ConfigError.exit_status if lacks_result(config, run_folder) else 0
-
-
-def _show_result(options: argparse.Namespace, config: NodeConfig, base_folder: Path) -> None:
-    from p2pcodistill.cli.node_result import show_result
+def _show_result(options: argparse.Namespace, config: NodeConfig, base_folder: Path) -> int:
+    """Returns the exit status that the result calls for."""
+    from p2pcodistill.cli.node_result import lacks_result, show_result
     from p2pcodistill.core.config.site import run_folder_of
 
-    show_result(
-        config,
-        run_folder_of(config, base_folder),
-        options.file,
-        has_model=not options.describe,
-        words=options.words,
-    )
+    folder = run_folder_of(config, base_folder)
+    show_result(config, folder, options.file, has_model=not options.describe, words=options.words)
+    return ConfigError.exit_status if lacks_result(config, folder) else 0
 
 
 @contextlib.contextmanager

@@ -161,7 +161,7 @@ class Copies:
                 self.network.clock,
                 seed=_seed_of(self.network.settings.seed, student),
             )
-            site.sum_rules = site.ranks.sum_rules()
+            site.sum_rules = site.ranks.sum_rules
             site.global_model = site.ranks.global_model
             return site.ranks
 
@@ -207,9 +207,8 @@ class Copies:
         self.network.sites[member].kill()
         self.network.remove(member)
         self._expected = [name for name in self._expected if name != member]
-        for name, site in self.network.sites.items():
+        for site in self.network.sites.values():
             site.shut_out[member] = keeps_contribution
-            site.sum_rules = self._ranks[name].sum_rules()
             if site.is_up:
                 site.leave()
                 site.start()
@@ -219,7 +218,6 @@ class Copies:
         for name, site in self.network.sites.items():
             site.kill()
             self._ranks[name].enter_next_stage()
-            site.sum_rules = self._ranks[name].sum_rules()
 
     def _is_over(self) -> bool:
         progress = [(ranks.num_launches, ranks.num_steps) for ranks in self._ranks.values()]
@@ -288,7 +286,8 @@ class _TrainingRanks:
         self._step_time_s, self._teacher_time_ratio = step_time_s, teacher_time_ratio
         self._clock, self._seed = clock, seed
         self._factor = 1.0
-        self._launch = 0
+        self.num_launches = 0
+        """How often it was launched or killed."""
         self._exchange: VirtualExchange | None = None
         self._codistiller: Codistiller | None = None
         self._device = _CPU
@@ -299,18 +298,13 @@ class _TrainingRanks:
         self.has_finished = self._has_updated_last = False
 
     @property
-    def num_launches(self) -> int:
-        """How often it was launched or killed."""
-        return self._launch
-
-    @property
     def num_steps(self) -> int:
         """See `virtual.ranks.Ranks`."""
         return self._codistiller.num_steps if self._codistiller is not None else 0
 
     def launch(self, offers: Sequence[Offer]) -> None:
         """See `virtual.ranks.Ranks`."""
-        self._launch += 1
+        self.num_launches += 1
         self._on_stopped = None
         self.has_finished = self._has_updated_last = False
         self._exchange = VirtualExchange(self._site, self._frames, offers)
@@ -345,7 +339,7 @@ class _TrainingRanks:
 
     def kill(self) -> None:
         """See `virtual.ranks.Ranks`."""
-        self._launch += 1
+        self.num_launches += 1
 
     def leave(self, done: Callable[[], None]) -> None:
         """See `virtual.ranks.Ranks`. The student finds out through `Codistiller.stop_requested`."""
@@ -397,10 +391,10 @@ class _TrainingRanks:
         num_teachers = self._codistiller.num_running_teachers if self._codistiller is not None else 0
         teachers_ratio = self._teacher_time_ratio * num_teachers * self._codistillation.teacher_batch_share
         duration_s = self._step_time_s() * (1 + teachers_ratio)
-        self._clock.call_later(duration_s * self._factor, self._update, self._launch)
+        self._clock.call_later(duration_s * self._factor, self._update, self.num_launches)
 
     def _update(self, launch: int) -> None:
-        if launch != self._launch or self.student is None:
+        if launch != self.num_launches or self.student is None:
             return
         try:
             self._advance(self.student)

@@ -32,16 +32,14 @@ class Setup:
 def write_run_record(folder: Path, num_cores: int, scenario: str, *, in_namespaces: bool = False) -> None:
     """Record the environment, the settings and the scenario's digest of the new run in `folder`."""
     setup = {"num_cores": num_cores, "in_namespaces": in_namespaces, "started_in": str(Path.cwd())}
-    _write(
-        folder,
-        {"format": RUN_FORMAT, "scenario": scenario, "made_with": versions(num_cores), "setup": setup},
-    )
+    made_with = versions(num_cores)
+    _write(folder, {"format": RUN_FORMAT, "scenario": scenario, "made_with": made_with, "setup": setup})
 
 
 def is_run_of(folder: Path, scenario: str) -> bool:
     """Whether the run in `folder` was recorded as one of the scenario with this digest."""
     try:
-        noted = json.loads((folder / RUN_RECORD_FILE).read_text(encoding="utf-8"))
+        noted = _read(folder)
     except (OSError, ValueError):
         return False
     return isinstance(noted, dict) and noted.get("scenario") == scenario
@@ -51,20 +49,18 @@ def note_start(folder: Path, num_cores: int) -> None:
     """Record the environment in which the run resumes, if it has changed. Raises RunFolderError as `read_setup` does."""
     made_with = _all_made_with(folder)
     if (now := versions(num_cores)) != made_with[-1]:
-        record = json.loads((folder / RUN_RECORD_FILE).read_text(encoding="utf-8"))
-        _write(folder, record | {"went_on_with": [*made_with[1:], now]})
+        _write(folder, _read(folder) | {"went_on_with": [*made_with[1:], now]})
 
 
 def note_shared_files(folder: Path, paths: Sequence[str]) -> None:
     """Record more of the files that the runs of a script have shared."""
-    record = json.loads((folder / RUN_RECORD_FILE).read_text(encoding="utf-8"))
-    _write(folder, record | {"shared_files": sorted({*read_shared_files(folder), *paths})})
+    _write(folder, _read(folder) | {"shared_files": sorted({*read_shared_files(folder), *paths})})
 
 
 def read_shared_files(folder: Path) -> list[str]:
     """What `note_shared_files` has recorded."""
     try:
-        return [*map(str, json.loads((folder / RUN_RECORD_FILE).read_bytes())["shared_files"])]
+        return [*map(str, _read(folder)["shared_files"])]
     except (OSError, ValueError, KeyError, TypeError):
         return []
 
@@ -84,7 +80,7 @@ def read_setup(folder: Path) -> Setup:
     """The settings with which the run in `folder` was started. Raises RunFolderError if they cannot be read."""
     read_run_record(folder)
     try:
-        setup = json.loads((folder / RUN_RECORD_FILE).read_text(encoding="utf-8"))["setup"]
+        setup = _read(folder)["setup"]
         return Setup(
             int(setup["num_cores"]), bool(setup["in_namespaces"]), Path(setup.get("started_in", "."))
         )
@@ -108,7 +104,7 @@ def _all_made_with(folder: Path) -> list[Mapping[str, str]]:
     if not path.exists():
         return [{}]
     try:
-        record = json.loads(path.read_text(encoding="utf-8"))
+        record = _read(folder)
         run_format = record["format"]
         noted = [record["made_with"], *record.get("went_on_with", ())]
         made_with: list[Mapping[str, str]] = [
@@ -122,6 +118,10 @@ def _all_made_with(folder: Path) -> list[Mapping[str, str]]:
             f"use the version that made it ({made_with[0].get('p2pcodistill', 'unknown')})"
         )
     return made_with
+
+
+def _read(folder: Path) -> Any:
+    return json.loads((folder / RUN_RECORD_FILE).read_bytes())
 
 
 def _write(folder: Path, record: Mapping[str, Any]) -> None:

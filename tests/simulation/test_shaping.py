@@ -243,13 +243,13 @@ async def test_a_partition_resets_what_is_there_and_what_comes_until_it_heals() 
     async with shaped(LinkShape()) as (link, dial):
         reader, writer = await dial()
         await ping(reader, writer)
-        link.block()
+        link.block(True)
         with pytest.raises(ConnectionResetError):
             await reader.read()
         with pytest.raises(ConnectionError):
             late_reader, _ = await dial()
             await late_reader.read()
-        link.unblock()
+        link.block(False)
         await ping(*await dial())
 
 

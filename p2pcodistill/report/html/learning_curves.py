@@ -227,7 +227,7 @@ def _mark_baseline(
     lone = [curve for line in lines if line.kind == "alone" and line.is_first for curve in line.curves]
     baseline_loss = min(loss for _, loss in _over_seeds(lone)[0])
     axes.axhline(baseline_loss, color=FAINT_INK, linewidth=1.0, linestyle=(0, (6, 3)), zorder=2)
-    reached: list[tuple[str, int]] = []
+    reached: dict[str, int] = {}
     for line in lines:
         mean, _, _ = _over_seeds(line.curves)
         crossing = next(((step, loss) for step, loss in mean if loss <= baseline_loss), None)
@@ -242,16 +242,16 @@ def _mark_baseline(
                     zorder=5,
                     clip_on=False,
                 )
-            reached.append((line.site, crossing[0]))
+            reached[line.site] = crossing[0]
     # Short lines, as the curves cross this level somewhere in the middle.
     text = f"lone sites' mean,\nat best {baseline_loss:.3f}"
     if len(reached) > 2:
-        first, last = min(reached, key=_last)[1], max(reached, key=_last)[1]
+        first, last = min(reached.values()), max(reached.values())
         text += (
             f"\nreached at step {first}" if first == last else f"\nreached between steps\n{first} and {last}"
         )
     elif reached:
-        text += "\nreached at step\n" + "\n".join(f"{step} ({site})" for site, step in reached)
+        text += "\nreached at step\n" + "\n".join(f"{step} ({site})" for site, step in reached.items())
     low, high = axes.get_ylim()
     below = baseline_loss - low > 0.2 * (high - low)
     # Early in the run every curve is far above this line, so the room around its left end is free.
@@ -264,7 +264,3 @@ def _mark_baseline(
         va="top" if below else "bottom",
         fontsize=9,
     )
-
-
-def _last(item: tuple[str, int]) -> int:
-    return item[1]

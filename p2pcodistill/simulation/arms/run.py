@@ -49,6 +49,7 @@ class ArmRun:
         self.sites = scenario.sites_of(job.arm)
         self.training: TrainingConfig = seeded_training(self.scenario.training, job.arm, job.seed)
         self.step_times = StepTimes(self.scenario.virtual, seed=job.seed)
+        self._cap_mbit = self.scenario.upload_caps_mbit()
         self._folder, self._places, self._logs = folder, places, logs
 
     @cached_property
@@ -65,10 +66,6 @@ class ArmRun:
     @cached_property
     def _shape(self) -> Callable[[str, str], LinkShape]:
         return shapes_by_ends(self.scenario, self._links_topology)
-
-    @cached_property
-    def _cap_mbit(self) -> Callable[[str, str], float | None]:
-        return self.scenario.upload_caps_mbit()
 
     def transfer_s(self, sender: str, receiver: str, num_bytes: int) -> float:
         """Seconds until `num_bytes` from one site are at another: the link's delay, then its bandwidth or upload cap."""

@@ -177,10 +177,7 @@ class JobLinks:
         self._cuts.apply(fault)
         for ends, link in self._links.items():
             kinds = self._cuts.separate(*ends)
-            if "partition" in kinds:
-                link.block()
-            else:
-                link.unblock()
+            link.block("partition" in kinds)
             link.black_hole("black-hole" in kinds)
 
     def measure(self) -> list[LinkCarried]:

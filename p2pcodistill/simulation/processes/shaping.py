@@ -126,14 +126,11 @@ class ShapedLink:
                 connection.cancel()
                 self.num_cuts += 1
 
-    def block(self) -> None:
-        """Start a partition: reset all connections, and new ones as soon as they are made."""
-        self._is_blocked = True
-        self.cut()
-
-    def unblock(self) -> None:
-        """End the partition."""
-        self._is_blocked = False
+    def block(self, is_blocked: bool) -> None:
+        """Start or end a partition, which resets all connections, and new ones as soon as they are made."""
+        self._is_blocked = is_blocked
+        if is_blocked:
+            self.cut()
 
     def black_hole(self, is_dark: bool) -> None:
         """Start or end a black hole: connections stay open but nothing arrives, as if every packet were lost.

@@ -75,8 +75,8 @@ class VirtualNode:
         """By peer."""
         self.ranks: Ranks
         """To be set before the run."""
-        self.sum_rules: Rules | None = None
-        """To be set before the run, for a site with `[sums]`."""
+        self.sum_rules: Callable[[], Rules | None] = lambda: None
+        """Those with which a site with `[sums]` starts next."""
         self.global_model: Callable[[], GlobalModelConfig | None] = lambda: None
         """The table with which the site starts next."""
         self.program = ""
@@ -123,7 +123,7 @@ class VirtualNode:
             sign=around.sign,
             verify=around.verify,
         )
-        sums = None if self.sum_rules is None else SumService(self.sum_rules, self._sum_store)
+        sums = None if (rules := self.sum_rules()) is None else SumService(rules, self._sum_store)
         services = SparseSumService.of_table(self.global_model()), sums
         self._site = Site(self._role, world, [service for service in services if service is not None])
         neighbours = list(dict.fromkeys((*self.teachers, *self.students)))
