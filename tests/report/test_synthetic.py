@@ -161,6 +161,7 @@ def test_the_report_draws_the_topology_where_it_can_be_read(tmp_path, num_sites:
         configuration_text="[synthetic]",
         versions={"python": "3.11"},
     )
+    assert path.stat().st_mode & 0o077 == 0, "it is written like any other report"
     page = path.read_text()
     assert "&lt;ring&gt;" in page and "<script" not in page
     assert ('id="states-' in page) == is_drawn

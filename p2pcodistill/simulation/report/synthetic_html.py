@@ -10,6 +10,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import EngFormatter, MaxNLocator, PercentFormatter
 
+from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.report.figure_words import ABSENT, byte_count, number, percent
 from p2pcodistill.report.html import figures
@@ -53,25 +54,23 @@ def write_synthetic_report(
     }
     shown_edges = edge_rows(result.edges)
     shown_states = state_rows(histories)
-    path.write_text(
-        render(
-            Path(__file__).with_name("synthetic.html"),
-            title=title,
-            headline=synthetic_headline(summary),
-            tiles=_tiles(summary),
-            num_seeds=len(summary["seeds"]),
-            first_seed=result.seed,
-            pictures=figures.to_svgs(drawn),
-            rows=[_row(figures_of_seed) for figures_of_seed in summary["by_seed"]],
-            edge_rows=shown_edges,
-            num_edges_left_out=len(result.edges) - len(shown_edges),
-            state_rows=[[*row[:3], row[4]] for row in shown_states],  # without stalest teachers
-            num_states_left_out=len(result.sites) - len(shown_states),
-            configurations={"The scenario file": configuration_text},
-            versions=dict(versions),
-        ),
-        encoding="utf-8",
+    page = render(
+        Path(__file__).with_name("synthetic.html"),
+        title=title,
+        headline=synthetic_headline(summary),
+        tiles=_tiles(summary),
+        num_seeds=len(summary["seeds"]),
+        first_seed=result.seed,
+        pictures=figures.to_svgs(drawn),
+        rows=[_row(figures_of_seed) for figures_of_seed in summary["by_seed"]],
+        edge_rows=shown_edges,
+        num_edges_left_out=len(result.edges) - len(shown_edges),
+        state_rows=[[*row[:3], row[4]] for row in shown_states],  # without stalest teachers
+        num_states_left_out=len(result.sites) - len(shown_states),
+        configurations={"The scenario file": configuration_text},
+        versions=dict(versions),
     )
+    write_whole(path, page.encode())
 
 
 def _tiles(summary: Summary) -> list[tuple[str, str]]:

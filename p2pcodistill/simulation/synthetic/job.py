@@ -10,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from p2pcodistill.assembly.simulation_events import SyntheticMeasured
+from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.core.node.world import MEASURE_INTERVAL_S
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import TrainingEnded
@@ -91,7 +92,7 @@ class SyntheticJob:
         network = self._run.network
         for link in network.links.values():
             self._write(network.clock.now_s, link.measure())
-        self._result_path.write_text(self._result(time.process_time() - begun_s).to_json(), encoding="utf-8")
+        write_whole(self._result_path, self._result(time.process_time() - begun_s).to_json().encode())
 
     # --- events --------------------------------------------------------------------------------------------------------
 
