@@ -16,6 +16,13 @@ from torch import Tensor
 MIN_REUSED_BYTES = 1 << 16
 
 
+def copy_to_host(tensor: Tensor) -> Tensor:
+    """A contiguous copy. One from a GPU is pinned, and may still be in progress on its current stream."""
+    if tensor.is_cpu and tensor.is_contiguous():
+        return tensor.clone()  # for a small tensor, the arguments below take as long as the copy
+    return tensor.to("cpu", copy=True, memory_format=torch.contiguous_format, non_blocking=tensor.is_cuda)
+
+
 class _Loan(NamedTuple):
     memory: Tensor
     borrower: weakref.ref[object]
@@ -39,9 +46,7 @@ class HostCopy:
 
     def _copy(self, name: str, tensor: Tensor, memory: Tensor | None) -> Tensor:
         if tensor.is_cuda or tensor.nbytes < MIN_REUSED_BYTES:
-            return tensor.to(
-                "cpu", copy=True, memory_format=torch.contiguous_format, non_blocking=tensor.is_cuda
-            )
+            return copy_to_host(tensor)
         if memory is None or len(memory) != tensor.nbytes:
             memory = torch.empty(tensor.nbytes, dtype=torch.uint8, device="cpu")
         lent = memory.numpy()

@@ -19,7 +19,7 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.codec.rate import MIN_SAMPLES, sample_places, sample_rows
 from p2pcodistill.core.checkpoint.near_starts import Carrier, NearStarts, accepting_near
 from p2pcodistill.core.checkpoint.snapshot import MAX_TOLD_SAMPLES, START, Snapshot
-from p2pcodistill.core.checkpoint.stacks import alike, mean_squares, rows
+from p2pcodistill.core.checkpoint.stacks import alike, mean_squares, rows, stack
 from p2pcodistill.core.distributed.shards import values_at
 
 MAX_HIDDEN_SHARE = 0.25
@@ -132,7 +132,7 @@ class Start:
     def distance_to(self, state: Snapshot, names: Iterable[str]) -> float:
         """On every rank: an estimate of the root mean square by which these parameters of `state` have moved."""
         tensors = {name: state.tensors[name] for name in names if name in self._samples}
-        moved = mean_squares(_sample(replace(state, tensors=tensors)), minus=self._samples)
+        moved = _moved_squares(replace(state, tensors=tensors), self._samples)
         squares = sum(each * tensors[name].numel() for name, each in moved.items())
         return math.sqrt(squares / max(1, sum(map(torch.numel, tensors.values()))))
 
@@ -217,7 +217,7 @@ class _Tolerances(Mapping[str, float]):
 
     @functools.cached_property
     def _measured(self) -> dict[str, float]:
-        squares = mean_squares(_sample(self._snapshot), minus=self._start)
+        squares = _moved_squares(self._snapshot, self._start)
         return {name: self._share * math.sqrt(each) for name, each in squares.items()}
 
     def __getitem__(self, name: str) -> float:
@@ -238,19 +238,33 @@ def _parameters_of(state: Snapshot) -> dict[str, Tensor]:
     }
 
 
-def _sample(state: Snapshot) -> dict[str, Tensor]:
-    parameters = _parameters_of(state)
-    chosen, sizes = list[Tensor](), dict[str, int]()
-    for names in alike(parameters):
+def _sample_stacks(parameters: Mapping[str, Tensor]) -> list[tuple[list[str], Tensor]]:
+    """The names of some `parameters`, and a row of samples for each, on the host."""
+    groups, chosen = alike(parameters), list[Tensor]()
+    for names in groups:
         if len(names) == 1:
             tensor = parameters[names[0]]
             chosen.append(values_at(tensor, sample_places(tensor.numel(), MIN_SAMPLES)))
         else:
             chosen.append(sample_rows(rows(parameters, names), MIN_SAMPLES).float().reshape(-1))
-        sizes |= dict.fromkeys(names, len(chosen[-1]) // len(names))
     if not chosen:
-        return {}
+        return []
     # One transfer from an accelerator, also if the model is spread over several.
     together = torch.cat([samples.detach().to(chosen[0].device) for samples in chosen]).cpu()
-    parts = dict(zip(sizes, together.split_with_sizes([*sizes.values()]), strict=True))
-    return {name: parts[name] for name in parameters}
+    parts = together.split_with_sizes([*map(len, chosen)])
+    return [(names, part.view(len(names), -1)) for names, part in zip(groups, parts, strict=True)]
+
+
+def _sample(state: Snapshot) -> dict[str, Tensor]:
+    parameters, found = _parameters_of(state), dict[str, Tensor]()
+    for names, samples_TS in _sample_stacks(parameters):
+        found.update(zip(names, samples_TS.unbind(), strict=True))
+    return {name: found[name] for name in parameters}
+
+
+def _moved_squares(state: Snapshot, start: Mapping[str, Tensor]) -> dict[str, float]:
+    """The mean square by which each parameter differs from these samples of its `start`."""
+    found: dict[str, float] = {}
+    for names, samples_TS in _sample_stacks(_parameters_of(state)):
+        found.update(zip(names, (samples_TS - stack(start, names)).square().mean(1).tolist(), strict=True))
+    return found

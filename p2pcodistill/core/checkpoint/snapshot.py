@@ -14,9 +14,9 @@ import itertools
 import math
 import re
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from typing import Any, Literal, TypeAlias, cast
+from typing import Any, Literal, TypeAlias
 from urllib.parse import unquote
 
 import msgpack
@@ -25,6 +25,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.core.checkpoint.base_tag import BaseTag
+from p2pcodistill.core.checkpoint.host_copy import copy_to_host
 from p2pcodistill.core.distributed.shards import full_tensor, is_sharded, to_local
 from p2pcodistill.errors import ConfigError, OtherArchitectureError, OtherColumnsError, SchemaMismatchError
 
@@ -65,7 +66,7 @@ _ADDED = "p2pcodistill."
 _RECOMPUTED = "_checkpoint_wrapped_module."
 """What activation checkpointing adds to the names of parameters, though not to those in a state dict."""
 _SAVING_METHODS = ("state_dict", "_save_to_state_dict", "get_extra_state")
-_USUAL_TYPES = (nn.Parameter, Tensor)
+_USUAL_TYPES = {nn.Parameter, Tensor}
 _SCHEMA_DOMAIN = b"p2pcodistill schema 1\0"
 
 
@@ -247,7 +248,7 @@ class Modules:
 
     def parameters(self) -> dict[str, Tensor]:
         """By their own names, tied ones under the first."""
-        found = dict(self._listed(with_buffers=False))
+        found = self._parameters()
         if len({*map(id, found.values())}) == len(found):
             return found
         firsts = {id(each): name for name, each in reversed(found.items())}
@@ -255,42 +256,56 @@ class Modules:
 
     def tensors(self) -> Iterator[tuple[str, Tensor]]:
         """See `own_tensors`."""
-        return itertools.chain(self._listed(with_buffers=False), self._listed(with_parameters=False))
+        return itertools.chain(self._parameters().items(), self._listed[1].items())
 
     def state(self, *, keep_vars: bool | None = False) -> dict[str, Any]:
         """See `own_state`. With None for `keep_vars`, tensors are only detached if that could make a difference."""
         if self._save_as_usual():
-            state = dict(self._listed())
-            if keep_vars is None and {*map(type, state.values())} <= {*_USUAL_TYPES}:
-                return state
-            return state if keep_vars else {name: each.detach() for name, each in state.items()}
+            state = self._listed[0]
+            if keep_vars or (keep_vars is None and {*map(type, state.values())} <= _USUAL_TYPES):
+                return state.copy()
+            return {name: each.detach() for name, each in state.items()}
         # `get_model_state_dict` of PyTorch does the same, but imports as much as PyTorch itself.
         state = self._model.state_dict(keep_vars=True) if keep_vars else self._model.state_dict()
         return {self._own_name(name): value for name, value in state.items()}
 
-    def _listed(
-        self, *, with_parameters: bool = True, with_buffers: bool = True
-    ) -> Iterator[tuple[str, Tensor]]:
-        """In the order of a state dict."""
+    def _parameters(self) -> dict[str, Tensor]:
+        tensors, buffers = self._listed
+        return {name: each for name, each in tensors.items() if name not in buffers}
+
+    @functools.cached_property
+    def _listed(self) -> tuple[dict[str, Tensor], dict[str, Tensor]]:
+        """All tensors in the order of a state dict, and the buffers among them."""
+        tensors: dict[str, Tensor] = {}
+        buffers: dict[str, Tensor] = {}
         for path, part in self._parts.items():
             prefix = self._own_name(f"{path}.") if path else ""
-            for name, parameter in part._parameters.items() if with_parameters else ():
+            for name, parameter in part._parameters.items():
                 if parameter is not None:
-                    yield prefix + name, parameter
-            for name, buffer in part._buffers.items() if with_buffers else ():
+                    tensors[prefix + name] = parameter
+            for name, buffer in part._buffers.items():
                 if buffer is not None and name not in part._non_persistent_buffers_set:
-                    yield prefix + name, buffer
+                    tensors[prefix + name] = buffers[prefix + name] = buffer
+        return tensors, buffers
 
     def _save_as_usual(self) -> bool:
         """Whether `state_dict` would only list the tensors, because no module has a hook or a method of its own for it."""
         parts = self._parts.values()
-        methods = itertools.product({*map(type, parts)}, _SAVING_METHODS)
-        return all(getattr(kind, name) is getattr(nn.Module, name) for kind, name in methods) and not any(
-            part._state_dict_hooks
-            or part._state_dict_pre_hooks
-            or not vars(part).keys().isdisjoint(_SAVING_METHODS)
-            for part in parts
+        return all_inherit(parts, _SAVING_METHODS) and not any(
+            part._state_dict_hooks or part._state_dict_pre_hooks for part in parts
         )
+
+
+def inherits(kind: type, methods: Iterable[str]) -> bool:
+    """Whether this class of modules has replaced none of these `methods` of `nn.Module`."""
+    return all(getattr(kind, name, None) == getattr(nn.Module, name, None) for name in methods)
+
+
+def all_inherit(modules: Collection[nn.Module], methods: Collection[str]) -> bool:
+    """Whether neither these `modules` have, nor their classes."""
+    return all(inherits(kind, methods) for kind in {*map(type, modules)}) and all(
+        vars(module).keys().isdisjoint(methods) for module in modules
+    )
 
 
 def own_names(model: nn.Module) -> Callable[[str], str]:
@@ -302,7 +317,7 @@ def _own_names_among(parts: Iterable[tuple[str, nn.Module]]) -> Callable[[str], 
     added = {
         f"{path}.{wrapped[0]}".replace(_RECOMPUTED, "")
         for path, part in parts
-        if (wrapped := _wrapped_by(part)) is not None
+        if (part._modules or "_orig_mod" in vars(part)) and (wrapped := _wrapped_by(part)) is not None
     }
 
     def own_name(name: str) -> str:
@@ -351,13 +366,10 @@ def copy_state(
         tensor = full_tensor(own)  # one at a time: all of them may not fit on one device
         if made is not None and name in made and (tensor.is_cpu or not on_device):
             tensors[name] = made[name]
+        elif not on_device:
+            tensors[name] = copy_to_host(tensor)
         else:
-            tensors[name] = tensor.to(
-                tensor.device if on_device else "cpu",
-                copy=True,
-                memory_format=torch.contiguous_format,
-                non_blocking=tensor.is_cuda and not on_device,
-            )
+            tensors[name] = tensor.clone(memory_format=torch.contiguous_format)
         if tensor.is_cuda:
             gpus.add(tensor.device)
     copied = [
@@ -380,57 +392,60 @@ def _read(model: nn.Module, step: int) -> Snapshot:
 
 def read_state(state: Mapping[str, Any], modules: Modules, step: int) -> Snapshot:
     """A snapshot with the tensors of `state`, those of `modules`, instead of copies. They need not be detached."""
-    detached = {name: _plain_view(name, value) for name, value in state.items()}
-    places = _places(detached)
-    parameters: dict[object, str] = {}
-    for name, parameter in modules.parameters().items():
-        if name not in state:
-            continue
-        if state[name] is not parameter and _identity(state[name]) != _identity(parameter):
+    detached = _plain_views(state)
+    parameters = modules.parameters()
+    for name, parameter in parameters.items():
+        if state.get(name, parameter) is not parameter and _identity(state[name]) != _identity(parameter):
             raise ConfigError(
                 f"the model's state_dict has a copy of {name!r} instead of the parameter itself, and no checkpoint could be "
                 "loaded into that: leave state_dict as it is, and convert what you save elsewhere"
             )
-        if (first := parameters.setdefault(places[name], name)) != name and parameter.numel():
+    # Even shared buffers travel on their own: moving a model to a GPU separates them.
+    buffers, aliases = state.keys() - parameters.keys(), {}
+    for first, *others in _sharing(detached):
+        if not (owners := [name for name in (first, *others) if name in parameters]):
+            continue
+        buffers.difference_update((first, *others))
+        if not detached[first].numel():
+            continue
+        if len(owners) > 1:
             raise ConfigError(
-                f"the parameters {first!r} and {name!r} share their memory, but are not one: tie them again, for example "
-                "after loading with assign=True"
+                f"the parameters {owners[0]!r} and {owners[1]!r} share their memory, but are not one: tie them again, for "
+                "example after loading with assign=True"
             )
-    aliases: dict[str, str] = {}
-    buffers: set[str] = set()
-    first_names: dict[object, str] = {}
-    for name, place in places.items():
-        if place not in parameters:
-            buffers.add(name)  # even shared ones travel on their own: moving a model to a GPU separates them
-        elif (first := first_names.setdefault(place, name)) != name and detached[name].numel():
-            aliases[name] = first
-            del detached[name]
+        aliases |= dict.fromkeys(others, first)
+    if aliases:
+        aliases = {name: aliases[name] for name in state if name in aliases}
+        detached = {name: each for name, each in detached.items() if name not in aliases}
     return Snapshot(step, detached, aliases, frozenset(buffers))
 
 
-def _places(tensors: Mapping[str, Tensor]) -> dict[str, object]:
-    """Equal for those that have one `_identity`. Most can be told from all others by their address alone."""
+def _sharing(tensors: Mapping[str, Tensor]) -> list[list[str]]:
+    """The names of those that have one `_identity`. Most can be told from all others by their address alone."""
     addresses = [tensor.data_ptr() if type(tensor) is Tensor else 0 for tensor in tensors.values()]
-    counts = Counter(addresses)
-    return {
-        name: address if counts[address] == 1 else _identity(tensors[name])
-        for name, address in zip(tensors, addresses, strict=True)
-    }
+    counts, places = Counter(addresses), dict[_Identity, list[str]]()
+    for name, address in zip(tensors, addresses, strict=True) if len(counts) < len(addresses) else ():
+        if counts[address] > 1:
+            places.setdefault(_identity(tensors[name]), []).append(name)
+    return [names for names in places.values() if len(names) > 1]
 
 
-def _plain_view(name: str, value: Any) -> Tensor:
-    """`value`, detached. Raises like `_require_plain`, whose tests the usual tensor passes at a glance."""
-    if type(value) in _USUAL_TYPES and not name.endswith("_extra_state"):
-        view: Tensor = value.detach()
+def _plain_views(state: Mapping[str, Any]) -> dict[str, Tensor]:
+    """Its values, detached. Raises like `_require_plain`, whose tests the usual tensor passes at a glance."""
+    views = {}
+    for name, value in state.items():
+        view = value.detach() if type(value) in _USUAL_TYPES else None
         if (
-            type(view) is Tensor
-            and not view.is_meta
-            and view.layout is torch.strided
-            and view.is_contiguous()
+            type(view) is not Tensor
+            or view.is_meta
+            or view.layout is not torch.strided
+            or not view.is_contiguous()
+            or "_extra_state" in name
         ):
-            return view
-    _require_plain(name, value)
-    return cast("Tensor", value.detach())
+            _require_plain(name, value)
+            view = value.detach()
+        views[name] = view
+    return views
 
 
 def _require_plain(name: str, value: Any) -> None:

@@ -5,6 +5,7 @@ For a small tensor, calling an operation costs more than its work, and a mixture
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from typing import TypeVar
 
@@ -21,21 +22,17 @@ K = TypeVar("K")
 
 def alike(tensors: Mapping[K, Tensor], kind: Callable[[K], Hashable] | None = None) -> list[list[K]]:
     """All keys, in groups that can be stacked and are of one `kind`. A tensor that is large, empty, sharded or packed is
-    on its own. Groups are in the order of their first keys."""
+    on its own. The first key leads the first group."""
+    layouts: dict[Hashable, list[K]] = defaultdict(list)
+    for key, each in tensors.items():
+        layouts[type(each), each.layout, each.shape, each.dtype, each.device, kind and kind(key)].append(key)
+    total = sum(len(keys) * tensors[keys[0]].numel() for keys in layouts.values())
     groups: list[list[K]] = []
-    filling: dict[Hashable, list[K]] = {}
-    most = min(_STACK_NUMBERS, _STACK_SHARE * sum(map(torch.numel, tensors.values())))
-    for key, tensor in tensors.items():
-        size = tensor.numel()
-        if type(tensor) is not Tensor or tensor.layout is not torch.strided or not 0 < size <= SMALL_NUMBERS:
-            groups.append([key])
-            continue
-        layout = tensor.shape, tensor.dtype, tensor.device, kind and kind(key)
-        group = filling.get(layout)
-        if group is None or (len(group) + 1) * size > most:
-            groups.append(group := [])
-            filling[layout] = group
-        group.append(key)
+    for keys in layouts.values():
+        tensor, count = tensors[keys[0]], 1
+        if type(tensor) is Tensor and tensor.layout is torch.strided and 0 < tensor.numel() <= SMALL_NUMBERS:
+            count = max(1, int(min(_STACK_NUMBERS, _STACK_SHARE * total) // tensor.numel()))
+        groups += (keys[at : at + count] for at in range(0, len(keys), count))
     return groups
 
 
@@ -63,10 +60,9 @@ def copy_each(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
         torch._foreach_copy_([*targets], [*sources])
 
 
-def mean_squares(tensors: Mapping[K, Tensor], minus: Mapping[K, Tensor] | None = None) -> dict[K, float]:
-    """Of each of these small tensors, or of its difference from that in `minus`."""
+def mean_squares(tensors: Mapping[K, Tensor]) -> dict[K, float]:
+    """Of each of these small tensors."""
     found = dict.fromkeys(tensors, 0.0)
     for keys in alike(tensors):
-        values_TN = rows(tensors, keys) if minus is None else rows(tensors, keys) - rows(minus, keys)
-        found.update(zip(keys, values_TN.square().mean(1).tolist(), strict=True))
+        found.update(zip(keys, rows(tensors, keys).square().mean(1).tolist(), strict=True))
     return found

@@ -17,10 +17,10 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.decoder import decode_tensor
 from p2pcodistill.core.checkpoint.codec.entries import EXACT, TensorEntry
-from p2pcodistill.core.checkpoint.codec.entropy import MAX_RAW_BYTES
+from p2pcodistill.core.checkpoint.codec.entropy import MAX_RAW_BYTES, compress_raw
 from p2pcodistill.core.checkpoint.codec.frames import FrameWriter, read_footer, read_header, read_pieces
 from p2pcodistill.core.checkpoint.codec.pieces import exact_jobs
-from p2pcodistill.core.checkpoint.codec.reference import combine_checksums
+from p2pcodistill.core.checkpoint.codec.reference import combine_checksums, host_bytes
 from p2pcodistill.core.checkpoint.codec.scan import checksum_each, checksum_tensor
 from p2pcodistill.core.checkpoint.initial_weights import telling_last
 from p2pcodistill.core.checkpoint.manifest import MAX_COUNTER
@@ -45,7 +45,7 @@ def write_start(tensors: Iterable[tuple[str, Tensor | Whole]], sink: BinaryIO) -
             small = []
         if is_small:
             small.append(_in_order(whole.read(0, whole.numel()).cpu()))
-            writer.add_piece(*_pieces_of(small[-1]))
+            writer.add_piece(compress_raw(host_bytes(small[-1]), whole.dtype.itemsize))
         else:
             checksums.append(0)
             for part, added in _parts_of(whole):

@@ -131,7 +131,10 @@ class Replicas(Check):
         if not (travelling := self._ignored - self._part.local):
             return
         weights = self._plain_weights().items()
-        own = [int(checksums([weight.detach()])) if name in travelling else 0 for name, weight in weights]
+        own = [
+            int(checksums({name: weight.detach()})[1]) if name in travelling else 0
+            for name, weight in weights
+        ]
         pairs = zip(own, self._ranks.broadcast_object(own), strict=True)
         if differing := self._at_any_rank([one != other for one, other in pairs]):
             self._warn(

@@ -12,6 +12,7 @@ decoded checkpoints are swapped in, by every rank of the group at the same step.
 from __future__ import annotations
 
 import atexit
+import contextlib
 import os
 import sys
 import time
@@ -32,6 +33,7 @@ from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.losses.head_logits import HeadLogits
 from p2pcodistill.core.models.device_memory import note_update
+from p2pcodistill.core.models.garbage import without_collections
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.base import Evaluate, unmeasured
 from p2pcodistill.core.teachers.schedule import agreement_is_due
@@ -63,7 +65,9 @@ class CoreCodistiller:
         self.exchange_s = 0.0
         """Seconds that the training thread has spent on the exchange: averaging, copying snapshots, agreeing, swapping
         teachers."""
-        self._parts = parts = Parts(model, config, given, self.report, self.hears_stop)
+        # The script's `make_teacher` may leave whole models behind as garbage.
+        with contextlib.nullcontext() if given.make_teacher else without_collections():
+            self._parts = parts = Parts(model, config, given, self.report, self.hears_stop)
         self._collaboration, self._strategies = parts.collaboration, parts.strategies
         self._teaching = parts.teaching
         self._progress, self._stop_vote, self._ranks = parts.progress, parts.stop_vote, parts.context.ranks

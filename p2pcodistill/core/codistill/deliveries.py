@@ -123,14 +123,15 @@ class Deliveries:
         self._watch(step)
         if self._exchange is None or self._ranks.rank or not self._config.wait_s or self.is_withdrawn:
             return
-        pace, told, now_s = self._clock.pace(step, is_last=is_last), self._told, self._now_s()
-        if pace != told and (
+        clock, told, now_s = self._clock, self._told, self._now_s()
+        is_due = (
             told is None
             or is_held
-            or (pace.published, pace.is_last) != (told.published, told.is_last)
-            or abs(pace.progress - told.progress) >= told.interval / _PACES_PER_INTERVAL
+            or (clock.published or 0.0, is_last) != (told.published, told.is_last)
+            or abs(clock.progress(step) - told.progress) >= told.interval / _PACES_PER_INTERVAL
             or now_s - self._told_s >= self._config.wait_s / _PACES_PER_INTERVAL
-        ):
+        )
+        if is_due and (pace := clock.pace(step, is_last=is_last)) != told:
             self._told, self._told_s = pace, now_s
             self._exchange.tell_pace(pace.encode())
 

@@ -12,7 +12,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.core.checkpoint.snapshot import Snapshot, own_names
+from p2pcodistill.core.checkpoint.snapshot import own_names
 from p2pcodistill.core.models.part import ModelPart
 
 
@@ -81,11 +81,6 @@ class MovingAverage:
     def restart(self) -> None:
         """Begin anew with the next update: the model has been replaced, and earlier steps belong to another."""
         self._num_steps = 0
-
-    @torch.no_grad()
-    def take_snapshot(self, step: int, *, on_device: bool = False) -> Snapshot:
-        """Like `ModelPart.take_snapshot` of the model, but with the averaged values."""
-        return self.part().take_snapshot(step, on_device=on_device)
 
     def part(self) -> ModelPart:
         """What travels of `model`."""

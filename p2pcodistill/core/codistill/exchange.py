@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
-from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol, runtime_checkable
+from types import MappingProxyType
+from typing import NamedTuple, Protocol, runtime_checkable
 
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.follower import Follower
@@ -25,8 +25,7 @@ NO_VERSION = Version(2**63 - 1, 2**63 - 1)
 """Higher than any real version. Used in `Inbox.trusted_from` while no version is trusted."""
 
 
-@dataclass(frozen=True, slots=True)
-class Inbox:
+class Inbox(NamedTuple):
     """What has arrived: the newest offer of each teacher, and whether training should stop early.
 
     `announced` is the newest version that each teacher is known to have. It may be newer than the one on offer, and still be
@@ -36,11 +35,11 @@ class Inbox:
     launch. `run_finished` says that the site has finished this run before.
     """
 
-    offers: Mapping[str, Offer] = field(default_factory=dict)
+    offers: Mapping[str, Offer] = MappingProxyType({})
     stop_requested: bool = False
-    announced: Mapping[str, Version] = field(default_factory=dict)
-    trusted_from: Mapping[str, Version] = field(default_factory=dict)
-    known_ages_s: Mapping[str, Mapping[Version, float]] = field(default_factory=dict)
+    announced: Mapping[str, Version] = MappingProxyType({})
+    trusted_from: Mapping[str, Version] = MappingProxyType({})
+    known_ages_s: Mapping[str, Mapping[Version, float]] = MappingProxyType({})
     finished: frozenset[str] = frozenset()
     has_recovered: bool = False
     run_finished: RunFinished | None = None
@@ -55,11 +54,10 @@ class Inbox:
         }
 
 
-@dataclass(frozen=True, slots=True)
-class Links:
+class Links(NamedTuple):
     """What is on its way. Neighbours without a session do not appear here."""
 
-    paces: Mapping[str, bytes] = field(default_factory=dict)
+    paces: Mapping[str, bytes] = MappingProxyType({})
     """What each teacher has last given to `tell_pace`."""
     lacking: Sequence[str] = ()
     """The students that this site's last checkpoint has yet to reach."""

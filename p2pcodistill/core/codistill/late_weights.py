@@ -10,7 +10,7 @@ import contextlib
 import functools
 import threading
 import weakref
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Mapping
 
 import torch
 from torch import Tensor, nn
@@ -90,8 +90,8 @@ class LateWeights:
     def __init__(self, part: ModelPart) -> None:
         self._part = part
         self._weights = self._find()
-        self._checksums = self._checksum()
-        self._samples = self._sample()
+        readable = self._readable()
+        self._checksums, self._samples = _checksums_of(readable), self._sample(readable)
         self._has_looked = False
         self.copies: dict[str, Tensor] = {}
         """The weights from before the first update, on the host; empty unless they had changed."""
@@ -121,7 +121,7 @@ class LateWeights:
     def have_changed(self) -> bool:
         """Outside of an update: whether the model has other weights by now."""
         self._weights = self._find()
-        return self._checksum() != self._checksums
+        return _checksums_of(self._readable()) != self._checksums
 
     @contextlib.contextmanager
     def before_update(self) -> Iterator[None]:
@@ -147,18 +147,18 @@ class LateWeights:
             self._has_looked &= known == {*map(id, self._weights.values())}
         names = [name for name, weight in self._weights.items() if id(weight) in updated]
         if names and is_done:
-            self._samples = self._sample()
+            self._samples = self._sample(self._readable())
         elif names:
             self._look(names)
 
     def _look(self, names: Collection[str]) -> None:
         """At first, any change counts. Later, as after a trial step, most numbers of these weights have to differ."""
-        samples = self._sample()
+        samples = self._sample(readable := self._readable())
         now, before = (
             torch.cat([each.get(name, samples[name]) for name in names]) for each in (samples, self._samples)
         )
         is_replaced = bool(2 * (~now.isclose(before, rtol=_ROUNDING)).sum() > now.count_nonzero())
-        if is_replaced or (not self._has_looked and self._checksum() != self._checksums):
+        if is_replaced or (not self._has_looked and _checksums_of(readable) != self._checksums):
             self.copies = {name: own.to("cpu", copy=True) for name, own in self._local().items()}
         self.were_replaced |= is_replaced
         self._samples = samples
@@ -188,14 +188,8 @@ class LateWeights:
             if type(own) is Tensor and own.numel() and id(self._weights[name]) not in renormalised
         }
 
-    def _checksum(self) -> list[int]:
-        return checksums([*self._readable().values()]).tolist()
-
-    def _sample(self) -> dict[str, Tensor]:
-        samples, readable = (
-            dict.fromkeys(self._weights, torch.zeros(_NUM_SAMPLES, device="cpu")),
-            self._readable(),
-        )
+    def _sample(self, readable: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        samples = dict.fromkeys(self._weights, torch.zeros(_NUM_SAMPLES, device="cpu"))
         for names in alike(readable):
             values_TN = rows(readable, names)
             values_TS = values_TN[:, :: -(-values_TN.shape[1] // _NUM_SAMPLES)].cpu()
@@ -203,6 +197,10 @@ class LateWeights:
             padded_TS[:, : values_TS.shape[1]] = values_TS
             samples.update(zip(names, padded_TS.unbind(), strict=True))
         return samples
+
+
+def _checksums_of(tensors: Mapping[str, Tensor]) -> list[int]:
+    return checksums(tensors)[1].tolist()
 
 
 @functools.cache

@@ -146,7 +146,7 @@ class Publisher:
             self._published = {}
             yield self._average.part()
             return
-        with in_training_mode(self._model.module):
+        with self._model.opened():
             self._published = self._sampler.take()
             yield self._model
 

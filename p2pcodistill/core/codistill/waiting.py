@@ -77,9 +77,9 @@ class Waiting:
     def holds(self, step: int) -> bool:
         """After `step` updates: whether to `poll` before the next."""
         self._first = self._first or (step, self._now_s())
-        if self.behind(step):
+        if is_behind := bool(self.behind(step)):
             self._deliveries.look(step)
-        return self._began_s is not None or bool(self.behind(step))
+        return self._began_s is not None or (is_behind and bool(self.behind(step)))
 
     def step_s(self, step: int) -> float | None:
         """By this rank's time: how long an update takes without waiting; None until the second."""
@@ -98,13 +98,13 @@ class Waiting:
         clock, version, pace = self._clock, self._bank.versions.get(name), self._clock.paces.get(name)
         if version is None:
             return "start"
-        lead, interval = clock.lead(name, version.step, step), clock.interval_with(name, step)
+        lead, planned = clock.lead(name, version.step, step), clock.planned_with(name, step)
+        if lead <= MAX_LEAD_EXCHANGES * planned or (pace is not None and pace.is_last):
+            return ""
+        interval = clock.interval_with(name, step)
         is_due = MAX_LEAD_EXCHANGES * interval < lead <= clock.far(name, step)
         if pace is None:
             return "pace" if is_due else ""
-        planned = clock.planned_with(name, step)
-        if pace.is_last or lead <= MAX_LEAD_EXCHANGES * planned:
-            return ""
         margin = min(
             MAX_LEAD_OVER_PACE * interval, max(planned, 1 / self._fewest)
         )  # however slow the link is

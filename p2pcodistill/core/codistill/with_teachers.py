@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import math
 import time
 from collections.abc import Collection, Mapping, Sequence
@@ -30,7 +29,6 @@ from p2pcodistill.core.codistill.waiting import Waiting
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.core.models.forward import forward_stateless
-from p2pcodistill.core.models.garbage import without_collections
 from p2pcodistill.core.models.part import ModelPart, Published
 from p2pcodistill.core.series.teachers import TeacherFragments, TeacherLayout
 from p2pcodistill.core.strategies.base import Context, Strategy
@@ -83,11 +81,6 @@ class WithTeachers(Collaboration):
 
     def setup(self, context: Context, strategies: Sequence[Strategy]) -> Context:
         """Make a copy of the student for each teacher."""
-        # The script's `make_teacher` may leave whole models behind as garbage.
-        with contextlib.nullcontext() if context.teachers.student.make_copy else without_collections():
-            return self._setup(context, strategies)
-
-    def _setup(self, context: Context, strategies: Sequence[Strategy]) -> Context:
         self._config = config = context.config
         self._strategies = strategies
         self._ranks, self._warn, self._stopwatch = context.ranks, context.warn, context.judge.stopwatch
@@ -118,22 +111,23 @@ class WithTeachers(Collaboration):
         )
         self._ages = AgeClock(context.clock)
         self.attempt = Attempt(self._exchange, names)
-        self.start = Start(bank.student.read())
-        """The weights that the student began with."""
-        self.start.take_over(context.ranks.broadcast)
-        self._kept_start = KeptStart(
-            bank.student,
-            self.start,
-            self._exchange,
-            context.ranks,
-            is_useful=not has_stand_in and (self._has_students or bool(names)),
-        )
-        tells_start = not has_stand_in and (self._published == "trained" or mixes_weights)
-        self._make_publisher(context.ranks, tells_start=tells_start)
+        with bank.student.opened():
+            self.start = Start(bank.student.read())
+            """The weights that the student began with."""
+            self.start.take_over(context.ranks.broadcast)
+            self._kept_start = KeptStart(
+                bank.student,
+                self.start,
+                self._exchange,
+                context.ranks,
+                is_useful=not has_stand_in and (self._has_students or bool(names)),
+            )
+            tells_start = not has_stand_in and (self._published == "trained" or mixes_weights)
+            self._make_publisher(context.ranks, tells_start=tells_start)
         self._optimizers = (
             watch_optimizers(self._named_optimizers) if mixes_weights else lambda: Optimizers([])
         )
-        self._run_clock = clock = RunClock(config, self._progress.length, context.clock)
+        self.run_clock = clock = RunClock(config, self._progress.length, context.clock)
         self.rounds = TeacherRounds(
             self._exchange, context.ranks, bank, gate, self._ages, context.limits, clock, strategies
         )
@@ -181,11 +175,6 @@ class WithTeachers(Collaboration):
         return self._kept_start.frame
 
     @property
-    def run_clock(self) -> RunClock:
-        """See `Link`."""
-        return self._run_clock
-
-    @property
     def newest(self) -> Mapping[str, Version]:
         """See `Link`."""
         return self.rounds.newest
@@ -212,7 +201,7 @@ class WithTeachers(Collaboration):
 
     def note_stall(self) -> None:
         """At the next round, that ends a default burn-in, and the teachers' wait after it."""
-        clock, step = self._run_clock, self._step
+        clock, step = self.run_clock, self._step
         self.rounds.has_stalled |= step < clock.burn_in_steps(step) or clock.teachers_wait(step)
 
     def sync(self, step: int) -> None:
@@ -261,12 +250,12 @@ class WithTeachers(Collaboration):
 
     def step(self, step: int, num_tokens: int | None, *, is_last: bool) -> float:
         """Do what is due after an update. Returns the seconds that it took."""
-        is_due = self._run_clock.exchange_is_due(step) and (is_last or self._deliveries.admits_exchange(step))
+        is_due = self.run_clock.exchange_is_due(step) and (is_last or self._deliveries.admits_exchange(step))
         if is_due or self.rounds.may_swap:
             self._wait_for_training()
         start_s = time.perf_counter()
         if self._publisher is not None:
-            self._publisher.update_average(step, self._run_clock.burn_in_steps(step))
+            self._publisher.update_average(step, self.run_clock.burn_in_steps(step))
         self.rounds.conclude(step)
         self.attempt.begin()
         if is_due:
@@ -280,7 +269,7 @@ class WithTeachers(Collaboration):
         return time.perf_counter() - start_s
 
     def _publish(self, step: int, *, is_last: bool) -> None:
-        self._run_clock.note_exchange(step)
+        self.run_clock.note_exchange(step)
         self._deliveries.note_exchange(step, self._waiting.step_s(step))
         self._deliveries.tell(step, is_last=is_last)
         if may_publish := self._may_publish(step):
@@ -288,7 +277,7 @@ class WithTeachers(Collaboration):
         copies = {name: copy for each in self._strategies for name, copy in each.keep_copies(step).items()}
         if self._publisher is not None:
             self._offer_start(step, is_declined=not may_publish)
-            self._publisher.position = self._run_clock.position(step, is_last=is_last)
+            self._publisher.position = self.run_clock.position(step, is_last=is_last)
             self._publisher.publish(step, is_last=is_last, is_declined=not may_publish, copies=copies)
             self._note_withdrawals(self._publisher, step, is_last=is_last)
 
@@ -313,7 +302,7 @@ class WithTeachers(Collaboration):
         step = self._step
         self.sync(step)
         self._deliveries.look(step)
-        if self._run_clock.is_put_off and self._deliveries.is_complete:
+        if self.run_clock.is_put_off and self._deliveries.is_complete:
             with self._stopwatch.doing("exchanges"):
                 self._publish(step, is_last=False)
         self._is_held = self._waiting.poll(step, self._waiting.behind(step))
@@ -321,7 +310,7 @@ class WithTeachers(Collaboration):
     def _offer_start(self, step: int, *, is_declined: bool = False) -> None:
         """Without early exchanges, a few coarse frames could be most of the run's, so only the first may be one."""
         if self._config.shares_start:
-            run_steps = self._run_clock.length(step) if self._config.exchanges_early else 0
+            run_steps = self.run_clock.length(step) if self._config.exchanges_early else 0
             self._kept_start.before_publishing(step, run_steps, is_declined=is_declined)
 
     def _may_publish(self, step: int) -> bool:
@@ -364,7 +353,7 @@ class WithTeachers(Collaboration):
         self._bank.copy_to_student(name)
         self.has_start = True
         self.start.adopt(self._bank.teachers[name].start)
-        told, length = self._run_clock.told.get(name), self._progress.length(step)
+        told, length = self.run_clock.told.get(name), self._progress.length(step)
         told = None if self.rounds.only_teaches(name) else told  # all of this site's training lies ahead
         first_step = min(
             round(min(told.progress, 1.0) * length) if told and length else version.step, last_step
@@ -393,7 +382,7 @@ class WithTeachers(Collaboration):
         if self._at_end is None and not (self.is_cut_short or self._only_teaches):
             self._deliveries.tell(step, is_last=True)
         self._at_end = self._at_end or (step, self.rounds.newest)
-        if self._publisher is None or (self.is_cut_short and step < self._run_clock.burn_in_steps(step)):
+        if self._publisher is None or (self.is_cut_short and step < self.run_clock.burn_in_steps(step)):
             return 0.0
         self._wait_for_training()
         start_s = time.perf_counter()
@@ -409,7 +398,7 @@ class WithTeachers(Collaboration):
             for strategy in self._strategies:
                 strategy.before_last_publish(step)
         self._publisher.position = (
-            ONLY_TEACHING if self._only_teaches else self._run_clock.position(step, is_last=is_last)
+            ONLY_TEACHING if self._only_teaches else self.run_clock.position(step, is_last=is_last)
         )
         self._offer_start(step)
         self._publisher.publish_at_end(step, is_last=is_last)
@@ -450,8 +439,8 @@ class WithTeachers(Collaboration):
             "gate": self._gate.state_dict(),
             "held_out_loss": self._gate.held_out_loss,
             "noted_held_out_loss": self.rounds.held_out_loss,  # of this rank alone, until the next round
-            "burn_in_end": self._run_clock.burn_in_end,
-            "has_stalled": self._run_clock.has_stalled,
+            "burn_in_end": self.run_clock.burn_in_end,
+            "has_stalled": self.run_clock.has_stalled,
             "average": None if self._publisher is None else self._publisher.state_dict(),
             # Apart, because `torch.distributed.checkpoint` loads no tensor in the place of None.
             "start": {"samples": start.pop("samples")},
@@ -460,9 +449,9 @@ class WithTeachers(Collaboration):
 
     def load_state_dict(self, state: Mapping[str, Any], *, is_same_run: bool) -> None:
         """Wait until the teachers that `state` lists are loaded again."""
-        self._is_held, self._run_clock.is_put_off, self._run_clock.published = False, False, None
-        self._run_clock.burn_in_end = state.get("burn_in_end")
-        self._run_clock.has_stalled = state.get("has_stalled", False)
+        self._is_held, self.run_clock.is_put_off, self.run_clock.published = False, False, None
+        self.run_clock.burn_in_end = state.get("burn_in_end")
+        self.run_clock.has_stalled = state.get("has_stalled", False)
         teachers = state.get("teachers", {}) if is_same_run else {}
         self._bank.load_state_dict(teachers)
         if state.get("teacher_batch_share", 1.0) != self._config.teacher_batch_share:

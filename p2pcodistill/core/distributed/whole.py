@@ -12,7 +12,7 @@ import functools
 import math
 import shutil
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -82,7 +82,7 @@ class Whole:
                 raise NonFiniteError(f"{name!r} is not finite")
             return piece
 
-        return replace(self, read=read)
+        return Whole(self.dtype, self.shape, read)
 
 
 def is_finite(piece: Tensor) -> bool:
@@ -164,7 +164,7 @@ class _Reader:
     def _read(self, name: str, start: int, stop: int) -> Tensor:
         tensor = self._tensors[name]
         if _is_flat_in_memory(tensor):
-            flat = tensor.detach().view(-1)
+            flat = tensor.detach() if tensor.ndim == 1 else tensor.detach().ravel()
             return flat if stop - start == flat.numel() else flat[start:stop]
         if self._held is None or self._held[0] != name or start < self._held[1] or stop > self._held[2]:
             self._held, size = None, math.prod(tensor.shape[1:])

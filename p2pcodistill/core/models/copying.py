@@ -7,7 +7,7 @@ import copy
 import inspect
 import random
 from collections import OrderedDict
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from types import MappingProxyType, MethodType
 from typing import Any
 
@@ -17,11 +17,22 @@ from torch import Tensor, nn
 from torch.nn.modules.dropout import _DropoutNd
 
 from p2pcodistill.core.checkpoint.codec.rate import NUM_SAMPLES, sample_places
-from p2pcodistill.core.checkpoint.snapshot import own_names
+from p2pcodistill.core.checkpoint.snapshot import all_inherit, inherits, own_names
 from p2pcodistill.core.models.subclasses import has_metadata, plain
 from p2pcodistill.errors import ConfigError
 
 _HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
+_IMMUTABLE = {type(None), bool, int, float, str}
+_TABLES = {OrderedDict, dict, set}
+_COPYING = (
+    "__new__",
+    "__slots__",
+    "__deepcopy__",
+    "__reduce__",
+    "__reduce_ex__",
+    "__getstate__",
+    "__setstate__",
+)
 
 
 def copy_frozen(
@@ -33,57 +44,85 @@ def copy_frozen(
     Hooks that the user's script has registered are not copied: they are not meant to log, steer or clip the copy. Raises
     ConfigError if the model holds something that cannot be copied.
     """
+    modules = [*model.modules()]
     # The older weight and spectral norms store what they compute in the module, with an autograd history that cannot be
     # copied.
     memo: dict[int, Any] = {
         id(value): value.detach().clone()
-        for part in model.modules()
-        for value in vars(part).values()
+        for _, _, value in _attributes(modules)
         if isinstance(value, Tensor) and not value.is_leaf
     }
-    # Nor can the objects that hooks belong to, such as an open log.
     # PyTorch cannot deep-copy all of these.
     memo |= {
         id(buffer): plain(buffer).clone()
-        for buffer in model.buffers()
-        if has_metadata(buffer) or buffer.layout != torch.strided
+        for part in modules
+        for buffer in part._buffers.values()
+        if buffer is not None and (has_metadata(buffer) or buffer.layout != torch.strided)
     }
-    # Each module has a dozen empty tables of hooks, and finding out how to copy them takes most of the time.
-    memo |= {
-        id(table): type(table)()
-        for part in model.modules()
-        for table in vars(part).values()
-        if type(table) in (OrderedDict, dict, set) and not table
-    }
-    foreign = {id(hook): hook for _, _, hook in _foreign_hooks(model)}
+    # Nor can the objects that hooks belong to be copied, such as an open log.
+    foreign = {id(hook): hook for _, _, hook in _foreign_hooks(modules)}
     common: dict[int, Any] = {id(tensor): tensor for tensor in shared}
     if common:
         common |= _packed_state(model, common)
         for parameter in merged_by_eval(model):
             common.pop(id(parameter), None)
     # Lightning's note of how it has compiled a module.
-    memo |= {id(note): None for part in model.modules() if (note := vars(part).get("_compiler_ctx"))}
+    memo |= {id(note): None for part in modules if (note := vars(part).get("_compiler_ctx"))}
     memo |= common | foreign | dict(replaced)
+    usual = {kind for kind in {*map(type, modules)} if inherits(kind, _COPYING)}
     try:
-        copied = copy.deepcopy(model, memo=memo).requires_grad_(False)
+        copied: nn.Module = _deep_copy(model, memo, usual).requires_grad_(False)
     except TypeError as error:  # "cannot pickle '_io.TextIOWrapper' object"
         raise ConfigError(
             f"the model cannot be copied for its teachers ({error}): keep files, loggers and locks out of it"
         ) from error
-    for table, key, hook in list(_hooks(copied)):
+    modules = [*copied.modules()]
+    for table, key, hook in _hooks(modules) if foreign else ():
         if id(hook) in foreign:
             del table[key]
-    for part in copied.modules():
-        # Functions are not copied, so a compiled method would go on running the original.
-        for name, value in [*vars(part).items()]:
-            if (method := _compiled_method(value)) is not None and id(method.__self__) in memo:
-                vars(part)[name] = MethodType(method.__func__, memo[id(method.__self__)])
+    # Functions are not copied, so a compiled method would go on running the original.
+    for part, name, value in _attributes(modules):
+        if (method := _compiled_method(value)) is not None and id(method.__self__) in memo:
+            vars(part)[name] = MethodType(method.__func__, memo[id(method.__self__)])
+    for part in modules:
         # `transformers` adds hooks with the first pass, to return hidden states or router logits: let it do so again.
         vars(part).pop("_output_capturing_hooks_installed", None)
         # After copying, the weights are no longer in the single chunk that cuDNN asks for.
         if isinstance(part, nn.RNNBase) and not replaced:
             part.flatten_parameters()
     return copied
+
+
+def _deep_copy(value: Any, memo: dict[int, Any], usual: Container[type]) -> Any:
+    """`copy.deepcopy`, which would spend most of its time on finding out how to copy each module and its dozen empty tables
+    of hooks. Copies of the `usual` classes of modules only get their attributes."""
+    kind = type(value)
+    if kind in _IMMUTABLE:
+        return value
+    if id(value) in memo:
+        return memo[id(value)]
+    if kind in _TABLES and not value:
+        return memo.setdefault(id(value), kind())
+    if kind is dict:
+        copied = filled = memo[id(value)] = {}
+    elif kind in usual and "__deepcopy__" not in vars(value):
+        copied = memo[id(value)] = object.__new__(kind)
+        filled, value = vars(copied), value.__getstate__()
+    else:
+        return copy.deepcopy(value, memo)
+    for key, each in value.items():
+        filled[key if type(key) is str else copy.deepcopy(key, memo)] = _deep_copy(each, memo, usual)
+    return copied
+
+
+def _attributes(modules: Iterable[nn.Module]) -> list[tuple[nn.Module, str, Any]]:
+    """(module, name, value) of those that may be tensors or functions."""
+    return [
+        (part, name, value)
+        for part in modules
+        for name, value in vars(part).items()
+        if type(value) not in _TABLES
+    ]
 
 
 def _compiled_method(value: object) -> MethodType | None:
@@ -137,30 +176,43 @@ def sample_of(tensor: Tensor) -> Tensor:
     return flat[sample_places(len(flat), NUM_SAMPLES).to(flat.device)]
 
 
-@contextlib.contextmanager
-def in_training_mode(model: nn.Module) -> Iterator[None]:
+def in_training_mode(model: nn.Module) -> contextlib.AbstractContextManager[None]:
     """Use this where weights are read or written: in eval mode, some modules have merged or cached theirs (LoRA, LeViT).
 
     Afterwards, each module returns to its previous mode.
     """
-    modes = {module: module.training for module in model.modules()}
-    if not all(modes.values()):
-        model.train()
-    try:
-        yield
-    finally:
-        restore_modes(modes)
+    return _in_mode(model, is_training=True)
+
+
+def in_eval_mode(model: nn.Module) -> contextlib.AbstractContextManager[None]:
+    """Put `model` into eval mode. Afterwards, each of its modules returns to its previous mode, as some may be frozen."""
+    return _in_mode(model, is_training=False)
 
 
 @contextlib.contextmanager
-def in_eval_mode(model: nn.Module) -> Iterator[None]:
-    """Put `model` into eval mode. Afterwards, each of its modules returns to its previous mode, as some may be frozen."""
+def _in_mode(model: nn.Module, *, is_training: bool) -> Iterator[None]:
     modes = {module: module.training for module in model.modules()}
-    model.eval()
+    if not (is_training and all(modes.values())):
+        set_mode(model, is_training=is_training)
     try:
         yield
     finally:
         restore_modes(modes)
+
+
+def set_mode(model: nn.Module, *, is_training: bool) -> None:
+    """`model.train()` or `model.eval()`."""
+    if not _set_flags(dict.fromkeys(model.modules(), is_training)):
+        (model.train if is_training else model.eval)()
+
+
+def _set_flags(modes: Mapping[nn.Module, bool]) -> bool:
+    """Put each module into its mode if that is no more than a flag at all of them, and return whether it is. Their methods
+    would take ten times as long."""
+    if are_flags := all_inherit(modes, ("train", "eval", "children", "__setattr__")):
+        for module, is_training in modes.items():
+            object.__setattr__(module, "training", is_training)
+    return are_flags
 
 
 @contextlib.contextmanager
@@ -187,7 +239,7 @@ def leaving_no_trace(model: nn.Module, *, keeps_hooks: bool, keeps_mode: bool = 
                 )
             if not keeps_hooks:
                 vars(module).pop("_output_capturing_hooks_installed", None)  # see `copy_frozen`
-        for table, key, _ in [] if keeps_hooks else _foreign_hooks(model):
+        for table, key, _ in [] if keeps_hooks else _foreign_hooks(attributes):
             del table[key]
         with torch.no_grad():
             yield
@@ -230,6 +282,8 @@ def has_dropout(model: nn.Module) -> bool:
 
 def restore_modes(modes: Mapping[nn.Module, bool]) -> None:
     """Put each module into its mode. `train` is called first, because some modules need the call."""
+    if all(module.training == is_training for module, is_training in modes.items()) or _set_flags(modes):
+        return
     for module, is_training in modes.items():
         if module.training != is_training:
             module.train(is_training)
@@ -239,18 +293,16 @@ def restore_modes(modes: Mapping[nn.Module, bool]) -> None:
             module.training = is_training
 
 
-def _hooks(model: nn.Module) -> Iterator[tuple[dict[int, Any], int, Any]]:
-    """Yield (table, key, hook) for each hook of the model's modules."""
-    for part in model.modules():
-        for table in (getattr(part, name) for name in _HOOKS):
-            for key, hook in table.items():
-                yield table, key, hook
+def _hooks(modules: Iterable[nn.Module]) -> list[tuple[dict[int, Any], int, Any]]:
+    """(table, key, hook) for each hook of these `modules`."""
+    tables = (table for part in modules for name in _HOOKS if (table := getattr(part, name)))
+    return [(table, key, hook) for table in tables for key, hook in table.items()]
 
 
-def _foreign_hooks(model: nn.Module) -> list[tuple[dict[int, Any], int, Any]]:
+def _foreign_hooks(modules: Collection[nn.Module]) -> list[tuple[dict[int, Any], int, Any]]:
     """Those of `_hooks` that the script has registered."""
-    modules = {*model.modules()}
-    return [each for each in _hooks(model) if not _is_part_of(modules, each[2])]
+    own = {*modules}
+    return [each for each in _hooks(modules) if not _is_part_of(own, each[2])]
 
 
 def _is_part_of(modules: Container[nn.Module], hook: Any) -> bool:

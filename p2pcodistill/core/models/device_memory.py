@@ -20,7 +20,7 @@ _step_bytes: dict[torch.device, int] = {}
 
 def teacher_bytes(part: ModelPart, precision: Precision) -> int:
     """What one teacher takes on this rank. Tied weights count once."""
-    tensors = {tensor.data_ptr(): tensor for tensor in part.state().values()}.values()
+    tensors = {tensor.data_ptr(): tensor for tensor in part.state(keep_vars=True).values()}.values()
     return sum(
         each.numel() * min(each.itemsize, _MATRIX_BYTES[precision]) if each.ndim > 1 else each.nbytes
         for each in tensors

@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.snapshot import own_tensors
 from p2pcodistill.core.distributed.shards import is_sharded, to_local
-from p2pcodistill.core.models.copying import in_training_mode
+from p2pcodistill.core.models.copying import in_training_mode, set_mode
 from p2pcodistill.core.models.local import is_small_buffer
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.models.sharding import replace_shards, reshard
@@ -29,11 +29,11 @@ class HollowCopy:
     def __init__(self, student: ModelPart) -> None:
         self._student = student
         with in_training_mode(student.module):
-            travelling = student.state().keys()
+            travelling = student.tensors().keys()
             own = {name: each for name, each in own_tensors(student.module) if name in travelling}
             lent = {name: each for name, each in own.items() if _can_be_lent(each, student)}
             self.part = student.copy(lent=lent.values())
-        self.part.module.train()
+        set_mode(self.part.module, is_training=True)
         theirs = dict(own_tensors(self.part.module))
         # `make_teacher` may choose other dtypes.
         self._layouts = {
@@ -85,7 +85,8 @@ class HollowCopy:
 
     def _empty(self) -> None:
         for each, _ in self._hollow_tensors():
-            each.data = each.new_empty(0)
+            if each.numel():
+                each.data = each.new_empty(0)
 
     def lent_tensors(self) -> list[Tensor]:
         """The student's tensors on which the copy would run."""

@@ -43,6 +43,7 @@ from p2pcodistill.core.distributed.shards import Cut, cut_like, cut_of, full_ten
 from p2pcodistill.core.distributed.whole import Whole, gathered
 from p2pcodistill.core.models.copying import copy_frozen, in_training_mode
 from p2pcodistill.core.models.frozen import describe_frozen
+from p2pcodistill.core.models.garbage import without_collections
 from p2pcodistill.core.models.local import (
     find_local,
     has_local_head,
@@ -72,6 +73,15 @@ def feature_names(given: Iterable[str] | None) -> list[str]:
     return [unicodedata.normalize("NFC", str(name)).removeprefix("\ufeff").strip() for name in names]
 
 
+@dataclass(slots=True)
+class _Found:
+    """What is known of a part, as long as it `is_open`."""
+
+    is_open: bool = False
+    modules: Modules | None = None
+    snapshot: Snapshot | None = None
+
+
 @dataclass(frozen=True)
 class ModelPart:
     """A module, and the names of those of its tensors that travel; None for all. `module` is not wrapped itself.
@@ -90,6 +100,7 @@ class ModelPart:
     """What the digest does not say of frozen weights and adapters."""
     local: frozenset[str] = frozenset()
     """The names of the site's own tensors. They are not among `names`, and do not count as frozen."""
+    _found: _Found = field(default_factory=_Found, init=False, repr=False, compare=False)
 
     @classmethod
     def of(
@@ -187,6 +198,20 @@ class ModelPart:
         """Whether each rank only holds a part of the weights. Then all ranks have to run it, and take its snapshots."""
         return has_shards(self.module)
 
+    @contextlib.contextmanager
+    def opened(self) -> Iterator[None]:
+        """For work on the weights: the module is `in_training_mode`, and is only searched once, however often it is read.
+        So tensors may only change in place, and neither the module nor any code of the script may run."""
+        if (found := self._found).is_open:
+            yield
+            return
+        with without_collections(), in_training_mode(self.module):
+            found.is_open = True
+            try:
+                yield
+            finally:
+                found.is_open, found.modules, found.snapshot = False, None, None
+
     def state(self, *, keep_vars: bool = False) -> dict[str, Any]:
         """The tensors that travel, by name: the module's own, as they are now. Of sharded ones, this rank's parts.
 
@@ -227,7 +252,10 @@ class ModelPart:
     def _modules(self) -> Modules:
         if self.is_sharded:
             reshard(self.module)
-        return Modules(self.module)
+        modules = self._found.modules or Modules(self.module)
+        if self._found.is_open:
+            self._found.modules = modules
+        return modules
 
     def _state(self, modules: Modules | None = None, *, keep_vars: bool | None = False) -> dict[str, Any]:
         """See `Modules.state`."""
@@ -243,11 +271,14 @@ class ModelPart:
     def read(self, step: int = 0) -> Snapshot:
         """A snapshot with the module's own tensors instead of copies. Raises like `checkpoint.snapshot.take_snapshot`."""
         modules = self._modules()
-        snapshot = read_state(self._state(modules, keep_vars=None), modules, step)
+        snapshot = self._found.snapshot or read_state(self._state(modules, keep_vars=None), modules, step)
+        if self._found.is_open:
+            self._found.snapshot = snapshot
         names = (FROZEN + self.digest, *self.marks) if self.digest else self.marks
         marks = {name: torch.empty(0, dtype=torch.uint8, device="cpu") for name in names}
         return replace(
             snapshot,
+            step=step,
             tensors=snapshot.tensors | marks,
             buffers=snapshot.buffers | frozenset(marks),
             base_tag=self.base_tag,

@@ -16,7 +16,7 @@ from typing import Any, Literal, TypeAlias
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.core.models.copying import merged_by_eval
+from p2pcodistill.core.models.copying import merged_by_eval, set_mode
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import ConfigError
 
@@ -87,7 +87,7 @@ def copy_packed(
     Raises ConfigError if a sharded model cannot be kept so."""
     if not part.is_sharded:
         copied = part.copy()
-        (copied.module if device is None else copied.module.to(device)).eval()
+        set_mode(copied.module if device is None else copied.module.to(device), is_training=False)
         return copied, pack_weights(copied, precision)
     if precision == "int8" or (precision != "float32" and part.make_copy is not None):
         raise ConfigError(

@@ -33,7 +33,9 @@ _COMPOSABLE_KEYS = "__composable_api_"
 
 def has_shards(model: nn.Module) -> bool:
     """Whether the ranks have to run `model`, and read its weights, together."""
-    return bool(_fsdp_modules(model)) or any(map(is_sharded, model.parameters()))
+    return bool(_fsdp_modules(model)) or any(
+        is_sharded(weight) for module in model.modules() for weight in module._parameters.values()
+    )
 
 
 def reshard(model: nn.Module) -> None:

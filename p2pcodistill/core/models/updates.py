@@ -7,8 +7,9 @@ epoch, and so are all buffers of a loss function. `requires_grad` does not tell,
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
+from itertools import chain
 
 import torch
 from torch import Tensor
@@ -118,7 +119,7 @@ class Updates:
             return
         if not window.num_updates:
             window.names = [name for name in window.names if name not in self.with_gradient]
-        before, window.checksums = window.checksums, self._checksums(window.names)
+        before = self._renew(window)
         if before is not None and window.checksums is not None:
             window.always_changed = (before != window.checksums) & window.always_changed
         window.num_updates += 1
@@ -129,7 +130,7 @@ class Updates:
     def after_write(self) -> None:
         """Other sites' work has just been written into the model, which is no update."""
         if self._window is not None and self._window.num_updates:
-            self._window.checksums = self._checksums(self._window.names)
+            self._renew(self._window)
 
     def switched_on(self) -> set[str]:
         """Those `with_gradient` that still need one, or that the script only lets rest as it has done before."""
@@ -154,25 +155,29 @@ class Updates:
             if is_steady
         }
 
-    def _checksums(self, names: list[str]) -> Tensor | None:
-        if not names:
+    def _renew(self, window: _Window) -> Tensor | None:
+        """Give the `window` the present checksums. Returns the last ones, if these are in the same order."""
+        if not window.names:
             return None
-        state = self._part.state()
-        return checksums([state[name] for name in names])
+        state, before = self._part.state(), window.checksums
+        names, window.checksums = checksums({name: state[name] for name in window.names})
+        if names == window.names:
+            return before
+        window.names, window.always_changed = names, True
+        return None
 
 
-def checksums(tensors: Sequence[Tensor]) -> Tensor:
-    """For each, the sum of the bits, which is exact and needs little memory. The halves count differently, since the rows
-    for two classes move by opposite amounts. The result stays on the first one's device."""
-    if not tensors:
-        return torch.zeros(0, dtype=torch.int64, device="cpu")
-    numbered, device = dict(enumerate(tensors)), tensors[0].device
-    sums: dict[int, Tensor] = {}
-    for indices in alike(numbered):
-        values = stack(numbered, indices)
+def checksums(tensors: Mapping[str, Tensor]) -> tuple[list[str], Tensor]:
+    """The names in an order of their own, and for each the sum of the bits, which is exact and needs little memory. The
+    halves count differently, since the rows for two classes move by opposite amounts. The sums stay on the first tensor's
+    device."""
+    groups, sums = alike(tensors), list[Tensor]()
+    for names in groups:
+        values = stack(tensors, names)
         bits = (values if values.ndim > 1 else values[:, None]).view(_INTEGERS[values.itemsize])
         axes = [*range(1, bits.ndim)]
         first, second = (half.sum(axes, dtype=bits.dtype).long() for half in bits.tensor_split(2, dim=1))
-        sums.update(zip(indices, (first + 3 * second).to(device).unbind(), strict=True))
-    # An index that restores the order would have to be copied from the host, on the stream that trains.
-    return torch.stack([sums[index] for index in numbered])
+        sums.append((first + 3 * second).to(sums[0].device if sums else values.device))
+    return [*chain.from_iterable(groups)], torch.cat(sums) if sums else torch.zeros(
+        0, dtype=torch.int64, device="cpu"
+    )

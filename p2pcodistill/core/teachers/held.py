@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.host_copy import MIN_REUSED_BYTES, HostCopy
+from p2pcodistill.core.checkpoint.host_copy import MIN_REUSED_BYTES, HostCopy, copy_to_host
 
 
 class HeldCheckpoint:
@@ -32,5 +32,7 @@ class HeldCheckpoint:
             elif tensor.is_cpu and tensor.nbytes >= MIN_REUSED_BYTES:
                 self._copies[name] = HostCopy({name: tensor}, spare.pop(name, None))
                 self.tensors[name] = self._copies[name].tensors[name]
+            elif tensor.is_cpu:
+                self.tensors[name] = copy_to_host(tensor)
             else:
                 self.tensors[name] = tensor.to("cpu", copy=True, memory_format=torch.contiguous_format)

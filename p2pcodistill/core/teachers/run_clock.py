@@ -112,9 +112,8 @@ class RunClock:
             interval = max(1 / max(self._config.min_exchanges, round(1 / longest)), 1 / length)
         return min(interval, 1.0)
 
-    def _shortest_interval(self, step: int) -> float:
-        """One step of the site with the fewest."""
-        usual = self.usual_interval(step)
+    def _shortest_interval(self, step: int, usual: float) -> float:
+        """One step of the site with the fewest, and at most the `usual` interval."""
         if not self._config.exchanges_early:
             return usual
         return min(usual, max([1 / self.length(step), *self._shortest.values()]))
@@ -122,7 +121,11 @@ class RunClock:
     def planned_interval(self, step: int) -> float:
         """Early exchanges need a teacher that takes part in them."""
         usual = self.usual_interval(step)
-        return _early(usual, self._shortest_interval(step), self.progress(step)) if self._shortest else usual
+        return (
+            _early(usual, self._shortest_interval(step, usual), self.progress(step))
+            if self._shortest
+            else usual
+        )
 
     def real_interval(self, step: int) -> float:
         """The last interval or the present one, if a link has made these longer than planned."""
@@ -201,7 +204,7 @@ class RunClock:
 
     def pace(self, step: int, *, is_last: bool) -> Pace:
         """What such a site tells between its checkpoints."""
-        intervals = self.real_interval(step), self._shortest_interval(step)
+        intervals = self.real_interval(step), self._shortest_interval(step, self.usual_interval(step))
         return Pace(self.progress(step), self.published or 0.0, *intervals, is_last)
 
     # --- the teachers ----------------------------------------------------------------------------------------------------

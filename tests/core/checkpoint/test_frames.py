@@ -70,6 +70,16 @@ def base() -> Reference:
 # --- what is written is read -----------------------------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("size", [True, 1.0])
+def test_a_tensor_is_checked_even_if_it_equals_a_sound_one(size: Any) -> None:
+    writer = FrameWriter(io.BytesIO())
+    for name, shape in (("first", (1,)), ("second", (size,))):
+        writer.add_piece(b"piece")
+        writer.end_tensor(name, torch.float32, torch.float32, shape, EXACT)
+    with pytest.raises(MalformedError, match="size of a dimension"):
+        writer.finish(0, None, 0, {})
+
+
 def test_pieces_and_everything_said_about_them_come_back() -> None:
     sink = io.BytesIO()
     writer = FrameWriter(sink)

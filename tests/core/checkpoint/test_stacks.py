@@ -39,6 +39,11 @@ def experts(seed: int, scale: float = 1.0) -> dict[str, Tensor]:
     }
 
 
+def checksums_by_name(tensors: dict[str, Tensor]) -> dict[str, int]:
+    names, sums = checksums(tensors)
+    return dict(zip(names, sums.tolist(), strict=True))
+
+
 @pytest.fixture
 def both(monkeypatch: pytest.MonkeyPatch) -> Callable[[Callable[[], Any]], tuple[Any, Any]]:
     """Returns what a function gives with stacks, and without."""
@@ -114,7 +119,7 @@ def test_initial_weights_keep_their_checksum() -> None:
 
 
 def test_checksums_keep_their_order(both: Any) -> None:
-    stacked, alone = both(lambda: checksums([*experts(0).values()]).tolist())
+    stacked, alone = both(lambda: checksums_by_name(experts(0)))
     assert stacked == alone and len({*stacked}) > len(stacked) / 2
 
 
@@ -139,7 +144,7 @@ def test_a_script_s_autocast_changes_nothing(dtype: torch.dtype) -> None:
     def moved() -> list[Any]:
         state, theirs = experts(0), {name: each.half() for name, each in experts(1).items()}
         Move(theirs, Origin(), 0.5).add_to(state)
-        return [state, checksums([*state.values(), *theirs.values()]), require_finite(state)]
+        return [state, checksums_by_name(state), checksums_by_name(theirs), require_finite(state)]
 
     with torch.autocast("cpu", dtype):
         within = moved()

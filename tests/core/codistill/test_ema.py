@@ -27,7 +27,7 @@ def averaged(model: nn.Module, decay: float, values: list[float]) -> MovingAvera
 
 
 def published(average: MovingAverage, name: str = "weight") -> float:
-    tensor = average.take_snapshot(1).tensors[name]
+    tensor = average.part().take_snapshot(1).tensors[name]
     assert (tensor == tensor.flatten()[0]).all()
     return float(tensor.flatten()[0])
 
@@ -47,7 +47,7 @@ def test_what_is_published_has_the_students_schema() -> None:
     model[2].weight = model[0].weight
     average = averaged(model, 0.5, [1.0, 2.0])
     model(torch.arange(4))  # updates the running statistics
-    snapshot, plain = average.take_snapshot(7), take_snapshot(model, 7)
+    snapshot, plain = average.part().take_snapshot(7), take_snapshot(model, 7)
     assert snapshot.schema == plain.schema and snapshot.step == 7
     assert (snapshot.aliases, snapshot.buffers) == (plain.aliases, plain.buffers)
     assert set(plain.aliases) == {"2.weight"}
@@ -92,7 +92,7 @@ def test_masks_stay_masks_and_what_is_not_persistent_is_the_models() -> None:
     model.register_buffer("cache", torch.zeros(1), persistent=False)
     average = averaged(model, 0.5, [1.0, 2.0, 3.0])
     model.cache = torch.ones(5)
-    assert average.take_snapshot(1).tensors["mask"].tolist() == [0.0, -torch.inf]
+    assert average.part().take_snapshot(1).tensors["mask"].tolist() == [0.0, -torch.inf]
     assert average.model().cache is model.cache
 
 
@@ -102,7 +102,7 @@ def test_the_student_does_not_notice() -> None:
     before = copy.deepcopy(model.state_dict())
     average = MovingAverage(model, 0.9)
     average.update()
-    average.take_snapshot(1)
+    average.part().take_snapshot(1)
     assert all(torch.equal(before[name], tensor) for name, tensor in model.state_dict().items())
     assert all(parameter.requires_grad for parameter in model.parameters())
 
@@ -123,7 +123,7 @@ def test_parameters_that_were_given_other_memory_are_followed() -> None:
 def test_small_steps_are_not_lost_in_half_precision() -> None:
     model = nn.Linear(2, 2).bfloat16()
     average = averaged(model, 0.99, [1.0] * 100 + [1.0078125] * 400)  # the next number in bfloat16
-    snapshot = average.take_snapshot(1)
+    snapshot = average.part().take_snapshot(1)
     assert snapshot.tensors["weight"].dtype == torch.bfloat16
     assert published(average) == 1.0078125
 
@@ -135,7 +135,7 @@ def test_parameters_that_are_no_floats_are_published_as_they_are() -> None:
     average.update()
     with torch.no_grad():
         model.table += 1
-    assert average.take_snapshot(1).tensors["table"].tolist() == [2, 3]
+    assert average.part().take_snapshot(1).tensors["table"].tolist() == [2, 3]
 
 
 def test_it_goes_on_from_a_saved_state() -> None:

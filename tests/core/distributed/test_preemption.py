@@ -6,7 +6,6 @@ import math
 import os
 import signal
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -39,8 +38,8 @@ class Site:
         self.asked_step = math.inf
         exchange = self.board.exchange("berlin", ["berlin", "tokyo"])
         inbox = exchange.inbox
-        exchange.inbox = lambda: replace(
-            inbox(), stop_requested=self.codistiller.num_steps >= self.asked_step
+        exchange.inbox = lambda: inbox()._replace(
+            stop_requested=self.codistiller.num_steps >= self.asked_step
         )
         self.codistiller: Codistiller = make_codistiller(
             self.model,

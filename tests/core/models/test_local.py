@@ -121,7 +121,7 @@ def test_neither_a_neighbours_weights_nor_an_average_overwrite_local_tensors() -
     bank.copy_student(like="a")
     bank.copy_to_student("a")
     travelling = {"body.0.weight", "body.0.bias", "body.3.weight", "body.3.bias"}
-    assert average.take_snapshot(2).tensors.keys() == travelling
+    assert average.part().take_snapshot(2).tensors.keys() == travelling
     with bank.opened("a") as opened:
         assert opened.keys() == travelling
     now = student.state_dict()

@@ -5,7 +5,6 @@ Every step of a member adds the same to a row of weights that is its own. So the
 
 import copy
 import random
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -35,7 +34,7 @@ class Site:
         self.is_told_to_stop = self._is_finishing = False
         exchange: Any = self._board.exchange(self._name, NAMES, frames=FramesConfig(delta="lossless"))
         inbox = exchange.inbox
-        exchange.inbox = lambda: replace(inbox(), stop_requested=self.is_told_to_stop)
+        exchange.inbox = lambda: inbox()._replace(stop_requested=self.is_told_to_stop)
         self.codistiller = make_codistiller(
             self.model,
             CodistillationConfig(exchange_interval_steps=INTERVAL_STEPS),

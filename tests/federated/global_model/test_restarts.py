@@ -2,7 +2,6 @@
 
 import copy
 from concurrent.futures import Future
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -50,7 +49,7 @@ class Members:
         exchange: Any = self.board.exchange(name, NAMES, on_event=self.events.append)
         self.exchange = exchange
         inbox = exchange.inbox
-        exchange.inbox = lambda: replace(inbox(), **self.orders)
+        exchange.inbox = lambda: inbox()._replace(**self.orders)
 
         def join(model: torch.nn.Module, **known: Any) -> Codistiller:
             return make_codistiller(

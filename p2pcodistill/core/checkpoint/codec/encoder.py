@@ -120,6 +120,7 @@ class FrameEncoder:
         self._quantizers = quantizers or Quantizers()
         self._num_keyframe_bytes = 0
         self._num_delta_bytes = 0
+        self._described: EncodedFrame | None = None  # an earlier frame of this chain
         self.num_deltas = 0
         """Delta frames since the last keyframe."""
 
@@ -161,7 +162,7 @@ class FrameEncoder:
             name: empty_tensor(tensor.shape, tensor.dtype, tensor.device).copy_(tensor)
             for name, tensor in reference.tensors.items()
         }
-        self._reference = replace(reference, tensors=copies)
+        self._reference, self._described = replace(reference, tensors=copies), None
         self.num_deltas, self._num_delta_bytes = num_deltas, num_delta_bytes
 
     def keyframe_bytes(self, snapshot: Snapshot) -> int:
@@ -244,6 +245,7 @@ class FrameEncoder:
 
     def _begin_chain(self, keyframe: EncodedFrame) -> None:
         self._num_keyframe_bytes, self._num_delta_bytes, self.num_deltas = keyframe.num_bytes, 0, 0
+        self._described = keyframe
 
     def _encode_keyframe(self, snapshot: Snapshot, sink: BinaryIO) -> tuple[EncodedFrame, Reference]:
         threads, sources = _threads_for(snapshot.tensors, self._threads), snapshot.tensors
@@ -311,7 +313,10 @@ class FrameEncoder:
         reference.checksum = checksum_tensors(reference.tensors.values(), threads)
         writer.finish(reference.step, base, reference.checksum, reference.aliases)
         codec = f"{plan.alphabet.name}+pco" if plan else "lossless+pco"
-        return _describe(writer, reference, base[0], codec)
+        self._described = self._described or _describe(writer, reference, base[0], codec)
+        return replace(
+            self._described, num_bytes=writer.num_bytes, step=reference.step, base_step=base[0], codec=codec
+        )
 
     @property
     def _codes_version(self) -> int:

@@ -7,7 +7,6 @@ follows from the entries alone, and both sides compute it with the same function
 
 from __future__ import annotations
 
-import functools
 import math
 from collections import defaultdict
 from collections.abc import Sequence
@@ -64,7 +63,7 @@ class TensorEntry(NamedTuple):
     @property
     def num_bytes(self) -> int:
         """Size of the decoded tensor."""
-        return self.num_elements * self.wire_dtype.itemsize
+        return math.prod(self.shape) * self.wire_dtype.itemsize
 
     @property
     def num_wire_bytes(self) -> int:
@@ -82,26 +81,17 @@ class TensorEntry(NamedTuple):
         return _PIECES_OF_SEGMENT.get(self.encoding, CODE_PIECES) * num_segments
 
 
-@dataclass(frozen=True)
-class Bundle:
+class Bundle(NamedTuple):
     """Tensors that share pieces, in the footer's order: several small ones, or a single one."""
 
     members: tuple[TensorEntry, ...]
+    whole: TensorEntry
+    """The flat tensor that the members make together. For few-bit codes, each is padded to whole blocks."""
 
     @property
     def encoding(self) -> str:
         """The encoding of all members."""
-        return self.members[0].encoding
-
-    @functools.cached_property
-    def whole(self) -> TensorEntry:
-        """The flat tensor that the members make together. For few-bit codes, each is padded to whole blocks."""
-        if len(self.members) == 1:
-            return self.members[0]
-        first, last = self.members[0], self.members[-1]
-        num_elements = sum(map(padded_elements, self.members))
-        name = f"{first.name} to {last.name}"
-        return TensorEntry(name, last.dtype, last.wire_dtype, (num_elements,), last.encoding, last.pieces)
+        return self.whole.encoding
 
 
 @dataclass(slots=True)
@@ -110,6 +100,12 @@ class _Open:
     size: int = 0
     last: int = 0
 
+    def close(self) -> Bundle:
+        first, last = self.members[0], self.members[-1]
+        num_elements = self.size // last.wire_dtype.itemsize if last.encoding == EXACT else self.size
+        joined = last._replace(name=f"{first.name} to {last.name}", shape=(num_elements,))
+        return Bundle(tuple(self.members), last if len(self.members) == 1 else joined)
+
 
 def join_entries(entries: Sequence[TensorEntry], *, is_joining: bool) -> tuple[Bundle, ...]:
     """Group a frame's entries into bundles, in the order of their last members, which list the pieces.
@@ -117,34 +113,26 @@ def join_entries(entries: Sequence[TensorEntry], *, is_joining: bool) -> tuple[B
     A small tensor joins the open bundle of its encoding and wire dtype, and closes it if that makes it full. All other
     tensors are on their own, and so is every tensor unless `is_joining`. A bundle never exceeds a segment or a raw piece.
     """
-    bundles: dict[int, list[TensorEntry]] = {}
+    bundles: dict[int, Bundle] = {}
     open_bundles: dict[tuple[str, torch.dtype], _Open] = defaultdict(_Open)
     for index, entry in enumerate(entries):
-        if not (is_joining and is_small(entry)):
-            bundles[index] = [entry]
+        if not (is_joining and entry.encoding != SAME and 0 < (size := _size(entry)) < SMALL_SIZE):
+            bundles[index] = Bundle((entry,), entry)
             continue
         key = entry.encoding, entry.wire_dtype
         bundle = open_bundles[key]
         bundle.members.append(entry)
-        bundle.size += _size(entry)
+        bundle.size += size
         bundle.last = index
         if bundle.size >= _FULL_SIZE:
-            bundles[index] = open_bundles.pop(key).members
-    bundles |= {bundle.last: bundle.members for bundle in open_bundles.values()}
-    return tuple(Bundle(tuple(members)) for _, members in sorted(bundles.items()))
-
-
-def is_small(entry: TensorEntry) -> bool:
-    """Whether a tensor of a delta frame is joined with others like it."""
-    return entry.encoding != SAME and 0 < _size(entry) < SMALL_SIZE
-
-
-def padded_elements(entry: TensorEntry) -> int:
-    """The number of elements that a tensor takes up in a bundle."""
-    is_coded = entry.encoding in ALPHABETS
-    return num_blocks(entry.num_elements) * BLOCK_ELEMENTS if is_coded else entry.num_elements
+            bundles[index] = open_bundles.pop(key).close()
+    bundles |= {bundle.last: bundle.close() for bundle in open_bundles.values()}
+    return tuple(bundles[index] for index in sorted(bundles))
 
 
 def _size(entry: TensorEntry) -> int:
-    """What a bundle's size is measured in: bytes for raw tensors, elements otherwise."""
-    return entry.num_bytes if entry.encoding == EXACT else padded_elements(entry)
+    """What a tensor takes up in a bundle: bytes if it is raw, and otherwise elements, of which codes have whole blocks."""
+    if entry.encoding == EXACT:
+        return entry.num_bytes
+    num_elements = entry.num_elements
+    return num_blocks(num_elements) * BLOCK_ELEMENTS if entry.encoding in ALPHABETS else num_elements

@@ -121,7 +121,7 @@ class FrameWriter:
     def finish(self, step: int, base: tuple[int, int] | None, checksum: int, aliases: dict[str, str]) -> None:
         """Write the footer. Raises MalformedError or OversizedError for anything a reader would refuse."""
         first = (step, base, checksum, len(self._entries), len(aliases))
-        footer = b"".join(msgpack.packb(part) for part in (first, *self._entries, *aliases.items()))
+        footer = b"".join(map(msgpack.Packer().pack, (first, *self._entries, *aliases.items())))
         _parse_footer(footer, max_bytes=2**63)  # the reader's caps bind the writer too
         footer = zlib.compress(footer, 9)
         self.num_bytes += self._sink.write(footer + _TAIL.pack(len(footer), MAGIC))
@@ -221,9 +221,14 @@ def _read_footer(unpacker: msgpack.Unpacker, num_footer_bytes: int, max_bytes: i
             _check_int(base_checksum, "base checksum", 2**64 - 1),
         )
     entries: dict[str, TensorEntry] = {}
-    num_left_bytes = max_bytes
+    # Tensors that only differ in their names are checked once. Packed, since 1 equals 1.0 and True.
+    checked: dict[bytes, TensorEntry] = {}
+    pack, num_left_bytes = msgpack.Packer().pack, max_bytes
     for _ in range(_check_int(num_tensors, "number of tensors", MAX_TENSORS)):
-        entry = _check_entry(unpacker.unpack(), is_keyframe=base is None)
+        fields = _check_tuple(unpacker.unpack(), 6)
+        if (like := checked.get(key := pack(fields[1:]))) is None:
+            like = checked[key] = _check_entry(fields, is_keyframe=base is None)
+        entry = TensorEntry(_check_name(fields[0]), *like[1:])
         num_left_bytes -= entry.num_bytes
         if num_left_bytes < 0:
             raise OversizedError(f"a frame's tensors are over the cap of {max_bytes} bytes")
@@ -246,8 +251,8 @@ def _read_footer(unpacker: msgpack.Unpacker, num_footer_bytes: int, max_bytes: i
     return FrameHeader(step, base, checksum, listed, aliases, bundles)
 
 
-def _check_entry(fields: object, *, is_keyframe: bool) -> TensorEntry:
-    raw_name, dtype_text, wire_text, raw_shape, encoding, raw_pieces = _check_tuple(fields, 6)
+def _check_entry(fields: tuple[object, ...], *, is_keyframe: bool) -> TensorEntry:
+    raw_name, dtype_text, wire_text, raw_shape, encoding, raw_pieces = fields
     name = _check_name(raw_name)
     dtype, wire_dtype = _check_dtype(dtype_text), _check_dtype(wire_text)
     if wire_dtype != dtype and (dtype, wire_dtype) not in _NARROWINGS:
@@ -265,8 +270,8 @@ def _check_entry(fields: object, *, is_keyframe: bool) -> TensorEntry:
 
 def _check_pieces(bundles: Sequence[Bundle]) -> None:
     for bundle in bundles:
-        whole = bundle.whole
-        if len(whole.pieces) != whole.num_pieces or any(entry.pieces for entry in bundle.members[:-1]):
+        members, whole = bundle
+        if len(whole.pieces) != whole.num_pieces or any(entry.pieces for entry in members[:-1]):
             raise MalformedError(
                 f"a frame has {whole.name!r} in a number of pieces that does not fit its size"
             )

@@ -82,7 +82,7 @@ ALPHABETS = {
         Alphabet("8-bit", INT8_LEVELS, 1),
     )
 }
-_MAX_OF = {dtype: torch.finfo(dtype).max for dtype in (torch.float16, torch.bfloat16, torch.float32)}
+_LIMITS = {dtype: torch.finfo(dtype) for dtype in (torch.float16, torch.bfloat16, torch.float32)}
 
 
 def num_blocks(num_elements: int) -> int:
@@ -269,7 +269,7 @@ def _must_round(weights: Tensor, reference: Tensor, alphabet: Alphabet, step: fl
 
 def _rounding_error(dtype: torch.dtype, largest: float) -> float:
     """The largest error from rounding a number of at most this magnitude to `dtype`."""
-    limits = torch.finfo(dtype)
+    limits = _LIMITS[dtype]
     return max(largest, limits.smallest_normal) * limits.eps / 2
 
 
@@ -318,7 +318,7 @@ def _move(buffers: _Buffers, alphabet: Alphabet, scales: Tensor, reference: Tens
     # On an accelerator, asking would take longer than clamping.
     reach = float(np.abs(buffers.scales.numpy()).max(initial=0)) if scales.device.type == "cpu" else math.inf
     if not reach * alphabet.num_levels <= _HARMLESS_MOVE:
-        largest = _MAX_OF[reference.dtype]
+        largest = _LIMITS[reference.dtype].max
         buffers.base.clamp_(-largest, largest)
     reference.copy_(buffers.held)
 
@@ -385,7 +385,7 @@ def decode_int8(codes: Tensor, scales: Tensor, into: Tensor) -> None:
     """The inverse of `encode_int8`, rounded to the dtype of `into` (flat, one segment)."""
     padded = torch.nn.functional.pad(codes.float(), (0, -len(codes) % BLOCK_ELEMENTS))
     padded.view(-1, BLOCK_ELEMENTS).mul_(scales.float()[:, None])
-    largest = _MAX_OF[into.dtype]
+    largest = _LIMITS[into.dtype].max
     into.copy_(padded.clamp_(-largest, largest)[: len(into)])
 
 

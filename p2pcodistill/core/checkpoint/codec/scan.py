@@ -20,7 +20,8 @@ from torch import Tensor
 from torch.nn import functional
 
 from p2pcodistill.core.checkpoint.codec.threads import Job, Threads
-from p2pcodistill.core.checkpoint.stacks import alike, copy_each, rows
+from p2pcodistill.core.checkpoint.stacks import alike, copy_each, rows, stack
+from p2pcodistill.core.distributed.whole import bytes_of
 from p2pcodistill.errors import NonFiniteError
 
 MIX = 0x9E3779B97F4A7C15
@@ -59,7 +60,7 @@ def scan_tensor(tensor: Tensor, source: Tensor | None = None, first_byte: int = 
     if _is_small(tensor) and not first_byte:
         if source is not None:
             tensor.copy_(source)
-        return Scan(find_largest(tensor), _checksum_small([tensor])[0])
+        return Scan(find_largest(tensor), _checksum_small([tensor[None]])[0])
     copied = None if source is None else source.view(-1)
     flat, magnitude, checksum = tensor.view(-1), _Magnitude(tensor), _Checksum(tensor, first_byte)
     for index, chunk in enumerate(_chunks(tensor)):
@@ -147,7 +148,7 @@ def checksum_tensor(tensor: Tensor, first_byte: int = 0) -> int:
     if not tensor.numel():
         return 0
     if _is_small(tensor) and not first_byte:
-        return _checksum_small([tensor])[0]
+        return _checksum_small([tensor[None]])[0]
     checksum = _Checksum(tensor, first_byte)
     for index, _ in enumerate(_chunks(tensor)):
         checksum.add(index)
@@ -156,23 +157,28 @@ def checksum_tensor(tensor: Tensor, first_byte: int = 0) -> int:
 
 def checksum_each(tensors: Iterable[Tensor], threads: Threads | None = None) -> list[int]:
     """`checksum_tensor` of each. Small ones are summed together, a chunk at a time."""
-    tensors = list(tensors)
-    chunks: list[list[Tensor]] = []
+    numbered = dict(enumerate(tensors))
+    small = {index: tensor for index, tensor in numbered.items() if _is_small(tensor)}
+    chunks: list[list[list[int]]] = []
     num_bytes = _CHUNK_BYTES
-    for tensor in filter(_is_small, tensors):
+    for indices in alike(small):
         if num_bytes >= _CHUNK_BYTES:
             chunks.append([])
             num_bytes = 0
-        chunks[-1].append(tensor)
-        num_bytes += max(tensor.nbytes, _ROW_BYTES)
-    small = itertools.chain.from_iterable(map(_checksum_small, chunks))
-    jobs = [
-        [(part.numel(), partial(checksum_tensor, part, at)) for part, at in _parts(tensor)]
-        for tensor in tensors
-        if not _is_small(tensor)
-    ]
-    large = iter((threads or Threads()).run_groups(jobs))
-    return [next(small) if _is_small(tensor) else sum(next(large)) % 2**64 for tensor in tensors]
+        chunks[-1].append(indices)
+        num_bytes += len(indices) * max(small[indices[0]].nbytes, _ROW_BYTES)
+    found: dict[int, int] = {}
+    for chunk in chunks:
+        sums = _checksum_small([stack(small, indices) for indices in chunk])
+        found.update(zip(itertools.chain.from_iterable(chunk), sums, strict=True))
+    jobs = {
+        index: [(part.numel(), partial(checksum_tensor, part, at)) for part, at in _parts(tensor)]
+        for index, tensor in numbered.items()
+        if index not in small
+    }
+    for index, parts in zip(jobs, (threads or Threads()).run_groups([*jobs.values()]), strict=True):
+        found[index] = sum(parts) % 2**64
+    return [found[index] for index in numbered]
 
 
 def empty_tensor(
@@ -290,28 +296,26 @@ def _is_small(tensor: Tensor) -> bool:
     return tensor.nbytes <= _SMALL_BYTES and tensor.is_cpu
 
 
-def _checksum_small(tensors: Sequence[Tensor]) -> list[int]:
-    """The checksums of small tensors, from one table with the rows of all. An empty tensor has a row of zeros."""
-    num_rows = np.array([max(1, -(-tensor.nbytes // _ROW_BYTES)) for tensor in tensors])
+def _checksum_small(stacks: Sequence[Tensor]) -> list[int]:
+    """The checksums of the small tensors in these `stacks`, from one table with the rows of all. An empty tensor has a row
+    of zeros."""
+    raws = [
+        bytes_of(each.contiguous()).numpy().reshape(len(each), each.nbytes // len(each)) for each in stacks
+    ]
+    widths = [max(1, -(-raw.shape[1] // _ROW_BYTES)) for raw in raws]
+    num_rows = np.repeat(widths, [*map(len, raws)])
     firsts = num_rows.cumsum() - num_rows
-    words = np.frombuffer(bytearray().join(map(_whole_rows, tensors)), np.int64).reshape(-1, _ROW_WORDS)
+    table = rest = np.zeros(num_rows.sum() * _ROW_BYTES, np.uint8)
+    for raw, width in zip(raws, widths, strict=True):
+        size = len(raw) * width * _ROW_BYTES
+        rest[:size].reshape(len(raw), -1)[:, : raw.shape[1]], rest = raw, rest[size:]
+    words = table.view(np.int64).reshape(-1, _ROW_WORDS)
     words += words >> 32
     mixed = words.view(np.uint64)
     odd_rows = (2 * (np.arange(len(words)) - firsts.repeat(num_rows)) + 1).astype(np.uint64)
     by_row = mixed.sum(1) * odd_rows + np.uint64(MIX) * (mixed @ _ODD_WORDS)
     checksums: list[int] = np.add.reduceat(by_row, firsts).tolist()
     return checksums
-
-
-def _whole_rows(tensor: Tensor) -> bytes:
-    """The bytes of a small tensor, padded with zeros to at least one row."""
-    if not tensor.nbytes:
-        return bytes(_ROW_BYTES)
-    # Each view takes as long as summing a row, so only those dtypes get one that NumPy may lack.
-    plain = tensor if tensor.dtype in (torch.float16, torch.float32) else tensor.view(-1).view(torch.uint8)
-    return (plain.detach() if plain.requires_grad else plain).numpy().tobytes() + bytes(
-        -tensor.nbytes % _ROW_BYTES
-    )
 
 
 def _odd_numbers(like: Tensor, first: int = 0) -> Tensor:

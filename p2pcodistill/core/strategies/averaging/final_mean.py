@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.initial_weights import tells_last
-from p2pcodistill.core.models.copying import in_training_mode, on_host
+from p2pcodistill.core.models.copying import on_host
 from p2pcodistill.core.strategies.averaging.batch_norm import share_statistics
 from p2pcodistill.core.strategies.averaging.moves import Move, Origin, floats_of, put_mean, running_statistics
 from p2pcodistill.core.strategies.averaging.owners import Owners
@@ -50,9 +50,10 @@ class FinalMean:
         self._config, self._report = context.config, context.report
         self._deadline_s = context.clock() + context.config.final_average_wait_s
         self._has_reported = False
-        self._names = trials.trained.last_names()
-        # Anew: a script may have moved its model by now.
-        self._owners = Owners.of(self._student, self._ranks, trials.owners.ignored)
+        with self._student.opened():
+            self._names = trials.trained.last_names()
+            # Anew: a script may have moved its model by now.
+            self._owners = Owners.of(self._student, self._ranks, trials.owners.ignored)
         self._statistics = running_statistics(self._student).intersection(self._names)
         self._has_diverged = has_diverged(context)
         self._fresh = trials.validation.statistics
@@ -158,7 +159,8 @@ class FinalMean:
         else:
             teachers, has_own = candidates[best[0]]
             self._put(teachers, own if has_own else None)
-            self._set(own, self._statistics if best[1] else ())
+            if best[1]:
+                self._set(own, self._statistics)
             if not has_own:
                 version = self._bank.versions[teachers[0]]
                 self._report(WeightsAdopted(step, teachers[0], *version, losses[best], own_loss))
@@ -175,10 +177,11 @@ class FinalMean:
         best_loss = own_loss if best is None else losses[best]
         if not best_loss < first_loss:
             return False
-        with torch.no_grad(), in_training_mode(self._student.module):
-            state = floats_of(self._student)
-            now = {name: state[name] for name in self._names}
-            self._trials.tell_of(Move(now, Origin(first), 1.0, owners=self._owners), state)
+        if self._link.follows_moves():
+            with torch.no_grad(), self._student.opened():
+                state = floats_of(self._student)
+                now = {name: state[name] for name in self._names}
+                self._trials.tell_of(Move(now, Origin(first), 1.0, owners=self._owners), state)
         return True
 
     def _try_fresh(self, evaluate: Evaluate, loss: float) -> tuple[float, list[Tensor]]:
@@ -208,7 +211,7 @@ class FinalMean:
     @torch.no_grad()
     def _put(self, teachers: Sequence[str], own: Mapping[str, Tensor] | None) -> None:
         """Give the student the mean of these teachers, and of its `own` weights if they are given."""
-        with in_training_mode(self._student.module), ExitStack() as opened:
+        with self._student.opened(), ExitStack() as opened:
             # No copies: teachers whose weights are averaged are not packed.
             states = [opened.enter_context(self._bank.opened(teacher)) for teacher in teachers]
             states += [] if own is None else [{**own}]
@@ -219,16 +222,16 @@ class FinalMean:
         """A script may have loaded its best weights there alone. They must not be mixed with those of other owners."""
         if not self._owners.rank_of:
             return
-        with in_training_mode(self._student.module):
+        with self._student.opened():
             from_zero = Owners(dict.fromkeys(self._owners.rank_of, 0), self._ranks)
             from_zero.broadcast(floats_of(self._student), self._names)
 
     def _copy_to_host(self) -> dict[str, Tensor]:
-        with in_training_mode(self._student.module):
+        with self._student.opened():
             state = floats_of(self._student)
             return on_host({name: state[name] for name in self._owners.own(self._names)})
 
     @torch.no_grad()
     def _set(self, tensors: Mapping[str, Tensor], names: Collection[str]) -> None:
-        with in_training_mode(self._student.module):
+        with self._student.opened():
             put_mean(floats_of(self._student), [tensors], names, self._owners)

@@ -70,7 +70,8 @@ class Owners:
 
     def own(self, names: Iterable[str]) -> list[str]:
         """Those of `names` on which this rank works."""
-        return [name for name in names if self.rank_of.get(name, self.ranks.rank) == self.ranks.rank]
+        rank = self.ranks.rank
+        return [name for name in names if self.rank_of.get(name, rank) == rank]
 
     def broadcast(self, tensors: Mapping[str, Tensor], names: Iterable[str]) -> None:
         """On all ranks, with the same `names`: give these `tensors` their owners' values, in place."""

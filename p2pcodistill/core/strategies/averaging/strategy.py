@@ -110,7 +110,8 @@ class Averaging(Strategy):
         student = self._context.teachers.student
         names = running_statistics(student)
         if self._trials is not None:
-            names |= self._trials.trained.names_ever_trained()
+            with student.opened():
+                names |= self._trials.trained.names_ever_trained()
         if self._trials is None or not self._has_updated:  # nothing has watched the gradients
             names |= {name for name, weight in student.parameters().items() if weight.requires_grad}
         return sorted(names.intersection(floats_of(student)))

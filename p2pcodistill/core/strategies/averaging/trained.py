@@ -14,7 +14,6 @@ from torch import Tensor
 
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import to_local
-from p2pcodistill.core.models.copying import in_training_mode
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.models.updates import Turns, Updates, checksums
 from p2pcodistill.core.strategies.averaging.moves import floats_of
@@ -60,9 +59,10 @@ class TrainedTensors:
         self._updates.after_update()
         if self._first_step is None:
             self._first_step = step
-            if self._with_gradient():
-                self._trained &= self._buffers  # a resumed run may train other parameters
-            state = self._state()
+            with self._part.opened():
+                if self._with_gradient():
+                    self._trained &= self._buffers  # a resumed run may train other parameters
+                state = self._state()
             watched = self._owners.own(name for name in state if name not in self._buffers)
             self._checksums = _checksums({name: state[name] for name in watched})
 
@@ -96,11 +96,12 @@ class TrainedTensors:
 
     def names(self) -> list[str]:
         """The trained tensors. Until the second update, none is known."""
-        if self._trained <= self._buffers | self._updates.statistics:
-            self.look()
-        elif self._steady is None:
-            self._take_steady()
-        return self._names(floats_of(self._part))
+        with self._part.opened():
+            if self._trained <= self._buffers | self._updates.statistics:
+                self.look()
+            elif self._steady is None:
+                self._take_steady()
+            return self._names(floats_of(self._part))
 
     def _names(self, floats: Collection[str]) -> list[str]:
         with_gradient = self._with_gradient()
@@ -166,8 +167,8 @@ class TrainedTensors:
 
     def _state(self) -> dict[str, Tensor]:
         """With the local parameters: if only these change, the others are no longer trained."""
-        with in_training_mode(self._part.module):
-            weights = self._part.parameters()
+        with self._part.opened():
+            weights = self._part.parameters() if self._part.local else {}
             local = {name: to_local(weights[name]).data for name in self._part.local & weights.keys()}
             return floats_of(self._part) | {
                 name: each
@@ -196,4 +197,5 @@ class TrainedTensors:
 
 
 def _checksums(tensors: Mapping[str, Tensor]) -> dict[str, int]:
-    return dict(zip(tensors, checksums([*tensors.values()]).tolist(), strict=True))
+    names, sums = checksums(tensors)
+    return dict(zip(names, sums.tolist(), strict=True))

@@ -17,7 +17,6 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.initial_weights import tells_last
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import DRAFT_ROUNDING
-from p2pcodistill.core.models.copying import in_training_mode
 from p2pcodistill.core.strategies.averaging.moves import (
     Backup,
     Move,
@@ -97,10 +96,11 @@ class MeanTrials:
         self._student = student = context.teachers.student
         self.is_auto = context.config.averaging_share == "auto"
         self._shares = shares_of(context.schedule, context.config.averaging_share)
-        self._buffers, self._statistics = student.read().buffers, running_statistics(student)
-        self.owners = Owners.of(student, context.ranks)
+        with student.opened():
+            self._buffers, self._statistics = student.read().buffers, running_statistics(student)
+            self.owners = Owners.of(student, context.ranks)
+            self.trained = TrainedTensors(student, context.ranks, context.report, self.owners)
         self.origins = Origins(self._bank.teachers)
-        self.trained = TrainedTensors(student, context.ranks, context.report, self.owners)
         self._bank.owners = self.owners.rank_of
         self.backup = Backup(self.owners)
         self.validation = MoveValidation(context, self.backup)
@@ -132,18 +132,17 @@ class MeanTrials:
         """Call this when the student publishes, after `step` updates. Returns the copies that this rank has made."""
         if self._unlike.keys() == self._bank.teachers.keys():
             return {}
-        self.trained.look()
-        names = self.owners.own(name for name in self.trained.names() if name not in self._buffers)
-        with in_training_mode(self._student.module):
+        with self._student.opened():
+            self.trained.look()
+            names = self.owners.own(name for name in self.trained.names() if name not in self._buffers)
             state = floats_of(self._student)
             own = {name: state[name] for name in names}
             return self.origins.remember(step, own, self._clock.interval_steps(step))
 
     def tell_of(self, move: Move, state: Mapping[str, Tensor]) -> None:
-        """Let the copies of the student's `state` that follow it make this `move`."""
-        if self._link.follows_moves():
-            for amounts in move.amounts(state):
-                self._link.note_move(amounts)
+        """If the link `follows_moves`: let the copies of the student's `state` that follow it make this `move`."""
+        for amounts in move.amounts(state):
+            self._link.note_move(amounts)
 
     def advance(self, step: int) -> None:
         """After `step` updates and a round of agreement: end the gate's trial if there is a result, and go on."""
@@ -271,20 +270,21 @@ class MeanTrials:
             origin = self.origins.find(name, version, step, clock.interval_steps(step), like_step=like_step)
         if origin is None:
             return
-        if is_like:
-            names = [each for each in self.trained.names() if each not in self._statistics]
-        else:
-            names = self.trained.names_to_adopt(step, self._link.optimizers())
         told = self._bank.teachers[name].start
         assert told is not None, "it has told its start"
         self._bank.gather(name, but=self.owners.rank_of)
         with self._bank.opened(name) as state:
-            theirs = {each: state[each] for each in names}
             action, is_suspect, probation = None, not self.is_auto, None
-            if self.is_auto:
+            with self._student.opened():
                 if is_like:
+                    names = [each for each in self.trained.names() if each not in self._statistics]
+                else:
+                    names = self.trained.names_to_adopt(step, self._link.optimizers())
+                theirs = {each: state[each] for each in names}
+                if self.is_auto and is_like:
                     distance, is_suspect = self._compare(theirs, told, version, step)
                     probation = self._probation.count(name, version, told, distance)
+            if self.is_auto:
                 action = decide(
                     clock.progress(step),
                     has_same_start=is_like,
@@ -325,21 +325,17 @@ class MeanTrials:
     def _compare(
         self, theirs: Mapping[str, Tensor], start: Tensor, version: Version, step: int
     ) -> tuple[float, bool]:
-        """How far these weights are from the student's, and whether they may have diverged: whether they are further than
-        zero is, or than `start` and their steps explain."""
+        """How far these weights are from the open student's, and whether they may have diverged: whether they are further
+        than zero is, or than `start` and their steps explain."""
         weights = [name for name in theirs if name not in self._buffers]
-        with in_training_mode(self._student.module):
-            own = floats_of(self._student)
-            distance, size = distance_and_size(own, theirs, self.owners.own(weights), self._ranks)
-            state = self._student.read()
-            travelled = max(1.0, version.step / step) * self._link.start.distance_to(state, weights)
-            apart = self._link.start.distance_from(
-                start, {name: state.tensors[name].numel() for name in weights}
-            )
-            explained = MAX_DISTANCE_RATIO * (travelled + apart) + DRAFT_ROUNDING * size
-            limits = [(distance, min(size, explained))]
-            if buffers := [name for name in theirs if name in self._buffers]:
-                limits.append(distance_and_size(own, theirs, buffers, self._ranks))
+        own, state = floats_of(self._student), self._student.read()
+        distance, size = distance_and_size(own, theirs, self.owners.own(weights), self._ranks)
+        travelled = max(1.0, version.step / step) * self._link.start.distance_to(state, weights)
+        apart = self._link.start.distance_from(start, {name: state.tensors[name].numel() for name in weights})
+        explained = MAX_DISTANCE_RATIO * (travelled + apart) + DRAFT_ROUNDING * size
+        limits = [(distance, min(size, explained))]
+        if buffers := [name for name in theirs if name in self._buffers]:
+            limits.append(distance_and_size(own, theirs, buffers, self._ranks))
         is_sound = all(found < limit or found == 0 for found, limit in limits)
         return distance, self._ranks.min_max(not is_sound)[1] > 0
 
@@ -381,7 +377,7 @@ class MeanTrials:
             self._refuse(proposal, step, NO_ROOM)
             return
         self.recent = None
-        with in_training_mode(self._student.module):
+        with self._student.opened():
             self._trial = replace(proposal, move=proposal.move.on_host(floats_of(self._student)))
         with self._bank.opened(MEAN) as mean:
             proposal.move.add_to(mean)
@@ -439,13 +435,14 @@ class MeanTrials:
         name, version, move = proposal.teacher, proposal.version, proposal.move
         self.refused.discard(name)
         self.suspected.discard(name)
-        with in_training_mode(self._student.module):
+        with self._student.opened():
             state = floats_of(self._student)
             may_be_undone = chosen_by != "validation" and self._config.final_average_wait_s > 0
             if may_be_undone and self.recent is None and proposal.action not in _ADOPTIONS:
                 self.backup.take(state, dict.fromkeys((*self.trained.names(), *move.theirs)))
                 self.recent = RecentMean(name, version, step)
-            self.tell_of(move, state)
+            if self._link.follows_moves():
+                self.tell_of(move, state)
             self.trained.note_training(state, move.theirs)
             move.add_to(state)
             self.trained.note_move(state, move.theirs)
@@ -475,7 +472,7 @@ class MeanTrials:
         self._warn_of_other_constants(adoption)
 
     def _warn_of_other_constants(self, adoption: _Proposal) -> None:
-        with in_training_mode(self._student.module), self._bank.opened(adoption.teacher) as theirs:
+        with self._student.opened(), self._bank.opened(adoption.teacher) as theirs:
             own = floats_of(self._student)
             frozen = [name for name in own if name not in adoption.move.theirs and name not in self._buffers]
             distance, size = distance_and_size(own, theirs, self.owners.own(frozen), self._ranks)

@@ -13,7 +13,6 @@ from dataclasses import replace
 
 from torch import Tensor
 
-from p2pcodistill.core.models.copying import in_training_mode
 from p2pcodistill.core.strategies.averaging.batch_norm import FreshStatistics
 from p2pcodistill.core.strategies.averaging.moves import Backup, Move, Origin, floats_of
 from p2pcodistill.core.strategies.base import Context
@@ -66,5 +65,5 @@ class MoveValidation:
 
     @contextlib.contextmanager
     def _opened(self) -> Iterator[dict[str, Tensor]]:
-        with in_training_mode(self._student.module):
+        with self._student.opened():
             yield floats_of(self._student)
