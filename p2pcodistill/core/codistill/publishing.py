@@ -23,7 +23,6 @@ from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.core.distributed.transfers import Transfers
 from p2pcodistill.core.models.changed_tensors import describe_change
-from p2pcodistill.core.models.copying import in_training_mode
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.series.teachers import (
     OwnFragments,
@@ -117,7 +116,7 @@ class Publisher:
         """Whether the model was published after `num_steps` updates, with other weights than it has now."""
         if not self._published or (self.last_step or 0) < num_steps:
             return False
-        with in_training_mode(self._model.module):
+        with self._model.opened():
             return not are_alike(self._published, self._sampler.take())
 
     def _has_published(self, num_steps: int) -> bool:
@@ -128,7 +127,7 @@ class Publisher:
             return False
         if self._average is not None and self._average.has_begun:
             return True
-        with in_training_mode(self._model.module):
+        with self._model.opened():
             return self._fits(self._model.read(num_steps))
 
     def _fits(self, state: Snapshot) -> bool:

@@ -274,12 +274,15 @@ class WithTeachers(Collaboration):
         self._deliveries.tell(step, is_last=is_last)
         if may_publish := self._may_publish(step):
             self._bank.student.check_frozen()
-        copies = {name: copy for each in self._strategies for name, copy in each.keep_copies(step).items()}
-        if self._publisher is not None:
-            self._offer_start(step, is_declined=not may_publish)
-            self._publisher.position = self.run_clock.position(step, is_last=is_last)
-            self._publisher.publish(step, is_last=is_last, is_declined=not may_publish, copies=copies)
-            self._note_withdrawals(self._publisher, step, is_last=is_last)
+        with self._bank.student.opened():
+            copies = {
+                name: copy for each in self._strategies for name, copy in each.keep_copies(step).items()
+            }
+            if self._publisher is not None:
+                self._offer_start(step, is_declined=not may_publish)
+                self._publisher.position = self.run_clock.position(step, is_last=is_last)
+                self._publisher.publish(step, is_last=is_last, is_declined=not may_publish, copies=copies)
+                self._note_withdrawals(self._publisher, step, is_last=is_last)
 
     def _note_withdrawals(self, publisher: Publisher, step: int, *, is_last: bool) -> None:
         """Tell the students if this site has ceased to publish, or does so again. Tell the user if a teacher has."""

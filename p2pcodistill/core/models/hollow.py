@@ -106,11 +106,11 @@ class HollowCopy:
             for theirs, own in self._pairs(self._layouts) if is_whole else ():
                 theirs.data = own.data
             for module in self.part.module.modules():
-                module.training = False
+                vars(module)["training"] = False
             yield
         finally:
             for module in self.part.module.modules():
-                module.training = True
+                vars(module)["training"] = True
             if is_whole:
                 self._empty()
 

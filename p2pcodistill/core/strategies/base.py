@@ -274,7 +274,7 @@ class Strategy:
         return True
 
     def keep_copies(self, step: int) -> Mapping[str, Tensor]:
-        """Called after `before_publish` of all strategies, when the student is as it will be published.
+        """Called after `before_publish` of all strategies, when the student is as it will be published. It must stay so.
 
         Args:
             step: The number of completed updates.

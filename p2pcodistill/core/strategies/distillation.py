@@ -152,14 +152,18 @@ class Distillation(Teaching):
 
     def running(self, step: int) -> set[str]:
         """The teachers that teach, those that are probed, and the mean of weights that is on trial, if there is one."""
-        if self._weight(step) <= 0:
+        probed = () if self.fit is None else self.fit.probed
+        if (self._all_wait and not (probed or self._gate.judges_all)) or self._weight(step) <= 0:
             return set(self._gate.on_trial)
         eligible = self._eligible(step)
         awake = {*(eligible if self._gate.judges_all else self._fitted(eligible))}
         if awake and self._takes_turns:
             awake &= {*in_turn(self._weigh(eligible)[0], step), *self._gate.probed}
-        probed = () if self.fit is None else self.fit.probed
         return {*(awake - (self._gate.gated - self._gate.probed)), *probed, *self._gate.on_trial}
+
+    @property
+    def _all_wait(self) -> bool:
+        return self.fit is not None and self.fit.student.is_waiting
 
     @property
     def _takes_turns(self) -> bool:
@@ -193,7 +197,7 @@ class Distillation(Teaching):
 
     def _fitted(self, eligible: Mapping[str, float]) -> Mapping[str, float]:
         """The fitted weights of those that do not rest; without a fit, the weights of all in the schedule."""
-        if self.fit is not None and self.fit.student.is_waiting:
+        if self._all_wait:
             return {}
         if self.fit is None or not self.fit.weights:
             return eligible
@@ -277,6 +281,8 @@ class Distillation(Teaching):
 
     def is_due(self, step: int) -> bool:
         """Whether anybody is to teach in the update after this step."""
+        if self._all_wait:
+            return False
         has_teacher = bool(self._fitted(self._eligible(step))) and bool(self.teacher_weights(step))
         return has_teacher and distillation_weight(self._config, step, self._burn_in_steps(step)) > 0
 

@@ -71,7 +71,8 @@ def save_consensus(files: Mapping[str, WeightsFile], path: Path) -> WeightsFile:
     run = max(header.run for header in headers.values())
     header = Header(digest="0", kind="consensus", run=run, steps=steps, members=members)
     try:
-        return save(mean, header, path, with_digest=True)
+        save(mean, header, path, with_digest=True)
+        return WeightsFile(path)
     except NonFiniteError as error:
         raise MalformedError(f"the mean of {error}") from None
 

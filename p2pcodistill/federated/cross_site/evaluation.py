@@ -140,8 +140,8 @@ class CrossSite:
             checked = {*header.averaged} & of_part.tensors.keys()
             tensors = {name: each.finite(name) if name in checked else each for name, each in tensors.items()}
             with contextlib.suppress(NonFiniteError):
-                kept = weights.save(*_described(of_whole, tensors, header), self._folder.kept)
-                return _described(of_part, kept.tensors, header)
+                weights.save(*_described(of_whole, tensors, header), self._folder.kept)
+                return _described(of_part, weights.WeightsFile(self._folder.kept).tensors, header)
         self._context.warn(
             "this site's weights are not all finite, so they are not sent, and not in the consensus model"
         )

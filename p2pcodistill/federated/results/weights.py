@@ -141,7 +141,7 @@ class WeightsFile:
 
 def save(
     tensors: Mapping[str, Tensor | Whole], header: Header, path: Path, *, with_digest: bool = False
-) -> WeightsFile:
+) -> None:
     """Replace `path`, all or nothing. `with_digest`, the header gets the `digest_of` the tensors, sorted by name. Each is
     read once. Raises OSError, and what their readers raise."""
     wholes = {name: Whole.of(tensors[name]) for name in sorted(tensors)}
@@ -156,9 +156,12 @@ def save(
     try:
         staged.parent.mkdir(FOLDER_MODE)
         with replacing(path, staged), staged.open("r+b") as file:
-            hashed = blake3()
+            hashed, last_end = blake3(), None
             for name, whole in wholes.items():
-                file.seek(offset + listed[name]["data_offsets"][0])
+                start, end = listed[name]["data_offsets"]
+                if start != last_end:  # seeking empties the buffer
+                    file.seek(offset + start)
+                last_end = end
                 for data in _hashing(name, whole, hashed if with_digest else None):
                     file.write(data)
             if with_digest:
@@ -173,7 +176,6 @@ def save(
     finally:
         shutil.rmtree(staged.parent, ignore_errors=True)
     sync(path.parent)
-    return WeightsFile(path)
 
 
 def _layout(wholes: Mapping[str, Whole]) -> dict[str, dict[str, Any]]:

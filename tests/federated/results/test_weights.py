@@ -33,7 +33,8 @@ def test_a_file_has_the_bytes_that_the_library_writes(tmp_path):
         "long": torch.arange(2 * PIECE_ELEMENTS + 2.0).view(2, -1),
     }
     assert len(tensors) > 18
-    file = weights.save(tensors, HEADER, tmp_path / "file")
+    weights.save(tensors, HEADER, tmp_path / "file")
+    file = weights.WeightsFile(tmp_path / "file")
     metadata = {"p2pcodistill": HEADER.model_dump_json(exclude_defaults=True)}
     assert file.path.read_bytes() == safetensors.torch.save(tensors, metadata)
     assert {name: (each.dtype, each.shape) for name, each in file.tensors.items()} == {
@@ -45,14 +46,16 @@ def test_a_file_has_the_bytes_that_the_library_writes(tmp_path):
 def test_a_stored_file_is_written_again_bit_for_bit(tmp_path):
     stored = WeightsFile(Path(__file__).with_name("stored-kept.safetensors"))
     header = stored.header.model_copy(update={"digest": "0"})
-    again = weights.save(stored.tensors, header, tmp_path / "file", with_digest=True)
+    weights.save(stored.tensors, header, tmp_path / "file", with_digest=True)
+    again = weights.WeightsFile(tmp_path / "file")
     assert again.header.digest == stored.header.digest and again.path.read_bytes() == stored.path.read_bytes()
 
 
 def test_views_and_wide_complex_numbers_come_back(tmp_path):
     numbers = torch.randn(4, 3, dtype=torch.complex128)
     tensors = {"conjugate": numbers.conj(), "turned": numbers.real.T, "one": numbers.real[1:2, 0]}
-    file = weights.save(tensors, HEADER, tmp_path / "file")
+    weights.save(tensors, HEADER, tmp_path / "file")
+    file = weights.WeightsFile(tmp_path / "file")
     assert all(file.tensors[name].tensor().equal(each) for name, each in tensors.items())
 
 
@@ -70,7 +73,8 @@ def test_each_number_is_read_once_and_in_bounded_pieces(tmp_path):
 
 
 def test_a_file_that_changes_while_it_is_read_is_refused(tmp_path):
-    file = weights.save({"a": torch.ones(4)}, HEADER, tmp_path / "file")
+    weights.save({"a": torch.ones(4)}, HEADER, tmp_path / "file")
+    file = weights.WeightsFile(tmp_path / "file")
     file.path.write_bytes(file.path.read_bytes()[:-1])
     with pytest.raises(MalformedError, match="cut off"):
         file.tensors["a"].tensor()
