@@ -395,7 +395,7 @@ def read_state(state: Mapping[str, Any], modules: Modules, step: int) -> Snapsho
     detached = _plain_views(state)
     parameters = modules.parameters()
     for name, parameter in parameters.items():
-        if state.get(name, parameter) is not parameter and _identity(state[name]) != _identity(parameter):
+        if state.get(name, parameter) is not parameter and identity(state[name]) != identity(parameter):
             raise ConfigError(
                 f"the model's state_dict has a copy of {name!r} instead of the parameter itself, and no checkpoint could be "
                 "loaded into that: leave state_dict as it is, and convert what you save elsewhere"
@@ -421,12 +421,12 @@ def read_state(state: Mapping[str, Any], modules: Modules, step: int) -> Snapsho
 
 
 def _sharing(tensors: Mapping[str, Tensor]) -> list[list[str]]:
-    """The names of those that have one `_identity`. Most can be told from all others by their address alone."""
+    """The names of those that have one `identity`. Most can be told from all others by their address alone."""
     addresses = [tensor.data_ptr() if type(tensor) is Tensor else 0 for tensor in tensors.values()]
-    counts, places = Counter(addresses), dict[_Identity, list[str]]()
+    counts, places = Counter(addresses), dict[Identity, list[str]]()
     for name, address in zip(tensors, addresses, strict=True) if len(counts) < len(addresses) else ():
         if counts[address] > 1:
-            places.setdefault(_identity(tensors[name]), []).append(name)
+            places.setdefault(identity(tensors[name]), []).append(name)
     return [names for names in places.values() if len(names) > 1]
 
 
@@ -515,10 +515,10 @@ def dtype_name(dtype: torch.dtype) -> str:
     return str(dtype).removeprefix("torch.")
 
 
-_Identity: TypeAlias = tuple[object, torch.dtype, torch.Size, tuple[int, ...]]
+Identity: TypeAlias = tuple[object, torch.dtype, torch.Size, tuple[int, ...]]
 
 
-def _identity(tensor: Tensor) -> _Identity:
+def identity(tensor: Tensor) -> Identity:
     """Equal for tensors that view the same memory in the same way; `state_dict` makes new tensor objects."""
     if is_sharded(tensor):  # an empty part has no address
         part = to_local(tensor)

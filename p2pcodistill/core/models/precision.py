@@ -16,6 +16,7 @@ from typing import Any, Literal, TypeAlias
 import torch
 from torch import Tensor, nn
 
+from p2pcodistill.core.checkpoint.snapshot import Identity, identity
 from p2pcodistill.core.models.copying import merged_by_eval, set_mode
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import ConfigError
@@ -107,16 +108,16 @@ def pack_weights(part: ModelPart, precision: Precision) -> dict[str, PackedTenso
     """
     if precision == "float32":
         return {}
-    names: dict[_Place, list[str]] = {}
+    names: dict[Identity, list[str]] = {}
     for name, tensor in part.state().items():
         if isinstance(tensor, Tensor):
-            names.setdefault(_place(tensor), []).append(name)
-    by_place: dict[_Place, PackedTensor] = {}
-    plain = {_place(parameter) for parameter in merged_by_eval(part.module)}  # merging needs plain weights
+            names.setdefault(identity(tensor), []).append(name)
+    by_place: dict[Identity, PackedTensor] = {}
+    plain = {identity(parameter) for parameter in merged_by_eval(part.module)}  # merging needs plain weights
     for module in list(part.module.modules()):
         own: dict[str, PackedTensor] = {}
         for name, parameter in module._parameters.items():
-            if parameter is None or (place := _place(parameter)) in plain or place not in names:
+            if parameter is None or (place := identity(parameter)) in plain or place not in names:
                 continue
             if _is_smaller(parameter, _DTYPES[precision]):
                 if place not in by_place:
@@ -173,10 +174,3 @@ def _row_length(shape: torch.Size) -> int:
         if length >= _MIN_ROW_LENGTH:
             break
     return length
-
-
-_Place: TypeAlias = tuple[int, torch.Size, tuple[int, ...], torch.dtype]
-
-
-def _place(tensor: Tensor) -> _Place:
-    return tensor.data_ptr(), tensor.shape, tensor.stride(), tensor.dtype
