@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from datetime import date
 from pathlib import Path
-from typing import TYPE_CHECKING, ClassVar, Self
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from pydantic import Field, PrivateAttr, model_validator
 
@@ -39,6 +39,7 @@ if TYPE_CHECKING:
     from p2pcodistill.consortium.config import ConsortiumConfig as _ConsortiumConfig
     from p2pcodistill.consortium.study.config import PartOfStudy
     from p2pcodistill.consortium.study.config import StudyConfig as _StudyConfig
+    from p2pcodistill.core.runfolder import RunPaths
     from p2pcodistill.federated.cross_site.folder import CrossSiteSpec as _CrossSiteSpec
     from p2pcodistill.federated.global_model.config import GlobalModelConfig as _GlobalModelConfig
     from p2pcodistill.federated.privacy.config import PrivacyConfig as _PrivacyConfig
@@ -242,6 +243,27 @@ class GroupSpec(ExchangeSpec, LaunchSpec):
     privacy: _PrivacySpec | None = None
     place: Place = Place()
     trains_baseline: bool = False
+
+    @classmethod
+    def without_node(cls, config: NodeConfig, paths: RunPaths, **fields: Any) -> GroupSpec:
+        """For ranks that no node launches, and that keep their files at `paths`. The `fields` replace the usual ones."""
+        usual: dict[str, Any] = {
+            "site": config.name,
+            "teachers": ({},),
+            "num_students": 0,
+            "link_address": "",
+            "link_token": "",
+            "outbox_folder": paths.outbox,
+            "training_folder": paths.training,
+            "model_path": paths.model,
+            "error_path": paths.group_error,
+            "group": config.group,
+            "task": config.task,
+            "training": config.training.of_site(config.name, starts_alike=config.starts_alike),
+            "codistillation": config.codistillation,
+            "frames": config.frames,
+        }
+        return cls(**usual | fields)
 
 
 def ledger_of(identity_file: Path, site: str, run: str) -> Path:

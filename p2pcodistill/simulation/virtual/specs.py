@@ -14,23 +14,9 @@ from p2pcodistill.simulation.files import NodeFiles
 def spec_of(config: NodeConfig, folder: Path = Path("unused")) -> GroupSpec:
     """For a site whose run folder, and that of any ledger, is `folder`. The caller sets up the exchange, with any global
     model. Creates nothing."""
-    paths = RunPaths(folder)
-    return GroupSpec(
-        site=config.name,
-        link_address="",
-        link_token="",
-        outbox_folder=folder,
-        training_folder=paths.training,
-        model_path=paths.model,
-        error_path=paths.group_error,
-        teachers=({},),
-        num_students=1,
-        group=config.group,
-        task=config.task,
-        training=config.training.of_site(config.name, starts_alike=config.starts_alike),
-        codistillation=config.codistillation,
-        frames=config.frames,
-        privacy=privacy_spec_of(config, folder / "site.key"),
+    privacy = privacy_spec_of(config, folder / "site.key")
+    return GroupSpec.without_node(
+        config, RunPaths(folder), outbox_folder=folder, num_students=1, privacy=privacy
     )
 
 

@@ -121,11 +121,6 @@ def _spec_of(options: argparse.Namespace, task: TaskConfig, model: Path, *, is_e
     from p2pcodistill.training.tasks.model_folder import read_json
 
     paths = RunPaths(options.out or model.parent)
-    places: dict[str, Any] = {
-        "training_folder": paths.training,
-        "model_path": paths.model,
-        "error_path": paths.group_error,
-    }
     run = RunPaths(model.parent)
     table = read_json(run.group_spec) if run.group_spec.is_file() else {}
     if options.out is None:
@@ -138,6 +133,11 @@ def _spec_of(options: argparse.Namespace, task: TaskConfig, model: Path, *, is_e
         spec = parse_model(
             GroupSpec, override(table, options.set), source=str(run.group_spec), flags=flags_of(options.set)
         )
+        places = {
+            "training_folder": paths.training,
+            "model_path": paths.model,
+            "error_path": paths.group_error,
+        }
         group = spec.group.model_copy(update={"device": options.device})
         return spec.model_copy(update={**places, "group": group, "task": spec.task.located_in(Path())})
     if (paths.path / CONFIG_FILE).exists() or model.resolve() in (
@@ -152,19 +152,11 @@ def _spec_of(options: argparse.Namespace, task: TaskConfig, model: Path, *, is_e
     tell_of_local_base(task, model, options.set)
     config = parse_model(NodeConfig, override(site, options.set), source="--set")
     privacy = table.get("privacy")  # a private site's own model must not leave it, wherever it is saved
-    return GroupSpec(
-        **places,
-        site=config.name,
-        link_address="",
-        link_token="",
-        outbox_folder=paths.outbox,
-        teachers=({},),
-        num_students=0,
-        group=config.group,
+    return GroupSpec.without_node(
+        config,
+        paths,
         task=config.task.located_in(Path()),
         training=config.training,
-        codistillation=config.codistillation,
-        frames=config.frames,
         global_model=config.global_model,
         privacy=parse_model(PrivacySpec, privacy, source=str(run.group_spec)) if privacy else None,
     )

@@ -33,25 +33,14 @@ def prepare_job(config: NodeConfig, base_folder: Path, folder: Path) -> GroupSpe
     paths = RunPaths(folder.absolute())
     _claim_folder(config, paths)
     members = config.training_members
-    return GroupSpec(
-        site=config.name,
+    return GroupSpec.without_node(  # the node tells the teachers when the job attaches
+        config,
+        paths,
         run=config.run,
-        teachers=({},),  # the node tells these when the job attaches
-        num_students=0,
-        codistillation=config.codistillation,
-        frames=config.frames,
         global_model=config.global_model,
         sums=config.sums,
-        link_address="",
-        link_token="",
-        outbox_folder=paths.outbox,
-        training_folder=paths.training,
-        model_path=paths.model,
         result=config.result_in(paths.path),
-        error_path=paths.group_error,
-        group=config.group,
         task=config.task.located_in(base_folder).of_member(members.index(config.name), len(members)),
-        training=config.training.of_site(config.name, starts_alike=config.starts_alike),
         place=Place.of(config),
     )
 
