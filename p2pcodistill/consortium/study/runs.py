@@ -58,7 +58,6 @@ class Study:
 
     name: str
     site: str
-    max_runs: int
     num_left: int
     """How many more runs the lead may submit."""
     parameters: tuple[str, ...]
@@ -111,7 +110,6 @@ def read_study(folder: Path) -> Study:
     return Study(
         name=described.name,
         site=described.site,
-        max_runs=study.max_runs,
         num_left=max(0, study.max_runs - board.num_used()),
         parameters=tuple(study.parameters),
         replicates=tuple(name for name in study.parameters if name in study.replicates),

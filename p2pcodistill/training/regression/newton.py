@@ -255,11 +255,8 @@ def _restricted(whole: Quadratic, is_free_P: Array) -> Quadratic:
 def _choose_penalty(loss: Quadratic, problem: Problem, sample: Sample, is_free_P: Array) -> float:
     """The one under which the rows are most probable, if the `loss` is quadratic: Laplace's evidence (MacKay 1992)."""
     ridge = Quadratic.around(np.zeros_like(loss.point_P), problem.ridge_PP).at(loss.point_P)
-    free, ridge_F, ridge_FF = (
-        _restricted(loss, is_free_P),
-        ridge.gradient_P[is_free_P],
-        ridge.hessian_PP[np.ix_(is_free_P, is_free_P)],
-    )
+    free = _restricted(loss, is_free_P)
+    ridge_F, ridge_FF = ridge.gradient_P[is_free_P], ridge.hessian_PP[np.ix_(is_free_P, is_free_P)]
     num_penalised = (is_free_P & ~sample.is_intercept_P).sum()
 
     def surprise(penalty: float) -> float:

@@ -55,7 +55,6 @@ def results(*runs: StudyRun) -> StudyResults:
     study = Study(
         name="s",
         site="berlin",
-        max_runs=20,
         num_left=9,
         parameters=("fold", "rate"),
         replicates=("fold",),

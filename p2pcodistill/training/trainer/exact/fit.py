@@ -60,12 +60,8 @@ class ExactFit:
     ) -> None:
         task = training.learner.task
         assert isinstance(task, TableTask)
-        self._training, self._spec, self._members, self._clock = (
-            training,
-            training.learner.spec,
-            members,
-            clock,
-        )
+        self._training, self._spec = training, training.learner.spec
+        self._members, self._clock = members, clock
         self._rows = task.exact_rows()
         self._declared = declared_of(self._rows)
         self._sums = self._spec.sums or SumsConfig(min_rows=1)

@@ -103,12 +103,8 @@ class Series:
         self._scope = " ".join(
             [str(spec.global_model.stage if spec.global_model else 1), *spec.former.withdrawals]
         )
-        self._sums, self._site, self._roster, self._heeds_privacy = (
-            sums,
-            spec.site,
-            sorted(members),
-            heeds_privacy,
-        )
+        self._sums, self._heeds_privacy = sums, heeds_privacy
+        self._site, self._roster = spec.site, sorted(members)
         self._rows = rows.rows
         self._num_people = rows.rows.num_people
         rules = spec.sums or SumsConfig(min_rows=1)

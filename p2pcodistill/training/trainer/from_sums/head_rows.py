@@ -23,9 +23,8 @@ class HeadRows:
         config = learner.spec.sums or SumsConfig()
         self._min_rows = config.min_rows
         self._min_spanned = max(self._min_rows, config.min_rows_per_feature * num_features)
-        self._summed, self._spanned = (
-            AddedRows(learner.spec.training_folder, purpose) for purpose in ("head", "head-products")
-        )
+        self._summed = AddedRows(learner.spec.training_folder, "head")
+        self._spanned = AddedRows(learner.spec.training_folder, "head-products")
         task = cast(ClassifyingTask, learner.task)
         labels_N = task.labels_N.numpy()
         keys_N = keys_of(_bytes_of(task.read_batch(torch.tensor([row]))) for row in range(len(labels_N)))
