@@ -401,7 +401,7 @@ def read_state(state: Mapping[str, Any], modules: Modules, step: int) -> Snapsho
                 "loaded into that: leave state_dict as it is, and convert what you save elsewhere"
             )
     # Even shared buffers travel on their own: moving a model to a GPU separates them.
-    buffers, aliases = state.keys() - parameters.keys(), {}
+    buffers, aliases = state.keys() - parameters.keys(), dict[str, str]()
     for first, *others in _sharing(detached):
         if not (owners := [name for name in (first, *others) if name in parameters]):
             continue
