@@ -7,18 +7,26 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import numpy as np
 import torch
-from numpy.typing import NDArray
+from numpy.typing import ArrayLike, NDArray
 from torch import Tensor
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.migrations.training_state import upgraded_position
 
-Indices: TypeAlias = NDArray[np.int64]
-_SHARED_SHARE = 4
+if TYPE_CHECKING:
+    from p2pcodistill.training.config.clicks import ClicksConfig
+    from p2pcodistill.training.config.fine_tuning import SequenceTaskConfig
+    from p2pcodistill.training.config.images import ImagesConfig
+    from p2pcodistill.training.config.table import TableConfig
+    from p2pcodistill.training.config.text_classification import TextClassificationConfig
+
+Indices: TypeAlias = NDArray[Any]
+HELD_OUT_SHARE = 8
+_SHARED_SHARE, _MIXED_SHARE = 4, 10
 
 
 @dataclass(frozen=True)
@@ -32,65 +40,53 @@ class ExampleSplit:
 
 
 def split_examples(
-    num_examples: int,
+    task: ClicksConfig | ImagesConfig | SequenceTaskConfig | TableConfig | TextClassificationConfig,
+    rows: Indices,
     *,
-    shards: Sequence[int],
-    num_shards: int,
-    max_shard_examples: int | None,
-    max_held_out_examples: int | None,
-    keeps_held_out: bool = True,
-    held_out_share: int = 8,
-    labels: Indices | None = None,
-    mixed_share: int = 0,
+    held_out_share: int | None = None,
+    labels: ArrayLike = (),
     hashes: NDArray[np.uint64] | None = None,
-    max_shared_examples: int = 0,
 ) -> ExampleSplit:
-    """Choose the examples of a site that has these `shards` out of `num_shards` (empty: all), and those to evaluate on.
+    """Of the ascending `rows`, choose the examples in the `shards` of `task` (empty: all), and those to evaluate on.
 
-    Examples are ordered by a hash of their index, which is the same on every machine. The first ones are held out, whatever
-    the shards are: one in `held_out_share`, at most `max_held_out_examples`, and none unless `keeps_held_out`. The next ones
-    are shared: at most `max_shared_examples`, and one in `_SHARED_SHARE`. The rest is dealt to the shards in turn. With
-    `labels`, one for each example, the rest is sorted by label and cut into shards instead, so that shards differ; one in
-    `mixed_share` is dealt in turn all the same. Each shard has at most `max_shard_examples`, so a site with the shards of
+    Examples are ordered by a hash of their place, which is the same on every machine. The first ones are held out, whatever
+    the shards are: one in `held_out_share`, at most `max_held_out_examples`, and none without a share. The next ones are
+    shared: at most `max_set_aside`, and one in `_SHARED_SHARE`. The rest is dealt to the shards in turn. If `shard_by` asks
+    for it, the rest is sorted by its `labels` and cut into shards instead, so that shards differ; with "mostly-label", one
+    in `_MIXED_SHARE` is dealt in turn all the same. Each shard has at most `max_examples`, so a site with the shards of
     several others has exactly what they have together.
 
-    `hashes` of the examples themselves may replace those of their indices. Examples with equal ones are either all held out,
-    or none of them. Raises DataError if there are too few examples for every part.
+    `hashes` of the examples themselves may replace those of their places. Examples with equal ones are either all held out,
+    or none of them. `rows` index both them and `labels`. Raises DataError if there are too few examples for every part.
     """
-    if hashes is None:
-        hashes = _hash_of(np.arange(num_examples))
-    order = np.argsort(hashes, kind="stable")
-    num_held_out = 0
-    if keeps_held_out:
-        num_held_out = min(num_examples // held_out_share, max_held_out_examples or num_examples)
-        if num_held_out:
-            last = hashes[order[num_held_out - 1]]
-            num_held_out = int(np.searchsorted(hashes, last, side="right", sorter=order))
-    if num_examples - num_held_out < num_shards or (keeps_held_out and num_held_out == 0):
-        num_parts = num_shards + 1 if keeps_held_out else num_shards
+    num_examples, num_shards, shard_by = len(rows), task.num_shards, getattr(task, "shard_by", "hash")
+    hashes = _hash_of(np.arange(num_examples)) if hashes is None else hashes[rows]
+    order, num_held_out = np.argsort(hashes, kind="stable"), 0
+    if held_out_share:
+        num_held_out = min(num_examples // held_out_share, task.max_held_out_examples or num_examples)
+    if num_held_out:
+        last = hashes[order[num_held_out - 1]]
+        num_held_out = int(np.searchsorted(hashes, last, side="right", sorter=order))
+    if num_examples - num_held_out < num_shards or (held_out_share and num_held_out == 0):
+        num_parts = num_shards + 1 if held_out_share else num_shards
         raise DataError(f"{num_examples} example(s) are too few for {num_parts} parts: add more data")
-    num_shared = min(max_shared_examples, (num_examples - num_held_out) // _SHARED_SHARE)
-    rest = order[num_held_out + num_shared :]
-    if labels is None:
-        parts = [rest[shard::num_shards][:max_shard_examples] for shard in range(num_shards)]
+    num_shared = min(task.max_set_aside, (num_examples - num_held_out) // _SHARED_SHARE)
+    held_out, shared, rest = np.split(rows[order], [num_held_out, num_held_out + num_shared])
+    if shard_by == "hash":
+        parts = [rest[shard::num_shards][: task.max_examples] for shard in range(num_shards)]
     else:
-        places = _cut_by_label(labels[rest], num_shards, mixed_share, max_shard_examples or len(rest))
+        mixed_share = _MIXED_SHARE if shard_by == "mostly-label" else 0
+        places = _cut_by_label(
+            np.asarray(labels)[rest], num_shards, mixed_share, task.max_examples or len(rest)
+        )
         parts = [rest[each] for each in places]
-    chosen = [parts[shard] for shard in shards or range(num_shards)]
-    shared = order[num_held_out : num_held_out + num_shared]
-    return ExampleSplit(np.sort(np.concatenate(chosen)), np.sort(order[:num_held_out]), np.sort(shared))
+    chosen = [parts[shard] for shard in task.shards or range(num_shards)]
+    return ExampleSplit(np.sort(np.concatenate(chosen)), np.sort(held_out), np.sort(shared))
 
 
 def sample_examples(num_examples: int, max_examples: int | None) -> Indices:
-    """Ascending indices of at most `max_examples`, which are the same on every machine. Raises DataError without any."""
-    return split_examples(
-        num_examples,
-        shards=(),
-        num_shards=1,
-        max_shard_examples=max_examples,
-        max_held_out_examples=None,
-        keeps_held_out=False,
-    ).train
+    """Ascending indices of at most `max_examples`, which are the same on every machine."""
+    return np.sort(np.argsort(_hash_of(np.arange(num_examples)))[:max_examples])
 
 
 def _cut_by_label(labels: Indices, num_shards: int, mixed_share: int, max_examples: int) -> list[Indices]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import numpy as np
 import pytest
 import torch
@@ -9,6 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pcodistill.errors import DataError
+from p2pcodistill.training.config.clicks import ClicksConfig
+from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.data.examples import ExampleOrder, ExampleSplit, split_examples
 
 
@@ -19,33 +23,25 @@ def split(
     cap: int | None = None,
     held_out_cap: int | None = None,
 ) -> ExampleSplit:
-    return split_examples(
-        num_examples,
+    task = ClicksConfig(
+        name="clicks",
         shards=shards,
         num_shards=num_shards,
-        max_shard_examples=cap,
+        max_examples=cap,
         max_held_out_examples=held_out_cap,
     )
+    return split_examples(task, np.arange(num_examples), held_out_share=8)
 
 
 # --- the split ---------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("mixed_share", "expected"), [(0, [0.8, 0.0]), (10, [0.76, 0.04])])
-def test_a_capped_shard_by_label_keeps_the_share_of_each_class(
-    mixed_share: int, expected: list[float]
-) -> None:
+@pytest.mark.parametrize(("shard_by", "expected"), [("label", [0.8, 0.0]), ("mostly-label", [0.76, 0.04])])
+def test_a_capped_shard_by_label_keeps_the_share_of_each_class(shard_by: Any, expected: list[float]) -> None:
     labels = (np.arange(10_000) % 5 < 2).astype(np.int64) ^ 1  # the cut falls within the second class
     for shard, share in enumerate(expected):
-        chosen = split_examples(
-            len(labels),
-            shards=[shard],
-            num_shards=2,
-            max_shard_examples=200,
-            max_held_out_examples=None,
-            labels=labels,
-            mixed_share=mixed_share,
-        ).train
+        task = TableConfig(name="table", shards=(shard,), num_shards=2, max_examples=200, shard_by=shard_by)
+        chosen = split_examples(task, np.arange(len(labels)), held_out_share=8, labels=labels).train
         assert len(chosen) == 200
         assert np.mean(labels[chosen] == 0) == pytest.approx(share, abs=0.02)
 
@@ -86,9 +82,7 @@ def test_no_shard_named_is_all_of_them() -> None:
 
 
 def test_held_out_examples_may_come_from_elsewhere() -> None:
-    only_training = split_examples(
-        16, shards=(), num_shards=1, max_shard_examples=None, max_held_out_examples=None, keeps_held_out=False
-    )
+    only_training = split_examples(ClicksConfig(name="clicks"), np.arange(16))
     assert len(only_training.train) == 16
     assert len(only_training.held_out) == 0
 

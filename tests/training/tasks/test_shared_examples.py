@@ -19,7 +19,8 @@ from p2pcodistill.core.strategies.shared_examples import Shared, SharedPredictio
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.virtual import specs
-from p2pcodistill.training.data.examples import split_examples
+from p2pcodistill.training.config.images import ImagesConfig
+from p2pcodistill.training.data.examples import ExampleSplit, split_examples
 from p2pcodistill.training.tasks.base import Task, load_task
 from p2pcodistill.training.tasks.preflight import require_data
 from p2pcodistill.training.trainer.loop import Training
@@ -64,13 +65,19 @@ def test_sites_set_the_same_examples_aside(task: dict[str, Any], tmp_path: Path)
 
 def test_nobody_trains_on_shared_examples() -> None:
     labels = np.arange(1000) // 100
-    common = {"num_shards": 2, "max_shard_examples": None, "max_held_out_examples": 50, "labels": labels}
-    first, second = (split_examples(1000, shards=[k], max_shared_examples=200, **common) for k in range(2))
+
+    def split(shard: int, **keys: Any) -> ExampleSplit:
+        task = ImagesConfig(
+            name="images", shards=(shard,), num_shards=2, max_held_out_examples=50, shard_by="label", **keys
+        )
+        return split_examples(task, np.arange(1000), held_out_share=8, labels=labels)
+
+    first, second = (split(shard, shared={"max_examples": 200}) for shard in range(2))
     parts = [first.train, second.train, first.held_out, first.shared]
     assert sorted(np.concatenate(parts)) == list(range(1000))
     assert [len(part) for part in parts] == [375, 375, 50, 200]
     assert (first.shared == second.shared).all() and len(set(labels[first.shared])) == 10
-    without = split_examples(1000, shards=[0], **common)
+    without = split(0)
     assert (without.held_out == first.held_out).all() and not len(without.shared)
 
 

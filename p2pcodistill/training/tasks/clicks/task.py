@@ -26,6 +26,7 @@ from p2pcodistill.errors import DataError
 from p2pcodistill.metrics.auc import area_under_curve
 from p2pcodistill.training.config.clicks import ClicksConfig
 from p2pcodistill.training.data.examples import (
+    HELD_OUT_SHARE,
     half_of,
     sample_examples,
     split_examples,
@@ -101,26 +102,18 @@ def load_site_clicks(task: ClicksConfig) -> SiteClicks:
 
     Raises DataError for files that are missing, unreadable or malformed, and for too few examples to split.
     """
-    split = functools.partial(
-        split_examples,
-        shards=task.shards,
-        num_shards=task.num_shards,
-        max_shard_examples=task.max_examples,
-        max_held_out_examples=task.max_held_out_examples,
-        keeps_held_out=not task.held_out,
-        max_shared_examples=task.max_set_aside,
-    )
+    held_out_share = None if task.held_out else HELD_OUT_SHARE
     read = functools.partial(read_clicks, num_buckets=task.num_buckets, malformed_rows=task.malformed_rows)
     if task.data:
         files = click_files(task.data)
-        parts = split(count_rows(files))
+        parts = split_examples(task, np.arange(count_rows(files)), held_out_share=held_out_share)
         train, held_out = read(files, parts.train), read(files, parts.held_out)
         shared = read(files, parts.shared) if len(parts.shared) else None
     else:
         generated = generate_clicks(
             task.num_generated_examples, seed=task.generator_seed, num_buckets=task.num_buckets
         )
-        parts = split(len(generated))
+        parts = split_examples(task, np.arange(len(generated)), held_out_share=held_out_share)
         train, held_out, shared = map(generated.take, (parts.train, parts.held_out, parts.shared))
     if task.shared is not None and task.shared.data:
         files = click_files(task.shared.data)

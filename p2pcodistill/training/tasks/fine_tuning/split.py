@@ -35,30 +35,20 @@ def split_site(
     """The examples to train on, and those to evaluate on: those of `held_out`, or else one in eight. Raises DataError."""
     train = list(read(config.data))
     held_out = list(read(config.held_out)) if config.held_out else []
-    keys = np.array([each.key for each in train], np.uint64)
+    keys, rows = np.array([each.key for each in train], np.uint64), np.arange(len(train))
     if held_out:
         find, held_keys = shared if config.group_column else copied_texts, [each.key for each in held_out]
         rows, held = keep_apart(
             find, keys, held_keys, config.held_out, by=config.group_column, is_private=split.is_private
         )
-        train, held_out = [train[index] for index in rows], [held_out[index] for index in held]
+        held_out = [held_out[index] for index in held]
     try:
         if not held_out:
             apart = split.held_out(keys, split_validation(keys, max_rows=config.max_held_out_examples)[1])
-            parts = np.delete(np.arange(len(train)), apart), apart
-            train, held_out = ([train[index] for index in part] for part in parts)
-        own = split_examples(
-            len(train),
-            shards=config.shards,
-            num_shards=config.num_shards,
-            max_shard_examples=config.max_examples,
-            max_held_out_examples=None,
-            keeps_held_out=False,
-            hashes=np.array([each.key for each in train], np.uint64),
-        )
+            rows, held_out = np.delete(rows, apart), [train[index] for index in apart]
+        train = [train[index] for index in split_examples(config, rows, hashes=keys).train]
     except DataError as error:
         raise DataError(f"{', '.join(map(str, config.data)) or 'the example data'}: {error}") from None
-    train = [train[index] for index in own.train]
     chosen = spread_evenly(config.max_held_out_examples or len(held_out), len(held_out))
     held_out = [held_out[index] for index in chosen.tolist()]
     held_keys = [each.key for each in held_out]

@@ -236,23 +236,8 @@ def _choose_images(
 def _split(task: ImagesConfig, examples: Sequence[_Example], kept: KeptSplit | None) -> ExampleSplit:
     """Without `kept`, nothing is held out."""
     labels_N, rest = np.array([label for _, _, label in examples]), np.arange(len(examples))
-
-    def split_of(rows: NDArray[np.int64], *, keeps_held_out: bool) -> ExampleSplit:
-        split = split_examples(
-            len(rows),
-            shards=task.shards,
-            num_shards=task.num_shards,
-            max_shard_examples=task.max_examples,
-            max_held_out_examples=task.max_held_out_examples,
-            keeps_held_out=keeps_held_out,
-            held_out_share=_HELD_OUT_SHARE,
-            labels=labels_N[rows] if task.shard_by == "label" else None,
-            max_shared_examples=task.max_set_aside,
-        )
-        return ExampleSplit(rows[split.train], rows[split.held_out], rows[split.shared])
-
     if kept is None:
-        return split_of(rest, keeps_held_out=False)
+        return split_examples(task, rest, labels=labels_N)
     if task.group_column:
         if len(identities := _identities(examples)) < len(examples):
             raise DataError(
@@ -263,10 +248,10 @@ def _split(task: ImagesConfig, examples: Sequence[_Example], kept: KeptSplit | N
             identities, split_validation(identities, labels_N, share=share, max_rows=max_rows)[1]
         )
     else:
-        split = split_of(rest, keeps_held_out=True)
+        split = split_examples(task, rest, held_out_share=_HELD_OUT_SHARE, labels=labels_N)
         if np.array_equal(held_out := kept.held_out(_keys_of(examples), split.held_out), split.held_out):
             return split
-    return replace(split_of(np.delete(rest, held_out), keeps_held_out=False), held_out=held_out)
+    return replace(split_examples(task, np.delete(rest, held_out), labels=labels_N), held_out=held_out)
 
 
 def _keys_of(examples: Sequence[_Example]) -> list[int]:

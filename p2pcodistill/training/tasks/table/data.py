@@ -24,7 +24,6 @@ from p2pcodistill.training.tasks.table.features import Features
 from p2pcodistill.training.tasks.table.screening import LeftOut
 from p2pcodistill.training.tasks.table.sources import labelled_tables
 
-_MIXED_SHARE = 10
 _SAMPLE_ROWS = 100_000
 _COMPARED_ROWS, _MIN_UNIQUE_ROWS, _MIN_UNIQUE_COLUMNS = 10_000, 200, 4
 _MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
@@ -108,7 +107,7 @@ def load_site_rows(
     held_out_keys_N = held_out_keys_N[half]
     train = np.arange(len(rows), dtype=np.uint32)[is_trained_N]
     if config.num_shards > 1 or config.max_examples:
-        train = train[_choose_shards(rows.labels_N[train], keys_N[train], config)]
+        train = split_examples(config, train, labels=rows.labels_N, hashes=keys_N).train
     if not config.group_column:
         return SiteRows(rows, train, held_out, categories=encoder.categories, left_out=left_out)
     return SiteRows(
@@ -191,17 +190,3 @@ def _choose_held_out(rows: Rows, keys_N: NDArray[np.uint64], config: TableConfig
         candidates = np.arange(len(rows))
     labels = rows.labels_N[candidates].astype(np.int64) if config.classes else None
     return candidates[split_validation(keys_N[candidates], labels, max_rows=config.max_held_out_examples)[1]]
-
-
-def _choose_shards(labels_N: Floats, keys_N: NDArray[np.uint64], config: TableConfig) -> NDArray[np.int64]:
-    return split_examples(
-        len(labels_N),
-        shards=config.shards,
-        num_shards=config.num_shards,
-        max_shard_examples=config.max_examples,
-        max_held_out_examples=None,
-        keeps_held_out=False,
-        labels=None if config.shard_by == "hash" else np.unique(labels_N, return_inverse=True)[1],
-        mixed_share=_MIXED_SHARE if config.shard_by == "mostly-label" else 0,
-        hashes=keys_N,
-    ).train

@@ -16,14 +16,12 @@ from numpy.typing import NDArray
 from p2pcodistill.core.losses.criterion import IGNORED_CLASS
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config.text_classification import TextClassificationConfig
-from p2pcodistill.training.data.examples import ExampleSplit, Indices, half_of, split_examples
+from p2pcodistill.training.data.examples import HELD_OUT_SHARE, half_of, split_examples
 from p2pcodistill.training.data.kept_split import NEW_SPLIT, KeptSplit
 from p2pcodistill.training.data.labelled_texts import LabelledTexts, RowKeys, read_labelled_texts, read_texts
 from p2pcodistill.training.data.validation import sample_of_classes, split_validation
 from p2pcodistill.training.tasks.text_classification.reading import length_for
 from p2pcodistill.training.tasks.tokenized import TokenizedTexts
-
-_MIXED_SHARE = 10
 
 
 class ClassificationData:
@@ -93,50 +91,24 @@ def split_texts(
         if keys.texts:
             rows, held = keys.apart_from(held_out_keys, config, is_private=kept.is_private)
             held_out = held_out.take(held)
+    labels, apart = np.array(known.first_labels), np.empty(0, np.int64)
     try:
-        split = _split(known, hashes, rows, config, kept)
+        if not config.held_out:
+            if known.groups:
+                apart = split_validation(known.groups, labels, max_rows=config.max_held_out_examples)[1]
+            else:
+                apart = split_examples(
+                    config, rows, held_out_share=HELD_OUT_SHARE, labels=labels, hashes=hashes
+                ).held_out
+            apart = kept.held_out(known.groups or hashes, apart)
+        split = split_examples(config, np.delete(rows, apart), labels=labels, hashes=hashes)
     except DataError as error:
         raise DataError(f"{', '.join(map(str, config.data))}: {error}") from None
     shared = _shared_texts(config, known.take(split.shared))
     if not config.held_out:
-        return known.take(split.train), known.take(split.held_out), shared
+        return known.take(split.train), known.take(apart), shared
     chosen = held_out.take(_held_out_rows(held_out.first_labels, config.max_held_out_examples))
     return known.take(split.train), chosen, shared
-
-
-def _split(
-    known: LabelledTexts,
-    hashes: NDArray[np.uint64],
-    rows: Indices,
-    config: TextClassificationConfig,
-    kept: KeptSplit,
-) -> ExampleSplit:
-    """Of these `rows`, which are all unless `held_out` is given."""
-    labels, held_out = np.array(known.first_labels), np.empty(0, np.int64)
-
-    def split_of(rest: Indices, *, keeps_held_out: bool) -> ExampleSplit:
-        return split_examples(
-            len(rest),
-            shards=config.shards,
-            num_shards=config.num_shards,
-            max_shard_examples=config.max_examples,
-            max_held_out_examples=config.max_held_out_examples,
-            keeps_held_out=keeps_held_out,
-            labels=None if config.shard_by == "hash" else labels[rest],
-            mixed_share=_MIXED_SHARE if config.shard_by == "mostly-label" else 0,
-            hashes=hashes[rest],
-            max_shared_examples=config.max_set_aside,
-        )
-
-    if not config.held_out:
-        if known.groups:
-            held_out = split_validation(known.groups, labels, max_rows=config.max_held_out_examples)[1]
-        else:
-            held_out = split_of(rows, keeps_held_out=True).held_out
-        held_out = kept.held_out(known.groups or hashes, held_out)
-        rows = np.delete(rows, held_out)
-    split = split_of(rows, keeps_held_out=False)
-    return ExampleSplit(rows[split.train], held_out, rows[split.shared])
 
 
 def _held_out_rows(labels: Sequence[int], max_rows: int | None) -> Sequence[int]:
