@@ -47,7 +47,7 @@ def test_a_patient_is_in_one_half_only(name, tmp_path):
         (tmp_path / f"{key}.csv").write_text("patient,text,label\n" + "".join(rows))
         task[key] = [str(tmp_path / f"{key}.csv")]
     learner = learner_of(task)
-    evaluated = set(learner.offers.held_out_groups or learner.task._site.held_out_groups)
+    evaluated = set(learner.offers.held_out_groups or learner.task._site.held_out.groups_N)
     assert len(evaluated) == 5 and learner.offers.num_held_out == learner.fit_offers.num_held_out == 20
 
 

@@ -7,7 +7,7 @@ Axes of arrays: N rows, D columns of numbers, C columns of categories.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 import numpy as np
@@ -19,7 +19,7 @@ from p2pcodistill.training.data.examples import half_of, split_examples, spread_
 from p2pcodistill.training.data.kept_split import NEW_SPLIT, KeptSplit
 from p2pcodistill.training.data.overlap import MIN_DISTINCT_SHARE, copies_beyond_chance, keep_apart, shared
 from p2pcodistill.training.data.validation import VALIDATION_SHARE, split_validation
-from p2pcodistill.training.tasks.table.encoding import Encoder, Floats, LabelledRows
+from p2pcodistill.training.tasks.table.encoding import Encoder, Floats, Rows
 from p2pcodistill.training.tasks.table.features import Features
 from p2pcodistill.training.tasks.table.screening import LeftOut
 from p2pcodistill.training.tasks.table.sources import labelled_tables
@@ -30,39 +30,21 @@ _MULTIPLIER = np.uint64(0x9E3779B97F4A7C15)
 
 
 @dataclass(frozen=True, slots=True)
-class Rows:
-    """Encoded rows; see `encoding`. Labels are the indices of classes, or numbers."""
-
-    numbers_ND: Floats
-    codes_NC: NDArray[np.int32]
-    labels_N: Floats
-    times_N: Floats | None = None
-    """The time or the exposure of each row, with a `follow_up_column`."""
-
-    def __len__(self) -> int:
-        return len(self.labels_N)
-
-    def take(self, indices: NDArray[np.integer]) -> Rows:
-        """A copy of the rows with these indices."""
-        times_N = None if self.times_N is None else self.times_N[indices]
-        return Rows(self.numbers_ND[indices], self.codes_NC[indices], self.labels_N[indices], times_N)
-
-
-@dataclass(frozen=True, slots=True)
 class SiteRows:
-    """`train` has the indices of those `rows` that the site trains on, and `groups` their keys in any `group_column`."""
+    """`train` has the indices of those `rows` that the site trains on."""
 
     rows: Rows
     train: NDArray[np.uint32]
     held_out: Rows
-    groups: NDArray[np.uint64] | None = None
-    categories: dict[str, dict[int, str]] = field(default_factory=dict)
+    categories: dict[str, dict[int, str]]
     """See `Encoder.categories`."""
-    all_groups: NDArray[np.uint64] | None = None
-    """The keys of all `rows`."""
-    held_out_groups: NDArray[np.uint64] | None = None
-    left_out: LeftOut = field(default_factory=LeftOut)
+    left_out: LeftOut
     """What of the site's data is not in `rows`."""
+
+    @property
+    def groups(self) -> NDArray[np.uint64] | None:
+        """The keys of the rows that it trains on in any `group_column`."""
+        return None if self.rows.groups_N is None else self.rows.groups_N[self.train]
 
 
 def load_site_rows(
@@ -95,24 +77,17 @@ def load_site_rows(
         staying, held = keep_apart(
             find, *compared, config.held_out, by=config.group_column, is_private=split.is_private
         )
-        chosen = held[spread_evenly(config.max_held_out_examples, len(held)).numpy()]
-        held_out, held_out_keys_N = given.take(chosen), given_keys_N[chosen]
+        held_out = given.take(held[spread_evenly(config.max_held_out_examples, len(held)).numpy()])
         is_trained_N[:] = False
         is_trained_N[staying] = True
     else:
         chosen = split.held_out(keys_N, _choose_held_out(rows, keys_N, config))
-        held_out, held_out_keys_N, is_trained_N[chosen] = rows.take(chosen), keys_N[chosen], False
-    half = half_of(len(held_out), config.held_out_half, held_out_keys_N if config.group_column else None)
-    held_out = held_out.take(half)
-    held_out_keys_N = held_out_keys_N[half]
+        held_out, is_trained_N[chosen] = rows.take(chosen), False
+    held_out = held_out.take(half_of(len(held_out), config.held_out_half, held_out.groups_N))
     train = np.arange(len(rows), dtype=np.uint32)[is_trained_N]
     if config.num_shards > 1 or config.max_examples:
         train = split_examples(config, train, labels=rows.labels_N, hashes=keys_N).train
-    if not config.group_column:
-        return SiteRows(rows, train, held_out, categories=encoder.categories, left_out=left_out)
-    return SiteRows(
-        rows, train, held_out, keys_N[train], encoder.categories, keys_N, held_out_keys_N, left_out
-    )
+    return SiteRows(rows, train, held_out, encoder.categories, left_out)
 
 
 def _read(
@@ -122,24 +97,25 @@ def _read(
     # These grow in place, where joining arrays at the end would need twice the memory.
     numbers, codes, labels, times, keys = (bytearray() for _ in range(5))
     for part in encoder.labelled(labelled_tables(paths, config), config.group_column):
-        numbers += part.numbers_BD.tobytes()
-        codes += part.codes_BC.tobytes()
-        labels += part.labels_B.tobytes()
-        times += part.times_B.tobytes()
-        keys += (part.groups_B if config.group_column else _content_keys(part)).tobytes()
+        numbers += part.numbers_ND.tobytes()
+        codes += part.codes_NC.tobytes()
+        labels += part.labels_N.tobytes()
+        times += b"" if part.times_N is None else part.times_N.tobytes()
+        keys += (_content_keys(part) if part.groups_N is None else part.groups_N).tobytes()
     labels_N = np.frombuffer(labels, encoder.dtype)
     if not len(labels_N):
         raise DataError(f"{', '.join(map(str, paths))}: there are no rows: add some, or name other files")
     numbers_ND = np.frombuffer(numbers, encoder.dtype).reshape(len(labels_N), len(features.numbers))
     codes_NC = np.frombuffer(codes, np.int32).reshape(len(labels_N), len(features.categories))
     times_N = np.frombuffer(times, encoder.dtype) if config.follow_up_column else None
-    return Rows(numbers_ND, codes_NC, labels_N, times_N), np.frombuffer(keys, np.uint64)
+    keys_N = np.frombuffer(keys, np.uint64)
+    return Rows(numbers_ND, codes_NC, labels_N, times_N, keys_N if config.group_column else None), keys_N
 
 
-def _content_keys(part: LabelledRows) -> NDArray[np.uint64]:
+def _content_keys(part: Rows) -> NDArray[np.uint64]:
     """They are of the numbers in float32, so that the same rows are held out whatever the precision."""
-    numbers_BD = np.column_stack([part.numbers_BD, part.times_B]) if len(part.times_B) else part.numbers_BD
-    return _keys_of(_words_of(numbers_BD, part.codes_BC))
+    numbers_BD = part.numbers_ND if part.times_N is None else np.column_stack([part.numbers_ND, part.times_N])
+    return _keys_of(_words_of(numbers_BD, part.codes_NC))
 
 
 def _words_of(numbers_BD: Floats, codes_BC: NDArray[np.int32]) -> NDArray[np.uint32]:

@@ -4,7 +4,7 @@ A category is two rows of one embedding table, packed into an int32. One that is
 other is hashed to two rows (Weinberger et al. 2009; Serrà and Karatzoglou 2017): so sites agree on them without a word, and
 two categories hardly ever share both. A gap is a category, too.
 
-Axes of arrays: B rows, D columns of numbers, C columns of categories.
+Axes of arrays: N rows, B of a batch, D columns of numbers, C columns of categories.
 """
 
 from __future__ import annotations
@@ -53,24 +53,25 @@ def num_embeddings(features: Features, num_buckets: int) -> int:
 
 
 @dataclass(frozen=True, slots=True)
-class LabelledRows:
+class Rows:
     """Rows that have a label: the index of its class, or a number. NaN is a gap."""
 
-    numbers_BD: Floats
-    codes_BC: NDArray[np.int32]
-    labels_B: Floats
-    groups_B: NDArray[np.uint64]
-    """The key of each row's group; empty if none was asked for."""
-    times_B: Floats
-    """The time or the exposure of each row; empty without a `follow_up_column`."""
+    numbers_ND: Floats
+    codes_NC: NDArray[np.int32]
+    labels_N: Floats
+    times_N: Floats | None
+    """The time or the exposure of each row, with a `follow_up_column`."""
+    groups_N: NDArray[np.uint64] | None
+    """The key of each row's group, if one was asked for."""
 
-    def take(self, is_kept_B: NDArray[np.bool_]) -> LabelledRows:
-        """A copy of the rows that are kept."""
-        groups_B = self.groups_B[is_kept_B] if len(self.groups_B) else self.groups_B
-        times_B = self.times_B[is_kept_B] if len(self.times_B) else self.times_B
-        return LabelledRows(
-            self.numbers_BD[is_kept_B], self.codes_BC[is_kept_B], self.labels_B[is_kept_B], groups_B, times_B
-        )
+    def __len__(self) -> int:
+        return len(self.labels_N)
+
+    def take(self, chosen: NDArray[Any]) -> Rows:
+        """A copy of the rows with these indices, or of those for which `chosen` is true."""
+        times_N = None if self.times_N is None else self.times_N[chosen]
+        groups_N = None if self.groups_N is None else self.groups_N[chosen]
+        return Rows(self.numbers_ND[chosen], self.codes_NC[chosen], self.labels_N[chosen], times_N, groups_N)
 
 
 class Encoder:
@@ -119,7 +120,7 @@ class Encoder:
     def inputs(self, batch: RowBatch) -> tuple[Floats, NDArray[np.int32]]:
         """(numbers_BD, codes_BC) of the rows."""
         numbers_BD, codes_BC = self._inputs(batch)
-        self._compare(batch.table, numbers_BD, codes_BC)
+        self._compare(batch.table, numbers_BD, codes_BC, None)
         return numbers_BD, codes_BC
 
     def is_gap(self, numbers_BD: Floats, codes_BC: NDArray[np.int32]) -> NDArray[np.bool_]:
@@ -148,7 +149,7 @@ class Encoder:
             )
         return exposures_B
 
-    def labelled(self, tables: Iterable[Table], group_column: str | None = None) -> Iterator[LabelledRows]:
+    def labelled(self, tables: Iterable[Table], group_column: str | None = None) -> Iterator[Rows]:
         """Yield the rows of all `tables` that pass a `Screening`. The others are counted in a warning. Rows with
         impossible labels or times are refused together, after the last."""
         config, sources = self._config, []
@@ -162,18 +163,17 @@ class Encoder:
                 table.find(config.follow_up_column, follow_up_key(config))
             group = table.find(group_column, "task.group_column") if group_column else None
             for rows, part in self._parts(table, group):
-                is_gap_BM = self.is_gap(part.numbers_BD, part.codes_BC)
-                times_B = part.times_B if config.follow_up_column else None
+                is_gap_BM = self.is_gap(part.numbers_ND, part.codes_NC)
                 is_kept_B = screening.keep(
-                    table, rows, part.labels_B, times_B, is_gap_BM, self._is_blank(is_gap_BM)
+                    table, rows, part.labels_N, part.times_N, is_gap_BM, self._is_blank(is_gap_BM)
                 )
                 if not is_kept_B.all():
-                    if group:
+                    if part.groups_N is not None:
                         self.left_out.groups.update(
-                            part.groups_B[~is_kept_B & ~np.isnan(part.labels_B)].tolist()
+                            part.groups_N[~is_kept_B & ~np.isnan(part.labels_N)].tolist()
                         )
                     part = part.take(is_kept_B)
-                self._compare(table, part.numbers_BD, part.codes_BC, part.labels_B)
+                self._compare(table, part.numbers_ND, part.codes_NC, part.labels_N)
                 yield part
         screening.finish(escaped(", ".join(sources)))
 
@@ -184,22 +184,14 @@ class Encoder:
         self._remembered.clear()
 
     def _compare(
-        self,
-        table: Table,
-        numbers_BD: Floats,
-        codes_BC: NDArray[np.int32],
-        labels_B: Floats | None = None,
+        self, table: Table, numbers_BD: Floats, codes_BC: NDArray[np.int32], labels_B: Floats | None
     ) -> None:
         if self._comparison is not None:
             kept_B = ~self.is_blank(numbers_BD, codes_BC)
-            self._comparison.add(
-                table.source,
-                numbers_BD[kept_B],
-                codes_BC[kept_B],
-                None if labels_B is None else labels_B[kept_B],
-            )
+            labels_B = None if labels_B is None else labels_B[kept_B]
+            self._comparison.add(table.source, numbers_BD[kept_B], codes_BC[kept_B], labels_B)
 
-    def _parts(self, table: Table, group: str | None) -> Iterator[tuple[Sequence[int], LabelledRows]]:
+    def _parts(self, table: Table, group: str | None) -> Iterator[tuple[Sequence[int], Rows]]:
         """All rows with their numbers, also those without a label, whose group is 0."""
         features, label, time = self._features, self._config.label_column, self._config.follow_up_column
         texts = [*features.categories, *([label] if self._config.classes else []), *filter(None, [group])]
@@ -215,23 +207,11 @@ class Encoder:
                 done = range(done.start or block.rows.start, block.rows.stop)
         for batch in row_batches(table, [*numbers, *texts], after=done):
             (numbers_BD, codes_BC), labels_B = self._inputs(batch), self._labels(batch)
-            groups_B = _groups(batch, group, ~np.isnan(labels_B)) if group else np.empty(0, np.uint64)
-            times_B = _numbers(batch, time, "") if time else np.empty(0)
-            yield batch.rows, self._part(numbers_BD, codes_BC, labels_B, groups_B, times_B)
+            groups_B = _groups(batch, group, ~np.isnan(labels_B)) if group else None
+            times_B = _numbers(batch, time, "").astype(self.dtype) if time else None
+            yield batch.rows, Rows(numbers_BD, codes_BC, labels_B.astype(self.dtype), times_B, groups_B)
 
-    def _part(
-        self,
-        numbers_BD: Floats,
-        codes_BC: NDArray[np.int32],
-        labels_B: Floats,
-        groups_B: NDArray[np.uint64],
-        times_B: Floats,
-    ) -> LabelledRows:
-        return LabelledRows(
-            numbers_BD, codes_BC, labels_B.astype(self.dtype), groups_B, times_B.astype(self.dtype)
-        )
-
-    def _of_block(self, table: Table, block: Block, group: str | None) -> LabelledRows:
+    def _of_block(self, table: Table, block: Block, group: str | None) -> Rows:
         """Texts go the way of all others, but each distinct one only once."""
 
         def column(name: str, encode: Callable[[RowBatch, str], Any]) -> Any:
@@ -246,13 +226,13 @@ class Encoder:
 
         numbers_BD, codes_BC = self._stacked(len(block.rows), column)
         labels_B = column(self._config.label_column, lambda batch, _: self._labels(batch))
-        groups_B = np.empty(0, np.uint64)
+        groups_B = None
         if group:
             keys_B = column(group, lambda batch, name: _groups(batch, name, np.ones(len(batch.rows), bool)))
             groups_B = keys_B * ~np.isnan(labels_B)
         time = self._config.follow_up_column
-        times_B = column(time, partial(_numbers, other_fix="")) if time else np.empty(0)
-        return self._part(numbers_BD, codes_BC, labels_B, groups_B, times_B)
+        times_B = column(time, partial(_numbers, other_fix="")).astype(self.dtype) if time else None
+        return Rows(numbers_BD, codes_BC, labels_B.astype(self.dtype), times_B, groups_B)
 
     def _inputs(self, batch: RowBatch) -> tuple[Floats, NDArray[np.int32]]:
         return self._stacked(len(batch.rows), lambda name, encode: encode(batch, name))

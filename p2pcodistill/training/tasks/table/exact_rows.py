@@ -18,8 +18,8 @@ from p2pcodistill.training.regression.columns import Coded, Columns
 from p2pcodistill.training.regression.study import Question
 from p2pcodistill.training.regression.summing import Array
 from p2pcodistill.training.tasks.table.categories import listed_categories
-from p2pcodistill.training.tasks.table.data import Rows, SiteRows, load_site_rows
-from p2pcodistill.training.tasks.table.encoding import AMBIGUOUS
+from p2pcodistill.training.tasks.table.data import SiteRows, load_site_rows
+from p2pcodistill.training.tasks.table.encoding import AMBIGUOUS, Rows
 from p2pcodistill.training.tasks.table.features import Features
 
 LABEL, TIME = "(Label)", "(Time)"
@@ -57,19 +57,14 @@ class ExactRows:
         shards = config.shards or range(config.num_shards)
         num_left_out = sum(len(left_out[shard :: config.num_shards]) for shard in shards)
         added = labelled_columns(rows, features, site.categories, config, source)
-        if (groups_N := site.all_groups if uses_all else site.groups) is not None:
-            added = replace(added, groups_N=np.unique(groups_N, return_inverse=True)[1])
-        return cls(
-            config,
-            features,
-            added,
-            site.all_groups if uses_all else site.held_out_groups,
-            None
-            if uses_all
-            else labelled_columns(site.held_out, features, site.categories, config, "task.held_out"),
-            num_left_out,
-            min(num_left_out, site.left_out.num_people),
-        )
+        if rows.groups_N is not None:
+            added = replace(added, groups_N=np.unique(rows.groups_N, return_inverse=True)[1])
+        groups_N, held_out = rows.groups_N, None
+        if not uses_all:
+            groups_N = site.held_out.groups_N
+            held_out = labelled_columns(site.held_out, features, site.categories, config, "task.held_out")
+        num_people = min(num_left_out, site.left_out.num_people)
+        return cls(config, features, added, groups_N, held_out, num_left_out, num_people)
 
     def name_of(self, column: str) -> str:
         """What the site's file calls a column of `rows`."""

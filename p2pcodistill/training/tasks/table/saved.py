@@ -203,12 +203,12 @@ class SavedTableModel:
         if group and not all(table.has(group) for table in labelled_tables(data, config)):
             group = None
         for part in encoder.labelled(labelled_tables(data, config), group):
-            outputs_BK = self.model.outputs(part.numbers_BD, part.codes_BC, encoder.categories)
-            outputs.append(outputs_BK * part.times_B[:, None] if config.exposure_column else outputs_BK)
-            labels.append(part.labels_B)
-            times.append(part.times_B if config.follow_up_column else np.zeros_like(part.labels_B))
-            groups.append(part.groups_B)
-            advance(len(part.labels_B))
+            outputs_BK = self.model.outputs(part.numbers_ND, part.codes_NC, encoder.categories)
+            times.append(np.zeros_like(part.labels_N) if part.times_N is None else part.times_N)
+            outputs.append(outputs_BK * times[-1][:, None] if config.exposure_column else outputs_BK)
+            labels.append(part.labels_N)
+            groups += [] if part.groups_N is None else [part.groups_N]
+            advance(len(part))
         self._warn()
         return np.concatenate(outputs), np.concatenate(labels), np.concatenate(times), np.concatenate(groups)
 

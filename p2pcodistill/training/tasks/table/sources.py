@@ -7,7 +7,6 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat
-from p2pcodistill.errors import DataError
 from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.data.columns import ColumnNames, Columns
 from p2pcodistill.training.data.formats.base import Rows, Table
@@ -15,12 +14,10 @@ from p2pcodistill.training.data.tables import open_table, table_files
 
 
 class TableInMemory(Table):
-    """A table made from the cells of each column, by its name."""
+    """A table made from the cells of each column, by its name. All have the same length."""
 
     def __init__(self, source: str, columns: Mapping[str, Sequence[Any]], format: TableFormat) -> None:
         super().__init__(source, format)
-        if len({len(cells) for cells in columns.values()}) > 1:
-            raise DataError(f"the columns of {source} differ in length: give each a value for every row")
         self._cells, self._columns = columns, ColumnNames(list(columns))
 
     def _rows(self, names: Sequence[str]) -> Rows:

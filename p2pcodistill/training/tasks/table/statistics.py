@@ -81,10 +81,9 @@ def measure(site: SiteRows, features: Features, config: TableConfig, gap_codes: 
     for place, values in enumerate(features.categories.values()):
         if not values:
             codes = rows.codes_NC[train[sample], place].tolist()
-            if site.groups is not None:
-                codes = [
-                    code for code, _ in dict.fromkeys(zip(codes, site.groups[sample].tolist(), strict=True))
-                ]
+            if rows.groups_N is not None:
+                people = rows.groups_N[train[sample]].tolist()
+                codes = [code for code, _ in dict.fromkeys(zip(codes, people, strict=True))]
             counts = Counter(codes)
             del counts[gap_codes[place]]
             frequent = sorted(
@@ -96,13 +95,13 @@ def measure(site: SiteRows, features: Features, config: TableConfig, gap_codes: 
 
 def _people_with_values(site: SiteRows, num_rows_M: NDArray[np.float64]) -> NDArray[np.float64]:
     """For each column with values in so many rows, whose these are. Only counts below `MIN_ROWS` have to be exact."""
-    if site.groups is None:
+    if (groups := site.groups) is None:
         return num_rows_M
-    size_G = np.unique(site.groups, return_counts=True)[1]
+    size_G = np.unique(groups, return_counts=True)[1]
     people_M, most_rows_of_few = num_rows_M.copy(), np.sort(size_G)[1 - MIN_ROWS :].sum()
     columns = [*site.rows.numbers_ND.T, site.rows.labels_N]
     for place in np.flatnonzero(num_rows_M <= most_rows_of_few).tolist():
-        people_M[place] = len(np.unique(site.groups[~np.isnan(columns[place][site.train])]))
+        people_M[place] = len(np.unique(groups[~np.isnan(columns[place][site.train])]))
     return people_M
 
 

@@ -33,8 +33,8 @@ from p2pcodistill.training.data.examples import ExampleOrder, spread_evenly
 from p2pcodistill.training.data.kept_split import KeptSplit
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.training.tasks.model_folder import describe_model
-from p2pcodistill.training.tasks.table.data import Rows, load_site_rows
-from p2pcodistill.training.tasks.table.encoding import Encoder
+from p2pcodistill.training.tasks.table.data import load_site_rows
+from p2pcodistill.training.tasks.table.encoding import Encoder, Rows
 from p2pcodistill.training.tasks.table.exact_rows import ExactRows
 from p2pcodistill.training.tasks.table.features import find_features
 from p2pcodistill.training.tasks.table.model import TableNetwork
@@ -170,7 +170,7 @@ class TableTask:
 
     def row_losses(self, model: nn.Module) -> RowLosses:
         """The log loss of each held-out row, or its squared error in the label's own unit."""
-        held_out, groups_N = self._site.held_out, self._site.held_out_groups
+        held_out, groups_N = self._site.held_out, self._site.held_out.groups_N
         logits_NK, targets = self._logits(model, held_out).double(), self._targets(held_out)
         if self._config.classes:
             return RowLosses.of_classes(logits_NK.softmax(1).numpy(), targets.numpy(), groups_N)

@@ -122,7 +122,8 @@ def outcome(path: Path, config: TableConfig) -> tuple[Any, int]:
             parts = list(Encoder(FEATURES, config).labelled([table], config.group_column))
         except DataError as error:
             return str(error), 0
-    arrays = [np.concatenate([getattr(part, name) for part in parts]).tolist() for name in parts[0].__slots__]
+    names = [name for name in parts[0].__slots__ if getattr(parts[0], name) is not None]
+    arrays = {name: np.concatenate([getattr(part, name) for part in parts]).tolist() for name in names}
     return (repr(arrays), warnings), len(parts)
 
 
