@@ -4,26 +4,40 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, Generic, TypeVar, cast
 
+import torch
 from torch import Tensor, nn
 
-from p2pcodistill.assembly.config.training import TrainingConfig
+from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.training.data.examples import ExampleOrder
+from p2pcodistill.training.data.kept_split import KeptSplit
+
+_Config = TypeVar("_Config")
 
 
-class ExampleTask(ABC):
-    """The batches and the position of `tasks.base.Task`, for a model that takes a tuple of inputs.
+class ExampleTask(ABC, Generic[_Config]):
+    """The batches and the position of `tasks.base.Task`, for a model that takes a tuple of inputs. A subclass reads its
+    data, and then calls `_train_on`."""
 
-    Raises DataError if `num_examples` are too few for a batch.
-    """
+    def __init__(self, spec: GroupSpec, *, rank: int, num_ranks: int, device: torch.device) -> None:
+        self._config, self._training = cast("_Config", spec.task), spec.training
+        self._rank, self._num_ranks, self._device = rank, num_ranks, device
+        self._split = KeptSplit(spec.training_folder, is_private=spec.privacy is not None)
 
-    def __init__(self, num_examples: int, training: TrainingConfig, *, rank: int, num_ranks: int) -> None:
+    def _train_on(self, num_examples: int, batch_size: int | None = None) -> None:
+        """Begin the order, by default with the site's batch size. Raises DataError if they are too few for a batch."""
+        training, batch_size = self._training, batch_size or self._training.batch_size
         self.num_examples = num_examples
         self._order = ExampleOrder(
-            num_examples, batch_size=training.batch_size, seed=training.seed, rank=rank, num_ranks=num_ranks
+            num_examples,
+            batch_size=batch_size,
+            seed=training.seed,
+            rank=self._rank,
+            num_ranks=self._num_ranks,
         )
-        self._num_passes = training.num_steps * training.step_batch_size * num_ranks / num_examples
+        num_batches = training.num_steps * training.gradient_accumulation_steps * self._num_ranks
+        self._num_passes = num_batches * batch_size / num_examples
 
     @abstractmethod
     def read_batch(self, indices_B: Tensor) -> tuple[Any, Tensor]:

@@ -10,8 +10,9 @@ import functools
 import hashlib
 import json
 import math
+import re
 import warnings
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -26,9 +27,9 @@ from p2pcodistill.training.tasks.fine_tuning.hub import (
     MissingFileError,
     file_of,
     has_file,
+    import_library,
     import_transformers,
     load_from_hub,
-    missing_library,
 )
 from p2pcodistill.training.tasks.language_model.hugging_face import is_causal
 from p2pcodistill.training.tasks.model_card import model_card
@@ -41,6 +42,7 @@ _PROBE = "Él  said: “It's 3.14 km²\n\tto ÅRHUS”, didn’t he? 東京 😀
 """Tokenizers with the same pieces may still differ in how they treat case, accents, spaces and digits."""
 _MODEL_CARD = "README.md"
 _ADAPTERS = "adapter_model.safetensors"
+_MARK = re.compile(r"(.*\.)?(tokenizer|classes)_[0-9a-f]{16}")
 
 
 def load_tokenizer(name: str, revision: str, **options: Any) -> Any:
@@ -63,9 +65,8 @@ def read_tokenizer(name: str, revision: str, *, needed: str = CONFIG, **options:
     def load(commit: str | None) -> Any:
         blanked = stale_paths(name, functools.partial(file_of, name, commit))
         tokenizer = auto.from_pretrained(name, revision=commit, trust_remote_code=False, **blanked, **options)
-        if len(tokenizer) <= len(
-            tokenizer.all_special_tokens
-        ):  # the library makes an empty one without files
+        # The library makes an empty one without files.
+        if len(tokenizer) <= len(tokenizer.all_special_tokens):
             raise MissingFileError(f"{name} has no tokenizer: copy all its files, or choose another model")
         return tokenizer
 
@@ -184,7 +185,7 @@ def add_adapters(
 
     Raises ConfigError if the model has none, or if the library is missing.
     """
-    peft = _import_peft()
+    peft = import_library("peft")
     settings = peft.LoraConfig(
         r=rank,
         lora_alpha=2 * rank,
@@ -211,35 +212,27 @@ def mark(model: nn.Module, kind: str, digest: str) -> None:
     trained = (
         part for part in model.modules() if any(p.requires_grad for p in part.parameters(recurse=False))
     )
-    buffer = torch.tensor(list(bytes.fromhex(digest)), dtype=torch.uint8)
-    next(trained).register_buffer(f"{kind}_{digest[:16]}", buffer)
+    add_mark(next(trained), kind, digest)
 
 
-def mark_classes(model: nn.Module, classes: Sequence[str]) -> None:
+def add_mark(part: nn.Module, kind: str, digest: str) -> None:
+    """Like `mark`, with the buffer in this very module."""
+    part.register_buffer(
+        f"{kind}_{digest[:16]}", torch.tensor(list(bytes.fromhex(digest)), dtype=torch.uint8)
+    )
+
+
+def mark_classes(model: nn.Module, classes: Collection[str]) -> None:
     """Like `mark`, so that sites with other classes, or with another order of them, are refused."""
     mark(model, "classes", hashlib.sha256(json.dumps(classes).encode()).hexdigest())
 
 
-def save_network(
-    network: Any,
-    tokenizer: Any,
-    folder: Path,
-    marks: Iterable[str],
-    task: str | None = None,
-    *,
-    is_new: bool = False,
-) -> None:
+def save_network(network: Any, tokenizer: Any, folder: Path, task: str, *, is_new: bool = False) -> None:
     """Write a model that `from_pretrained` loads: with its tokenizer or image processor, as PEFT's adapters if it has any.
 
-    `marks` are the kinds of digests that `mark` has added, which are left out. `task` names the task, if the model's
-    class does not tell it. A model that `is_new` was trained from scratch.
+    The digests that `mark` has added are left out. `task` names the task. A model that `is_new` was trained from scratch.
     """
-    kinds = tuple(f"{kind}_" for kind in marks)
-    state = {
-        name: tensor
-        for name, tensor in network.state_dict().items()
-        if not name.rpartition(".")[2].startswith(kinds)
-    }
+    state = {name: tensor for name, tensor in network.state_dict().items() if not _MARK.fullmatch(name)}
     has_adapters = hasattr(network, "peft_config")
     base = network.get_base_model() if has_adapters else network
     if has_adapters:
@@ -249,8 +242,6 @@ def save_network(
     else:
         network.save_pretrained(folder, state_dict=state)
     tokenizer.save_pretrained(folder)
-    is_classifier = type(base).__name__.endswith("ForSequenceClassification")
-    task = task or ("text-classification" if is_classifier else "language-model")
     commit = getattr(base, "base_commit", None)
     card = model_card(
         task, commit and base.name_or_path, commit, folder, has_adapters=has_adapters, is_new=is_new
@@ -265,7 +256,7 @@ def load_saved_network(folder: Path, kind: str, name: str, revision: str) -> Any
         return load_network(str(folder), revision, kind)[0].eval()
     if not (folder / _ADAPTERS).is_file():  # PEFT would look for a pickle, and on the hub
         raise ConfigError(f"{folder} lacks adapter_model.safetensors: copy all its files")
-    peft, saved = _import_peft(), load_config(str(folder), revision)
+    peft, saved = import_library("peft"), load_config(str(folder), revision)
     head = {
         key: getattr(saved, key, None) for key in ("id2label", "label2id", "problem_type", "pad_token_id")
     }
@@ -299,11 +290,3 @@ def describe_base(name: str, revision: str) -> str:
     except Exception:  # no card, no network, or a card that cannot be read: none of this matters to training
         licence = None
     return f"pretrained model: {name}, licence: {licence or 'not declared in its card'}"
-
-
-def _import_peft() -> Any:
-    try:
-        import peft
-    except ImportError:
-        raise missing_library("peft") from None
-    return peft

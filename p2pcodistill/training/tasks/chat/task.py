@@ -12,7 +12,6 @@ from torch import Tensor, nn
 
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.training.config.chat import ChatConfig
-from p2pcodistill.training.data.kept_split import KeptSplit
 from p2pcodistill.training.tasks.base import Evaluation
 from p2pcodistill.training.tasks.chat.chats import read_chats
 from p2pcodistill.training.tasks.chat.template import ChatTemplate, TokenizedChats
@@ -48,18 +47,14 @@ def perplexity(loss: float) -> float:
     return math.exp(min(loss, _MAX_NATS))
 
 
-class ChatTask(SequenceTask):
+class ChatTask(SequenceTask[ChatConfig]):
     """What the reference loop trains: implements `tasks.base.Task`."""
 
     def __init__(self, spec: GroupSpec, *, rank: int, num_ranks: int, device: torch.device) -> None:
         """Read the site's chats and the model's tokenizer. Raises DataError and ConfigError, which say what to change."""
-        assert isinstance(spec.task, ChatConfig)
-        self._config = config = spec.task
-        parts = split_site(
-            config,
-            lambda paths: read_chats(paths, config),
-            KeptSplit(spec.training_folder, is_private=spec.privacy is not None),
-        )
+        super().__init__(spec, rank=rank, num_ranks=num_ranks, device=device)
+        config = self._config
+        parts = split_site(config, read_chats, self._split)
         self._template = template = ChatTemplate(config.pretrained, config, config.chat_template)
         sequences, keys, num_cut = [], [], 0
         for part in parts:
@@ -75,16 +70,7 @@ class ChatTask(SequenceTask):
             f"{num_cut} of {len(train) + len(held_out)} chats are cut after {template.max_tokens} tokens",
             f"chat template: {template.origin}",
         )
-        super().__init__(
-            spec,
-            template.tokenizer,
-            train,
-            held_out,
-            description,
-            rank=rank,
-            num_ranks=num_ranks,
-            device=device,
-        )
+        self._take(spec, train, held_out, template.tokenizer, description)
 
     def make_model(self, config: ChatConfig | None = None) -> nn.Module:
         """The pretrained model on the task's device; see `tasks.base.Task`."""

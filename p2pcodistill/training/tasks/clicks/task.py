@@ -130,15 +130,14 @@ def load_site_clicks(task: ClicksConfig) -> SiteClicks:
     return SiteClicks(train, held_out, shared)
 
 
-class ClicksTask(ExampleTask):
+class ClicksTask(ExampleTask[ClicksConfig]):
     """What the reference loop trains: implements `tasks.base.Task`."""
 
     def __init__(self, spec: GroupSpec, *, rank: int, num_ranks: int, device: torch.device) -> None:
         """Read or generate the site's examples. Raises DataError if there are too few."""
-        assert isinstance(spec.task, ClicksConfig)
-        self._config, self._device = spec.task, device
-        clicks = load_site_clicks(spec.task)
-        super().__init__(len(clicks.train), spec.training, rank=rank, num_ranks=num_ranks)
+        super().__init__(spec, rank=rank, num_ranks=num_ranks, device=device)
+        clicks = load_site_clicks(self._config)
+        self._train_on(len(clicks.train))
         self._train, self._held_out, self.num_held_out = clicks.train, clicks.held_out, len(clicks.held_out)
         self.class_counts = np.bincount(clicks.train.labels_N, minlength=2).tolist()
         self.shared: Shared | None = None
@@ -214,13 +213,9 @@ class ClicksTask(ExampleTask):
     @torch.no_grad()
     def _log_probabilities(self, model: nn.Module, clicks: Clicks) -> Tensor:
         """The log probabilities of both classes for these examples: float64 on the CPU, N x 2."""
-        parts = []
-        for start in range(0, len(clicks), _EVALUATION_BATCH_SIZE):
-            chosen = slice(start, start + _EVALUATION_BATCH_SIZE)
-            dense_BD = torch.from_numpy(clicks.dense_ND[chosen]).to(self._device)
-            buckets_BK = torch.from_numpy(clicks.buckets_NK[chosen]).to(self._device)
-            parts.append(model(dense_BD, buckets_BK).double().log_softmax(dim=1).cpu())
-        return torch.cat(parts)
+        batches = torch.arange(len(clicks), device="cpu").split(_EVALUATION_BATCH_SIZE)
+        logits = (model(*self._batch_of(clicks.take(indices_B.numpy()))[0]) for indices_B in batches)
+        return torch.cat([logits_B2.double().log_softmax(dim=1).cpu() for logits_B2 in logits])
 
 
 make_task = ClicksTask

@@ -29,25 +29,29 @@ class MissingFileError(ConfigError):
     """A model lacks a file, unless the file could not be fetched."""
 
 
-def missing_library(name: str) -> ConfigError:
-    """The error for a library of the extra `fine-tuning` that is not installed."""
+def require_library(name: str) -> None:
+    """Raise ConfigError if this library of the extra `fine-tuning` is missing, without taking the time to import it."""
+    if importlib.util.find_spec(name) is None:
+        raise _missing_library(name)
+
+
+def import_library(name: str) -> Any:
+    """A library of that extra. Raises ConfigError if it is missing."""
+    try:
+        return importlib.import_module(name)
+    except ImportError:
+        raise _missing_library(name) from None
+
+
+def _missing_library(name: str) -> ConfigError:
     return ConfigError(
         f"this pretrained model needs the library {name}: pip install '.[fine-tuning]' in the clone of p2pcodistill"
     )
 
 
-def require_library(name: str) -> None:
-    """Raise ConfigError if this library of the extra `fine-tuning` is missing, without taking the time to import it."""
-    if importlib.util.find_spec(name) is None:
-        raise missing_library(name)
-
-
 def import_transformers() -> Any:
     """The `transformers` library, told to keep its progress and reports to itself. Raises ConfigError if it is missing."""
-    try:
-        import transformers
-    except ImportError:
-        raise missing_library("transformers") from None
+    transformers = import_library("transformers")
     transformers.utils.logging.set_verbosity_error()
     transformers.utils.logging.disable_progress_bar()
     return transformers

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 from torch import Tensor, nn
@@ -27,34 +27,24 @@ from p2pcodistill.training.tasks.pretrained import describe_base, save_network
 _MAX_PREDICTION_BYTES = 16 << 20
 _MAX_PREDICTED_SEQUENCES = 256
 _PREDICTED_AT_ONCE = 4
+_Config = TypeVar("_Config", bound=SequenceTaskConfig)
 
 
-class SequenceTask(ExampleTask):
+class SequenceTask(ExampleTask[_Config]):
     """Implements `tasks.base.Task`, except for `make_model` and `evaluate`. Models have the library's one as `network`."""
 
     published = "trained"
 
-    def __init__(
-        self,
-        spec: GroupSpec,
-        tokenizer: Any,
-        train: Sequences,
-        held_out: Sequences,
-        description: Sequence[str],
-        *,
-        rank: int,
-        num_ranks: int,
-        device: torch.device,
+    def _take(
+        self, spec: GroupSpec, train: Sequences, held_out: Sequences, tokenizer: Any, lines: Sequence[str]
     ) -> None:
-        """`description` has lines about the data. Raises DataError if they are too few for a batch."""
-        assert isinstance(spec.task, SequenceTaskConfig)
-        self._task_config, self._tokenizer, self._device = spec.task, tokenizer, device
-        self._train, self._held_out = train, held_out
-        super().__init__(len(train), spec.training, rank=rank, num_ranks=num_ranks)
+        """In place of `_train_on`; the `lines` describe the data. Raises DataError if these are too few for a batch."""
+        self._train, self._held_out, self._tokenizer = train, held_out, tokenizer
+        self._train_on(len(train))
         self.num_held_out, self.lengths_N = len(held_out), torch.from_numpy(train.lengths_N)
         passes = f"{steps_in_words(spec.training)} read each {self._num_passes:.1f} times"
-        base = describe_base(spec.task.pretrained, spec.task.revision)
-        self.description_lines = (*description, *([] if budget_of(spec.global_model) else [passes]), base)
+        base = describe_base(self._config.pretrained, self._config.revision)
+        self.description_lines = (*lines, *([] if budget_of(spec.global_model) else [passes]), base)
 
     def read_batch(self, indices_B: Tensor) -> tuple[Inputs, Tensor]:
         """(inputs, targets_BW) of these training sequences, on the task's device."""
@@ -93,5 +83,5 @@ class SequenceTask(ExampleTask):
 
     def save_folder(self, model: nn.Module, folder: Path) -> None:
         """See `tasks.offers.Offers`."""
-        save_network(model.network, self._tokenizer, folder, ("tokenizer", "classes"), self._task_config.name)
-        describe_model(folder, self._task_config)
+        save_network(model.network, self._tokenizer, folder, self._config.name)
+        describe_model(folder, self._config)

@@ -25,16 +25,17 @@ class Keyed(Protocol):
 
 
 _Example = TypeVar("_Example", bound=Keyed)
+_Config = TypeVar("_Config", bound=SequenceTaskConfig)
 
 
 def split_site(
-    config: SequenceTaskConfig,
-    read: Callable[[Sequence[Path]], Iterable[_Example]],
+    config: _Config,
+    read: Callable[[Sequence[Path], _Config], Iterable[_Example]],
     split: KeptSplit = NEW_SPLIT,
 ) -> tuple[list[_Example], list[_Example]]:
     """The examples to train on, and those to evaluate on: those of `held_out`, or else one in eight. Raises DataError."""
-    train = list(read(config.data))
-    held_out = list(read(config.held_out)) if config.held_out else []
+    train = list(read(config.data, config))
+    held_out = list(read(config.held_out, config)) if config.held_out else []
     keys, rows = np.array([each.key for each in train], np.uint64), np.arange(len(train))
     if held_out:
         find, held_keys = shared if config.group_column else copied_texts, [each.key for each in held_out]

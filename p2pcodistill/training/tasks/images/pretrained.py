@@ -108,7 +108,7 @@ class Preprocessing:
 
     def save(self, model: nn.Module, folder: Path) -> None:
         """Write `model` with this processor; see `tasks.offers.Offers.save_folder`."""
-        save_network(model.network, self.processor, folder, ("classes",), "images")
+        save_network(model.network, self.processor, folder, "images")
         describe_model(folder, self._config)
 
 

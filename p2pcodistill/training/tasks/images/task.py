@@ -36,7 +36,7 @@ from p2pcodistill.training.tasks.images.data import (
 from p2pcodistill.training.tasks.images.models import make_image_model
 from p2pcodistill.training.tasks.images.pictures import PictureFormat
 from p2pcodistill.training.tasks.images.pretrained import Preprocessing, load_image_classifier
-from p2pcodistill.training.tasks.pretrained import describe_base
+from p2pcodistill.training.tasks.pretrained import add_mark, describe_base
 
 _EVALUATION_BATCH_SIZE, _PRETRAINED_BATCH_SIZE = 256, 32
 _USUAL_CLASSES, _USUAL_PIXELS = 10, 32
@@ -70,10 +70,8 @@ class ImagesTask:
         """Read the site's images. Raises DataError if something is wrong with them, ConfigError for batches of one image."""
         assert isinstance(spec.task, ImagesConfig)
         self._config, self._device = spec.task, device
-        self._normalised, self._split = (
-            Normaliser(spec.task, device),
-            KeptSplit(spec.training_folder, is_private=spec.privacy is not None),
-        )
+        self._normalised = Normaliser(spec.task, device)
+        self._split = KeptSplit(spec.training_folder, is_private=spec.privacy is not None)
         if spec.task.pretrained is not None:
             self._images = self._prepare_fine_tuning(spec.task.pretrained, spec.training, num_ranks)
         elif spec.training.batch_size < 2:
@@ -88,9 +86,7 @@ class ImagesTask:
             self._decode_all()
         self.outputs = "multi-label" if spec.task.multi_label else "classes"
         if not spec.task.multi_label:
-            self.class_counts = self._images.train.labels_N.bincount(
-                minlength=len(self._images.class_names)
-            ).tolist()
+            self.class_counts = self.labels_N.bincount(minlength=len(self._images.class_names)).tolist()
         batches = ImageBatches(
             self._images.train,
             batch_size=spec.training.batch_size,
@@ -237,8 +233,7 @@ def make_new_model(config: ImagesConfig, classes: Sequence[str], images: Picture
         edge_pixels=max(images.height, images.width),
     )
     # Names of buffers are part of the model's schema. So a teacher with other classes, or in another order, is refused.
-    digest = hashlib.sha256("\0".join(classes).encode()).digest()
-    model.register_buffer(f"classes_{digest.hex()[:16]}", torch.tensor(list(digest), dtype=torch.uint8))
+    add_mark(model, "classes", hashlib.sha256("\0".join(classes).encode()).hexdigest())
     return model
 
 

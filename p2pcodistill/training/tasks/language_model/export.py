@@ -42,7 +42,7 @@ def save_new_model(
     network.config, network.generation_config = copy.deepcopy((network.config, network.generation_config))
     for settings in (network.config, network.generation_config):
         settings.bos_token_id, settings.eos_token_id = tokenizer.bos_token_id, tokenizer.eos_token_id
-    save_network(network, tokenizer, folder, (), is_new=True)
+    save_network(network, tokenizer, folder, config.name, is_new=True)
     if not _is_found_by_library(tokenizer, folder):
         warn(_OTHER_TOKENIZER)
         with (folder / "README.md").open("a", encoding="utf-8") as card:

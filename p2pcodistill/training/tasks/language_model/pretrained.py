@@ -7,24 +7,16 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
-from torch import nn
-
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.training.tasks.language_model.hugging_face import HuggingFaceModel
 from p2pcodistill.training.tasks.language_model.vocabulary import Vocabulary, load_vocabulary
-from p2pcodistill.training.tasks.model_folder import describe_model
 from p2pcodistill.training.tasks.pretrained import (
-    load_causal_network,
     load_tokenizer,
-    mark,
     max_tokens_of,
     read_tokenizer,
-    save_network,
     tokenizer_digest,
 )
 
-_MARKS = ("tokenizer",)
 _MAX_CHARS = 1 << 16
 """Documents are tokenized in parts of this size, because a tokenizer needs many times the memory of the text."""
 
@@ -94,19 +86,3 @@ def load_pretrained_vocabulary(config: LanguageModelConfig) -> PretrainedVocabul
             f"{config.pretrained} reads at most {max_tokens} tokens: lower task.window_tokens ({config.window_tokens})"
         )
     return PretrainedVocabulary(tokenizer)
-
-
-def save_language_model(
-    config: LanguageModelConfig, vocabulary: PretrainedVocabulary, model: nn.Module, folder: Path
-) -> None:
-    """Write a fine-tuned `model` with its tokenizer into an empty `folder`."""
-    save_network(model.network, vocabulary.tokenizer, folder, _MARKS)
-    describe_model(folder, config)
-
-
-def load_language_model(config: LanguageModelConfig, digest: str) -> nn.Module:
-    """The model `config.pretrained`, with adapters if it has any. `digest` is that of its tokenizer. Raises ConfigError."""
-    assert config.pretrained is not None
-    network = load_causal_network(config.pretrained, config.revision, config.adapter_rank)
-    mark(network, _MARKS[0], digest)
-    return HuggingFaceModel(network).train()

@@ -12,6 +12,7 @@ from __future__ import annotations
 import math
 from collections.abc import Iterator, Sequence
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import numpy as np
@@ -24,20 +25,22 @@ from p2pcodistill.core.losses.criterion import cross_entropy
 from p2pcodistill.core.models.copying import to_device
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.metrics.paired import RowLosses
-from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
+from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions, SaveFolder
 from p2pcodistill.training.tasks.language_model.data import LanguageData
 from p2pcodistill.training.tasks.language_model.export import save_new_model
-from p2pcodistill.training.tasks.language_model.hugging_face import make_hugging_face_model
-from p2pcodistill.training.tasks.language_model.pretrained import (
-    PretrainedVocabulary,
-    load_language_model,
-    save_language_model,
-    vocabulary_of,
-)
+from p2pcodistill.training.tasks.language_model.hugging_face import HuggingFaceModel, make_hugging_face_model
+from p2pcodistill.training.tasks.language_model.pretrained import PretrainedVocabulary, vocabulary_of
 from p2pcodistill.training.tasks.language_model.recurrent import LayerNormLSTMModel, LSTMModel
 from p2pcodistill.training.tasks.language_model.transformer import TransformerModel
 from p2pcodistill.training.tasks.language_model.vocabulary import Vocabulary, keep_vocabulary
-from p2pcodistill.training.tasks.pretrained import describe_base
+from p2pcodistill.training.tasks.model_folder import describe_model
+from p2pcodistill.training.tasks.pretrained import (
+    add_mark,
+    describe_base,
+    load_causal_network,
+    mark,
+    save_network,
+)
 
 MAX_PREDICTION_BYTES = 64 << 20
 """Limits the probabilities that `predict` returns: with a large vocabulary, there are fewer than `MAX_PREDICTIONS` rows."""
@@ -58,7 +61,9 @@ def make_language_model(config: LanguageModelConfig, vocabulary: Vocabulary) -> 
     mean.
     """
     if config.pretrained is not None:
-        return load_language_model(config, str(vocabulary.digest))
+        network = load_causal_network(config.pretrained, config.revision, config.adapter_rank)
+        mark(network, "tokenizer", str(vocabulary.digest))
+        return HuggingFaceModel(network).train()
     model: nn.Module
     match config.model:
         case "lstm":
@@ -70,8 +75,7 @@ def make_language_model(config: LanguageModelConfig, vocabulary: Vocabulary) -> 
         case "hugging-face":
             model = make_hugging_face_model(config, vocabulary.size)
     if vocabulary.digest is not None:
-        digest = torch.tensor(list(bytes.fromhex(vocabulary.digest)), dtype=torch.uint8)
-        model.register_buffer(f"vocabulary_{vocabulary.digest[:16]}", digest)
+        add_mark(model, "vocabulary", vocabulary.digest)
     return model
 
 
@@ -99,12 +103,17 @@ class LanguageModelTask:
         self.published = "all"
         self.description_lines = self._data.description_lines
         if config.model == "hugging-face":
-            self.save_folder = partial(save_new_model, config, self._vocabulary)
-        if config.pretrained is not None and isinstance(self._vocabulary, PretrainedVocabulary):
+            self.save_folder: SaveFolder = partial(save_new_model, config, self._vocabulary)
+        if config.pretrained is not None:
             self.published = "trained"
             base = describe_base(str(config.pretrained), config.revision)
             self.description_lines += (f"held out: {len(self._data.held_out)} tokens", base)
-            self.save_folder = partial(save_language_model, config, self._vocabulary)
+            self.save_folder = self._save_fine_tuned
+
+    def _save_fine_tuned(self, model: nn.Module, folder: Path) -> None:
+        assert isinstance(self._vocabulary, PretrainedVocabulary)
+        save_network(model.network, self._vocabulary.tokenizer, folder, self._config.name)
+        describe_model(folder, self._config)
 
     def make_model(self, config: LanguageModelConfig | None = None) -> nn.Module:
         """A new model on the task's device, initialised from torch's random state; see `tasks.base.Task`."""

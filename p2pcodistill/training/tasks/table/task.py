@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator, Sequence
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +18,6 @@ from torch.nn import functional
 
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.tasks.table_format import simplified
-from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.models.copying import to_device
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.metrics.auc import estimate_auc
@@ -29,9 +27,9 @@ from p2pcodistill.training.config.length import steps_in_words
 from p2pcodistill.training.config.sums import is_exact
 from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.data.columns import listed
-from p2pcodistill.training.data.examples import ExampleOrder, spread_evenly
-from p2pcodistill.training.data.kept_split import KeptSplit
+from p2pcodistill.training.data.examples import spread_evenly
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
+from p2pcodistill.training.tasks.example_task import ExampleTask
 from p2pcodistill.training.tasks.model_folder import describe_model
 from p2pcodistill.training.tasks.table.data import load_site_rows
 from p2pcodistill.training.tasks.table.encoding import Encoder, Rows
@@ -45,7 +43,7 @@ _EVALUATION_BATCH_SIZE = 4096
 _MAX_DOUBTED_ROWS, _RARE_SHARE, _MAX_EXCESS = 200_000, 0.15, 1.3
 
 
-class TableTask:
+class TableTask(ExampleTask[TableConfig]):
     """What the reference loop trains: implements `tasks.base.Task`.
 
     A number is learnt in units of its standard deviation in the held-out rows (or in `scales`), whatever its own unit is.
@@ -53,15 +51,13 @@ class TableTask:
 
     def __init__(self, spec: GroupSpec, *, rank: int, num_ranks: int, device: torch.device) -> None:
         """Read the site's rows. Raises DataError, which says what to change."""
-        assert isinstance(spec.task, TableConfig)
-        self._config = config = spec.task
-        self._device, self._has_others = device, spec.global_model is not None
+        super().__init__(spec, rank=rank, num_ranks=num_ranks, device=device)
+        config, self._has_others = self._config, spec.global_model is not None
         self._features = find_features(config)
         self._is_exact = is_exact(config, spec.sums) and spec.privacy is None
-        self._split = KeptSplit(spec.training_folder, is_private=spec.privacy is not None)
-        self._site = site = load_site_rows(config, self._features, is_exact=self._is_exact, split=self._split)
+        self._read_rows()
+        site = self._site
         self._statistics = measure(site, self._features, config, Encoder(self._features, config).gap_codes)
-        self.num_examples, self.groups = len(site.train), site.groups
         self.num_held_out = len(site.held_out)
         self.outputs = "classes" if config.classes else "numbers"
         self._centre, self._unit = 0.0, 1.0
@@ -70,13 +66,13 @@ class TableTask:
             self.class_counts = [int((labels_N == index).sum()) for index in range(len(config.classes))]
         else:
             self._centre, self._unit = self._scale_of_label()
+        self.description_lines = [*self._describe()]
+
+    def _read_rows(self) -> None:
+        self._site = load_site_rows(self._config, self._features, is_exact=self._is_exact, split=self._split)
+        self.groups, num_rows = self._site.groups, len(self._site.train)
         # A clinic may have fewer rows than the batches of the others.
-        batch_size = max(1, min(spec.training.batch_size, self.num_examples // num_ranks))
-        self._make_order = partial(
-            ExampleOrder, batch_size=batch_size, seed=spec.training.seed, rank=rank, num_ranks=num_ranks
-        )
-        self._order = self._make_order(self.num_examples)
-        self.description_lines = [*self._describe(spec.training, batch_size * num_ranks)]
+        self._train_on(num_rows, max(1, min(self._training.batch_size, num_rows // self._num_ranks)))
 
     @property
     def labels_N(self) -> Tensor:
@@ -87,12 +83,8 @@ class TableTask:
         """A new model on the task's device, initialised from torch's random state; see `tasks.base.Task`."""
         return TableNetwork(self._features, config or self._config, self._statistics).to(self._device)
 
-    def next_batch(self) -> tuple[tuple[Tensor, Tensor], Tensor]:
-        """((numbers_BD, codes_BC), targets) on the task's device."""
-        return self.read_batch(self._order.next_indices())
-
     def read_batch(self, indices_B: Tensor) -> tuple[tuple[Tensor, Tensor], Tensor]:
-        """Like `next_batch`, for these of the `num_examples` training rows."""
+        """((numbers_BD, codes_BC), targets) of these training rows, on the task's device."""
         self._config.refuse_exact_keys("this run trains by steps")
         rows = self._site.rows.take(self._site.train[indices_B.numpy()])
         return self._inputs(rows), to_device(self._targets(rows), self._device)
@@ -194,11 +186,7 @@ class TableTask:
         """Read the categories as weights that were trained with this `spelling` know them."""
         if spelling != self._features.spelling:
             self._features = self._features.model_copy(update={"spelling": spelling})
-            self._site = load_site_rows(
-                self._config, self._features, is_exact=self._is_exact, split=self._split
-            )
-            self.num_examples, self.groups = len(self._site.train), self._site.groups
-            self._order = self._make_order(self.num_examples)
+            self._read_rows()
 
     def _scale_of_label(self) -> tuple[float, float]:
         for name, scale in self._config.scales.items():
@@ -217,14 +205,11 @@ class TableTask:
 
     @torch.no_grad()
     def _logits(self, model: nn.Module, rows: Rows) -> Tensor:
-        batches = np.split(
-            np.arange(len(rows)), range(_EVALUATION_BATCH_SIZE, len(rows), _EVALUATION_BATCH_SIZE)
-        )
-        return torch.cat(
-            [self.forward(model, self._inputs(rows.take(chosen)), None)[0].cpu() for chosen in batches]
-        )
+        batches = torch.arange(len(rows), device="cpu").split(_EVALUATION_BATCH_SIZE)
+        inputs = (self._inputs(rows.take(indices_B.numpy())) for indices_B in batches)
+        return torch.cat([self.forward(model, each, None)[0].cpu() for each in inputs])
 
-    def _describe(self, training: TrainingConfig, batch_size: int) -> Iterator[str]:
+    def _describe(self) -> Iterator[str]:
         config, features, num_held_out = self._config, self._features, len(self._site.held_out)
         counts = ""
         if config.classes:
@@ -238,12 +223,9 @@ class TableTask:
                 "other sites see the mean, standard deviation and share of gaps of each column of numbers, and hashes of "
                 "frequent categories, unless task.scales and task.categories list the column"
             )
-        num_passes = (
-            training.num_steps * training.gradient_accumulation_steps * batch_size / self.num_examples
-        )
-        is_short = num_passes < 1 and not training.num_passes
+        is_short = self._num_passes < 1 and not self._training.num_passes
         hint = ": raise training.num_steps or training.batch_size to use all" if is_short else ""
-        yield f"{steps_in_words(training)} read each row {num_passes:.3g} times{hint}"
+        yield f"{steps_in_words(self._training)} read each row {self._num_passes:.3g} times{hint}"
 
     def save_folder(self, model: nn.Module, folder: Path) -> None:
         """See `tasks.offers.Offers`."""

@@ -6,7 +6,6 @@ Axes of tensors: B texts of a batch, N of the held-out ones, T tokens, K classes
 from __future__ import annotations
 
 import hashlib
-import json
 from pathlib import Path
 
 import torch
@@ -21,7 +20,6 @@ from p2pcodistill.metrics.calibration import calibration_error
 from p2pcodistill.training.config.length import steps_in_words
 from p2pcodistill.training.config.text_classification import TextClassificationConfig
 from p2pcodistill.training.data.examples import spread_evenly
-from p2pcodistill.training.data.kept_split import KeptSplit
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.training.tasks.example_task import ExampleTask
 from p2pcodistill.training.tasks.model_card import model_card, own_loader_card, pooling_note
@@ -32,6 +30,7 @@ from p2pcodistill.training.tasks.pretrained import (
     load_network,
     load_tokenizer,
     mark,
+    mark_classes,
     max_tokens_of,
     save_network,
     tokenizer_digest,
@@ -58,29 +57,28 @@ from p2pcodistill.training.tasks.text_classification.reading import (
 from p2pcodistill.training.tasks.tokenized import TokenizedTexts
 
 _EVALUATION_BATCH_SIZE = 64
-_MARKS = ("tokenizer", "classes")
 
 
-class TextClassificationTask(ExampleTask):
+class TextClassificationTask(ExampleTask[TextClassificationConfig]):
     """What the reference loop trains: implements `tasks.base.Task`."""
 
     published = "trained"
 
     def __init__(self, spec: GroupSpec, *, rank: int, num_ranks: int, device: torch.device) -> None:
         """Read the site's texts and the model's tokenizer. Raises DataError and ConfigError, which say what to change."""
-        assert isinstance(spec.task, TextClassificationConfig)
-        self._config, self._device = spec.task, device
-        self._tokenizer = load_tokenizer(spec.task.pretrained, spec.task.revision)
+        super().__init__(spec, rank=rank, num_ranks=num_ranks, device=device)
+        config = self._config
+        self._tokenizer = load_tokenizer(config.pretrained, config.revision)
         kept = kept_reading(spec)
         self._data = ClassificationData(
-            spec.task,
+            config,
             self._tokenizer,
-            max_tokens=spec.task.max_tokens or (kept.max_tokens if kept else None),
-            limit=max_tokens_of(spec.task.pretrained, spec.task.revision, self._tokenizer),
-            split=KeptSplit(spec.training_folder, is_private=spec.privacy is not None),
+            max_tokens=config.max_tokens or (kept.max_tokens if kept else None),
+            limit=max_tokens_of(config.pretrained, config.revision, self._tokenizer),
+            split=self._split,
         )
         max_tokens = self._data.max_tokens
-        self.pooling = kept.pooling if kept and spec.task.pooling == "auto" else pooling_of(spec.task)
+        self.pooling = kept.pooling if kept and config.pooling == "auto" else pooling_of(config)
         self._reading = kept or Reading(pooling=self.pooling, max_tokens=max_tokens)
         if rank == 0:
             keep_reading(spec, self._reading)
@@ -88,30 +86,30 @@ class TextClassificationTask(ExampleTask):
         self.num_held_out, self.held_out_groups = len(self._data.held_out), self._data.held_out_groups
         self.lengths_N, self.labels_N = self._data.train.lengths_N, self._data.train_labels_N
         self.held_out_labels_N = self._data.held_out_labels_N
-        self.outputs = "multi-label" if spec.task.multi_label else "classes"
-        if not spec.task.multi_label:
-            self.class_counts = self._data.train_labels_N.bincount(minlength=len(spec.task.classes)).tolist()
+        self.outputs = "multi-label" if config.multi_label else "classes"
+        if not config.multi_label:
+            self.class_counts = self._data.train_labels_N.bincount(minlength=len(config.classes)).tolist()
         elif spec.training.label_smoothing:
             raise ConfigError(
                 "training.label_smoothing is for one class a text, not for multi_label: remove it"
             )
-        self._log_shares_K = torch.zeros(len(spec.task.classes), device=device)
-        if spec.task.balances_classes:
+        self._log_shares_K = torch.zeros(len(config.classes), device=device)
+        if config.balances_classes:
             num_by_class = torch.tensor(self.class_counts) + 1.0
             self._log_shares_K += (num_by_class / num_by_class.sum()).log().to(device)
         self.shared: Shared | None = None
-        if spec.task.shared is not None and spec.task.exchanges_predictions:
+        if config.shared is not None and config.exchanges_predictions:
             texts = self._data.shared.texts
             self.shared = Shared(
                 TokenizedTexts(texts, self._tokenizer, max_tokens=max_tokens).read,
                 labels=torch.tensor(self._data.shared.labels),
-                batch_size=spec.task.shared.batch_size,
-                classes=spec.task.classes,
+                batch_size=config.shared.batch_size,
+                classes=config.classes,
                 made_from=texts,
             )
-        super().__init__(len(self._data.train), spec.training, rank=rank, num_ranks=num_ranks)
+        self._train_on(len(self._data.train))
         passes = f"{steps_in_words(spec.training)} read each text {self._num_passes:.1f} times"
-        base = describe_base(spec.task.pretrained, spec.task.revision)
+        base = describe_base(config.pretrained, config.revision)
         pooled = [] if self.pooling == "model" else [f"the last layer reads {POOLING_IN_WORDS[self.pooling]}"]
         self.description_lines = (
             *self._data.description,
@@ -150,10 +148,8 @@ class TextClassificationTask(ExampleTask):
             model = PooledClassifier(network, pooling, len(config.classes))
             marked = model.head
             mark(marked, "pooling", hashlib.sha256(pooling.encode()).hexdigest())
-        meaning = {"labels": config.classes} if config.multi_label else config.classes
-        classes = hashlib.sha256(json.dumps(meaning).encode()).hexdigest()
-        for kind, digest in zip(_MARKS, (tokenizer_digest(self._tokenizer), classes), strict=True):
-            mark(marked, kind, digest)
+        mark(marked, "tokenizer", tokenizer_digest(self._tokenizer))
+        mark_classes(marked, {"labels": config.classes} if config.multi_label else config.classes)
         return model.to(self._device).train()
 
     def read_batch(self, indices_B: Tensor) -> tuple[tuple[Tensor, Tensor], Tensor]:
@@ -180,10 +176,8 @@ class TextClassificationTask(ExampleTask):
         labels_N = self._data.held_out_labels_N
         if self._config.multi_label:
             is_predicted_NK, is_true_NK = logits_NK >= 0, labels_N > 0
-            num_hits, num_marked = (
-                int((is_predicted_NK & is_true_NK).sum()),
-                int(is_predicted_NK.sum() + is_true_NK.sum()),
-            )
+            num_hits = int((is_predicted_NK & is_true_NK).sum())
+            num_marked = int(is_predicted_NK.sum() + is_true_NK.sum())
             accuracy = float((is_predicted_NK == is_true_NK).all(dim=1).double().mean())
             metrics = {"accuracy": accuracy} | ({"micro_f1": 2 * num_hits / num_marked} if num_marked else {})
             return Evaluation(float(self.loss(logits_NK, labels_N)), metrics)
@@ -215,7 +209,7 @@ class TextClassificationTask(ExampleTask):
         if isinstance(model, PooledClassifier):
             self._save_pooled(model, folder)
         else:
-            save_network(model.network, self._tokenizer, folder, _MARKS)
+            save_network(model.network, self._tokenizer, folder, self._config.name)
         settled = {
             "pooling": self.pooling,
             "max_tokens": self._config.max_tokens or max(8, self._data.max_tokens),
@@ -224,7 +218,7 @@ class TextClassificationTask(ExampleTask):
 
     def _save_pooled(self, model: PooledClassifier, folder: Path) -> None:
         """The encoder and the head as they were trained, and beside them what the loaders of transformers look for."""
-        save_network(model.network, self._tokenizer, folder / ENCODER_FOLDER, _MARKS)
+        save_network(model.network, self._tokenizer, folder / ENCODER_FOLDER, self._config.name)
         (folder / ENCODER_FOLDER / "README.md").unlink()
         model.save_head(folder)
         commit, has_adapters = model.network.base_commit, model.has_adapters

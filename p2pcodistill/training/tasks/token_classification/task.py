@@ -11,7 +11,6 @@ from torch import nn
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config.token_classification import TokenClassificationConfig
-from p2pcodistill.training.data.kept_split import KeptSplit
 from p2pcodistill.training.tasks.base import Evaluation
 from p2pcodistill.training.tasks.fine_tuning.sequence_task import SequenceTask
 from p2pcodistill.training.tasks.fine_tuning.split import split_site
@@ -36,18 +35,14 @@ from p2pcodistill.training.tasks.token_classification.tags import entities_in
 _MAX_SHOWN_KINDS = 10
 
 
-class TokenClassificationTask(SequenceTask):
+class TokenClassificationTask(SequenceTask[TokenClassificationConfig]):
     """What the reference loop trains: implements `tasks.base.Task`."""
 
     def __init__(self, spec: GroupSpec, *, rank: int, num_ranks: int, device: torch.device) -> None:
         """Read the site's sentences and the model's tokenizer. Raises DataError and ConfigError."""
-        assert isinstance(spec.task, TokenClassificationConfig)
-        self._config = config = spec.task
-        parts = split_site(
-            config,
-            lambda paths: read_sentences(paths, config),
-            KeptSplit(spec.training_folder, is_private=spec.privacy is not None),
-        )
+        super().__init__(spec, rank=rank, num_ranks=num_ranks, device=device)
+        config = self._config
+        parts = split_site(config, read_sentences, self._split)
         tokenizer, max_tokens = load_word_tokenizer(config.pretrained, config)
         train, self._sentences = (TokenizedSentences(part, tokenizer, max_tokens) for part in parts)
         if not len(self._sentences.sequences):
@@ -66,16 +61,7 @@ class TokenClassificationTask(SequenceTask):
             f"{counts.total()} entities to train on, of {len(counts)} of the {len(config.entities)} kinds"
             + (f" ({shown}{', ...' if len(counts) > _MAX_SHOWN_KINDS else ''})" if counts else ""),
         )
-        super().__init__(
-            spec,
-            tokenizer,
-            train.sequences,
-            self._sentences.sequences,
-            description,
-            rank=rank,
-            num_ranks=num_ranks,
-            device=device,
-        )
+        self._take(spec, train.sequences, self._sentences.sequences, tokenizer, description)
         self.origins = train.origins
         self.groups = [train.sentences[index].key for index in self.origins]
         self.held_out_groups = [self._sentences.sentences[index].key for index in self._sentences.origins]

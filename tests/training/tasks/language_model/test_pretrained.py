@@ -15,11 +15,11 @@ from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.training.tasks.language_model import pretrained as pretrained_language
 from p2pcodistill.training.tasks.language_model.pretrained import (
-    load_language_model,
     load_pretrained_vocabulary,
 )
 from p2pcodistill.training.tasks.language_model.site_text import load_site_text, require_text_files
-from p2pcodistill.training.tasks.language_model.task import LanguageModelTask
+from p2pcodistill.training.tasks.language_model.task import LanguageModelTask, make_language_model
+from p2pcodistill.training.tasks.language_model.vocabulary import ByteVocabulary
 from p2pcodistill.training.trainer.model_file import save_model
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
@@ -89,6 +89,6 @@ def test_long_documents_are_tokenized_in_parts(table: Path, monkeypatch: pytest.
 def test_models_that_cannot_continue_text_are_refused(table: Path) -> None:
     bert = configure(table, pretrained="google/bert_uncased_L-2_H-128_A-2").task
     with pytest.raises(ConfigError, match="causal language model"):
-        load_language_model(bert, "00" * 32)
+        make_language_model(bert, ByteVocabulary())
     with pytest.raises(ConfigError, match=r"reads at most 512 tokens: lower task\.window_tokens \(600\)"):
         load_pretrained_vocabulary(configure(table, pretrained=bert.pretrained, window_tokens=600).task)

@@ -143,7 +143,7 @@ def test_every_word_of_a_long_sentence_is_labelled_once(keys: dict[str, Any]) ->
 def test_a_patient_is_on_one_side_and_shards_are_disjoint(keys: dict[str, Any]) -> None:
     def split(**more: Any) -> Any:
         config = spec_of(keys | {"group_column": "patient"} | more).task
-        return split_site(config, lambda paths: read_sentences(paths, config))
+        return split_site(config, read_sentences)
 
     train, held_out = split()
     assert held_out and {each.group for each in train}.isdisjoint(each.group for each in held_out)
