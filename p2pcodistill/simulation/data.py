@@ -22,6 +22,7 @@ from p2pcodistill.simulation.scenario.search import trial_arms
 from p2pcodistill.training.data.entries import distinct_entries
 from p2pcodistill.training.tasks.language_model.site_text import (
     comes_from_hub,
+    load_held_out,
     load_unlabelled,
     require_enough_text,
     require_held_out,
@@ -136,13 +137,12 @@ def split_scenario_text(scenario: ScenarioConfig, task: LanguageModelConfig) -> 
     names, data = scenario.site_names, scenario.data
     max_kept_bytes = 0 if data.held_out else data.max_held_out_bytes
     has_pieces = data.vocabulary_size is not None or task.has_documents
-    split_text = functools.partial(split_corpus, text_column=task.text_column, format=task.format)
     if scenario.sites[0].data:
         # Every site contributes equally to the held-out text, so that no site is evaluated only on its own kind of text.
         splits = [
-            split_text(
+            split_corpus(
                 site.data,
-                group_column=task.group_column,
+                task,
                 num_shards=1,
                 max_shard_bytes=data.max_bytes_per_site,
                 max_held_out_bytes=-(-max_kept_bytes // len(names)),
@@ -154,9 +154,9 @@ def split_scenario_text(scenario: ScenarioConfig, task: LanguageModelConfig) -> 
         )
         shards = tuple(split.shard_documents[0] for split in splits)
     else:
-        split = split_text(
+        split = split_corpus(
             data.paths,
-            group_column=task.group_column,
+            task,
             num_shards=len(names) + (1 if data.unlabelled else 0),
             max_shard_bytes=data.max_bytes_per_site,
             max_held_out_bytes=max_kept_bytes,
@@ -164,14 +164,8 @@ def split_scenario_text(scenario: ScenarioConfig, task: LanguageModelConfig) -> 
         )
         held_out, shards = split.held_out_documents, split.shard_documents
     if data.held_out:
-        given = split_text(
-            data.held_out,
-            num_shards=1,
-            max_shard_bytes=data.max_held_out_bytes,
-            max_held_out_bytes=0,
-            is_trained=False,
-        )
-        held_out = given.shard_documents[0]
+        given = {"held_out": data.held_out, "max_held_out_bytes": data.max_held_out_bytes}
+        held_out = load_held_out(task.model_copy(update=given))
     shards = tuple(_well_formed(shard, has_pieces) for shard in shards)
     text = ScenarioText(
         _well_formed(held_out, has_pieces),

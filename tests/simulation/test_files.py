@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import tomli_w
+from helpers.texts import held_out_of, train_of
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
@@ -285,10 +286,10 @@ def test_what_the_group_will_read_is_the_split_text_to_the_byte(
             }
         )
         read = load_site_text(task)
-        assert read.held_out == text.held_out
+        assert held_out_of(read) == text.held_out
         shards = [text.shards[site]] if site in text.shards else list(text.shards.values())
-        assert len(read.train) == sum(map(len, shards))
-        assert all(shard in read.train for shard in shards)
+        assert len(train_of(read)) == sum(map(len, shards))
+        assert all(shard in train_of(read) for shard in shards)
 
 
 def test_threads_of_the_plan_and_a_topology_file_reach_the_node(corpus: Path, tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from helpers.texts import held_out_of, train_of
 from helpers.wording import Naming
 
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
@@ -75,7 +76,7 @@ def test_whole_patients_are_held_out(tmp_path: Path) -> None:
     assert len(train.texts) == 168 and Counter(held_out.labels) == {0: 12, 1: 12}
     assert not {text.split()[0] for text in train.texts} & {text.split()[0] for text in held_out.texts}
     text = load_site_text(LanguageModelConfig(data=(path,), group_column="patient"))
-    assert not {*text.train.split()[::3]} & {*text.held_out.split()[::3]}
+    assert not {*train_of(text).split()[::3]} & {*held_out_of(text).split()[::3]}
     with pytest.raises(DataError, match=r"no column 'case': set task\.group_column"):
         split_texts(configure(path, group_column="case"))
 

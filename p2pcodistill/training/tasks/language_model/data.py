@@ -22,7 +22,7 @@ from p2pcodistill.training.data.kept_split import KeptSplit
 from p2pcodistill.training.tasks.language_model.hub_text import (
     ShuffledDocuments,
     count_documents,
-    shard_documents,
+    shard_of,
     take_held_out,
 )
 from p2pcodistill.training.tasks.language_model.passages import (
@@ -89,7 +89,10 @@ class LanguageData:
                 f"{len(corpus)} token ids to train on, from {len(files.train)} file(s)",
             )
         elif comes_from_hub(config.data) and config.max_data_bytes is None:
-            held_out = self._read_held_out()
+            if config.held_out:
+                held_out = load_held_out(config)
+            else:
+                held_out = take_held_out(config.data, config.text_column, config.max_held_out_bytes)
             self.streams = self._stream(
                 config.data,
                 shards=config.shards or tuple(range(config.num_shards)),
@@ -224,12 +227,6 @@ class LanguageData:
             num_ranks=self._num_ranks,
         )
 
-    def _read_held_out(self) -> Documents:
-        config = self._config
-        if config.held_out:
-            return load_held_out(config)
-        return take_held_out(config.data, config.text_column, config.max_held_out_bytes)
-
     def _stream(
         self,
         entries: tuple[Path, ...],
@@ -243,15 +240,13 @@ class LanguageData:
         """Streams over data sets that are not loaded into memory."""
         config = self._config
 
+        def accepts(document: bytes) -> bool:
+            return shard_of(document, num_shards, keeps_held_out=keeps_held_out) in shards
+
         def documents_of(epoch: int, position: dict[str, Any] | None) -> ShuffledDocuments:
-            return shard_documents(
-                entries,
-                config.text_column,
-                shards=shards,
-                num_shards=num_shards,
-                keeps_held_out=keeps_held_out,
-                seed=(seed * 1_000_003 + epoch) % 2**31,
-                position=position,
+            order = (seed * 1_000_003 + epoch) % 2**31
+            return ShuffledDocuments(
+                entries, config.text_column, seed=order, accepts=accepts, position=position
             )
 
         num_documents = count_documents(entries, keeps_held_out=keeps_held_out)

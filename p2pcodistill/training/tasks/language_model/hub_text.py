@@ -138,26 +138,6 @@ class _OpenDataSet:
         return state
 
 
-def shard_documents(
-    entries: Sequence[Path],
-    column: str,
-    *,
-    shards: Sequence[int],
-    num_shards: int,
-    keeps_held_out: bool,
-    seed: int,
-    position: dict[str, Any] | None = None,
-) -> ShuffledDocuments:
-    """The documents in `shards`, without the held-out ones."""
-    return ShuffledDocuments(
-        entries,
-        column,
-        seed=seed,
-        accepts=lambda document: shard_of(document, num_shards, keeps_held_out=keeps_held_out) in shards,
-        position=position,
-    )
-
-
 def shard_of(
     document: bytes, num_shards: int, *, keeps_held_out: bool, held_out_share: int | None = None
 ) -> int | None:

@@ -7,12 +7,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from types import MappingProxyType
 
 from p2pcodistill.assembly.config.tasks.base import is_hub_source
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat
-from p2pcodistill.errors import ConfigError, DataError
+from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.formats.base import Table
 from p2pcodistill.training.data.left_out import LeftOutRows, warn_of_left_out
 from p2pcodistill.training.data.plain_text import holds_rows, is_documentation, text_size, why_not_text
@@ -34,10 +33,7 @@ from p2pcodistill.training.tasks.language_model.text import (
     split_documents,
     split_text,
     standard_library_files,
-    text_files,
 )
-from p2pcodistill.training.tasks.language_model.token_files import find_site_shards
-from p2pcodistill.training.tasks.language_model.vocabulary import read_vocabulary_file
 
 _HELD_OUT_SHARE_OF_TABLES = 8
 _CHATS = (("messages",), ("conversations",), ("prompt", "completion"), ("instruction", "output"))
@@ -51,46 +47,31 @@ class SiteText:
     train_documents: Documents
     held_out_documents: Documents
 
-    @property
-    def train(self) -> bytes:
-        """The documents to train on, joined."""
-        return b"".join(self.train_documents)
-
-    @property
-    def held_out(self) -> bytes:
-        """The documents to evaluate on, joined."""
-        return b"".join(self.held_out_documents)
-
 
 def split_corpus(
     paths: Sequence[Path],
+    task: LanguageModelConfig,
     *,
-    text_column: str,
     num_shards: int,
     max_shard_bytes: int | None,
     max_held_out_bytes: int,
     shard_by: ShardBy = "hash",
-    format: TableFormat | None = None,
-    group_column: str | None = None,
-    is_trained: bool = True,
     keep: Keep | None = None,
 ) -> TextSplit:
     """Split text into held-out text and shards. `paths` are files or `hf:` data sets; empty: the standard library.
 
-    The text of tables is that in `text_column`, and rows with one value in `group_column` stay together. Of text that
-    `is_trained` on, a folder's splits for validation and tests are left out. For `keep`, see `split_text`; rows
-    stay on their side by themselves. Raises DataError for text that is missing or too short, for a mixture of files and data
-    sets, and for data sets and tables that are to be split by path.
+    The text of tables is that in the `text_column` of `task`, and rows with one value in its `group_column` stay together.
+    Unless `paths` are its `held_out`, a folder's splits for validation and tests are left out. For `keep`, see `split_text`;
+    rows stay on their side by themselves. Raises DataError for text that is missing or too short, for a mixture of files and
+    data sets, and for data sets and tables that are to be split by path.
     """
     is_hub = comes_from_hub(paths)
-    apart = _other_splits(paths, format) if is_trained else {}
-    if is_hub or are_tables(paths, format):
+    apart = {} if paths == task.held_out else _other_splits(paths, task.format)
+    if is_hub or are_tables(paths, task.format):
         if shard_by == "path":
             raise DataError(f"{paths[0]}: data sets have no paths to split by: remove data.shard_by")
         return split_stream(
-            hub_documents(paths, text_column)
-            if is_hub
-            else table_documents(paths, text_column, format, group_column, apart),
+            hub_documents(paths, task.text_column) if is_hub else table_documents(paths, task, apart),
             ", ".join(map(str, paths)),
             num_shards=num_shards,
             max_shard_bytes=max_shard_bytes,
@@ -119,7 +100,7 @@ def comes_from_hub(paths: Sequence[Path]) -> bool:
     return any(are_hub)
 
 
-def are_tables(paths: Sequence[Path], format: TableFormat | None = None) -> bool:
+def are_tables(paths: Sequence[Path], format: TableFormat) -> bool:
     """Whether the text in `paths` is that of tables.
 
     A README and other notes in a folder do not count. If there is more plain text, tables are left out like other files. If
@@ -149,15 +130,8 @@ def load_unlabelled(task: LanguageModelConfig) -> Documents:
 
 
 def _load_whole(paths: Sequence[Path], task: LanguageModelConfig, *, max_bytes: int | None) -> Documents:
-    split = split_corpus(
-        paths,
-        text_column=task.text_column,
-        num_shards=1,
-        max_shard_bytes=max_bytes,
-        max_held_out_bytes=0,
-        format=task.format,
-        is_trained=paths != task.held_out,
-    )
+    ungrouped = task.model_copy(update={"group_column": None})
+    split = split_corpus(paths, ungrouped, num_shards=1, max_shard_bytes=max_bytes, max_held_out_bytes=0)
     return _separated(split.shard_documents[0], task)
 
 
@@ -176,12 +150,10 @@ def load_site_text(task: LanguageModelConfig, keep: Keep | None = None) -> SiteT
     shards = task.shards or range(task.num_shards)
     split = split_corpus(
         task.data,
-        text_column=task.text_column,
+        task,
         num_shards=task.num_shards,
         max_shard_bytes=None if task.max_data_bytes is None else -(-task.max_data_bytes // len(shards)),
         max_held_out_bytes=0 if task.held_out else task.max_held_out_bytes,
-        format=task.format,
-        group_column=task.group_column,
         keep=keep,
     )
     train = tuple(document for shard in shards for document in split.shard_documents[shard])
@@ -193,56 +165,6 @@ def load_site_text(task: LanguageModelConfig, keep: Keep | None = None) -> SiteT
         rows, _ = keep_apart(copied_texts, [*map(key_of, train)], [*map(key_of, held_out)], task.held_out)
         train = tuple(train[index] for index in rows)
     return SiteText(train, held_out)
-
-
-def describe_text(task: LanguageModelConfig, *, batch_size: int, num_ranks: int) -> str:
-    """Read all text of `task`, as its workers will, and say how much there is. Raises DataError like them."""
-    text = load_site_text(task)
-    if not task.has_documents:  # otherwise, the number of tokens is not known yet
-        require_enough_text(len(text.train), task.data, task, batch_size=batch_size, num_ranks=num_ranks)
-    parts = [f"{len(text.train)} bytes of text to train on", f"{len(text.held_out)} bytes to evaluate on"]
-    if task.unlabelled:
-        parts.append(f"{sum(map(len, load_unlabelled(task)))} bytes without labels")
-    return ", ".join(parts)
-
-
-def require_text_files(task: LanguageModelConfig, *, batch_size: int, num_ranks: int) -> None:
-    """Check the text files of `task` before anything starts, judging by their sizes and first bytes.
-
-    Raises DataError for files that are missing, empty, not text, or too small together, and ConfigError if unlabelled text
-    is missing. `hf:` data sets are not checked.
-    """
-    if task.unlabelled_batch_size is not None and not task.unlabelled:
-        raise ConfigError("task.unlabelled_batch_size is for unlabelled text: list some, or remove it")
-
-    ids = find_site_shards(task)
-    if task.group_column is not None and (
-        ids is not None or comes_from_hub(task.data) or not are_tables(task.data, task.format)
-    ):
-        raise ConfigError(
-            "task.group_column is for files of tables, which task.data does not list: remove it"
-        )
-
-    def files_of(paths: Sequence[Path]) -> list[Path]:
-        if not are_tables(paths, task.format):
-            return text_files(paths)
-        tables, _ = text_tables(paths)
-        for table in tables:
-            open_texts(
-                table, task.text_column, task.format, task.group_column if paths == task.data else None
-            )
-        return tables
-
-    for paths in (() if ids is not None and ids.held_out else task.held_out, task.unlabelled):
-        if paths and not comes_from_hub(paths):
-            files_of(paths)
-    if task.vocabulary is not None:
-        read_vocabulary_file(task.vocabulary)
-    if ids is None and task.data and not comes_from_hub(task.data):
-        files = files_of(task.data)
-        if not task.has_documents:  # otherwise, the number of tokens is not known yet
-            num_bytes = sum(map(text_size, files))
-            require_enough_text(num_bytes, task.data, task, batch_size=batch_size, num_ranks=num_ranks)
 
 
 def require_enough_text(
@@ -284,7 +206,7 @@ def text_tables(paths: Sequence[Path]) -> tuple[list[Path], dict[Path, str]]:
     return table_files(tables), {file: why for file, why in left_out.items() if file not in named}
 
 
-def _other_splits(paths: Sequence[Path], format: TableFormat | None) -> dict[Path, str]:
+def _other_splits(paths: Sequence[Path], format: TableFormat) -> dict[Path, str]:
     """The files of folders that have splits for validation or tests beside one for training, as C4 has, and the tables that
     a tool has set apart, each with why it is left out. Elsewhere, such words may mean anything, as in source code."""
     found: dict[Path, str] = {}
@@ -296,12 +218,13 @@ def _other_splits(paths: Sequence[Path], format: TableFormat | None) -> dict[Pat
     return found
 
 
-def open_texts(path: Path, text_column: str, format: TableFormat | None, group_column: str | None) -> Table:
+def open_texts(path: Path, task: LanguageModelConfig, group_column: str | None) -> Table:
     """Open a table that must have these columns. Raises DataError, which names the task `chat` if the table is for that."""
+    text_column = task.text_column
     try:
-        table = open_table(path, format, {"task.text_column": text_column})
+        table = open_table(path, task.format, {"task.text_column": text_column})
     except DataError as error:
-        if not _holds_chats(path, format):
+        if not _holds_chats(path, task.format):
             raise
         raise DataError(f'{error}; for chats, and prompts with answers, set task.name = "chat"') from None
     if (text_column.lower(),) in _CHATS and isinstance(
@@ -313,7 +236,7 @@ def open_texts(path: Path, text_column: str, format: TableFormat | None, group_c
     return table
 
 
-def _holds_chats(path: Path, format: TableFormat | None) -> bool:
+def _holds_chats(path: Path, format: TableFormat) -> bool:
     with suppress(DataError):
         table = open_table(path, format)
         return any(all(map(table.has, columns)) for columns in _CHATS)
@@ -321,22 +244,19 @@ def _holds_chats(path: Path, format: TableFormat | None) -> bool:
 
 
 def table_documents(
-    paths: Sequence[Path],
-    text_column: str,
-    format: TableFormat | None,
-    group_column: str | None,
-    apart: Mapping[Path, str] = MappingProxyType({}),
+    paths: Sequence[Path], task: LanguageModelConfig, apart: Mapping[Path, str]
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yield each row's document after what decides its part: its group, or else its text as the file has it.
 
     Rows that lack a value are left out and counted, and so are the files `apart`. Raises DataError.
     """
-    left_out, num_kept = LeftOutRows(format or TableFormat()), 0
+    text_column, group_column = task.text_column, task.group_column
+    left_out, num_kept = LeftOutRows(task.format), 0
     columns = [text_column] if group_column is None else [text_column, group_column]
     tables, other_files = text_tables(paths)
     warn_of_left_out(", ".join(map(str, paths)), {**other_files, **apart})
     for path in (table for table in tables if table not in apart):
-        table = open_texts(path, text_column, format, group_column)
+        table = open_texts(path, task, group_column)
         for row, values in table.rows(columns):
             text = table.as_written(values[0], row, text_column)
             document = None if table.is_missing(text) else document_of(text)

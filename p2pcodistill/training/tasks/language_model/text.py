@@ -68,16 +68,6 @@ class TextSplit:
     held_out_documents: Documents
     shard_documents: tuple[Documents, ...]
 
-    @property
-    def held_out(self) -> bytes:
-        """The held-out documents, joined."""
-        return b"".join(self.held_out_documents)
-
-    @property
-    def shards(self) -> tuple[bytes, ...]:
-        """The documents of each shard, joined."""
-        return tuple(map(b"".join, self.shard_documents))
-
 
 def join_documents(documents: Iterable[bytes]) -> bytes:
     """The content of one file that holds all of these documents."""
@@ -114,17 +104,13 @@ def _sources_in(root: Path) -> tuple[Path, ...]:
     return files
 
 
-def text_files(paths: Sequence[Path]) -> list[Path]:
-    """All text files in `paths`, which are files or folders, without hidden entries or duplicates.
-
-    Other files in folders are left out; `find_text` says which. Raises DataError for a path that is missing or empty, for
-    anything that cannot be read, and for a file in `paths` itself that is not text.
-    """
-    return find_text(paths)[0]
-
-
 def find_text(paths: Sequence[Path]) -> tuple[list[Path], dict[Path, str]]:
-    """The files of `text_files`, and those in folders that are left out, each with the reason."""
+    """All text files in `paths`, which are files or folders, without hidden entries or duplicates; and the other files in
+    folders, which are left out, each with the reason.
+
+    Raises DataError for a path that is missing or empty, for anything that cannot be read, and for a file in `paths` itself
+    that is not text.
+    """
     found: dict[Path, Path] = {}
     left_out: dict[Path, str] = {}
     for path in paths:
@@ -247,7 +233,7 @@ def _divide(
         split = _split_by_range(text, num_shards, max_shard_bytes, 0 if held_out else max_held_out_bytes)
         pieces += _by_file(sizes, text, split.held_out_documents)
         split = TextSplit(held_out or split.held_out_documents, split.shard_documents)
-    if not all(split.shards) or (max_held_out_bytes and not split.held_out):
+    if not all(map(any, split.shard_documents)) or (max_held_out_bytes and not any(split.held_out_documents)):
         num_parts = num_shards + (1 if max_held_out_bytes else 0)
         raise DataError(f"the text of {len(files)} file(s) is too short for {num_parts} parts: add more text")
     return split, pieces

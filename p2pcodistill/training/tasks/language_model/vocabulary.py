@@ -111,10 +111,6 @@ class WordPieces:
         """The id of a special token."""
         return self._num_pieces + token
 
-    def encode(self, text: str) -> list[int]:
-        """The tokens of a document. Lone surrogates, which stand for bytes that are not UTF-8, are out of vocabulary."""
-        return self._encode([text]).tolist()
-
     def decode(self, tokens: Sequence[int]) -> str:
         """The text of tokens, with U+FFFD for anything out of vocabulary."""
         parts: list[str] = []
@@ -128,7 +124,7 @@ class WordPieces:
         return _REPLACEMENT.join(parts)
 
     def encode_documents(self, documents: Iterable[bytes]) -> array[int]:
-        """See `Vocabulary`."""
+        """See `Vocabulary`. Bytes that are not UTF-8 are out of vocabulary."""
         texts = [document.decode(errors="surrogateescape") for document in documents]
         tokens = array("i")
         for start in range(0, len(texts), _BATCH_DOCUMENTS):

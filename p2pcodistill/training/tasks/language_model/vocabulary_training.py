@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TextIO
 
+from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.tasks.language_model.site_text import split_corpus
@@ -30,9 +31,8 @@ def train_vocabulary(
     """
     if path.exists():
         raise DataError(f"{path} already exists, and runs may need it: choose another --out, or move it away")
-    text = split_corpus(
-        paths, text_column=text_column, num_shards=1, max_shard_bytes=max_bytes, max_held_out_bytes=0
-    )
+    task = LanguageModelConfig(text_column=text_column)
+    text = split_corpus(paths, task, num_shards=1, max_shard_bytes=max_bytes, max_held_out_bytes=0)
     content = train_word_pieces(split_documents(text.shard_documents[0]), size)
     write_durably(path, content)
     vocabulary = parse_vocabulary(content, str(path))

@@ -13,6 +13,7 @@ from typing import Any
 import datasets
 import pytest
 import torch
+from helpers.texts import held_out_of, shards_of, train_of
 from training.tasks.language_model.test_task import spec_of
 
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
@@ -25,7 +26,7 @@ from p2pcodistill.training.tasks.language_model.hub_text import (
     ShuffledDocuments,
     count_documents,
     hub_documents,
-    shard_documents,
+    shard_of,
     split_stream,
     take_held_out,
 )
@@ -55,11 +56,10 @@ ALL = {f"document {index} of many\n".encode() for index in range(NUM_DOCUMENTS)}
 
 
 def shard(source: Path, index: int, *, num_shards: int = 2, seed: int = 0) -> list[bytes]:
-    return list(
-        shard_documents(
-            [source], "text", shards=[index], num_shards=num_shards, keeps_held_out=True, seed=seed
-        )
-    )
+    def accepts(document: bytes) -> bool:
+        return shard_of(document, num_shards, keeps_held_out=True) == index
+
+    return list(ShuffledDocuments([source], "text", seed=seed, accepts=accepts))
 
 
 def test_shards_and_held_out_documents_are_all_there_is(source: Path) -> None:
@@ -125,9 +125,9 @@ def test_a_split_takes_the_first_documents_of_each_part(source: Path) -> None:
     split = split_stream(
         hub_documents([source], "text"), "tales", num_shards=2, max_shard_bytes=500, max_held_out_bytes=200
     )
-    assert [len(shard) for shard in split.shards] == [500, 500]
-    assert len(split.held_out) == 200
-    assert split.held_out == b"".join(take_held_out([source], "text", 200))
+    assert [len(shard) for shard in shards_of(split)] == [500, 500]
+    assert len(held_out_of(split)) == 200
+    assert held_out_of(split) == b"".join(take_held_out([source], "text", 200))
     whole = split_stream(
         hub_documents([source], "text"), "tales", num_shards=2, max_shard_bytes=None, max_held_out_bytes=0
     )
@@ -139,8 +139,8 @@ def test_a_site_may_hold_a_part_in_memory(source: Path) -> None:
     sites = [
         load_site_text(task.model_copy(update={"shards": (index,), "num_shards": 2})) for index in range(2)
     ]
-    assert len(sites[0].train) == len(sites[1].train) == 600
-    assert sites[0].held_out == sites[1].held_out
+    assert len(train_of(sites[0])) == len(train_of(sites[1])) == 600
+    assert held_out_of(sites[0]) == held_out_of(sites[1])
     assert not {*sites[0].train_documents[:-1]} & {*sites[1].train_documents[:-1]}
 
 

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import torch
 from helpers.lone_sites import spec_of
+from helpers.texts import held_out_of, train_of
 
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.metrics.paired import RowLosses, paired_loss_difference
@@ -31,12 +32,12 @@ def test_text_stays_on_its_side_while_files_grow_and_go(
             (folder / f"{file}.txt").write_text("".join(f"{file}-{line}\n" for line in lines))
         text = load_site_text(task, keep)
         (tmp_path / "step-00000001").mkdir(exist_ok=True)
-        return text.train, text.held_out
+        return train_of(text), held_out_of(text)
 
     train, held_out = launch(range(num_files), range(num_lines))
-    assert (train, held_out) == launch(range(0), range(0)) and train == load_site_text(task).train
+    assert (train, held_out) == launch(range(0), range(0)) and train == train_of(load_site_text(task))
     grown, same = launch(range(2 * num_files + 7), range(-9, 2 * num_lines))
-    assert same == held_out != load_site_text(task).held_out
+    assert same == held_out != held_out_of(load_site_text(task))
     assert {*grown.split()}.isdisjoint(held_out.split())
     assert len(grown + same) == sum(file.stat().st_size for file in folder.iterdir())
     (folder / "0.txt").unlink()
@@ -49,14 +50,14 @@ def test_text_that_is_not_found_again_validates_no_more(tmp_path: Path, change: 
     (folder := tmp_path / "text").mkdir()
     task, keep = LanguageModelConfig(data=(folder,)), partial(KeptSplit(tmp_path).pieces, "text")
     (file := folder / "a.txt").write_bytes(text := b"".join(b"<%d>\n" % line for line in range(4000)))
-    line = load_site_text(task, keep).held_out.split()[3]
+    line = held_out_of(load_site_text(task, keep)).split()[3]
     (tmp_path / "step-00000001").mkdir()
     if change == "renamed":
         file.rename(file := folder / "b.txt")
     else:
         file.write_bytes(text.replace(line if change == "corrected" else b"<", b"["))
     now = load_site_text(task, keep)
-    assert sorted((now.train + now.held_out).split()) == sorted(file.read_bytes().split())
+    assert sorted((train_of(now) + held_out_of(now)).split()) == sorted(file.read_bytes().split())
     assert (line in (tmp_path / SPLIT_FILE).read_bytes()) == (change == "renamed")
     assert load_site_text(task, keep) == now
 

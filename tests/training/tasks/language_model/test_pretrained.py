@@ -14,10 +14,11 @@ from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.training.tasks.language_model import pretrained as pretrained_language
+from p2pcodistill.training.tasks.language_model.check import check_data
 from p2pcodistill.training.tasks.language_model.pretrained import (
     load_pretrained_vocabulary,
 )
-from p2pcodistill.training.tasks.language_model.site_text import load_site_text, require_text_files
+from p2pcodistill.training.tasks.language_model.site_text import load_site_text
 from p2pcodistill.training.tasks.language_model.task import LanguageModelTask, make_language_model
 from p2pcodistill.training.tasks.language_model.vocabulary import ByteVocabulary
 from p2pcodistill.training.trainer.model_file import save_model
@@ -71,10 +72,10 @@ def test_only_the_column_is_read_and_documents_stay_apart(table: Path) -> None:
     assert documents == {f"{note}\n".encode() for note in TEXTS}
     assert text.held_out_documents
     with pytest.raises(DataError, match=r"no column 'text': set task\.text_column"):
-        require_text_files(configure(table, text_column="text").task, batch_size=1, num_ranks=1)
+        check_data(configure(table, text_column="text").task, batch_size=1, num_ranks=1)
     (table.parent / "more.txt").write_text("plain text\n")
     with pytest.raises(DataError, match=r"is a table and .* is not"):
-        require_text_files(configure(table.parent).task, batch_size=1, num_ranks=1)
+        check_data(configure(table.parent).task, batch_size=1, num_ranks=1)
 
 
 def test_long_documents_are_tokenized_in_parts(table: Path, monkeypatch: pytest.MonkeyPatch) -> None:

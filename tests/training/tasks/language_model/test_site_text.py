@@ -6,16 +6,17 @@ import json
 from pathlib import Path
 
 import pytest
+from helpers.texts import held_out_of, train_of
 
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.errors import ConfigError, DataError
+from p2pcodistill.training.tasks.language_model.check import check_data
 from p2pcodistill.training.tasks.language_model.site_text import (
     comes_from_hub,
     load_site_text,
     load_unlabelled,
     require_enough_text,
     require_held_out,
-    require_text_files,
 )
 from p2pcodistill.training.tasks.language_model.text import join_documents
 
@@ -41,32 +42,34 @@ def origins(text: bytes) -> set[bytes]:
 def test_sites_without_data_share_the_standard_library() -> None:
     task = LanguageModelConfig(max_data_bytes=20_000, max_held_out_bytes=2000)
     sites = [load_site_text(task.of_member(index, 2)) for index in range(2)]
-    assert sites[0].held_out == sites[1].held_out
-    assert sites[0].train != sites[1].train
+    assert held_out_of(sites[0]) == held_out_of(sites[1])
+    assert train_of(sites[0]) != train_of(sites[1])
 
 
 def test_a_site_may_have_several_shards(corpus: Path) -> None:
     task = LanguageModelConfig(data=(corpus,), num_shards=4)
     single = [load_site_text(task.model_copy(update={"shards": (index,)})) for index in range(4)]
     both = load_site_text(task.model_copy(update={"shards": (0, 2)}))
-    assert both.train == single[0].train + single[2].train
-    assert both.held_out == single[1].held_out
-    assert not origins(both.train) & origins(single[1].train + single[3].train)
-    assert origins(load_site_text(task).train) == set().union(*(origins(site.train) for site in single))
+    assert train_of(both) == train_of(single[0]) + train_of(single[2])
+    assert held_out_of(both) == held_out_of(single[1])
+    assert not origins(train_of(both)) & origins(train_of(single[1]) + train_of(single[3]))
+    assert origins(train_of(load_site_text(task))) == set().union(
+        *(origins(train_of(site)) for site in single)
+    )
 
 
 def test_given_held_out_text_is_not_taken_from_the_data(corpus: Path, tmp_path: Path) -> None:
     (tmp_path / "held.txt").write_bytes(lines("held", 10))
     task = LanguageModelConfig(data=(corpus,), held_out=(tmp_path / "held.txt",))
     text = load_site_text(task.of_member(1, 2))
-    assert text.held_out == lines("held", 10)
-    assert len(origins(text.train)) == 40, "a site trains on all of its own data"
+    assert held_out_of(text) == lines("held", 10)
+    assert len(origins(train_of(text))) == 40, "a site trains on all of its own data"
 
 
 def test_given_data_without_held_out_keeps_some_back(corpus: Path) -> None:
     text = load_site_text(LanguageModelConfig(data=(corpus,), max_held_out_bytes=1000))
-    assert 900 <= len(text.held_out) <= 1000
-    assert not origins(text.held_out) & origins(text.train)
+    assert 900 <= len(held_out_of(text)) <= 1000
+    assert not origins(held_out_of(text)) & origins(train_of(text))
 
 
 def test_unlabelled_text_is_read_whole(corpus: Path) -> None:
@@ -96,7 +99,7 @@ def test_of_tables_only_the_column_with_the_text_is_read(corpus: Path, tmp_path:
     (rows / "a.jsonl").write_text("".join(json.dumps({"id": 1, "text": text}) + "\n" for text in texts[:20]))
     (rows / "b.csv").write_text("id;text\n" + "".join(f'1;"{text}"\n' for text in texts[20:]))
     task = LanguageModelConfig(data=(rows,))
-    require_text_files(task, batch_size=1, num_ranks=1)
+    check_data(task, batch_size=1, num_ranks=1)
     text = load_site_text(task)
     assert sorted([*text.train_documents, *text.held_out_documents]) == sorted(
         f"{t}\n".encode() for t in texts
@@ -123,7 +126,7 @@ def test_a_table_among_much_text_is_left_out_and_one_among_little_is_refused(
 
 def test_too_little_text_says_what_is_needed(corpus: Path) -> None:
     task = LanguageModelConfig(data=(corpus,))
-    num_bytes = len(load_site_text(task).train)
+    num_bytes = len(train_of(load_site_text(task)))
     require_enough_text(num_bytes, task.data, task, batch_size=4, num_ranks=2)
     with pytest.raises(DataError, match="need 330000") as refusal:
         require_enough_text(num_bytes, task.data, task, batch_size=5000, num_ranks=2)
@@ -145,21 +148,21 @@ def test_what_is_missing_is_named_before_anything_starts(corpus: Path, key: str,
     value = missing if key == "vocabulary" else (missing,)
     task = LanguageModelConfig(data=(corpus,)).model_copy(update={key: value})
     with pytest.raises(DataError, match=sentence) as refusal:
-        require_text_files(task, batch_size=4, num_ranks=1)
+        check_data(task, batch_size=4, num_ranks=1)
     assert str(missing) in str(refusal.value)
 
 
 def test_what_is_too_little_is_told_before_anything_starts(corpus: Path) -> None:
     task = LanguageModelConfig(data=(corpus,))
-    require_text_files(task, batch_size=4, num_ranks=2)
+    check_data(task, batch_size=4, num_ranks=2)
     with pytest.raises(DataError, match="need 3300000"):
-        require_text_files(task, batch_size=50_000, num_ranks=2)
+        check_data(task, batch_size=50_000, num_ranks=2)
 
 
 def test_a_batch_of_unlabelled_text_needs_some(corpus: Path) -> None:
     task = LanguageModelConfig(data=(corpus,), unlabelled_batch_size=3)
     with pytest.raises(ConfigError, match="unlabelled_batch_size"):
-        require_text_files(task, batch_size=4, num_ranks=1)
+        check_data(task, batch_size=4, num_ranks=1)
 
 
 def test_files_and_data_sets_do_not_mix() -> None:

@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
+from helpers.texts import held_out_of, train_of
 
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.errors import DataError
@@ -21,7 +22,7 @@ TABLES = {
 
 def learnt(path: Path, column: str = "text") -> list[str]:
     text = load_site_text(LanguageModelConfig(data=(path,), text_column=column))
-    return sorted((text.train + text.held_out).decode().splitlines())
+    return sorted((train_of(text) + held_out_of(text)).decode().splitlines())
 
 
 @pytest.mark.parametrize("name", TABLES)

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from helpers.texts import held_out_of, shards_of, text_files
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -21,7 +22,6 @@ from p2pcodistill.training.tasks.language_model.text import (
     find_text,
     split_text,
     standard_library_files,
-    text_files,
 )
 
 
@@ -46,8 +46,8 @@ def origins(text: bytes) -> set[bytes]:
 
 def test_shards_and_held_out_share_no_file(corpus: Path) -> None:
     split = split_text(text_files([corpus]), num_shards=3, max_shard_bytes=None, max_held_out_bytes=2000)
-    parts = [origins(split.held_out), *map(origins, split.shards)]
-    assert 1 <= len(split.held_out) <= 2000
+    parts = [origins(held_out_of(split)), *map(origins, shards_of(split))]
+    assert 1 <= len(held_out_of(split)) <= 2000
     assert len(parts[0]) >= 4, "the held-out text is a mix"
     assert sum(map(len, parts)) == len(set().union(*parts)) == 40
 
@@ -67,14 +67,14 @@ def test_a_limited_shard_is_a_mix_of_many_files(tmp_path: Path) -> None:
     for index in range(60):
         (tmp_path / f"{index}.txt").write_bytes(lines(f"f{index}", 100))
     split = split_text(text_files([tmp_path]), num_shards=1, max_shard_bytes=8000, max_held_out_bytes=0)
-    assert len(split.shards[0]) == 8000
-    assert len(origins(split.shards[0])) >= 16
+    assert len(shards_of(split)[0]) == 8000
+    assert len(origins(shards_of(split)[0])) >= 16
 
 
 def test_a_limited_shard_of_few_files_takes_all_it_may(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_bytes(lines("a", 1000))
     split = split_text([tmp_path / "a.txt"], num_shards=1, max_shard_bytes=5000, max_held_out_bytes=0)
-    assert len(split.shards[0]) > 4900
+    assert len(shards_of(split)[0]) > 4900
 
 
 @pytest.mark.parametrize("num_files", [1, 2, 3, 7, 20, 40])
@@ -86,7 +86,10 @@ def test_what_is_held_out_does_not_depend_on_the_number_of_shards(corpus: Path, 
     ]
     assert len({split.held_out_documents for split in splits}) == 1
     for split in splits:
-        seen = [set(split.held_out.splitlines()), *(set(shard.splitlines()) for shard in split.shards)]
+        seen = [
+            set(held_out_of(split).splitlines()),
+            *(set(shard.splitlines()) for shard in shards_of(split)),
+        ]
         assert sum(map(len, seen)) == len(set().union(*seen)), "disjoint"
 
 
@@ -100,25 +103,25 @@ def test_every_part_gets_its_share_of_a_file_that_has_nearly_all_text(
         (tmp_path / name).write_bytes(lines(letter, 20_000 if name == large else 100))
     files = text_files([tmp_path])
     split = split_text(files, num_shards=2, max_shard_bytes=max_shard_bytes, max_held_out_bytes=10_000)
-    assert 9000 < len(split.held_out) <= 10_000
-    for shard in split.shards:
+    assert 9000 < len(held_out_of(split)) <= 10_000
+    for shard in shards_of(split):
         assert len(shard) > (45_000 if max_shard_bytes else 100_000)
-    assert not set(split.held_out.splitlines()) & set(b"".join(split.shards).splitlines())
+    assert not set(held_out_of(split).splitlines()) & set(b"".join(shards_of(split)).splitlines())
 
 
 def test_a_limited_part_of_a_few_large_files_has_something_of_each(tmp_path: Path) -> None:
     for index in range(12):
         (tmp_path / f"{index}.txt").write_bytes(lines(f"f{index}", 20_000))
     split = split_text(text_files([tmp_path]), num_shards=1, max_shard_bytes=32_768, max_held_out_bytes=0)
-    assert len(origins(split.shards[0])) == 12 and len(split.shards[0]) > 0.95 * 32_768
+    assert len(origins(shards_of(split)[0])) == 12 and len(shards_of(split)[0]) > 0.95 * 32_768
 
 
 def test_a_small_file_among_few_is_no_part_by_itself(tmp_path: Path) -> None:
     for name, num_lines in {"a": 2000, "notes": 3, "z": 2000}.items():
         (tmp_path / f"{name}.txt").write_bytes(lines(name, num_lines))
     split = split_text(text_files([tmp_path]), num_shards=2, max_shard_bytes=None, max_held_out_bytes=1600)
-    assert len(split.held_out) > 1200
-    assert max(map(len, split.shards)) < 1.2 * min(map(len, split.shards))
+    assert len(held_out_of(split)) > 1200
+    assert max(map(len, shards_of(split))) < 1.2 * min(map(len, shards_of(split)))
 
 
 def test_a_few_lines_are_not_all_that_is_held_out(tmp_path: Path) -> None:
@@ -126,7 +129,7 @@ def test_a_few_lines_are_not_all_that_is_held_out(tmp_path: Path) -> None:
         (tmp_path / f"{index}.txt").write_bytes(lines(f"f{index}", 3 if index < 8 else 4000))
     files = text_files([tmp_path])
     split = split_text(files, num_shards=1, max_shard_bytes=None, max_held_out_bytes=1600)
-    assert len(split.held_out) > 1200
+    assert len(held_out_of(split)) > 1200
 
 
 @pytest.mark.parametrize("num_files", [8, 20, 31])
@@ -135,26 +138,25 @@ def test_of_some_large_files_whole_ones_are_held_out(tmp_path: Path, num_files: 
         (tmp_path / f"{index}.txt").write_bytes(lines(f"f{index}", 1000))
     files = text_files([tmp_path])
     split = split_text(files, num_shards=1, max_shard_bytes=None, max_held_out_bytes=1600)
-    assert len(split.held_out) > 1200
-    assert not origins(split.held_out) & origins(split.shards[0])
+    assert len(held_out_of(split)) > 1200
+    assert not origins(held_out_of(split)) & origins(shards_of(split)[0])
 
 
 def test_a_file_is_a_document(corpus: Path) -> None:
     split = split_text(text_files([corpus]), num_shards=2, max_shard_bytes=None, max_held_out_bytes=0)
     documents = [document for shard in split.shard_documents for document in shard]
     assert sorted(documents) == sorted(file.read_bytes() for file in text_files([corpus]))
-    assert split.shards == tuple(b"".join(shard) for shard in split.shard_documents)
 
 
 def test_fewer_files_than_parts_are_cut_at_line_ends(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_bytes(lines("a", 5000))
     split = split_text([tmp_path / "a.txt"], num_shards=4, max_shard_bytes=None, max_held_out_bytes=1600)
-    seen = [set(split.held_out.splitlines()), *(set(shard.splitlines()) for shard in split.shards)]
+    seen = [set(held_out_of(split).splitlines()), *(set(shard.splitlines()) for shard in shards_of(split))]
     assert set().union(*seen) == set(lines("a", 5000).splitlines())
     assert sum(map(len, seen)) == 5000, "disjoint"
-    assert 1200 <= len(split.held_out) <= 1600
-    assert max(map(len, split.shards)) < 1.2 * min(map(len, split.shards))
-    positions = [int(line.split()[-1]) for line in split.held_out.splitlines()]
+    assert 1200 <= len(held_out_of(split)) <= 1600
+    assert max(map(len, shards_of(split))) < 1.2 * min(map(len, shards_of(split)))
+    positions = [int(line.split()[-1]) for line in held_out_of(split).splitlines()]
     assert positions[-1] - positions[0] > 4000, "the held-out text is a mix"
 
 
@@ -185,18 +187,18 @@ def test_any_text_is_split_within_the_caps_or_refused(
     except DataError as error:
         assert "add more text" in str(error)
         return
-    assert len(split.shards) == num_shards
-    assert len(split.held_out) <= max_held_out_bytes
-    assert all(1 <= len(shard) <= (max_shard_bytes or 10_000) for shard in split.shards)
+    assert len(shards_of(split)) == num_shards
+    assert len(held_out_of(split)) <= max_held_out_bytes
+    assert all(1 <= len(shard) <= (max_shard_bytes or 10_000) for shard in shards_of(split))
     num_all = sum(len(content) + 1 for content in contents)
-    assert len(split.held_out) + sum(map(len, split.shards)) <= num_all
+    assert len(held_out_of(split)) + sum(map(len, shards_of(split))) <= num_all
 
 
 def test_long_lines_are_cut_anywhere(tmp_path: Path) -> None:
     (tmp_path / "a.txt").write_bytes(b"x" * 100_000)
     split = split_text([tmp_path / "a.txt"], num_shards=2, max_shard_bytes=10_000, max_held_out_bytes=1600)
-    assert [len(shard) for shard in split.shards] == [10_000, 10_000]
-    assert len(split.held_out) == 1600
+    assert [len(shard) for shard in shards_of(split)] == [10_000, 10_000]
+    assert len(held_out_of(split)) == 1600
 
 
 def test_folders_pass_over_what_is_not_text(tmp_path: Path) -> None:
@@ -266,7 +268,7 @@ def test_a_file_that_turns_out_to_be_no_text_is_left_out_and_named(
     late = corpus / "late.txt"
     late.write_bytes(2000 * b"late line 1\n" + "grüße\n".encode("cp1252"))
     split = split_text(text_files([corpus]), num_shards=2, max_shard_bytes=None, max_held_out_bytes=2000)
-    assert not any(b"late" in part for part in (split.held_out, *split.shards))
+    assert not any(b"late" in part for part in (held_out_of(split), *shards_of(split)))
     assert "late.txt (not UTF-8" in caplog.text
 
 
@@ -386,8 +388,8 @@ def test_the_standard_library_has_enough_for_a_pair() -> None:
     assert all(file.suffix == ".py" for file in files)
     assert not any({"site-packages", "dist-packages"} & set(file.parts) for file in files)
     split = split_text(files, num_shards=2, max_shard_bytes=500_000, max_held_out_bytes=32_768)
-    assert [len(shard) for shard in split.shards] == [500_000, 500_000]
-    assert len(split.held_out) == 32_768
+    assert [len(shard) for shard in shards_of(split)] == [500_000, 500_000]
+    assert len(held_out_of(split)) == 32_768
 
 
 def test_a_python_without_sources_is_an_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

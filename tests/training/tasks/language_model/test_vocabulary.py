@@ -58,9 +58,13 @@ def test_bytes_are_bytes() -> None:
 # --- text <-> tokens ---------------------------------------------------------------------------------------------
 
 
+def encode(pieces: WordPieces, text: str) -> list[int]:
+    return pieces.encode_documents([text.encode(errors="surrogateescape")]).tolist()
+
+
 @given(text=st.text(max_size=200))
 def test_what_was_encoded_can_be_decoded(pieces: WordPieces, text: str) -> None:
-    tokens = pieces.encode(text)
+    tokens = encode(pieces, text)
     assert pieces.decode(tokens) == text
     assert all(0 <= token < pieces.size for token in tokens)
     assert pieces.special(SpecialToken.OUT_OF_VOCABULARY) not in tokens
@@ -81,11 +85,11 @@ def test_what_was_encoded_can_be_decoded(pieces: WordPieces, text: str) -> None:
     ],
 )
 def test_odd_text_comes_back_to_the_character(pieces: WordPieces, text: str) -> None:
-    assert pieces.decode(pieces.encode(text)) == text
+    assert pieces.decode(encode(pieces, text)) == text
 
 
 def test_structure_is_marked(pieces: WordPieces) -> None:
-    tokens = pieces.encode("The cat sat. The mat!\n\nThe floor")
+    tokens = encode(pieces, "The cat sat. The mat!\n\nThe floor")
     marks = [token - pieces.special(SpecialToken(0)) for token in tokens]
     sentence = [SpecialToken.START_OF_SENTENCE, SpecialToken.END_OF_SENTENCE]
     assert [SpecialToken(mark) for mark in marks if mark >= 0] == [
@@ -102,7 +106,7 @@ def test_structure_is_marked(pieces: WordPieces) -> None:
 
 def test_documents_end(pieces: WordPieces) -> None:
     tokens = pieces.encode_documents([b"One.\n", b"Two.\n"]).tolist()
-    assert tokens == pieces.encode("One.\n") + pieces.encode("Two.\n")
+    assert tokens == encode(pieces, "One.\n") + encode(pieces, "Two.\n")
     assert tokens.count(pieces.special(SpecialToken.END_OF_DOCUMENT)) == 2
 
 
@@ -113,7 +117,7 @@ def test_what_is_no_text_is_out_of_vocabulary(pieces: WordPieces) -> None:
 
 
 def test_pieces_are_longer_than_bytes(pieces: WordPieces) -> None:
-    assert len(pieces.encode("The cat sat on the mat")) < 18
+    assert len(encode(pieces, "The cat sat on the mat")) < 18
 
 
 @given(text=st.text(alphabet="a .!?\n\"')\t", max_size=60))
