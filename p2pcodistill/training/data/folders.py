@@ -4,11 +4,27 @@ from __future__ import annotations
 
 import os
 import unicodedata
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import NoReturn
 
+from p2pcodistill.assembly.config.tasks.base import is_hub_source
 from p2pcodistill.errors import DataError
+
+
+def distinct_files(
+    paths: Iterable[Path], files_of: Callable[[Path], Iterable[Path]], *, takes_hub: bool = False
+) -> list[Path]:
+    """The `files_of` each of `paths`, without duplicates. Raises DataError for a path that is missing, as a data set of the
+    hub is unless the reader `takes_hub`."""
+    found: dict[Path, Path] = {}
+    for path in paths:
+        if not (takes_hub and is_hub_source(path)) and not path.exists():
+            raise DataError(f"no such file or folder: {path}")
+        for file in files_of(path):
+            found.setdefault(file.resolve(), file)
+    return list(found.values())
 
 
 def files_in(root: Path, *, without: Collection[str] = ()) -> list[Path]:
@@ -57,6 +73,15 @@ def _walk(
                 chosen.append(name)
         subfolders[:] = chosen
         yield Path(folder), [Path(folder, name) for name in names if not name.startswith(".")]
+
+
+@contextmanager
+def reading(path: Path | None = None) -> Iterator[None]:
+    """Within this context, an OSError becomes the DataError of `unreadable`."""
+    try:
+        yield
+    except OSError as error:
+        raise unreadable(error, path) from None
 
 
 def unreadable(error: OSError, path: Path | None = None) -> DataError:

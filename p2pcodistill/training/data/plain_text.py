@@ -15,7 +15,7 @@ from pathlib import Path
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.core.files.encoding import MAX_MARK_BYTES, declared_encoding, packed_as, to_utf8
 from p2pcodistill.errors import DataError, NotTextError
-from p2pcodistill.training.data.folders import unreadable
+from p2pcodistill.training.data.folders import reading
 from p2pcodistill.training.data.formats.records import has_columns
 from p2pcodistill.training.data.tables import MAYBE_DELIMITED, is_export, is_table, suffix_of
 from p2pcodistill.training.data.unpacking import opened
@@ -133,7 +133,7 @@ def read_text(path: Path) -> bytes:
 
 def text_size(path: Path) -> int:
     """About how many bytes of text a file has, without reading them. Raises DataError if it cannot be read."""
-    try:
+    with reading(path):
         num_bytes = path.stat().st_size
         if path.suffix.lower() in (".zst", ".zstd"):  # which need not state their size
             with opened(path) as content:
@@ -148,8 +148,6 @@ def text_size(path: Path) -> int:
         with path.open("rb") as file:  # a gzip file ends with the size of what was packed last
             file.seek(-4, 2)
             num_packed_bytes = int.from_bytes(file.read(4), "little")
-    except OSError as error:
-        raise unreadable(error, path) from None
     return max(num_bytes, num_packed_bytes)
 
 

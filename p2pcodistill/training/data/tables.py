@@ -18,7 +18,7 @@ from p2pcodistill.assembly.config.tasks.base import is_hub_source
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.columns import Columns
-from p2pcodistill.training.data.folders import files_in
+from p2pcodistill.training.data.folders import distinct_files, files_in
 from p2pcodistill.training.data.formats.base import Table
 from p2pcodistill.training.data.formats.delimited import open_delimited
 from p2pcodistill.training.data.formats.hub_table import HubTable
@@ -136,18 +136,10 @@ def table_files(paths: Iterable[Path]) -> list[Path]:
 
     Other files in folders are ignored. Raises DataError for a path that is missing, and for a folder without tables.
     """
-    found: dict[Path, Path] = {}
-    for path in paths:
-        inside = [path]
-        if is_hub_source(path):
-            found[path] = path
-            continue
-        if not path.exists():
-            raise DataError(f"no such file or folder: {path}")
-        if path.is_dir():
-            inside = tables_among(files_in(path))
-            if not inside:
-                raise DataError(f"{path} has no tables ({_ENDINGS}): add some, or name the files")
-        for file in inside:
-            found.setdefault(file.resolve(), file)
-    return list(found.values())
+    return distinct_files(paths, _tables_in, takes_hub=True)
+
+
+def _tables_in(path: Path) -> list[Path]:
+    if not (tables := tables_among(files_in(path)) if path.is_dir() else [path]):
+        raise DataError(f"{path} has no tables ({_ENDINGS}): add some, or name the files")
+    return tables

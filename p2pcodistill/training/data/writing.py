@@ -15,7 +15,7 @@ from p2pcodistill.core.files.atomic import replacing
 from p2pcodistill.core.files.spreadsheets import Part, json_value, text_of, write_delimited
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.training.data.columns import listed
-from p2pcodistill.training.data.formats.base import needs_library
+from p2pcodistill.training.data.formats.base import library_for
 from p2pcodistill.training.data.values import is_number
 
 _NOT_IN_XML = re.compile("[\0-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]")
@@ -75,11 +75,7 @@ def _write_json_lines(partial: Path, parts: Iterator[Part], path: Path) -> None:
 
 
 def _write_parquet(partial: Path, parts: Iterator[Part], path: Path) -> None:
-    try:
-        import pyarrow as pa
-        import pyarrow.parquet as pq
-    except ImportError:
-        raise needs_library(path, "pyarrow") from None
+    pa, pq = library_for(path, "pyarrow"), library_for(path, "pyarrow.parquet")
 
     def groups() -> Iterator[Any]:
         tables, num_bytes = [], 0
@@ -111,11 +107,7 @@ def _write_parquet(partial: Path, parts: Iterator[Part], path: Path) -> None:
 
 
 def _write_workbook(partial: Path, parts: Iterator[Part], path: Path) -> None:
-    try:
-        import openpyxl
-        from openpyxl.cell import WriteOnlyCell
-    except ImportError:
-        raise needs_library(path, "openpyxl") from None
+    openpyxl = library_for(path, "openpyxl")
     workbook = openpyxl.Workbook(write_only=True)
     sheet, num_rows = workbook.create_sheet(), 1
     too_large = DataError(
@@ -131,7 +123,7 @@ def _write_workbook(partial: Path, parts: Iterator[Part], path: Path) -> None:
             return value
         if len(text := _NOT_IN_XML.sub("\ufffd", text_of(value))) > _MAX_SHEET_CHARS:
             raise too_large
-        cell = WriteOnlyCell(sheet, text)
+        cell = openpyxl.cell.WriteOnlyCell(sheet, text)
         cell.data_type = "s"  # or it would be a formula if it begins with =
         return cell
 

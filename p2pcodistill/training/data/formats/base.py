@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime
+import importlib
 import math
 import re
 from abc import ABC, abstractmethod
@@ -348,8 +349,11 @@ def too_long(place: str) -> DataError:
     )
 
 
-def needs_library(source: object, library: str, extra: str = "tables") -> DataError:
-    """The refusal of a format whose optional library is not installed."""
-    return DataError(
-        f"{source} needs the {library} library: pip install '.[{extra}]' in the clone of p2pcodistill"
-    )
+def library_for(source: object, name: str, extra: str = "tables") -> Any:
+    """Import the module `name` of the optional library that a format needs. Raises DataError if it is not installed."""
+    try:
+        return importlib.import_module(name)
+    except ImportError:
+        raise DataError(
+            f"{source} needs the {name.partition('.')[0]} library: pip install '.[{extra}]' in the clone of p2pcodistill"
+        ) from None

@@ -12,7 +12,7 @@ from typing import Any, BinaryIO
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.columns import ColumnNames, shorten
-from p2pcodistill.training.data.formats.base import MAX_ROW_CHARS, Rows, Table, needs_library, too_long
+from p2pcodistill.training.data.formats.base import MAX_ROW_CHARS, Rows, Table, library_for, too_long
 from p2pcodistill.training.data.unpacking import opened_to_seek, require_usual_ratio
 
 _BATCH_ROWS = 1024
@@ -45,10 +45,7 @@ class _ArrowTable(Table):
 
     @contextmanager
     def _opened(self) -> Iterator[BinaryIO]:
-        try:
-            import pyarrow as pa
-        except ImportError:
-            raise needs_library(self._path, "pyarrow") from None
+        pa = library_for(self._path, "pyarrow")
         with opened_to_seek(self._path) as content:
             try:
                 yield content

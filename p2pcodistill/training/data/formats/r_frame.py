@@ -21,7 +21,7 @@ from p2pcodistill.assembly.config.tasks.table_format import TableFormat, simplif
 from p2pcodistill.core.files.encoding import packed_as
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.columns import ColumnNames, Columns, listed, shorten
-from p2pcodistill.training.data.formats.base import Rows, Table, needs_library
+from p2pcodistill.training.data.formats.base import Rows, Table, library_for
 from p2pcodistill.training.data.unpacking import (
     ANY_RATIO_BYTES,
     MAX_PACKING_RATIO,
@@ -187,10 +187,9 @@ def _choose(found: _Object, path: Path, format: TableFormat, wanted: Columns) ->
 
 
 def _object_in(path: Path, format: TableFormat) -> _Object:
-    try:
-        from p2pcodistill.training.data.formats.r_parser import ForeignVectorError, parse
-    except ImportError:
-        raise needs_library(path, "rdata", "statistics") from None
+    library_for(path, "rdata.parser._xdr", "statistics")
+    from p2pcodistill.training.data.formats.r_parser import ForeignVectorError, parse
+
     num_bytes = path.stat().st_size
     try:
         parsed = parse(_unpacked(path), lambda length: require_usual_ratio(length, num_bytes, path))

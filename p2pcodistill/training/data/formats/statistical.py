@@ -14,7 +14,7 @@ from typing import Any
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.columns import ColumnNames, shorten
-from p2pcodistill.training.data.formats.base import SAMPLE_ROWS, Rows, Table, needs_library
+from p2pcodistill.training.data.formats.base import SAMPLE_ROWS, Rows, Table, library_for
 from p2pcodistill.training.data.unpacking import opened_to_seek
 from p2pcodistill.training.data.values import labels_by_code, with_labels
 
@@ -63,14 +63,9 @@ class StatisticalTable(Table):
         return labels_by_code(self._labels.get(name, {}))
 
     def _read(self, path: Path, function: str, **options: Any) -> Any:
-        try:
-            import pyreadstat
-        except ImportError:
-            raise needs_library(path, "pyreadstat", "statistics") from None
-        if self.format.encoding and function != "read_por":
-            options["encoding"] = self.format.encoding.upper().replace(
-                "ISO8859", "ISO-8859"
-            )  # as iconv calls it
+        pyreadstat = library_for(path, "pyreadstat", "statistics")
+        if self.format.encoding and function != "read_por":  # by the name that iconv has for it
+            options["encoding"] = self.format.encoding.upper().replace("ISO8859", "ISO-8859")
         with opened_to_seek(path) as file, warnings.catch_warnings(action="ignore"):
             try:
                 return getattr(pyreadstat, function)(file, output_format="dict", **options)

@@ -19,7 +19,7 @@ from typing import Any
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat, simplified
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.columns import Columns, listed
-from p2pcodistill.training.data.formats.base import Rows, needs_library
+from p2pcodistill.training.data.formats.base import Rows, library_for
 from p2pcodistill.training.data.formats.grid import GridTable
 from p2pcodistill.training.data.formats.header import Header, find_header, rows_with, top_of
 from p2pcodistill.training.data.unpacking import opened_to_seek, require_usual_ratio
@@ -155,10 +155,7 @@ def _value_of(cell: Any) -> Any:
 
 @contextmanager
 def _opened(path: Path) -> Iterator[Any]:
-    try:
-        import openpyxl
-    except ImportError:
-        raise needs_library(path, "openpyxl") from None
+    openpyxl = library_for(path, "openpyxl")
     with opened_to_seek(path) as file:
         try:
             with zipfile.ZipFile(file) as archive:

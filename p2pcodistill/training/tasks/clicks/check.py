@@ -18,6 +18,14 @@ def check_data(config: ClicksConfig, *, batch_size: int, num_ranks: int) -> None
 
 def describe_data(config: ClicksConfig, *, batch_size: int, num_ranks: int) -> str:
     """How many of the first rows can be read. Raises DataError."""
-    from p2pcodistill.training.tasks.clicks.files import describe_clicks
+    from p2pcodistill.training.tasks.clicks.files import require_click_files
 
-    return describe_clicks(config)
+    parts = []
+    for what, paths in (("to train on", config.data), ("to evaluate on", config.held_out)):
+        if paths:
+            first = require_click_files(paths, config.malformed_rows)
+            num_clicked = int(first.labels_N.sum())
+            parts.append(
+                f"{len(first)} of the first {len(first) + first.num_skipped} rows {what} can be read, {num_clicked} clicked"
+            )
+    return ", ".join(parts)

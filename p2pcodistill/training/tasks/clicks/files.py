@@ -25,8 +25,8 @@ from numpy.typing import NDArray
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.files.encoding import declared_encoding, packed_as
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.config.clicks import ClicksConfig, MalformedRows
-from p2pcodistill.training.data.folders import files_in, portable_name
+from p2pcodistill.training.config.clicks import MalformedRows
+from p2pcodistill.training.data.folders import distinct_files, files_in, portable_name
 from p2pcodistill.training.data.unpacking import opened
 from p2pcodistill.training.tasks.clicks.rows import (
     MISSING,
@@ -94,16 +94,14 @@ def click_files(paths: Sequence[Path]) -> list[Path]:
 
     Raises DataError for a path that is missing or empty.
     """
-    found: dict[Path, Path] = {}
-    for path in paths:
-        if not path.exists():
-            raise DataError(f"no such file or folder: {path}")
-        inside = files_in(path) if path.is_dir() else [path]
-        if not any(file.stat().st_size for file in inside):
-            raise DataError(f"{path} is empty")
-        for file in inside:
-            found.setdefault(file.resolve(), file)
-    return list(found.values())
+    return distinct_files(paths, _files_of)
+
+
+def _files_of(path: Path) -> list[Path]:
+    files = files_in(path) if path.is_dir() else [path]
+    if not any(file.stat().st_size for file in files):
+        raise DataError(f"{path} is empty")
+    return files
 
 
 def require_click_files(
@@ -125,19 +123,6 @@ def require_click_files(
             "others"
         )
     return first
-
-
-def describe_clicks(task: ClicksConfig) -> str:
-    """Say how the first rows of the files of `task` can be read. Raises DataError like `require_click_files`."""
-    parts = []
-    for what, paths in (("to train on", task.data), ("to evaluate on", task.held_out)):
-        if paths:
-            first = require_click_files(paths, task.malformed_rows)
-            num_clicked = int(first.labels_N.sum())
-            parts.append(
-                f"{len(first)} of the first {len(first) + first.num_skipped} rows {what} can be read, {num_clicked} clicked"
-            )
-    return ", ".join(parts)
 
 
 def count_rows(files: Sequence[Path]) -> int:

@@ -23,7 +23,7 @@ from torch import Tensor
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config.images import ImagesConfig
-from p2pcodistill.training.data.folders import files_in, portable_name, portable_parts, unreadable
+from p2pcodistill.training.data.folders import files_in, portable_name, portable_parts, reading
 from p2pcodistill.training.data.left_out import LeftOutRows, warn_of_left_out
 from p2pcodistill.training.data.validation import group_key, key_of
 from p2pcodistill.training.tasks.images.cifar import CIFAR_FILES, read_cifar
@@ -269,14 +269,12 @@ def folder_source(folder: Path) -> PictureSource:
 
     Raises DataError, also if the subfolders are parts of a data set instead of classes.
     """
-    try:
+    with reading(folder):
         class_folders = {
             portable_name(entry.name): entry
             for entry in folder.iterdir()
             if entry.is_dir() and not entry.name.startswith(".")
         }
-    except OSError as error:
-        raise unreadable(error, folder) from None
     if not class_folders:
         raise DataError(
             f"{folder} has no subfolders: put the pictures of each class into one, or name a table of them, or a file "
@@ -326,15 +324,13 @@ def open_file(path: str | Path) -> Image.Image:
 def _sample_of(file: str, num_bytes: int) -> bytes:
     """The size of a file, and up to `num_bytes` from its middle. Raises DataError."""
     path = Path(file)
-    try:
+    with reading(path):
         size = path.stat().st_size
         if not num_bytes:
             return b"%d" % size
         with path.open("rb") as content:
             content.seek(max(0, size - num_bytes) // 2)
             return b"%d " % size + content.read(min(size, num_bytes))
-    except OSError as error:
-        raise unreadable(error, path) from None
 
 
 def _why_left_out(file: Path) -> str:

@@ -10,7 +10,7 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.data.folders import files_in, unreadable
+from p2pcodistill.training.data.folders import files_in, reading
 from p2pcodistill.training.data.plain_text import NotText, is_documentation, text_size, why_not_text
 from p2pcodistill.training.data.unpacking import PACKED_SUFFIXES, unpacked_name
 
@@ -64,7 +64,7 @@ def list_corpus(path: Path, *, without: Collection[str] = ()) -> tuple[list[Path
         return [path], {}
     files = files_in(path, without=without)
     beside = set(files)
-    try:
+    with reading():
         states = {
             file.parent: _start_of(file, _MAX_STATE_BYTES).decode(errors="replace")
             for file in files
@@ -72,8 +72,6 @@ def list_corpus(path: Path, *, without: Collection[str] = ()) -> tuple[list[Path
         }
         listed = {folder: {*re.findall(r'"([^"]+\.arrow)"', state)} for folder, state in states.items()}
         left_out = {file: why for file in files if (why := _why_no_data(file, beside, listed))}
-    except OSError as error:
-        raise unreadable(error) from None
     left_out |= _converted_beside_text(
         [file for file in files if file not in left_out], has_metadata=bool(left_out)
     )

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Literal, TypeAlias
 
 from p2pcodistill.errors import DataError, NotTextError
-from p2pcodistill.training.data.folders import files_in, portable_parts
+from p2pcodistill.training.data.folders import distinct_files, files_in, portable_parts
 from p2pcodistill.training.data.left_out import describe_left_out, warn_of_left_out
 from p2pcodistill.training.data.plain_text import (
     NotText,
@@ -33,6 +33,7 @@ from p2pcodistill.training.data.plain_text import (
     text_size,
     why_not_text,
 )
+from p2pcodistill.training.data.tables import suffix_of
 from p2pcodistill.training.data.unpacking import unpacked_name
 from p2pcodistill.training.data.validation import Keep, Pieces, key_of
 from p2pcodistill.training.tasks.language_model.corpus_folder import (
@@ -111,42 +112,40 @@ def find_text(paths: Sequence[Path]) -> tuple[list[Path], dict[Path, str]]:
     Raises DataError for a path that is missing or empty, for anything that cannot be read, and for a file in `paths` itself
     that is not text.
     """
-    found: dict[Path, Path] = {}
     left_out: dict[Path, str] = {}
-    for path in paths:
-        if not path.exists():
-            raise DataError(f"no such file or folder: {path}")
-        if path.is_dir():
-            files, companions = list_corpus(path, without=_INSTALLED)
-            reasons = {file: why_not_text(file) for file in files} | companions
-            inside = [file for file, why in reasons.items() if why is None]
-            others = {file: why for file, why in reasons.items() if why is not None}
-            if not inside:
-                raise DataError(_without_text(path, others))
-            if _only_describe(inside, others):
-                raise DataError(
-                    f"{path} has no text but notes such as {inside[0].name}, and its data cannot be read "
-                    f"({describe_left_out(others)}): unpack or convert these files, or name the notes to train on them"
-                )
-            as_json = [file for file in inside if unpacked_name(file.name).lower().endswith(".json")]
-            if (
-                as_json
-                and 2 * _num_bytes(as_json) > _num_bytes(inside)
-                and all(map(_is_note, {*inside} - {*as_json}))
-            ):
-                raise DataError(
-                    f"{path} has only JSON without rows, such as {as_json[0].name}, whose braces a model would learn: write "
-                    'it as JSON lines, with one {"text": ...} on each line, or rename the files to .txt'
-                )
-            left_out |= others
-        else:
-            require_text(path)
-            inside = [path]
-        for file in inside:
-            found.setdefault(file.resolve(), file)
-    if not found:
+    if not (files := distinct_files(paths, functools.partial(_texts_in, left_out=left_out))):
         raise DataError("no data: name at least one file or folder of text")
-    return list(found.values()), left_out
+    return files, left_out
+
+
+def _texts_in(path: Path, left_out: dict[Path, str]) -> list[Path]:
+    if not path.is_dir():
+        require_text(path)
+        return [path]
+    files, companions = list_corpus(path, without=_INSTALLED)
+    reasons = {file: why_not_text(file) for file in files} | companions
+    inside = [file for file, why in reasons.items() if why is None]
+    others = {file: why for file, why in reasons.items() if why is not None}
+    if not inside:
+        found = f" (left out: {describe_left_out(others)})" if others else ""
+        raise DataError(f"{path} has no text files{found}: add some, or remove it from the data")
+    if _only_describe(inside, others):
+        raise DataError(
+            f"{path} has no text but notes such as {inside[0].name}, and its data cannot be read "
+            f"({describe_left_out(others)}): unpack or convert these files, or name the notes to train on them"
+        )
+    as_json = [file for file in inside if suffix_of(file) == ".json"]
+    if (
+        as_json
+        and 2 * _num_bytes(as_json) > _num_bytes(inside)
+        and all(map(_is_note, {*inside} - {*as_json}))
+    ):
+        raise DataError(
+            f"{path} has only JSON without rows, such as {as_json[0].name}, whose braces a model would learn: write "
+            'it as JSON lines, with one {"text": ...} on each line, or rename the files to .txt'
+        )
+    left_out |= others
+    return inside
 
 
 def _only_describe(texts: Sequence[Path], left_out: Collection[Path]) -> bool:
@@ -159,11 +158,6 @@ def _only_describe(texts: Sequence[Path], left_out: Collection[Path]) -> bool:
 
 def _is_note(file: Path) -> bool:
     return file.suffix in (".log", ".out", ".err", ".sh", ".slurm") or is_documentation(file)
-
-
-def _without_text(folder: Path, left_out: Mapping[Path, str]) -> str:
-    found = f" (left out: {describe_left_out(left_out)})" if left_out else ""
-    return f"{folder} has no text files{found}: add some, or remove it from the data"
 
 
 def split_text(

@@ -11,7 +11,7 @@ from typing import Any
 from p2pcodistill.assembly.config.tasks.base import is_hub_source
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.errors import ConfigError, DataError
-from p2pcodistill.training.data.folders import portable_name, unreadable
+from p2pcodistill.training.data.folders import portable_name, reading
 from p2pcodistill.training.data.formats.parquet import open_arrow
 from p2pcodistill.training.data.left_out import warn_of_left_out
 from p2pcodistill.training.data.plain_text import NotText, is_documentation, text_size, why_not_text
@@ -117,11 +117,8 @@ def _is_shard(file: Path, column: str, *, is_named: bool) -> bool:
         return _table_has_ids(file, column)
     if suffix not in (".bin", ".npy", ".ds"):
         return False
-    try:
-        with file.open("rb") as content:
-            return (is_named and suffix == ".npy") or _OTHER_ARRAYS.match(content.read(32)) is None
-    except OSError as error:
-        raise unreadable(error, file) from None
+    with reading(file), file.open("rb") as content:
+        return (is_named and suffix == ".npy") or _OTHER_ARRAYS.match(content.read(32)) is None
 
 
 def _table_has_ids(file: Path, column: str) -> bool:

@@ -29,7 +29,7 @@ from p2pcodistill.core.files.encoding import packed_as
 from p2pcodistill.core.files.private import FOLDER_MODE, private
 from p2pcodistill.errors import DataError, MachineError
 from p2pcodistill.training.data.columns import shorten
-from p2pcodistill.training.data.folders import unreadable
+from p2pcodistill.training.data.folders import reading
 from p2pcodistill.training.data.formats.parquet import arrow_batches, open_arrow
 from p2pcodistill.training.data.unpacking import require_usual_ratio
 from p2pcodistill.training.tasks.language_model.token_files import ARROW_SUFFIXES, PARQUET_SUFFIXES, id_column
@@ -72,7 +72,7 @@ class FlatShard:
 
     def read(self, start: int, count: int) -> Ids:
         """ids_N from the position `start`. Raises DataError if they are gone, or beyond the vocabulary."""
-        with _opened(self.path) as file:
+        with reading(self.path), self.path.open("rb") as file:
             file.seek(self.start_bytes + start * self.dtype.itemsize)
             content = file.read(count * self.dtype.itemsize)
         if len(content) < count * self.dtype.itemsize:
@@ -103,15 +103,6 @@ def _require_known(ids_N: Ids, vocabulary_size: int, path: Path, start: int, adv
     )
 
 
-@contextmanager
-def _opened(path: Path) -> Iterator[BinaryIO]:
-    try:
-        with path.open("rb") as file:
-            yield file
-    except OSError as error:
-        raise unreadable(error, path) from None
-
-
 def open_shard(
     path: Path, vocabulary_size: int, *, dtype: str | None, column: str
 ) -> FlatShard | ColumnShard:
@@ -122,7 +113,7 @@ def open_shard(
     if path.suffix.lower() in (*PARQUET_SUFFIXES, *ARROW_SUFFIXES):
         return ColumnShard(path, column, vocabulary_size)
     advice, start_bytes, num_stated = "", 0, None
-    with _opened(path) as file:
+    with reading(path), path.open("rb") as file:
         num_bytes, head = path.stat().st_size, file.read(12).ljust(12, b"\0")
         magic, version, count = struct.unpack("<IiI", head)
         if head.startswith(_NPY_MAGIC):
@@ -174,7 +165,7 @@ def _read_npy_header(file: BinaryIO, path: Path) -> tuple[np.dtype[Any], int, in
 
 def _read_datatrove_metadata(path: Path) -> tuple[np.dtype[Any], int, str]:
     """The type and the number of a shard's ids, and the name of their tokenizer."""
-    with _opened(path) as file:
+    with reading(path), path.open("rb") as file:
         found = _DATATROVE_METADATA.match(file.read(_SAMPLE_BYTES).decode(errors="replace"))
     if found is None:
         raise DataError(f"{path} is damaged, or not datatrove's metadata: copy it again, or move it away")
@@ -184,7 +175,7 @@ def _read_datatrove_metadata(path: Path) -> tuple[np.dtype[Any], int, str]:
 def _read_megatron_index(path: Path) -> tuple[np.dtype[Any], int]:
     """The type and the number of the ids that an index describes. Each sequence has a length, and then a place in bytes."""
     try:
-        with _opened(path) as file:
+        with reading(path), path.open("rb") as file:
             mark, version, code, num_sequences, _ = _MEGATRON_HEADER.unpack(file.read(_MEGATRON_HEADER.size))
             if (mark, version) != (b"MMIDIDX\0\0", 1) or 12 * num_sequences > path.stat().st_size:
                 raise ValueError

@@ -15,7 +15,7 @@ from p2pcodistill.assembly.config.tasks.base import is_hub_source
 from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config.token_classification import TokenClassificationConfig
-from p2pcodistill.training.data.folders import files_in
+from p2pcodistill.training.data.folders import distinct_files, files_in
 from p2pcodistill.training.data.formats.base import Table
 from p2pcodistill.training.data.formats.text import opened_text
 from p2pcodistill.training.data.left_out import LeftOutRows, warn_of_left_out
@@ -92,19 +92,17 @@ def read_sentences(paths: Sequence[Path], config: TokenClassificationConfig) -> 
 
 def sentence_files(paths: Sequence[Path]) -> list[Path]:
     """The tables and CoNLL files in `paths`, without duplicates. Raises DataError for a path that is missing."""
-    found: dict[Path, Path] = {}
-    for path in paths:
-        if not is_hub_source(path) and not path.exists():
-            raise DataError(f"no such file or folder: {path}")
-        files = [path]
-        if path.is_dir():
-            every = files_in(path)
-            others = {file: "neither a table nor CoNLL" for file in every if not has_known_ending(file)}
-            warn_of_left_out(path, others)
-            files = [file for file in every if file not in others]
-        for file in files:
-            found.setdefault(file.resolve(), file)
-    return list(found.values())
+    return distinct_files(paths, _files_of, takes_hub=True)
+
+
+def _files_of(path: Path) -> list[Path]:
+    if not path.is_dir():
+        return [path]
+    every = files_in(path)
+    warn_of_left_out(
+        path, {file: "neither a table nor CoNLL" for file in every if not has_known_ending(file)}
+    )
+    return [*filter(has_known_ending, every)]
 
 
 def has_known_ending(file: Path) -> bool:
