@@ -162,7 +162,9 @@ class JsonTable(Table):
         if has_lines and (is_row or not wanted):
             return
         if is_row or not lists:
-            self._frame = self._read_frame() if not has_lines else None
+            if not has_lines:  # the object may be one of columns, or of rows by their ids
+                with self._stream() as stream:
+                    self._frame = _rows_of_frame({key: stream.value() for key in stream.members()})
             return
         fitting = [
             keys
@@ -177,14 +179,9 @@ class JsonTable(Table):
             )
         [self._keys] = fitting or lists
 
-    def _read_frame(self) -> list[dict[str, Any]] | None:
-        """The rows of a file that is one object of columns, or of rows by their ids; None if it is a single row."""
-        with self._stream() as stream:
-            whole = {key: stream.value() for key in stream.members()}
-        return _rows_of_frame(whole)
-
 
 def _rows_of_frame(whole: dict[str, Any]) -> list[dict[str, Any]] | None:
+    """None if the object is a single row."""
     parts = list(whole.values())
     names, data = whole.get("columns"), whole.get("data")
     if isinstance(names, list) and isinstance(data, list) and _are_lists(data, len(names)):
@@ -205,21 +202,21 @@ def _are_lists(values: list[Any], length: int) -> bool:
 
 
 def _survey(stream: JsonStream, way: _Keys, lists: dict[_Keys, list[str]]) -> list[str]:
-    """Read the object that comes next, and return its keys. Adds to `lists` the way to each list of objects within it, with
-    the keys of its first entry."""
+    """Read over the value that comes next, at the end of `way`, and return its keys if it is an object. Adds to `lists` the
+    way to each list of objects within it, with the keys of its first entry."""
     keys: list[str] = []
-    for key in stream.members():
-        if len(keys) < MAX_COLUMNS:
-            keys.append(key)
-        if stream.peek() == "[":
-            for index, _ in enumerate(stream.entries()):
-                entry = stream.value()
-                if index == 0 and isinstance(entry, dict) and len(lists) < _MAX_LISTS:
-                    lists[*way, key] = list(entry)
-        elif stream.peek() == "{" and len(way) + 1 < _MAX_DEPTH:
+    if stream.peek() == "[":
+        for index, _ in enumerate(stream.entries()):
+            entry = stream.value()
+            if index == 0 and isinstance(entry, dict) and len(lists) < _MAX_LISTS:
+                lists[way] = list(entry)
+    elif stream.peek() == "{" and len(way) < _MAX_DEPTH:
+        for key in stream.members():
+            if len(keys) < MAX_COLUMNS:
+                keys.append(key)
             _survey(stream, (*way, key), lists)
-        else:
-            stream.value()
+    else:
+        stream.value()
     return keys
 
 
@@ -232,18 +229,7 @@ def _entries_under(stream: JsonStream, keys: _Keys) -> Iterator[None]:
         if key == keys[0]:
             yield from _entries_under(stream, keys[1:])
         else:
-            _skip(stream, _MAX_DEPTH)
-
-
-def _skip(stream: JsonStream, depth: int) -> None:
-    if stream.peek() == "[":
-        for _ in stream.entries():
-            stream.value()
-    elif stream.peek() == "{" and depth:
-        for _key in stream.members():
-            _skip(stream, depth - 1)
-    else:
-        stream.value()
+            _survey(stream, (), {})
 
 
 def _choose_among(ways: Sequence[_Keys] | dict[_Keys, list[str]]) -> str:
