@@ -8,19 +8,14 @@ from collections.abc import Iterable
 import numpy as np
 
 from p2pcodistill.metrics.intervals import Array
-from p2pcodistill.metrics.scores import Z_95, Estimate, proportion
-
-
-def area_under_curve(scores_N: Array, is_positive_N: Array) -> float:
-    """Equal scores count half (Mann and Whitney 1947). There must be rows of both kinds."""
-    return float(_placements(scores_N, is_positive_N)[is_positive_N].mean())
+from p2pcodistill.metrics.scores import Estimate, on_log_odds
 
 
 def estimate_auc(columns: Iterable[tuple[Array, Array]]) -> Estimate | None:
     """The mean AUC of several (scores_N, is_positive_N) for the same rows, as of each class against the rest.
 
-    Those without rows of both kinds are left out; None if all are. The interval is that of DeLong et al. (1988), on the
-    scale of log odds.
+    Equal scores count half (Mann and Whitney 1947). Those without rows of both kinds are left out; None if all are. The
+    interval is that of DeLong et al. (1988), on the scale of log odds.
     """
     areas, num_rarer, influence_N = [], 0, np.zeros(())
     for scores_N, is_positive_N in columns:
@@ -35,13 +30,7 @@ def estimate_auc(columns: Iterable[tuple[Array, Array]]) -> Estimate | None:
     if not areas:
         return None
     area, num_rows = sum(areas) / len(areas), min(num_rarer, len(influence_N))
-    error = float(np.linalg.norm(influence_N)) / len(areas)
-    if error < 1e-12 or not 0 < area < 1:  # rows that are all in order show no spread, however few they are
-        wilson = proportion(area * num_rows, num_rows)
-        return Estimate(area, wilson.low, wilson.high, num_rows)
-    factor = math.exp(min(50.0, Z_95 * error / (area * (1 - area))))
-    low, high = (area * change / (area * change + 1 - area) for change in (1 / factor, factor))
-    return Estimate(area, low, high, num_rows)
+    return on_log_odds(area, float(np.linalg.norm(influence_N)) / len(areas), num_rows)
 
 
 def _placements(scores_N: Array, is_positive_N: Array) -> Array:

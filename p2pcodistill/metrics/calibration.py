@@ -47,7 +47,10 @@ def estimate_calibration_error(probabilities_NC: Array, labels_N: Array) -> Esti
 
 def calibration_bins(probabilities_NC: Array, labels_N: Array) -> tuple[CalibrationBin, ...]:
     """The points of a reliability diagram, for a few ranges of the probability."""
-    confidence_N, outcome_N, bins_N = _binned(probabilities_NC, labels_N, _NUM_SHOWN_BINS)
+    return _points(*_binned(probabilities_NC, labels_N, _NUM_SHOWN_BINS))
+
+
+def _points(confidence_N: Array, outcome_N: Array, bins_N: Array) -> tuple[CalibrationBin, ...]:
     return tuple(
         CalibrationBin(
             float(confidence_N[is_in_N].mean()), proportion(int(outcome_N[is_in_N].sum()), int(is_in_N.sum()))
@@ -66,13 +69,10 @@ def calibration_curve(probabilities_NC: Array, labels_N: Array) -> list[list[flo
     if num_points < 2:
         return []
     bins_N = np.searchsorted(np.quantile(confidence_N, np.arange(1, num_points) / num_points), confidence_N)
-    points = []
-    for is_in_N in (bins_N == index for index in np.unique(bins_N)):
-        observed = proportion(int(outcome_N[is_in_N].sum()), int(is_in_N.sum()))
-        points.append(
-            [float(confidence_N[is_in_N].mean()), observed.value, observed.low or 0.0, observed.high or 0.0]
-        )
-    return points
+    return [
+        [each.predicted, each.observed.value, each.observed.low or 0.0, each.observed.high or 0.0]
+        for each in _points(confidence_N, outcome_N, bins_N)
+    ]
 
 
 def _binned(probabilities_NC: Array, labels_N: Array, num_bins: int) -> tuple[Array, Array, Array]:

@@ -14,7 +14,7 @@ from numpy.typing import ArrayLike
 from p2pcodistill.errors import DataError
 from p2pcodistill.metrics.auc import estimate_auc
 from p2pcodistill.metrics.calibration import calibration_bins, estimate_calibration_error
-from p2pcodistill.metrics.intervals import Array, bootstrap_groups, groups_of, mean_of
+from p2pcodistill.metrics.intervals import Array, bootstrap_groups, mean_of, sums_by_group
 from p2pcodistill.metrics.scores import Estimate, Scores, proportion
 from p2pcodistill.metrics.thresholds import chosen_classes
 
@@ -83,11 +83,9 @@ class _Labels:
         self, probabilities_NK: Array, is_true_NK: Array, is_predicted_NK: Array, classes: Sequence[str]
     ) -> None:
         self._columns = list(zip(probabilities_NK.T, is_true_NK.T, strict=True))
-        self._num_rows, group_N = len(is_true_NK), groups_of(len(is_true_NK))
-        self._hits_GK, self._mistakes_GK = (
-            np.stack([np.bincount(group_N, column_N) for column_N in cells_NK.T], axis=1)
-            for cells_NK in (is_true_NK & is_predicted_NK, is_true_NK != is_predicted_NK)
-        )
+        self._num_rows = len(is_true_NK)
+        self._hits_GK = sums_by_group(is_true_NK & is_predicted_NK)
+        self._mistakes_GK = sums_by_group(is_true_NK != is_predicted_NK)
         self.by_class = {
             name: _score_label(*column, is_predicted_N)
             for name, column, is_predicted_N in zip(classes, self._columns, is_predicted_NK.T, strict=True)

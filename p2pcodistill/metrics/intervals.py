@@ -26,6 +26,12 @@ def groups_of(num_rows: int) -> NDArray[np.int64]:
     return np.random.default_rng(0).permutation(num_rows) % _MAX_GROUPS
 
 
+def sums_by_group(counts_NC: Array) -> Array:
+    """The sums_GC over the rows in each of the `groups_of`."""
+    group_N = groups_of(len(counts_NC))
+    return np.stack([np.bincount(group_N, column_N) for column_N in counts_NC.T], axis=1)
+
+
 def resample(sums_GC: Array) -> Array:
     """The sums_RC over groups that are drawn with replacement."""
     sums_RC: Array = _draws(len(sums_GC)).astype(np.float64) @ sums_GC
@@ -45,13 +51,11 @@ def bootstrap(counts_NC: ArrayLike, statistic: Callable[[Array], float]) -> Esti
     may be NaN where it is undefined.
     """
     counts_NC = np.asarray(counts_NC, dtype=np.float64)
-    group_N = groups_of(len(counts_NC))
-    sums_GC = np.stack([np.bincount(group_N, column_N) for column_N in counts_NC.T], axis=1)
-    return bootstrap_groups(sums_GC, statistic, len(counts_NC))
+    return bootstrap_groups(sums_by_group(counts_NC), statistic, len(counts_NC))
 
 
 def bootstrap_groups(sums_GC: Array, statistic: Callable[[Array], float], num_rows: int) -> Estimate:
-    """Like `bootstrap`, for counts that are already summed by `groups_of`."""
+    """Like `bootstrap`, for counts that are already `sums_by_group`."""
     with np.errstate(divide="ignore", invalid="ignore"):
         value = float(statistic(sums_GC.sum(axis=0)))
         values_R = np.array([statistic(sums_C) for sums_C in resample(sums_GC)])

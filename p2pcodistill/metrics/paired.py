@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from p2pcodistill.metrics.intervals import Array, groups_of, resample
+from p2pcodistill.metrics.intervals import Array, resample, sums_by_group
 
 MIN_UNITS = 8
 """Fewer independent rows than this give no interval."""
@@ -100,10 +100,8 @@ def _num_events(rows: RowLosses) -> int:
 
 def _quantiles_of_t(residuals_U: Array, counts_U: Array) -> tuple[float, float]:
     """Over resamples: by how many of its standard errors the mean of a resample is off."""
-    group_U = groups_of(len(counts_U))
     terms = (residuals_U, counts_U, residuals_U**2, residuals_U * counts_U, counts_U**2)
-    sums_G5 = np.stack([np.bincount(group_U, term_U) for term_U in terms], axis=1)
-    residual_R, count_R, square_R, product_R, count_square_R = resample(sums_G5).T
+    residual_R, count_R, square_R, product_R, count_square_R = resample(sums_by_group(np.array(terms).T)).T
     with np.errstate(divide="ignore", invalid="ignore"):
         off_R = residual_R / count_R
         spread_R = np.sqrt((square_R - 2 * off_R * product_R + off_R**2 * count_square_R).clip(0))

@@ -66,12 +66,10 @@ def pool(total: Sequence[float]) -> Pooled:
             value, low, high = (math.sqrt(max(0.0, each)) for each in (value, low, high))
         elif name in ("auc", "c_index", "f1", "micro_f1", "precision", "recall"):
             low, high = max(0.0, low), min(1.0, high)
-        is_share = name == "accuracy"
-        metrics[name] = (
-            proportion(round(weighted), round(count))
-            if is_share
-            else Estimate(value, low, high, round(count))
-        )
+        if name == "accuracy":
+            metrics[name] = proportion(round(weighted), round(count))
+        else:
+            metrics[name] = Estimate(value, low, high, round(count))
     counted = _of_classes([[round(each) for each in triple] for triple in triples[len(_NAMES) :]], num_rows)
     within = tuple(name for name in _OF_SITES if name in metrics and name not in counted)
     return Pooled(num_rows, metrics | counted, within)

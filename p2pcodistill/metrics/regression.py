@@ -30,11 +30,8 @@ def score_numbers(predictions_N: ArrayLike, labels_N: ArrayLike) -> Scores:
 
 def score_counts(predictions_N: ArrayLike, labels_N: ArrayLike) -> Scores:
     """Those of `score_numbers`, and the mean Poisson deviance, unless a label is negative."""
-    scores, means_N, counts_N = (
-        score_numbers(predictions_N, labels_N),
-        np.asarray(predictions_N),
-        np.asarray(labels_N, float),
-    )
+    scores = score_numbers(predictions_N, labels_N)
+    means_N, counts_N = np.asarray(predictions_N), np.asarray(labels_N, float)
     if counts_N.min() < 0:
         return scores
     ratios_N = np.maximum(counts_N, 1e-300) / np.maximum(means_N, 1e-100)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from statistics import NormalDist
 from typing import Any
 
@@ -15,11 +15,11 @@ FEW_ROWS = 50
 """Below this many rows, the interval of an accuracy of 0.8 is wider than 0.2."""
 
 
-def few_rows_caveat(num_rows: int, what: str = "row") -> str | None:
+def few_rows_caveat(num_rows: int) -> str | None:
     """What to show beside a figure that rests on `num_rows` rows; None if they are enough."""
     if num_rows >= FEW_ROWS:
         return None
-    return f"only {counted(num_rows, what)}"
+    return f"only {counted(num_rows, 'row')}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +63,15 @@ def proportion(num_hits: float, num_rows: int) -> Estimate:
     centre = (share + spread / 2) / (1 + spread)
     half = math.sqrt(spread * share * (1 - share) + spread**2 / 4) / (1 + spread)
     low, high = (0.0 if num_hits == 0 else centre - half), (1.0 if num_hits == num_rows else centre + half)
+    return Estimate(share, low, high, num_rows)
+
+
+def on_log_odds(share: float, error: float, num_rows: int) -> Estimate:
+    """A share of pairs of rows, such as an AUC, with the interval of its standard `error` on the scale of log odds."""
+    if error < 1e-12 or not 0 < share < 1:  # rows that are all in order show no spread, however few they are
+        return replace(proportion(share * num_rows, num_rows), value=share)
+    factor = math.exp(min(50.0, Z_95 * error / (share * (1 - share))))
+    low, high = (share * change / (share * change + 1 - share) for change in (1 / factor, factor))
     return Estimate(share, low, high, num_rows)
 
 

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import math
-
 import numpy as np
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.metrics.intervals import Array
-from p2pcodistill.metrics.scores import Z_95, Estimate, Scores, proportion
+from p2pcodistill.metrics.scores import Estimate, Scores, on_log_odds
 
 
 def estimate_concordance(hazards_N: Array, times_N: Array, is_event_N: Array) -> Estimate | None:
@@ -17,9 +15,8 @@ def estimate_concordance(hazards_N: Array, times_N: Array, is_event_N: Array) ->
 
     The interval is from the infinitesimal jackknife, on the scale of log odds.
     """
-    order_N = (
-        2 * np.unique(times_N, return_inverse=True)[1] + ~is_event_N
-    )  # censoring comes after an event of its time
+    # Censoring comes after an event of its time.
+    order_N = 2 * np.unique(times_N, return_inverse=True)[1] + ~is_event_N
     rank_N = np.unique(hazards_N, return_inverse=True)[1]
     pairs_N, lead_N = _pairs(order_N, rank_N, np.ones(len(rank_N), bool)) * is_event_N
     num_pairs, num_events = int(pairs_N.sum()), int(is_event_N.sum())
@@ -28,13 +25,7 @@ def estimate_concordance(hazards_N: Array, times_N: Array, is_event_N: Array) ->
     mean_lead = float(lead_N.sum()) / num_pairs
     later_N, lag_N = _pairs(order_N.max() - order_N, rank_N, is_event_N)
     influence_N = lead_N - lag_N - mean_lead * (pairs_N + later_N)
-    index, error = (1 + mean_lead) / 2, float(np.linalg.norm(influence_N)) / num_pairs / 2
-    if error < 1e-12 or not 0 < index < 1:
-        wilson = proportion(index * num_events, num_events)
-        return Estimate(index, wilson.low, wilson.high, num_events)
-    factor = math.exp(min(50.0, Z_95 * error / (index * (1 - index))))
-    low, high = (index * change / (index * change + 1 - index) for change in (1 / factor, factor))
-    return Estimate(index, low, high, num_events)
+    return on_log_odds((1 + mean_lead) / 2, float(np.linalg.norm(influence_N)) / num_pairs / 2, num_events)
 
 
 def score_survival(hazards_N: Array, times_N: Array, is_event_N: Array) -> Scores:

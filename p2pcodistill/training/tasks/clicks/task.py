@@ -23,7 +23,7 @@ from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.core.models.copying import to_device
 from p2pcodistill.core.strategies.shared_examples import Shared
 from p2pcodistill.errors import DataError
-from p2pcodistill.metrics.auc import area_under_curve
+from p2pcodistill.metrics.auc import estimate_auc
 from p2pcodistill.training.config.clicks import ClicksConfig
 from p2pcodistill.training.data.examples import (
     HELD_OUT_SHARE,
@@ -195,8 +195,8 @@ class ClicksTask(ExampleTask[ClicksConfig]):
         if not math.isfinite(loss):
             return Evaluation(loss, self._row_counts)
         metrics = self._row_counts | {"log_loss": loss}
-        if 0 < labels_N.sum() < len(labels_N):
-            metrics["auc"] = area_under_curve(log_probabilities_N2[:, 1].numpy(), labels_N == 1)
+        if auc := estimate_auc([(log_probabilities_N2[:, 1].numpy(), labels_N == 1)]):
+            metrics["auc"] = auc.value
         if self._held_out.truth_N is not None:
             click_N = torch.from_numpy(self._held_out.truth_N)
             truth_N2 = torch.stack([1 - click_N, click_N], dim=1)
