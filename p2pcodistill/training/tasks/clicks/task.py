@@ -213,7 +213,7 @@ class ClicksTask(ExampleTask[ClicksConfig]):
     @torch.no_grad()
     def _log_probabilities(self, model: nn.Module, clicks: Clicks) -> Tensor:
         """The log probabilities of both classes for these examples: float64 on the CPU, N x 2."""
-        batches = torch.arange(len(clicks), device="cpu").split(_EVALUATION_BATCH_SIZE)
+        batches = torch.split(torch.arange(len(clicks), device="cpu"), _EVALUATION_BATCH_SIZE)
         logits = (model(*self._batch_of(clicks.take(indices_B.numpy()))[0]) for indices_B in batches)
         return torch.cat([logits_B2.double().log_softmax(dim=1).cpu() for logits_B2 in logits])
 

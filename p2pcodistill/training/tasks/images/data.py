@@ -5,6 +5,7 @@ Axes of tensors: N images of a set, B of a batch, C channels, H and W pixels.
 
 from __future__ import annotations
 
+import io
 from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -23,7 +24,6 @@ from p2pcodistill.errors import DataError
 from p2pcodistill.training.config.images import ImagesConfig
 from p2pcodistill.training.data.entries import distinct_entries
 from p2pcodistill.training.data.examples import (
-    ExampleOrder,
     ExampleSplit,
     half_of,
     sample_examples,
@@ -47,7 +47,7 @@ from p2pcodistill.training.tasks.images.pictures import (
     digits,
     file_source,
     folder_source,
-    open_encoded,
+    open_file,
     picture_size,
     table_source,
 )
@@ -170,15 +170,6 @@ def open_images(
     """All labelled images in `entries`, none of which is decoded yet. Raises DataError."""
     examples = _examples([open_source(entry, task) for entry in distinct_entries(entries)], classes)
     return _labelled(examples, format, len(classes) if task.multi_label else None, may_hold=False)
-
-
-def describe_images(task: ImagesConfig, *, batch_size: int, num_ranks: int) -> str:
-    """Say how many images of which classes a site has. Only some are decoded. Raises DataError like its workers."""
-    images = load_site_images(task, may_hold=False)
-    ExampleOrder(
-        len(images.train.labels_N), batch_size=batch_size, seed=0, rank=0, num_ranks=num_ranks
-    )  # enough?
-    return summarise(images)
 
 
 def summarise(images: SiteImages) -> str:
@@ -326,7 +317,7 @@ def _hub_source(hub: HubSource, label_column: str | None) -> PictureSource:
 
     def open_picture(index: int) -> Image.Image:
         encoded = pictures[index][images[0]]
-        return open_encoded(encoded["bytes"] or _read_below(folders, Path(encoded["path"])))
+        return open_file(io.BytesIO(encoded["bytes"] or _read_below(folders, Path(encoded["path"]))))
 
     return PictureSource(
         str(hub),
@@ -412,9 +403,7 @@ def _labelled(
             assert source.label_sets is not None
             has_class_K[list(source.label_sets[index])] = True
         labels_N = torch.from_numpy(has_class_NK)
-    in_place = ImagesInPlace(examples, wanted)
-    if not may_hold or len(examples) * wanted.num_bytes > MAX_HELD_BYTES:
-        return LabelledImages(in_place, labels_N, _identities(examples))
-    return LabelledImages(
-        ImagesInMemory(in_place.read(torch.arange(len(examples)))), labels_N, _identities(examples)
-    )
+    images: Images = ImagesInPlace(examples, wanted)
+    if may_hold and len(examples) * wanted.num_bytes <= MAX_HELD_BYTES:
+        images = ImagesInMemory(images.read(torch.arange(len(examples))))
+    return LabelledImages(images, labels_N, _identities(examples))

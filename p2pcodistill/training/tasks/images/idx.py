@@ -67,7 +67,12 @@ def labels_beside(images_path: Path) -> Path:
 def read_idx(path: Path, *, num_dimensions: int, what: str) -> Bytes:
     """Read an IDX file of `what` as an array with the shape in its header. Raises DataError, which names the file."""
     with opened(path) as file:
-        return _parse(file, path, _parse_shape(file, path, num_dimensions, what))
+        shape = _parse_shape(file, path, num_dimensions, what)
+        content = _read_at_most(file, (num_bytes := math.prod(shape)) + 1)
+    if len(content) != num_bytes:
+        more = "more" if len(content) > num_bytes else "fewer"
+        raise DataError(f"{path} has {more} bytes than the {num_bytes} in its header: download it again")
+    return np.frombuffer(content, np.uint8).reshape(shape)
 
 
 def read_idx_shape(path: Path, *, num_dimensions: int, what: str) -> tuple[int, ...]:
@@ -97,15 +102,6 @@ def _parse_shape(file: Content, path: Path, num_dimensions: int, what: str) -> t
             f"{path} claims to hold {num_bytes} bytes of {what}: at most {MAX_IDX_BYTES >> 30} GiB are supported"
         )
     return shape
-
-
-def _parse(file: Content, path: Path, shape: tuple[int, ...]) -> Bytes:
-    num_bytes = math.prod(shape)
-    content = _read_at_most(file, num_bytes + 1)
-    if len(content) != num_bytes:
-        more = "more" if len(content) > num_bytes else "fewer"
-        raise DataError(f"{path} has {more} bytes than the {num_bytes} in its header: download it again")
-    return np.frombuffer(content, np.uint8).reshape(shape)
 
 
 def _read_at_most(file: Content, num_bytes: int) -> bytearray:

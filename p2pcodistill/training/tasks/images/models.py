@@ -112,8 +112,6 @@ class ResNet(nn.Module):
         for module in self.modules():
             if isinstance(module, nn.Conv2d):
                 nn.init.kaiming_normal_(module.weight, mode="fan_out", nonlinearity="relu")
-            elif isinstance(module, _Block):
-                nn.init.zeros_(module.last_norm.weight)
         nn.init.normal_(self.readout.weight, std=0.01)
         nn.init.zeros_(self.readout.bias)
 
@@ -130,18 +128,12 @@ class _Block(nn.Module):
     def __init__(self, layers: list[nn.Module], num_in: int, num_out: int, stride: int) -> None:
         super().__init__()
         self.branch = nn.Sequential(*layers)
+        nn.init.zeros_(layers[-1].get_parameter("weight"))
         is_same_shape = num_in == num_out and stride == 1
         self.shortcut = nn.Sequential(
             *([] if is_same_shape else _convolution(num_in, num_out, kernel=1, stride=stride))
         )
         self.relu = nn.ReLU()
-
-    @property
-    def last_norm(self) -> nn.BatchNorm2d:
-        """The branch's last layer."""
-        norm = self.branch[-1]
-        assert isinstance(norm, nn.BatchNorm2d)
-        return norm
 
     def forward(self, features_BCHW: Tensor) -> Tensor:
         out_BCHW: Tensor = self.relu(self.branch(features_BCHW) + self.shortcut(features_BCHW))

@@ -24,6 +24,7 @@ from torch import Tensor
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config.images import ImagesConfig
 from p2pcodistill.training.data.folders import files_in, portable_name, portable_parts, reading
+from p2pcodistill.training.data.hub import first_line
 from p2pcodistill.training.data.left_out import LeftOutRows, warn_of_left_out
 from p2pcodistill.training.data.validation import group_key, key_of
 from p2pcodistill.training.tasks.images.cifar import CIFAR_FILES, read_cifar
@@ -104,9 +105,8 @@ def decode_picture(source: PictureSource, index: int, wanted: PictureFormat) -> 
     with _opened(source, index) as picture:
         if wanted.may_resize:
             # A JPEG can be decoded at a fraction of its size, in less time; a picture may yet have to be turned.
-            edge = max(size) * (
-                1 if wanted.process is None else 4
-            )  # a processor crops, and has its own filter
+            # A processor crops, and has its own filter.
+            edge = max(size) * (1 if wanted.process is None else 4)
             picture.draft(None, (edge, edge))
         _load(source, index, picture)
         if picture.size != size and not wanted.may_resize:
@@ -190,8 +190,7 @@ def _name(source: PictureSource, index: int) -> str:
 
 
 def _unreadable(source: PictureSource, index: int, error: Exception) -> DataError:
-    why = str(error).splitlines()[0] if str(error) else type(error).__name__
-    return DataError(f"cannot read {_name(source, index)} ({why}): repair or remove it")
+    return DataError(f"cannot read {_name(source, index)} ({first_line(error)}): repair or remove it")
 
 
 # --- sources
@@ -316,9 +315,9 @@ def is_picture(file: Path) -> bool:
     return file.suffix.lower() in _SUFFIXES
 
 
-def open_file(path: str | Path) -> Image.Image:
+def open_file(file: str | io.BytesIO) -> Image.Image:
     """Open a picture file, without decoding it yet."""
-    return Image.open(path, formats=_FORMATS)
+    return Image.open(file, formats=_FORMATS)
 
 
 def _sample_of(file: str, num_bytes: int) -> bytes:
@@ -348,8 +347,3 @@ def _refuse_parts(folder: Path, class_folders: Mapping[str, Path]) -> None:
             f"{folder} has parts of a data set, not classes ({', '.join(sorted(class_folders))}): list {training[0]} in "
             f"task.data, and {evaluation[-1]} in task.held_out"
         )
-
-
-def open_encoded(content: bytes) -> Image.Image:
-    """Open the content of a picture file, without decoding it yet."""
-    return Image.open(io.BytesIO(content), formats=_FORMATS)

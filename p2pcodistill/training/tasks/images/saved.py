@@ -46,9 +46,8 @@ class SavedImageClassifier:
 
     def __init__(self, config: ImagesConfig, path: Path, device: torch.device) -> None:
         """Raises ConfigError."""
-        model, self.classes, self._format = (_load_new if config.pretrained is None else _load_pretrained)(
-            config, path
-        )
+        load_model = _load_new if config.pretrained is None else _load_pretrained
+        model, self.classes, self._format = load_model(config, path)
         self._config = config.model_copy(update={"classes": self.classes, "group_column": None})
         self._model, self._normalised = model.to(device).eval(), Normaliser(config, device)
 

@@ -205,7 +205,7 @@ class TableTask(ExampleTask[TableConfig]):
 
     @torch.no_grad()
     def _logits(self, model: nn.Module, rows: Rows) -> Tensor:
-        batches = torch.arange(len(rows), device="cpu").split(_EVALUATION_BATCH_SIZE)
+        batches = torch.split(torch.arange(len(rows), device="cpu"), _EVALUATION_BATCH_SIZE)
         inputs = (self._inputs(rows.take(indices_B.numpy())) for indices_B in batches)
         return torch.cat([self.forward(model, each, None)[0].cpu() for each in inputs])
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import struct
 import unicodedata
 import zlib
@@ -21,7 +22,7 @@ from p2pcodistill.training.tasks.images.pictures import (
     decode_picture,
     digits,
     folder_source,
-    open_encoded,
+    open_file,
     picture_size,
 )
 
@@ -234,7 +235,7 @@ def test_pixels_that_are_floats_are_refused(tmp_path: Path) -> None:
 def test_formats_that_start_programs_are_no_pictures() -> None:
     postscript = b"%!PS-Adobe-3.0 EPSF-3.0\n%%BoundingBox: 0 0 10 10\n%%EndComments\n"
     with pytest.raises(OSError, match="cannot identify"):
-        open_encoded(postscript)
+        open_file(io.BytesIO(postscript))
 
 
 @given(
