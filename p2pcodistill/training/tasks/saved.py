@@ -6,19 +6,22 @@ Axes of arrays: B rows of a batch, K classes.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol, runtime_checkable
+from typing import Any, Protocol, TypeVar, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
 
+from p2pcodistill.assembly.config.tasks.base import DataSource
 from p2pcodistill.metrics.scores import Scores
 from p2pcodistill.metrics.thresholds import chosen_classes
+from p2pcodistill.training.data.formats.base import Table
 
 PREDICTION = "prediction"
 LABEL_SEPARATOR = "; "
+_Config = TypeVar("_Config", bound=DataSource)
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +52,12 @@ class SavedClassifier(Protocol):
     @property
     def classes(self) -> Sequence[str]:
         """These, in the order of its outputs; none if it predicts something else."""
+
+
+def with_groups(config: _Config, column: str | None, tables: Iterable[Table | None]) -> _Config:
+    """`config` with this `group_column` if all `tables` have it, which new data need not. None stands for other data."""
+    has_all = column is not None and all(table is not None and table.has(column) for table in tables)
+    return config.model_copy(update={"group_column": column}) if has_all else config
 
 
 def class_columns(

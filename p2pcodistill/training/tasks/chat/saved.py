@@ -22,7 +22,7 @@ from p2pcodistill.training.tasks.chat.template import ChatTemplate, TokenizedCha
 from p2pcodistill.training.tasks.fine_tuning.hub import import_transformers
 from p2pcodistill.training.tasks.fine_tuning.sequences import judge
 from p2pcodistill.training.tasks.pretrained import load_saved_network
-from p2pcodistill.training.tasks.saved import PREDICTION, Predicted, with_gaps
+from p2pcodistill.training.tasks.saved import PREDICTION, Predicted, with_gaps, with_groups
 
 _JUDGED_AT_ONCE, _ANSWERED_AT_ONCE = 64, 8
 
@@ -33,12 +33,12 @@ class SavedChatModel:
     def __init__(self, config: ChatConfig, path: Path, device: torch.device) -> None:
         """Raises ConfigError."""
         self._config, self._device = config.model_copy(update={"group_column": None}), device
+        self._group = config.group_column
         self._network = load_saved_network(
             path, "AutoModelForCausalLM", config.pretrained, config.revision
         ).to(device)
-        self._template = ChatTemplate(
-            str(path), config, None
-        )  # the folder has the one that it was trained with
+        # The folder has the template that it was trained with.
+        self._template = ChatTemplate(str(path), config, None)
         # Without the sampling that the pretrained model may ask for, the same question gets the same answer.
         self._network.generation_config = import_transformers().GenerationConfig(
             eos_token_id=self._template.stop_tokens, pad_token_id=self._template.tokenizer.pad_token_id
@@ -46,7 +46,9 @@ class SavedChatModel:
 
     def evaluate(self, data: Sequence[Path], advance: Callable[[int], None]) -> Scores:
         """See `SavedModel`. The metrics are of each token of the answers, given all that come before it."""
-        chats, tokenized, totals = read_chats(data, self._config), TokenizedChats(self._template), []
+        tables = (ChatTable(path, self._config).table for path in table_files(data))
+        config = with_groups(self._config, self._group, tables)
+        chats, tokenized, totals = read_chats(data, config), TokenizedChats(self._template), []
         while batch := list(islice(chats, _JUDGED_AT_ONCE)):
             totals.append(judge(Answerer(self._network), tokenized.encode(batch), self._device).totals_N3)
             advance(len(batch))
@@ -65,7 +67,8 @@ class SavedChatModel:
             }
             return Scores(len(totals_N3), metrics, notes=tuple(notes))
 
-        return score_groups(score, [np.concatenate(totals)], tokenized.keys, self._config.group_column)
+        keys = tokenized.keys if config.group_column else ()
+        return score_groups(score, [np.concatenate(totals)], keys, self._group)
 
     def predict(self, data: Sequence[Path]) -> Iterator[Predicted]:
         """See `SavedModel`. `prediction` is the answer to a row's last question, by greedy decoding."""
@@ -110,9 +113,8 @@ class SavedChatModel:
             return []
         tokenizer, width = self._template.tokenizer, max(map(len, prompts))
         room = self._template.max_positions - width
-        if (
-            room < self._config.max_new_tokens and len(prompts) > 1
-        ):  # a long one would cut the others' answers short
+        # A long prompt would cut the others' answers short.
+        if room < self._config.max_new_tokens and len(prompts) > 1:
             return [answer for prompt in prompts for answer in self._answer([prompt])]
         given = tokenizer.pad({"input_ids": list(prompts)}, padding_side="left", return_tensors="pt").to(
             self._device

@@ -38,7 +38,7 @@ from p2pcodistill.training.tasks.images.pretrained import KIND, ImageClassifier,
 from p2pcodistill.training.tasks.images.table import PictureTable
 from p2pcodistill.training.tasks.images.task import Normaliser, make_new_model
 from p2pcodistill.training.tasks.pretrained import load_saved_network
-from p2pcodistill.training.tasks.saved import Predicted, class_columns, label_columns, with_gaps
+from p2pcodistill.training.tasks.saved import Predicted, class_columns, label_columns, with_gaps, with_groups
 
 
 class SavedImageClassifier:
@@ -49,20 +49,25 @@ class SavedImageClassifier:
         load_model = _load_new if config.pretrained is None else _load_pretrained
         model, self.classes, self._format = load_model(config, path)
         self._config = config.model_copy(update={"classes": self.classes, "group_column": None})
+        self._group = config.group_column
         self._model, self._normalised = model.to(device).eval(), Normaliser(config, device)
 
     def evaluate(self, data: Sequence[Path], advance: Callable[[int], None]) -> Scores:
         """See `SavedModel`."""
-        labelled = open_images(data, self._config, self.classes, self._format)
+        config = self._config
+        tables = (
+            PictureTable(each, config).table if each.is_file() and is_table(each) else None for each in data
+        )
+        config = with_groups(config, self._group, tables)
+        labelled = open_images(data, config, self.classes, self._format)
         probabilities = []
         for indices_B in torch.split(torch.arange(len(labelled.labels_N)), self._normalised.batch_size):
             probabilities.append(self._probabilities(labelled.images.read(indices_B)))
             advance(len(indices_B))
         score = score_labels if self._config.multi_label else score_classes
         columns = np.concatenate(probabilities), labelled.labels_N.numpy()
-        return score_groups(
-            partial(score, classes=self.classes), columns, labelled.groups, self._config.group_column
-        )
+        groups = labelled.groups if config.group_column else ()
+        return score_groups(partial(score, classes=self.classes), columns, groups, self._group)
 
     def predict(self, data: Sequence[Path]) -> Iterator[Predicted]:
         """See `SavedModel`. An entry is a picture, a folder with pictures at any depth, or what the task trains on."""

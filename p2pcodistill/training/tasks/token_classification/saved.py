@@ -23,7 +23,7 @@ from p2pcodistill.metrics.scores import Estimate, Scores, proportion
 from p2pcodistill.training.config.token_classification import TokenClassificationConfig
 from p2pcodistill.training.data.batches import row_batches
 from p2pcodistill.training.tasks.pretrained import load_saved_network
-from p2pcodistill.training.tasks.saved import PREDICTION, Predicted
+from p2pcodistill.training.tasks.saved import PREDICTION, Predicted, with_groups
 from p2pcodistill.training.tasks.token_classification.conll import read_conll_words
 from p2pcodistill.training.tasks.token_classification.sentences import (
     WORD,
@@ -54,6 +54,7 @@ class SavedTagger:
     def __init__(self, config: TokenClassificationConfig, path: Path, device: torch.device) -> None:
         """Raises ConfigError."""
         self._config, self._device = config.model_copy(update={"group_column": None}), device
+        self._group = config.group_column
         network = load_saved_network(path, KIND, config.pretrained, config.revision)
         if tuple(tag for _, tag in sorted(network.config.id2label.items())) != config.tags:
             raise ConfigError(
@@ -64,7 +65,10 @@ class SavedTagger:
 
     def evaluate(self, data: Sequence[Path], advance: Callable[[int], None]) -> Scores:
         """See `SavedModel`. An entity is right if its kind and both its ends are."""
-        kinds, sentences = self._config.entities, read_sentences(data, self._config)
+        config, files = self._config, sentence_files(data) if self._group else []
+        tables = (None if is_conll(path, config) else open_sentences(path, config) for path in files)
+        config = with_groups(config, self._group, tables)
+        kinds, sentences = config.entities, read_sentences(data, config)
         counts, losses, keys = [], [], list[int]()
         while batch := list(islice(sentences, _BATCH_ROWS)):
             predicted, judged = TokenizedSentences(batch, self._tokenizer, self._max_tokens).tag(
@@ -79,7 +83,7 @@ class SavedTagger:
             raise DataError(
                 f"{', '.join(map(str, data))}: there are no entities to evaluate on: name other data"
             )
-        return score_groups(self._score, columns, np.array(keys, np.uint64), self._config.group_column)
+        return score_groups(self._score, columns, keys if config.group_column else (), self._group)
 
     def _score(self, counts_NE3: Array, losses_N3: Array) -> Scores:
         kinds, totals_E3, counts_N3 = self._config.entities, counts_NE3.sum(0), counts_NE3.sum(1)
