@@ -7,19 +7,18 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from itertools import islice
 from pathlib import Path
-from typing import Any
-
-import numpy as np
-from numpy.typing import NDArray
+from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config.text_classification import TextClassificationConfig
 from p2pcodistill.training.data.docstrings import read_docstrings
 from p2pcodistill.training.data.labels import ClassFinder
 from p2pcodistill.training.data.left_out import LeftOutRows
-from p2pcodistill.training.data.overlap import copied_texts, keep_apart, shared
 from p2pcodistill.training.data.tables import open_table, table_files
 from p2pcodistill.training.data.validation import group_key, key_of
+
+if TYPE_CHECKING:
+    from p2pcodistill.training.data.examples import Indices
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,8 +52,12 @@ class RowKeys:
 
     def apart_from(
         self, held_out: RowKeys, config: TextClassificationConfig, *, is_private: bool = False
-    ) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
+    ) -> tuple[Indices, Indices]:
         """`keep_apart` these rows and those that are `held_out`, by their groups and texts. Raises DataError."""
+        import numpy as np
+
+        from p2pcodistill.training.data.overlap import copied_texts, keep_apart, shared
+
         rows = np.arange(len(self.texts))
         if self.groups:
             rows, _ = keep_apart(
