@@ -26,6 +26,30 @@ def upgraded_model_task(stored: Any) -> Any:
     )
 
 
+def without_site_paths(stored: Any) -> Any:
+    """The keys in a model's `p2pcodistill.json`. In 0.1.0, a language model kept the site's paths in `unlabelled`."""
+    return {key: stored[key] for key in stored if key != "unlabelled"} if isinstance(stored, dict) else stored
+
+
+def task_of_classifier(
+    config: Mapping[str, Any], adapters: Mapping[str, Any] | None, folder: str
+) -> dict[str, Any] | None:
+    """The keys for a classifier of texts that 0.1.0 with protocol 7 has saved without them, from the `config.json` and any
+    `adapter_config.json` in its `folder`. None for another model."""
+    if adapters is None:
+        is_classifier = "ForSequenceClassification" in str(config.get("architectures"))
+    else:
+        is_classifier = adapters.get("task_type") == "SEQ_CLS"
+    if not is_classifier or not isinstance(labels := config.get("id2label"), dict):
+        return None
+    return {
+        "name": "text-classification",
+        "pretrained": folder if adapters is None else adapters.get("base_model_name_or_path", ""),
+        "classes": [labels.get(str(index)) for index in range(len(labels))],
+        "multi_label": config.get("problem_type") == "multi_label_classification",
+    }
+
+
 def name_of_earlier_fit(coefficients_csv: bytes) -> str:
     """What the results of a regression from before 0.5.0 are set aside as. 0.4.0 has added the column `change`."""
     return "release-0.4.0" if b"change" in coefficients_csv.partition(b"\n")[0] else "earlier-release"

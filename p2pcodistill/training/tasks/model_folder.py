@@ -16,7 +16,7 @@ from p2pcodistill.assembly.config.tasks.base import DataSource
 from p2pcodistill.core.config.strict import StrictModel, override, parse_model
 from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.migrations.run_folder import upgraded_model_task
+from p2pcodistill.migrations.run_folder import upgraded_model_task, without_site_paths
 from p2pcodistill.training.config import TASKS
 from p2pcodistill.training.tasks.confinement import refuse_links
 from p2pcodistill.training.tasks.folder import saved_module
@@ -51,8 +51,7 @@ def find_model(path: Path, assignments: Sequence[str] = ()) -> tuple[TaskConfig,
         refuse_links(model)
     task = upgraded_model_task(_task_of(model))
     trained = parse_model(_Described, {"task": task}, source=str(model)).task
-    # Earlier releases wrote `unlabelled`, which only training reads.
-    paths = [key for key, value in trained if _has_path(value) and key != "unlabelled"]
+    paths = [key for key, value in trained if _has_path(value)]
     if paths and (model / TASK_FILE).is_file():
         raise ConfigError(
             f"{model / TASK_FILE} names a path in task.{paths[0]}, and a model may only use the files in its own folder: "
@@ -123,9 +122,8 @@ def _model_in(path: Path) -> Path:
 
 def _is_run_folder(path: Path) -> bool:
     described = read_json(path / CONFIG_FILE) if (path / CONFIG_FILE).is_file() else {}
-    return (
-        isinstance(described.get("task"), dict) and "model_type" not in described
-    )  # as transformers writes it
+    # transformers writes a file of that name, too.
+    return isinstance(described.get("task"), dict) and "model_type" not in described
 
 
 def _is_model_folder(path: Path) -> bool:
@@ -137,7 +135,7 @@ def _task_of(model: Path) -> Any:
         described = read_json(model / TASK_FILE)
         if described.get("version") != _VERSION:
             raise ConfigError(f"{model} was written by a newer release of p2pcodistill: update this one")
-        return described.get("task")
+        return without_site_paths(described.get("task"))
     run = RunPaths(model.absolute().parent)
     if _is_run_folder(run.path):
         # What the workers were told has absolute paths.

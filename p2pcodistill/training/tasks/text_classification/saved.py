@@ -20,11 +20,12 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.metrics.classification import score_classes, score_labels
 from p2pcodistill.metrics.clusters import score_groups
 from p2pcodistill.metrics.scores import Scores
+from p2pcodistill.migrations.run_folder import task_of_classifier
 from p2pcodistill.training.config.text_classification import USUAL_MAX_TOKENS, TextClassificationConfig
 from p2pcodistill.training.data.batches import row_batches
 from p2pcodistill.training.data.labelled_texts import RowKeys, labelled_rows
 from p2pcodistill.training.data.tables import open_table, table_files
-from p2pcodistill.training.tasks.confinement import refuse_links
+from p2pcodistill.training.tasks.confinement import ADAPTER_CONFIG, CONFIG, refuse_links
 from p2pcodistill.training.tasks.model_folder import read_json
 from p2pcodistill.training.tasks.pretrained import load_saved_network, load_tokenizer, max_tokens_of
 from p2pcodistill.training.tasks.saved import Predicted, class_columns, label_columns, with_gaps
@@ -120,22 +121,6 @@ load = SavedTextClassifier
 
 
 def recognise(folder: Path) -> dict[str, Any] | None:
-    """The task's keys, if `folder` has a classifier of texts that does not list them, as those of 69f0b65."""
-    described, pretrained = read_json(folder / "config.json"), str(folder)
-    if (folder / "adapter_config.json").is_file():
-        adapters = read_json(folder / "adapter_config.json")
-        is_classifier, pretrained = (
-            adapters.get("task_type") == "SEQ_CLS",
-            adapters.get("base_model_name_or_path", ""),
-        )
-    else:
-        is_classifier = "ForSequenceClassification" in str(described.get("architectures"))
-    labels = described.get("id2label")
-    if not is_classifier or not isinstance(labels, dict):
-        return None
-    return {
-        "name": "text-classification",
-        "pretrained": pretrained,
-        "classes": [labels.get(str(index)) for index in range(len(labels))],
-        "multi_label": described.get("problem_type") == "multi_label_classification",
-    }
+    """The task's keys, if `folder` has a classifier of texts that does not list them."""
+    config, file = read_json(folder / CONFIG), folder / ADAPTER_CONFIG
+    return task_of_classifier(config, read_json(file) if file.is_file() else None, str(folder))
