@@ -62,10 +62,8 @@ class Curve:
         The second half is taken, and not the last quarter, since a rate that decays to zero flattens the end of any run.
         """
         means_P = self.means_P
-        rises_E, noise_E = (
-            means_P[-1] - means_P[:-1],
-            _NUM_ERRORS * np.sqrt(self.variances_E) / self.num_terms,
-        )
+        rises_E = means_P[-1] - means_P[:-1]
+        noise_E = _NUM_ERRORS * np.sqrt(self.variances_E) / self.num_terms
         least = MIN_CHANGE * min(1.0, abs(float(means_P[-1])))
         if (rises_E > noise_E.clip(least)).any():
             return "overfitted"

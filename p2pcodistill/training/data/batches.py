@@ -35,9 +35,8 @@ def row_batches(
     them. Raises DataError like `Table.rows`."""
     names = table.names if columns is None else [*dict.fromkeys(map(table.find, columns))]
     num_rows = max(1, min(_MAX_ROWS, _MAX_CELLS // max(1, len(names))))
-    num_next = (
-        num_rows - len(after) % num_rows
-    )  # batches end where they always do, so the same fault is met first
+    # Batches end where they always do, so the same fault is met first.
+    num_next = num_rows - len(after) % num_rows
     with closing(table.saved_rows(names, after[-1] if after else 0)) as rows:
         while batch := list(islice(rows, num_next)):
             numbers, values = zip(*batch, strict=True)

@@ -36,9 +36,8 @@ class Inventory:
     ) -> None:
         self._num_examples = float(num_examples)
         self._paths: dict[str, Path] = {}
-        self._read: dict[
-            str, tuple[int, int, str]
-        ] = {}  # the size, the bytes that were read, and their digest
+        self._read: dict[str, tuple[int, int, str]] = {}
+        """The size, the bytes that were read, and their digest."""
         marks = bytearray()
         for number, entry in enumerate(entries):
             files = dict(_files_of(entry, run_folder, str(number)))

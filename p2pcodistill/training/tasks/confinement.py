@@ -207,9 +207,8 @@ def _refuse_paths(settings: Mapping[str, Any], source: str, *, only_by_key: bool
     for key, value in _items_in(settings, closed=(_TEXT_KEY, _TABLE_KEY)):
         if value is None or value == "" or isinstance(value, bool) or _TEXT_KEY.fullmatch(key):
             continue
-        if _TABLE_KEY.fullmatch(
-            key
-        ):  # a table with a text as its content is made a token, which prints as that text
+        if _TABLE_KEY.fullmatch(key):
+            # A table with a text as its content is made a token, which prints as that text.
             is_token = isinstance(value, dict) and isinstance(value.get("content"), str)
             is_path = is_token or not isinstance(value, dict | list)
         else:  # a number would be opened as a file descriptor

@@ -40,9 +40,8 @@ def rehearse(config: NodeConfig, task: TaskConfig, run_folder: Path) -> list[str
     lines for other tasks. `task` is the site's, with absolute paths. Raises DataError for what the workers would refuse."""
     if not isinstance(task, TableConfig):
         return []
-    from p2pcodistill.training.tasks.table import (
-        rehearsal,  # late: it needs numpy and torch, which nodes do without
-    )
+    # Late: it needs numpy and torch, which nodes do without.
+    from p2pcodistill.training.tasks.table import rehearsal
 
     return rehearsal.rehearse(config, task, RunPaths(run_folder).training)
 

@@ -215,10 +215,8 @@ class Table(ABC):
             return math.nan
         number = self._parsed(value, row, column)
         if number is None:
-            is_answer = (answer := answer_of(simplified(value))) is not None and simplified(
-                column
-            ) in self._questions
-            return float(bool(answer)) if is_answer else None
+            answer = answer_of(simplified(value))
+            return float(answer) if answer is not None and simplified(column) in self._questions else None
         return math.nan if number in self.missing_numbers else number
 
     def _parsed(self, value: str, row: int, column: str) -> float | None:

@@ -134,9 +134,8 @@ def _cells_of(sheet: Any) -> Rows:
     with closing(sheet.iter_rows()) as every:
         rows = enumerate(islice(every, _MAX_SHEET_ROWS), 1)
         while True:
-            with warnings.catch_warnings(
-                action="ignore"
-            ):  # of styles and extensions, which do not matter here
+            # They are of styles and extensions, which do not matter here.
+            with warnings.catch_warnings(action="ignore"):
                 batch = list(islice(rows, _BATCH_ROWS))
             if not batch:
                 return

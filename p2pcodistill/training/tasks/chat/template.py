@@ -124,10 +124,8 @@ class ChatTemplate:
         self._note_unrendered(chat, text)
         read = text[: (self.max_tokens + 1) * _MAX_TOKEN_CHARS]
         encoded = self.tokenizer(read, add_special_tokens=False, return_offsets_mapping=True)
-        tokens, offsets = (
-            encoded["input_ids"][: self.max_tokens],
-            encoded["offset_mapping"][: self.max_tokens],
-        )
+        tokens = encoded["input_ids"][: self.max_tokens]
+        offsets = encoded["offset_mapping"][: self.max_tokens]
         places = [
             place
             for start, end in self._answers(chat, text, offsets[-1][1])

@@ -119,11 +119,8 @@ def open_shard(
         if head.startswith(_NPY_MAGIC):
             found, start_bytes, num_stated = _read_npy_header(file, path)
         elif (magic, version) in _LLM_C_DTYPES:
-            found, start_bytes, num_stated = (
-                np.dtype(_LLM_C_DTYPES[magic, version]),
-                _LLM_C_HEADER_BYTES,
-                count,
-            )
+            found = np.dtype(_LLM_C_DTYPES[magic, version])
+            start_bytes, num_stated = _LLM_C_HEADER_BYTES, count
         elif head.startswith(b"LITPKDS"):
             raise DataError(
                 f"{path} is a packed data set of Lit-GPT, which cannot be read: save its ids as .npy"

@@ -88,10 +88,8 @@ def has_other_unit(one: Moments, other: Moments) -> bool:
     are_bodies = all(abs(mean - _BODY_CELSIUS) < 2.5 for mean in (small.mean, (large.mean - 32) / 1.8))
     if are_bodies and large.deviation < large.mean / 20:
         return True
-    ratio, is_skewed = (
-        large.mean / small.mean,
-        all(2 * each.deviation > abs(each.mean) for each in (one, other)),
-    )
+    ratio = large.mean / small.mean
+    is_skewed = all(2 * each.deviation > abs(each.mean) for each in (one, other))
     is_multiple = ratio / 2 < large.deviation / small.deviation < 2 * ratio
     return is_multiple and ratio >= (_SURE_SKEWED_RATIO if is_skewed else _SURE_RATIO)
 

@@ -209,18 +209,13 @@ class Regression:
     def use_site_intercepts(self) -> bool:
         """In a model with an intercept for each site: predict with those of the site in whose run folder the model lies.
         Returns False if the model is left with one intercept for all sites. Raises ConfigError."""
-        if not (
-            self._folder / GLOBAL_MODEL_FILE
-        ).is_file():  # the model of one site has that site's intercepts
-            return True
+        if not (self._folder / GLOBAL_MODEL_FILE).is_file():
+            return True  # the model of one site has that site's intercepts
         if not (path := self._folder.resolve().with_name(SITE_INTERCEPTS_FILE)).is_file():
             return False
         kept = parse_model(_SiteIntercepts, read_json(path), source=str(path))
-        if (kept.version, kept.model, len(kept.intercepts)) != (
-            _VERSION,
-            self._digest,
-            len(self.parameters_KD),
-        ):
+        is_of_this_model = kept.model == self._digest and len(kept.intercepts) == len(self.parameters_KD)
+        if kept.version != _VERSION or not is_of_this_model:
             return False
         self._used_KD = np.column_stack([kept.intercepts, self.parameters_KD[:, 1:]])
         return True
@@ -244,9 +239,7 @@ class Regression:
 
     def coefficients(self) -> tuple[list[str], Array, Array]:
         """The names of the terms, their coefficients in the columns' own units, and the intercepts, by output."""
-        coefficients_KD, first = (
-            self.design.coefficients(self._used_KD),
-            int(self.design.family != "cox"),
-        )
+        coefficients_KD = self.design.coefficients(self._used_KD)
+        first = int(self.design.family != "cox")
         intercepts_K = coefficients_KD[:, 0] * first
         return [term.name for term in self.design.terms[first:]], coefficients_KD[:, first:], intercepts_K

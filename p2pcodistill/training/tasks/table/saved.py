@@ -114,11 +114,8 @@ class _Network:
         self._is_trained_E = (
             None if network.categories is None else network.categories.weight.detach().any(dim=1)
         )
-        self._network, self._device, self._has_classes = (
-            network.to(device).eval(),
-            device,
-            bool(config.classes),
-        )
+        self._network, self._device = network.to(device).eval(), device
+        self._has_classes = bool(config.classes)
 
     def has_category(self, column: str, category: str, code: int) -> bool:
         is_trained_E = self._is_trained_E

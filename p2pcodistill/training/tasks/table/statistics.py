@@ -61,9 +61,8 @@ def measure(site: SiteRows, features: Features, config: TableConfig, gap_codes: 
         values_BM = rows.numbers_ND.take(chosen, axis=0)
         if not config.classes:
             values_BM = np.column_stack([values_BM, rows.labels_N[chosen]])
-        values_MB = np.ascontiguousarray(
-            values_BM.T, np.float64
-        )  # along which sums are several times as fast
+        # Along this axis, sums are several times as fast.
+        values_MB = np.ascontiguousarray(values_BM.T, np.float64)
         is_gap_MB = np.isnan(values_MB)
         values_MB[is_gap_MB] = 0
         sums_3M += [

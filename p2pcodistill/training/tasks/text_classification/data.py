@@ -139,9 +139,8 @@ def _shared_texts(config: TextClassificationConfig, set_aside: LabelledTexts) ->
         else LabelledTexts([], [])
     )
     labels = labelled.labels
-    if (
-        labelled.texts != texts[:num_labelled]
-    ):  # a row without a label was left out, so later ones have moved up
+    # If a row without a label was left out, later ones have moved up.
+    if labelled.texts != texts[:num_labelled]:
         raise DataError(
             f"{', '.join(map(str, config.shared.data))}: one of the first {num_labelled} texts has no label: fill it in, or "
             "lower task.shared.num_labelled"
