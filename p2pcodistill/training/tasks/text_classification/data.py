@@ -1,4 +1,4 @@
-"""One site's labelled texts as tokens: which it trains on, and which it is evaluated on."""
+"""One site's labelled texts: which it trains on, and which it is evaluated on."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ import hashlib
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
-from itertools import chain
 from typing import Any
 
 import numpy as np
@@ -16,49 +15,10 @@ from numpy.typing import NDArray
 from p2pcodistill.core.losses.criterion import IGNORED_CLASS
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config.text_classification import TextClassificationConfig
-from p2pcodistill.training.data.examples import HELD_OUT_SHARE, half_of, split_examples
+from p2pcodistill.training.data.examples import HELD_OUT_SHARE, split_examples
 from p2pcodistill.training.data.kept_split import NEW_SPLIT, KeptSplit
 from p2pcodistill.training.data.labelled_texts import LabelledTexts, RowKeys, read_labelled_texts, read_texts
 from p2pcodistill.training.data.validation import sample_of_classes, split_validation
-from p2pcodistill.training.tasks.text_classification.reading import length_for
-from p2pcodistill.training.tasks.tokenized import TokenizedTexts
-
-
-class ClassificationData:
-    """`train` and `held_out` are texts, `train_labels_N` and `held_out_labels_N` their `targets_of`.
-
-    `shared` are those that all sites know.
-    """
-
-    def __init__(
-        self,
-        config: TextClassificationConfig,
-        tokenizer: Any,
-        *,
-        max_tokens: int | None,
-        limit: int,
-        split: KeptSplit = NEW_SPLIT,
-    ) -> None:
-        """Read and split the texts, and cut them after `max_tokens`, or as their lengths suggest, but at most after the
-        model's `limit`. Raises DataError."""
-        train, held_out, self.shared = split_texts(config, split)
-        held_out = held_out.take(half_of(len(held_out.texts), config.held_out_half, held_out.groups or None))
-        self.max_tokens = max_tokens = min(max_tokens or length_for(train.texts, tokenizer), limit)
-        self.train_groups, self.held_out_groups = train.groups, held_out.groups
-        self.train = TokenizedTexts(train.texts, tokenizer, max_tokens=max_tokens)
-        self.held_out = TokenizedTexts(held_out.texts, tokenizer, max_tokens=max_tokens)
-        self.train_labels_N, self.held_out_labels_N = (
-            targets_of(part.labels, config) for part in (train, held_out)
-        )
-        num_by_class = Counter(chain(*train.labels) if config.multi_label else train.labels)
-        counts = ", ".join(f"{name}: {num_by_class[index]}" for index, name in enumerate(config.classes))
-        if config.multi_label:
-            counts += f"; without any label: {train.labels.count([])}"
-        num_cut, num_texts = self.train.num_cut + self.held_out.num_cut, len(self.train) + len(self.held_out)
-        self.description = (
-            f"{len(self.train)} texts to train on ({counts}), {len(self.held_out)} held out",
-            f"{num_cut} of {num_texts} texts are cut after {max_tokens} tokens",
-        )
 
 
 def targets_of(labels: Sequence[Any], config: TextClassificationConfig) -> torch.Tensor:

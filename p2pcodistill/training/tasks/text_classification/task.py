@@ -6,6 +6,9 @@ Axes of tensors: B texts of a batch, N of the held-out ones, T tokens, K classes
 from __future__ import annotations
 
 import hashlib
+from collections import Counter
+from collections.abc import Iterator
+from itertools import chain
 from pathlib import Path
 
 import torch
@@ -19,7 +22,8 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.metrics.calibration import calibration_error
 from p2pcodistill.training.config.length import steps_in_words
 from p2pcodistill.training.config.text_classification import TextClassificationConfig
-from p2pcodistill.training.data.examples import spread_evenly
+from p2pcodistill.training.data.examples import half_of, spread_evenly
+from p2pcodistill.training.data.labelled_texts import LabelledTexts
 from p2pcodistill.training.tasks.base import MAX_PREDICTIONS, Evaluation, Predictions
 from p2pcodistill.training.tasks.example_task import ExampleTask
 from p2pcodistill.training.tasks.model_card import model_card, own_loader_card, pooling_note
@@ -35,7 +39,7 @@ from p2pcodistill.training.tasks.pretrained import (
     save_network,
     tokenizer_digest,
 )
-from p2pcodistill.training.tasks.text_classification.data import ClassificationData
+from p2pcodistill.training.tasks.text_classification.data import split_texts, targets_of
 from p2pcodistill.training.tasks.text_classification.export import (
     fits_transformers,
     write_classifier,
@@ -52,6 +56,7 @@ from p2pcodistill.training.tasks.text_classification.reading import (
     Reading,
     keep_reading,
     kept_reading,
+    length_for,
     pooling_of,
 )
 from p2pcodistill.training.tasks.tokenized import TokenizedTexts
@@ -70,25 +75,24 @@ class TextClassificationTask(ExampleTask[TextClassificationConfig]):
         config = self._config
         self._tokenizer = load_tokenizer(config.pretrained, config.revision)
         kept = kept_reading(spec)
-        self._data = ClassificationData(
-            config,
-            self._tokenizer,
-            max_tokens=config.max_tokens or (kept.max_tokens if kept else None),
-            limit=max_tokens_of(config.pretrained, config.revision, self._tokenizer),
-            split=self._split,
-        )
-        max_tokens = self._data.max_tokens
+        limit = max_tokens_of(config.pretrained, config.revision, self._tokenizer)
+        train, held_out, shared = split_texts(config, self._split)
+        held_out = held_out.take(half_of(len(held_out.texts), config.held_out_half, held_out.groups or None))
+        wanted = config.max_tokens or (kept.max_tokens if kept else length_for(train.texts, self._tokenizer))
+        self._max_tokens = max_tokens = min(wanted, limit)
+        self._train = TokenizedTexts(train.texts, self._tokenizer, max_tokens=max_tokens)
+        self._held_out = TokenizedTexts(held_out.texts, self._tokenizer, max_tokens=max_tokens)
         self.pooling = kept.pooling if kept and config.pooling == "auto" else pooling_of(config)
         self._reading = kept or Reading(pooling=self.pooling, max_tokens=max_tokens)
         if rank == 0:
             keep_reading(spec, self._reading)
-        self.groups = self._data.train_groups
-        self.num_held_out, self.held_out_groups = len(self._data.held_out), self._data.held_out_groups
-        self.lengths_N, self.labels_N = self._data.train.lengths_N, self._data.train_labels_N
-        self.held_out_labels_N = self._data.held_out_labels_N
+        self.groups, self.lengths_N = train.groups, self._train.lengths_N
+        self.num_held_out, self.held_out_groups = len(self._held_out), held_out.groups
+        self.labels_N = targets_of(train.labels, config)
+        self.held_out_labels_N = targets_of(held_out.labels, config)
         self.outputs = "multi-label" if config.multi_label else "classes"
         if not config.multi_label:
-            self.class_counts = self._data.train_labels_N.bincount(minlength=len(config.classes)).tolist()
+            self.class_counts = self.labels_N.bincount(minlength=len(config.classes)).tolist()
         elif spec.training.label_smoothing:
             raise ConfigError(
                 "training.label_smoothing is for one class a text, not for multi_label: remove it"
@@ -99,24 +103,30 @@ class TextClassificationTask(ExampleTask[TextClassificationConfig]):
             self._log_shares_K += (num_by_class / num_by_class.sum()).log().to(device)
         self.shared: Shared | None = None
         if config.shared is not None and config.exchanges_predictions:
-            texts = self._data.shared.texts
             self.shared = Shared(
-                TokenizedTexts(texts, self._tokenizer, max_tokens=max_tokens).read,
-                labels=torch.tensor(self._data.shared.labels),
+                TokenizedTexts(shared.texts, self._tokenizer, max_tokens=max_tokens).read,
+                labels=torch.tensor(shared.labels),
                 batch_size=config.shared.batch_size,
                 classes=config.classes,
-                made_from=texts,
+                made_from=shared.texts,
             )
-        self._train_on(len(self._data.train))
-        passes = f"{steps_in_words(spec.training)} read each text {self._num_passes:.1f} times"
-        base = describe_base(config.pretrained, config.revision)
-        pooled = [] if self.pooling == "model" else [f"the last layer reads {POOLING_IN_WORDS[self.pooling]}"]
-        self.description_lines = (
-            *self._data.description,
-            *pooled,
-            *([passes] if self._num_passes else []),
-            base,
-        )
+        self._train_on(len(self._train))
+        self.description_lines = [*self._describe(train)]
+
+    def _describe(self, train: LabelledTexts) -> Iterator[str]:
+        config, num_held_out = self._config, self.num_held_out
+        num_by_class = Counter(chain(*train.labels) if config.multi_label else train.labels)
+        counts = ", ".join(f"{name}: {num_by_class[index]}" for index, name in enumerate(config.classes))
+        if config.multi_label:
+            counts += f"; without any label: {train.labels.count([])}"
+        yield f"{self.num_examples} texts to train on ({counts}), {num_held_out} held out"
+        num_cut = self._train.num_cut + self._held_out.num_cut
+        yield f"{num_cut} of {self.num_examples + num_held_out} texts are cut after {self._max_tokens} tokens"
+        if self.pooling != "model":
+            yield f"the last layer reads {POOLING_IN_WORDS[self.pooling]}"
+        if self._num_passes:
+            yield f"{steps_in_words(self._training)} read each text {self._num_passes:.1f} times"
+        yield describe_base(config.pretrained, config.revision)
 
     def make_model(self, config: TextClassificationConfig | None = None) -> nn.Module:
         """The pretrained model on the task's device. Its new head is initialised from torch's random state; see
@@ -155,12 +165,12 @@ class TextClassificationTask(ExampleTask[TextClassificationConfig]):
     def read_batch(self, indices_B: Tensor) -> tuple[tuple[Tensor, Tensor], Tensor]:
         """((tokens_BT, mask_BT), labels_B) of these training texts, on the task's device."""
         labels_B = to_device(self.labels_N[indices_B], self._device)
-        return _read(self._data.train, indices_B, self._device), labels_B
+        return _read(self._train, indices_B, self._device), labels_B
 
     def read_held_out(self, indices_B: Tensor) -> tuple[tuple[Tensor, Tensor], Tensor]:
         """Like `read_batch`, for held-out texts."""
         labels_B = to_device(self.held_out_labels_N[indices_B], self._device)
-        return _read(self._data.held_out, indices_B, self._device), labels_B
+        return _read(self._held_out, indices_B, self._device), labels_B
 
     def loss(self, logits_BK: Tensor, labels_B: Tensor) -> Tensor:
         """Mean nats per text, a float32 scalar. With `balances_classes`, the classes' shares at this site explain a part of
@@ -172,8 +182,8 @@ class TextClassificationTask(ExampleTask[TextClassificationConfig]):
     def evaluate(self, model: nn.Module) -> Evaluation:
         """The mean loss in nats per held-out text, the accuracy, its mean over the classes, and the calibration error.
         With `multi_label`, the share of texts whose labels are all right, and the F1 of all labels together."""
-        logits_NK = classify(model, self._data.held_out, torch.arange(self.num_held_out), self._device)
-        labels_N = self._data.held_out_labels_N
+        logits_NK = classify(model, self._held_out, torch.arange(self.num_held_out), self._device)
+        labels_N = self.held_out_labels_N
         if self._config.multi_label:
             is_predicted_NK, is_true_NK = logits_NK >= 0, labels_N > 0
             num_hits = int((is_predicted_NK & is_true_NK).sum())
@@ -195,10 +205,10 @@ class TextClassificationTask(ExampleTask[TextClassificationConfig]):
         """Class probabilities for at most `MAX_PREDICTIONS` held-out texts, evenly spread over all of them. With
         `multi_label`, each label of a text counts as an example with two classes."""
         num_per_text = len(self._config.classes) if self._config.multi_label else 1
-        chosen_N = spread_evenly(max(1, MAX_PREDICTIONS // num_per_text), len(self._data.held_out))
-        tokens_BT, _ = self._data.held_out.read(chosen_N[:_EVALUATION_BATCH_SIZE])
+        chosen_N = spread_evenly(max(1, MAX_PREDICTIONS // num_per_text), len(self._held_out))
+        tokens_BT, _ = self._held_out.read(chosen_N[:_EVALUATION_BATCH_SIZE])
         digest = hashlib.sha256(tokens_BT.numpy().tobytes()).hexdigest()
-        logits_NK = classify(model, self._data.held_out, chosen_N, self._device)
+        logits_NK = classify(model, self._held_out, chosen_N, self._device)
         labels_N = self.held_out_labels_N[chosen_N]
         if self._config.multi_label:
             logits_NK, labels_N = functional.pad(logits_NK.reshape(-1, 1), (1, 0)), labels_N.flatten().long()
@@ -212,7 +222,7 @@ class TextClassificationTask(ExampleTask[TextClassificationConfig]):
             save_network(model.network, self._tokenizer, folder, self._config.name)
         settled = {
             "pooling": self.pooling,
-            "max_tokens": self._config.max_tokens or max(8, self._data.max_tokens),
+            "max_tokens": self._config.max_tokens or max(8, self._max_tokens),
         }
         describe_model(folder, self._config.model_copy(update=settled))
 
