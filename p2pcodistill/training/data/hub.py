@@ -76,15 +76,10 @@ def load_hub_dataset(source: HubSource, *, streaming: bool = False) -> Any:
 def rows_of(dataset: Any, source: HubSource) -> Iterator[Any]:
     """Yield the rows of a data set from `load_hub_dataset`. Raises DataError if one cannot be read, and MachineError if the
     hub can no longer be reached."""
-    rows = iter(dataset)
-    while True:
-        try:
-            row = next(rows)
-        except StopIteration:
-            return
-        except Exception as error:  # malformed files, broken archives, the network
-            raise _explained(error, f"cannot read {source}: {first_line(error)}") from None
-        yield row
+    try:
+        yield from dataset
+    except Exception as error:  # malformed files, broken archives, the network
+        raise _explained(error, f"cannot read {source}: {first_line(error)}") from None
 
 
 def _explained(error: BaseException, what: str) -> UserError:
@@ -94,17 +89,22 @@ def _explained(error: BaseException, what: str) -> UserError:
     return DataError(f"{what}: fix its files, or name another data set")
 
 
-def is_outage(error: BaseException | None) -> bool:
-    """Whether a request failed because the network or the hub is down, which may pass."""
+def causes_of(error: BaseException | None) -> Iterator[BaseException]:
+    """`error`, and then those that have led to it."""
     while error is not None:
-        status = getattr(getattr(error, "response", None), "status_code", None)
+        yield error
+        error = error.__cause__ or error.__context__
+
+
+def is_outage(error: BaseException) -> bool:
+    """Whether a request failed because the network or the hub is down, which may pass."""
+    for cause in causes_of(error):
+        status = getattr(getattr(cause, "response", None), "status_code", None)
         if status is not None:
             return bool(status >= 500 or status == _TOO_MANY_REQUESTS)
-        if isinstance(error, ConnectionError | TimeoutError) or type(error).__module__.startswith(
-            _HTTP_CLIENTS
-        ):
+        is_of_client = type(cause).__module__.startswith(_HTTP_CLIENTS)
+        if is_of_client or isinstance(cause, ConnectionError | TimeoutError):
             return True
-        error = error.__cause__ or error.__context__
     return False
 
 

@@ -7,7 +7,7 @@ import importlib
 import math
 import re
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Generator, Iterator, Sequence, Sized
+from collections.abc import Callable, Container, Generator, Iterator, Sequence, Sized
 from contextlib import closing, suppress
 from decimal import Decimal
 from functools import cached_property
@@ -49,6 +49,7 @@ class Table(ABC):
 
     _row_word = "row"
     _columns: ColumnNames
+    _factors: Container[str] = ()
     _suggests_decimal_comma = False
     is_quiet = False
     """Set this for a look at a table that is read again later, so that nothing is noted twice."""
@@ -106,7 +107,7 @@ class Table(ABC):
         return [text for text in dict.fromkeys(values) if not self.is_missing(text)]
 
     def _is_factor(self, name: str) -> bool:
-        return False
+        return name in self._factors
 
     def _levels(self, name: str) -> Sequence[Any]:
         return ()

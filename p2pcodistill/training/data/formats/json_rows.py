@@ -101,9 +101,6 @@ class JsonTable(Table):
                 if row:
                     yield number, values
 
-    def _is_factor(self, name: str) -> bool:
-        return name in self._factors
-
     def _levels(self, name: str) -> Sequence[Any]:
         return levels if isinstance(levels := self._factors.get(name), list) else ()
 

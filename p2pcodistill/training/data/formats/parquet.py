@@ -65,9 +65,6 @@ class _ArrowTable(Table):
                 yield from enumerate(map(list, zip(*(columns[name] for name in names), strict=True)), number)
                 number += batch.num_rows
 
-    def _is_factor(self, name: str) -> bool:
-        return name in self._factors
-
     def _levels(self, name: str) -> Sequence[Any]:
         """Those of the first rows' dictionary. Parquet keeps none for numbers."""
         if name not in self._factors:

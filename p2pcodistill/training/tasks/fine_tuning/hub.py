@@ -9,13 +9,13 @@ from __future__ import annotations
 import importlib.util
 import json
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any, TypeVar
 
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.errors import ConfigError, MachineError, RunFolderError, UserError
-from p2pcodistill.training.data.hub import first_line, is_outage
+from p2pcodistill.training.data.hub import causes_of, first_line, is_outage
 from p2pcodistill.training.tasks.confinement import ADAPTER_CONFIG, CONFIG, refuse_links, refuse_outside_paths
 
 COMMIT_FILE = "pretrained-commit.json"
@@ -225,15 +225,9 @@ def _is_offline() -> bool:
     return bool(huggingface_hub.constants.HF_HUB_OFFLINE)
 
 
-def _causes(error: BaseException | None) -> Iterator[BaseException]:
-    while error is not None:
-        yield error
-        error = error.__cause__ or error.__context__
-
-
 def _status_of(error: Exception) -> int | None:
     """What the hub has answered, if an answer is the cause of `error`."""
-    statuses = (getattr(getattr(cause, "response", None), "status_code", None) for cause in _causes(error))
+    statuses = (getattr(getattr(cause, "response", None), "status_code", None) for cause in causes_of(error))
     return next(filter(None, statuses), None)
 
 
@@ -242,7 +236,7 @@ def _explained(error: Exception, what: str, name: str, revision: str) -> UserErr
     from huggingface_hub import errors
 
     def is_caused_by(kind: type[Exception]) -> bool:
-        return any(isinstance(cause, kind) for cause in _causes(error))
+        return any(isinstance(cause, kind) for cause in causes_of(error))
 
     is_folder, status = Path(name).is_dir(), _status_of(error)
     if is_caused_by(errors.HFValidationError):

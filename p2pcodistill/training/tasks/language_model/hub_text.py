@@ -30,13 +30,8 @@ def hub_documents(entries: Sequence[Path], column: str) -> Iterator[bytes]:
     Raises DataError if an entry cannot be loaded or has no text in `column`, and MachineError if the hub cannot be reached.
     """
     readers = [_documents_in(HubSource.parse(entry), column) for entry in entries]
-    while readers:
-        for reader in list(readers):
-            document = next(reader, None)
-            if document is None:
-                readers.remove(reader)
-            else:
-                yield document
+    for documents in itertools.zip_longest(*readers):
+        yield from filter(None, documents)
 
 
 def _documents_in(source: HubSource, column: str) -> Iterator[bytes]:
