@@ -137,6 +137,7 @@ def test_cells_are_whole(tmp_path: Path, name: str, content: str, texts: list[st
         ("a.csv", "id,text,note\n1,a,\n2,SECRET, fever,\n3,b,\n", "row 3, has 4 cells"),
         ("a.csv", 'id,text\n1,"two\nlines"\n\n2,a,b\n', "row 4, has 3 cells"),
         ("a.csv", "id,text\n1,first\nSECRET\n2,b\n", "row 3, has 1 cell.*line breaks"),
+        ("a.csv", "id,text\n1,first\n# SECRET\n2,b\n", "row 3, has 1 cell.*line breaks"),
         ("a.csv", "id,text,x,y\n1,first\nSECRET,a,b\n", "row 2, has 2 cell.*line breaks"),
         ("a.csv", 'id,text\n1,"SECRET\n2,well\n3,scar of 2"\n4,b\n', "row 2: a quote seems to join 3 rows"),
         ("a.csv", "text\nwell\nMüde\n".encode("mac_roman"), r"line 3, is not UTF-8.*task\.format\.encoding"),

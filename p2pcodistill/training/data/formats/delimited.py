@@ -217,8 +217,7 @@ class DelimitedTable(GridTable):
                     if len(records.lines) > 1 and self.format.quotes is None:
                         self._require_one_row(records, cells)
                     if len(cells) == 1 < width:
-                        if not first.startswith("# "):
-                            lone_rows.append(number)
+                        lone_rows.append(number)
                         continue
                     if lone_rows:
                         raise self._broken(lone_rows[0], 1)
