@@ -83,7 +83,8 @@ def evaluate_teachers(
     teachers = {name: 1.0 for table in spec.teachers for name in table}
     codistiller = Codistiller(
         part,
-        spec.codistillation.model_copy(update={"averaging_share": 0.0}),
+        # Teachers with fitted weights would wait until a student needs them, and there is none.
+        spec.codistillation.model_copy(update={"averaging_share": 0.0, "weight": 1.0}),
         exchange=exchange,
         teachers=[teachers],
         num_students=0,  # nobody gets the model

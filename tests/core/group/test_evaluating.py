@@ -18,7 +18,7 @@ from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
-from p2pcodistill.core.config.codistillation import FramesConfig
+from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE
 from p2pcodistill.core.group.link_messages import (
     FrameOffered,
@@ -86,7 +86,8 @@ def test_it_ends_once_the_last_checkpoints_of_finished_teachers_are_published_or
 ) -> None:
     spec_path = tmp_path / "group.json"
     teachers = (dict.fromkeys(("lima", "tokyo", "other", "mute"), 1 / 4),)
-    spec_path.write_text(spec.model_copy(update={"teachers": teachers}).model_dump_json())
+    spec = spec.model_copy(update={"teachers": teachers, "codistillation": CodistillationConfig()})
+    spec_path.write_text(spec.model_dump_json())
     monkeypatch.setenv(GROUP_SPEC_VARIABLE, str(spec_path))
     stub_node.offers = (offer_of("other", nn.Linear(3, 5), tmp_path),)
     stub_node.known = (VersionKnown("tokyo", 0, 5),)
