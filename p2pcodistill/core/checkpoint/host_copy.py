@@ -18,7 +18,7 @@ MIN_REUSED_BYTES = 1 << 16
 
 def copy_to_host(tensor: Tensor) -> Tensor:
     """A contiguous copy. One from a GPU is pinned, and may still be in progress on its current stream."""
-    if tensor.is_cpu and tensor.is_contiguous():
+    if tensor.is_cpu and tensor.is_contiguous() and tensor.numel() > 1:  # a single number may have any stride
         return tensor.clone()  # for a small tensor, the arguments below take as long as the copy
     return tensor.to("cpu", copy=True, memory_format=torch.contiguous_format, non_blocking=tensor.is_cuda)
 

@@ -16,7 +16,7 @@ from p2pcodistill.core.checkpoint import stacks
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder, require_finite
 from p2pcodistill.core.checkpoint.initial_weights import Start
-from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.core.checkpoint.start_frame import StartFrame, write_start
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.ranks import Ranks
@@ -166,3 +166,13 @@ def test_a_turn_that_is_repeated_counts_each_time() -> None:
     assert turns.ongoing() == {"a", "b"}
     turns.note({"a"}, 10)
     assert turns.ongoing() == {"a"}
+
+
+@pytest.mark.parametrize("size", [0, 1])
+def test_a_single_number_that_was_cut_from_a_table_travels(size: int) -> None:
+    model, encoder = torch.nn.Linear(2, 2), FrameEncoder(FramesConfig())
+    model.register_buffer("scale", torch.ones(3, 4)[:size, 0])
+    for step in (1, 2):
+        model.get_buffer("scale").add_(1)
+        encoder.encode(take_snapshot(model, step), io.BytesIO())
+    assert encoder.reference is not None and encoder.reference.tensors["scale"].tolist() == size * [3]
