@@ -7,7 +7,7 @@ import errno
 import os
 import threading
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -536,3 +536,22 @@ def test_a_frame_from_an_earlier_process_is_hashed_on_opening_only_if_it_was_tou
         assert hashed == [frames[1].path]
         frames[0].path.write_bytes(b"rot")
         assert reopened.read_chunk(frames[0].signed.frame_id, 0) is None, "what was not hashed in this life"
+
+
+def test_a_store_only_closes_once_its_record_is_written(
+    store: FrameStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    is_writing, may_go_on = threading.Event(), threading.Event()
+
+    def slow_sync(_: int) -> None:
+        is_writing.set()
+        assert may_go_on.wait(GENEROUS_S)
+
+    monkeypatch.setattr(os, "fsync", slow_sync)
+    with ThreadPoolExecutor(2) as pool:
+        pool.submit(store.record.save_incarnation, 3)
+        assert is_writing.wait(GENEROUS_S)
+        closed = pool.submit(store.close)
+        has_waited = not wait([closed], timeout=0.05).done
+        may_go_on.set()
+    assert has_waited and store.incarnation == 3

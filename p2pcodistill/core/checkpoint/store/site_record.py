@@ -28,7 +28,9 @@ class SiteRecord:
 
     def __init__(self, path: Path | None) -> None:
         """Read `path` if it exists; with None, nothing is written. Raises RunFolderError if it is damaged, OSError."""
-        self._path, self._lock = path, threading.Lock()
+        self._path = path
+        self.lock = threading.Lock()
+        """Held while the file is written."""
         self.incarnation = 0
         """The incarnation saved last; 0 if there is none yet."""
         self.pinned_schemas: dict[str, bytes] = {}
@@ -44,27 +46,27 @@ class SiteRecord:
 
     def save_incarnation(self, incarnation: int) -> None:
         """Save `incarnation`. Raises ValueError if it is below the saved one, OSError."""
-        with self._lock:
+        with self.lock:
             if incarnation < self.incarnation:
                 raise ValueError(f"incarnation {incarnation} is below the saved {self.incarnation}")
             self._save(incarnation=incarnation)
 
     def pin_schema(self, origin: str, schema_hash: bytes) -> None:
         """Replace the schema hash pinned for `origin`, if `gossip.announcements` allows that. Raises OSError."""
-        with self._lock:
+        with self.lock:
             if self.pinned_schemas.get(origin) != schema_hash:
                 self._save(pinned_schemas=self.pinned_schemas | {origin: schema_hash})
 
     def save_finish(self, members: tuple[str, ...] = ()) -> None:
         """Replace `finished_with`. It holds for this process even if it raises OSError."""
-        with self._lock:
+        with self.lock:
             if members != self.finished_with:
                 self.finished_with = members
                 self._save()
 
     def save_attempts(self, attempts: Mapping[str, Any]) -> None:
         """Replace `attempts`, which only `gossip.attempts` reads. It holds for this process even if it raises OSError."""
-        with self._lock:
+        with self.lock:
             self.attempts = dict(attempts)
             self._save()
 
@@ -82,7 +84,7 @@ class SiteRecord:
     def save_keys(self, keys: Mapping[str, PublicIdentity]) -> None:
         """Save whose keys count now: local keyframes made of what other keys signed are not found again. Raises OSError."""
         texts = {member: str(key) for member, key in keys.items()}
-        with self._lock:
+        with self.lock:
             former = {
                 member: [self._keys[member], *self._former_keys.get(member, [])]
                 for member in self.members_with_new_keys(keys)

@@ -311,8 +311,10 @@ class Store(Generic[F_co, Source]):
             self._evict(frame_ids)
 
     def close(self) -> None:
-        """Close partial frames. Their chunks stay, as leftovers for the next process. Safe to call twice."""
-        with self._durable_lock, self._lock:
+        """Close partial frames. Their chunks stay, as leftovers for the next process. Safe to call twice.
+
+        It waits for a change of the `record` that is being written, which the next node in this folder has to find."""
+        with self._durable_lock, self.record.lock, self._lock:
             for frame_id, partial in list(self._partials.items()):
                 self._leftovers[frame_id] = partial.signed
                 self._close_partial(frame_id)
