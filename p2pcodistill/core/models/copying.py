@@ -202,11 +202,19 @@ def _in_mode(model: nn.Module, *, is_training: bool) -> Iterator[None]:
 
 def set_mode(model: nn.Module, *, is_training: bool) -> None:
     """`model.train()` or `model.eval()`."""
-    if not _set_flags(dict.fromkeys(model.modules(), is_training)):
+    if not _set_if_flags(dict.fromkeys(model.modules(), is_training)):
         (model.train if is_training else model.eval)()
 
 
-def _set_flags(modes: Mapping[nn.Module, bool]) -> bool:
+def set_flags(model: nn.Module, *, is_training: bool) -> None:
+    """Set `training` of all its modules, without calling their `train`. TorchScript keeps that flag elsewhere."""
+    modes = dict.fromkeys(model.modules(), is_training)
+    if not _set_if_flags(modes):
+        for module in modes:
+            module.training = is_training
+
+
+def _set_if_flags(modes: Mapping[nn.Module, bool]) -> bool:
     """Put each module into its mode if that is no more than a flag at all of them, and return whether it is. Their methods
     would take ten times as long."""
     if are_flags := all_inherit(modes, ("train", "eval", "children", "__setattr__")):
@@ -282,7 +290,7 @@ def has_dropout(model: nn.Module) -> bool:
 
 def restore_modes(modes: Mapping[nn.Module, bool]) -> None:
     """Put each module into its mode. `train` is called first, because some modules need the call."""
-    if all(module.training == is_training for module, is_training in modes.items()) or _set_flags(modes):
+    if all(module.training == is_training for module, is_training in modes.items()) or _set_if_flags(modes):
         return
     for module, is_training in modes.items():
         if module.training != is_training:

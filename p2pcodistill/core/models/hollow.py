@@ -14,7 +14,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.snapshot import own_tensors
 from p2pcodistill.core.distributed.shards import is_sharded, to_local
-from p2pcodistill.core.models.copying import in_training_mode, set_mode
+from p2pcodistill.core.models.copying import in_training_mode, set_flags, set_mode
 from p2pcodistill.core.models.local import is_small_buffer
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.models.sharding import replace_shards, reshard
@@ -105,12 +105,10 @@ class HollowCopy:
                 theirs.data = own.data.clone()
             for theirs, own in self._pairs(self._layouts) if is_whole else ():
                 theirs.data = own.data
-            for module in self.part.module.modules():
-                vars(module)["training"] = False
+            set_flags(self.part.module, is_training=False)
             yield
         finally:
-            for module in self.part.module.modules():
-                vars(module)["training"] = True
+            set_flags(self.part.module, is_training=True)
             if is_whole:
                 self._empty()
 

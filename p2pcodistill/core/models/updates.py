@@ -171,6 +171,8 @@ def checksums(tensors: Mapping[str, Tensor]) -> tuple[list[str], Tensor]:
     """The names in an order of their own, and for each the sum of the bits, which is exact and needs little memory. The
     halves count differently, since the rows for two classes move by opposite amounts. The sums stay on the first tensor's
     device."""
+    if not tensors:
+        return [], torch.zeros(0, dtype=torch.int64, device="cpu")
     groups, sums = alike(tensors), list[Tensor]()
     for names in groups:
         values = stack(tensors, names)
@@ -178,6 +180,4 @@ def checksums(tensors: Mapping[str, Tensor]) -> tuple[list[str], Tensor]:
         axes = [*range(1, bits.ndim)]
         first, second = (half.sum(axes, dtype=bits.dtype).long() for half in bits.tensor_split(2, dim=1))
         sums.append((first + 3 * second).to(sums[0].device if sums else values.device))
-    return [*chain.from_iterable(groups)], torch.cat(sums) if sums else torch.zeros(
-        0, dtype=torch.int64, device="cpu"
-    )
+    return [*chain.from_iterable(groups)], torch.cat(sums)

@@ -10,6 +10,7 @@ import torch
 from torch import nn
 
 from p2pcodistill.core.models.copying import copy_frozen, in_eval_mode, in_training_mode
+from p2pcodistill.core.models.hollow import HollowCopy
 from p2pcodistill.core.models.part import ModelPart
 
 
@@ -85,3 +86,15 @@ def test_an_opened_part_is_read_once_and_keeps_nothing_afterwards() -> None:
     with part.opened():
         assert part.read().tensors["bias"].tolist() == [0, 0]
     assert not model.training
+
+
+@pytest.mark.filterwarnings("ignore:.*torch.jit")
+def test_a_hollow_copy_runs_its_scripted_modules_in_eval_mode() -> None:
+    def make() -> nn.Module:
+        return nn.Sequential(nn.Linear(4, 64), torch.jit.script(nn.Dropout()))
+
+    model, inputs = make(), torch.ones(2, 4)
+    hollow = HollowCopy(ModelPart(model, make_copy=make))
+    with hollow.runnable():
+        torch.testing.assert_close(hollow.part.module(inputs), model[0](inputs))
+    assert not hollow.part.module.eval().get_submodule("1").training
