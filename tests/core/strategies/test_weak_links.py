@@ -22,6 +22,7 @@ from p2pcodistill.core.codistill import deliveries
 from p2pcodistill.core.gossip import messages
 from p2pcodistill.core.gossip.fetching.transfers import Transfers
 from p2pcodistill.core.gossip.pacing import Pacing
+from p2pcodistill.core.group.exchange import RankExchange
 from p2pcodistill.core.group.sending import FrameSender
 from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.telemetry.training_events import (
@@ -101,7 +102,7 @@ def test_no_frame_may_take_longer_than_the_site_has_trained(
     plans: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     allowed_s: list[float] = []
-    monkeypatch.setattr(FrameSender, "allow", lambda _self, allowance: allowed_s.append(allowance[0]))
+    monkeypatch.setattr(RankExchange, "allow_frames", lambda _self, time_s, _bytes: allowed_s.append(time_s))
     Run({"a": 60, "b": 60}, STEP_S, plans=plans, wait_s=600.0)
     assert allowed_s[0] <= 2 * STEP_S
     assert 0.7 < max(allowed_s) / (60 * STEP_S * min(1, plans / 15)) <= 1.01
