@@ -1,10 +1,13 @@
 """The processor time of the commands and public functions, on a small input and on one ten times as large.
 
-    python -m benchmarks commands [PART ...]    # members, plans, table, comparison, notebook, script, pair; by default all
+    python -m benchmarks commands [PART ...]
+
+The parts are members, plans, table, job, comparison, notebook, script, pair, examples, private, trainers and own_model.
+By default, all are run.
 
 A figure is the time on the large input, and its field `small` that on the small one. The unit is a start of Python
 that only imports torch. A command counts with its start and with all processes that it starts, and a function without.
-`job` trains as `node` does, and the function `compare` runs the command, so these two are left out.
+The functions `run_site` and `compare` count with the command that they start.
 """
 
 from __future__ import annotations
@@ -23,14 +26,17 @@ import sysconfig
 import tempfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from typing import Any
+from unittest import mock
 
 import pandas as pd
+import torch
 
 import p2pcodistill
-from benchmarks.cost.commands_site import LAYERS_VARIABLE, model_of
+from benchmarks.cost.commands_site import NUM_STEPS, SIZE_VARIABLE, WAY_VARIABLE, WIDTH, model_of
 from benchmarks.figure import print_figure
 from benchmarks.sites.processes import ROOT
-from benchmarks.sites.site_pair import SITES, run_nodes, write_node_files
+from benchmarks.sites.site_pair import SITES, run_nodes, running_nodes, write_node_files
 from p2pcodistill import cli
 
 _TASK = {"name": "table", "label_column": "died", "classes": [0, 1], "ignored_columns": ["patient"]}
@@ -45,6 +51,8 @@ ignored_columns = ["patient"]
 
 [global_model]
 """
+_EXCHANGES = {"exchange_interval_steps": 10}
+_CODISTILLED = {"codistillation": _EXCHANGES | {"burn_in_steps": 0, "wait_s": 600}}
 
 
 class Clock:
@@ -147,11 +155,33 @@ def table(clock: Clock, size: int) -> None:
     clock.run(f"privacy site.toml {' '.join(f'--set {shlex.quote(key)}' for key in keys)}")
 
 
+def job(clock: Clock, size: int) -> None:
+    """a table of 5,000 or 50,000 rows and 19 columns, for one rank without torchrun"""
+    _patients(5000 * size).to_csv("patients.csv", index=False)
+    _patients(500 * size).to_csv("others.csv", index=False)
+    address = f"tcp://{_free_address()}"
+    Path("site.toml").write_text(
+        f'name = "site"\nlisten = "tcp://{_free_address()}"\njob.listen = "{address}"\n{_TABLE_FILE}'
+    )
+    _untimed("keygen site")
+    _untimed("node site.toml --job-key site.job")
+    variables = {"P2PCODISTILL_NODE": address, "P2PCODISTILL_JOB_KEY": "site.job"}
+    with running_nodes(Path.cwd(), ["site"]), mock.patch.dict(os.environ, variables):
+        clock.run("job site.toml")
+
+
 def comparison(clock: Clock, size: int) -> None:
     """a table of 5,000 or 50,000 rows and 19 columns, dealt to two sites, for 100 steps"""
     _patients(5000 * size).to_csv("patients.csv", index=False)
     Path("task.toml").write_text(_TABLE_FILE.replace('held_out = ["others.csv"]\n', ""))
     clock.run("compare task.toml --sites 2 --dirichlet 1 --set training.num_steps=100")
+    patients, compare = _patients(5000 * size), p2pcodistill.compare
+    with clock.timing("compare()"):
+        found = compare(
+            patients, sites=2, dirichlet=1, task=_TASK, training={"num_steps": 100}, verbose=False
+        )
+    with clock.timing("Comparison.load() and to_frame()"):
+        found.load(found.folder).to_frame()
 
 
 def notebook(clock: Clock, size: int) -> None:
@@ -162,6 +192,8 @@ def notebook(clock: Clock, size: int) -> None:
         run = p2pcodistill.run_site(
             patients, name="site", listen=f"tcp://{_free_address()}", task=_TASK, verbose=False
         )
+    with clock.timing("SiteRun.load() and to_frame()"):
+        run.load(run.folder).to_frame()
     run.model().evaluate(patients[:100])  # the first call imports libraries
     with clock.timing("load_model()"):
         model = p2pcodistill.load_model("runs/run-site")
@@ -179,30 +211,32 @@ def script(clock: Clock, size: int) -> None:
     """the README's script at two sites, for 100 or 1000 steps that it logs"""
     source = (ROOT / "examples" / "minimal.py").read_text().replace("1000", str(100 * size))
     Path("train.py").write_text(source.replace("  # 3", "; codistiller.log(loss=loss)"))
+    with clock.timing("the script by itself"):  # the simulation runs it four times
+        subprocess.run([sys.executable, "train.py"], capture_output=True, check=True)
     clock.run("simulate train.py --average")
     clock.run("status runs/latest", "status of a simulation")
     clock.run("report runs/latest", "report of a simulation")
 
 
+def _two_sites(clock: Clock, size: int, way: str, settings: dict[str, Any]) -> Path:
+    """Train in that way of `commands_site`, take the first site's figures, and return its run folder."""
+    (folder := Path(way).absolute()).mkdir()
+    write_node_files(folder, "benchmarks.cost.commands_site", settings)
+    for site in SITES if "privacy" in settings else ():
+        _untimed(shlex.join(["privacy", str(folder / f"{site}.toml")]))
+    variables = {WAY_VARIABLE: way, SIZE_VARIABLE: str(size)}
+    with mock.patch.dict(os.environ, variables), clock.timing(f"two nodes, {way}"):
+        run_nodes(folder, timeout_s=600)
+    timed = json.loads((folder / f"{SITES[0]}.json").read_text())
+    clock.seconds |= {f"{name}, {way}": seconds for name, seconds in timed.items()}
+    return folder / SITES[0]
+
+
 def pair(clock: Clock, size: int) -> None:
     """two sites with 0.2 or 2 million weights, for 60 steps and 6 exchanges"""
-    os.environ[LAYERS_VARIABLE] = str(3 * size)
-    ways = {
-        "global": {
-            "global_model": {},
-            "codistillation": {"exchange_interval_steps": 10},
-            "sums": {"min_members": 2},
-        },
-        "codistilled": {"codistillation": {"exchange_interval_steps": 10, "burn_in_steps": 0, "wait_s": 600}},
-    }
-    for way, settings in ways.items():
-        (folder := Path(way).absolute()).mkdir()
-        write_node_files(folder, "benchmarks.cost.commands_site", settings)
-        with clock.timing(f"two nodes, {way}"):
-            run_nodes(folder, timeout_s=600)
-        timed = json.loads((folder / f"{SITES[0]}.json").read_text())
-        clock.seconds |= {f"{name}, {way}": seconds for name, seconds in timed.items()}
-    run = next(folder.rglob("events.jsonl")).parent
+    settings = {"global_model": {}, "codistillation": _EXCHANGES, "sums": {"min_members": 2}}
+    _two_sites(clock, size, "global", settings)
+    run = _two_sites(clock, size, "codistilled", _CODISTILLED)
     clock.run(shlex.join(["status", str(run)]))
     clock.run(shlex.join(["report", str(run)]))
     clock.run(
@@ -216,8 +250,61 @@ def pair(clock: Clock, size: int) -> None:
         load_weights(model, run)
 
 
+def examples(clock: Clock, size: int) -> None:
+    """two sites with 1,000 or 10,000 shared examples and 0.2 million weights, for 60 steps and 6 exchanges"""
+    _two_sites(clock, size, "shared", _CODISTILLED)
+    run = _two_sites(clock, size, "evaluated", {"codistillation": _EXCHANGES})
+    if "frame-published" not in (run / "events.jsonl").read_text():
+        raise RuntimeError("the evaluator has published nothing")
+
+
+def private(clock: Clock, size: int) -> None:
+    """two sites with 1,000 or 10,000 private rows and 0.2 or 2 million weights, for 60 steps"""
+    settings = {
+        "global_model": {},
+        "codistillation": _EXCHANGES,
+        "privacy": {"epsilon": 3, "unit": "row", "num_units": 1000 * size},
+        "training": {"num_steps": NUM_STEPS, "batch_size": 32},
+    }
+    _two_sites(clock, size, "private", settings)
+
+
+def trainers(clock: Clock, size: int) -> None:
+    """two sites with 500 or 5,000 rows, and BERTs of 1 or 10 layers or 0.2 or 2 million weights, for 60 steps"""
+    _two_sites(clock, size, "Trainer", _CODISTILLED)
+    _two_sites(clock, size, "Lightning", _CODISTILLED)
+
+
+def own_model(clock: Clock, size: int) -> None:
+    """60 steps with 0.2 or 2 million weights"""
+    model, inputs, own_of = model_of(3 * size), torch.randn(32, WIDTH), p2pcodistill.OwnModel
+    own_of(model_of(1)).loss(model_of(1)(inputs), inputs)  # the first call imports libraries
+    with clock.timing("OwnModel()"):
+        own = own_of(model)
+    logits = model(inputs)
+    with clock.timing("OwnModel.loss()"):
+        for _ in range(NUM_STEPS):
+            own.loss(logits, inputs)
+    with clock.timing("OwnModel.finish()"):
+        own.finish()
+
+
 PARTS: dict[str, Callable[[Clock, int], None]] = {
-    part.__name__: part for part in (members, plans, table, comparison, notebook, script, pair)
+    part.__name__: part
+    for part in (
+        members,
+        plans,
+        table,
+        job,
+        comparison,
+        notebook,
+        script,
+        pair,
+        examples,
+        private,
+        trainers,
+        own_model,
+    )
 }
 
 
@@ -233,6 +320,7 @@ def main(names: list[str]) -> None:
     if unknown := set(names) - set(PARTS):
         raise SystemExit(f"no part {min(unknown)!r}: choose from {', '.join(PARTS)}")
     os.environ["OMP_NUM_THREADS"] = "1"
+    torch.set_num_threads(1)
     clock = Clock()
     with clock.timing("torch"):
         subprocess.run([sys.executable, "-c", "import torch"], check=True)
