@@ -210,7 +210,7 @@ def test_a_file_that_only_fits_once_is_written_at_the_exit(tmp_path, monkeypatch
 def test_the_built_in_trainer_writes_it_too_although_it_runs_no_exit_functions(tmp_path, monkeypatch):
     found = []
     monkeypatch.setattr(kept, "_WAITING", {})
-    monkeypatch.setattr(main, "gc", SimpleNamespace(get_threshold=tuple, set_threshold=lambda _: None))
+    monkeypatch.setattr(main, "collect_rarely", lambda: None)
     monkeypatch.setattr(main, "os", SimpleNamespace(_exit=lambda _: found.extend(tmp_path.iterdir())))
     limit_disk(monkeypatch, tmp_path, 1.7 * MODEL_BYTES)
     assert Site(tmp_path).train().finish().said(ModelNotSaved)
