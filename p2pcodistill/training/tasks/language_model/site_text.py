@@ -56,17 +56,18 @@ def split_corpus(
     max_shard_bytes: int | None,
     max_held_out_bytes: int,
     shard_by: ShardBy = "hash",
+    is_trained: bool = True,
     keep: Keep | None = None,
 ) -> TextSplit:
     """Split text into held-out text and shards. `paths` are files or `hf:` data sets; empty: the standard library.
 
     The text of tables is that in the `text_column` of `task`, and rows with one value in its `group_column` stay together.
-    Unless `paths` are its `held_out`, a folder's splits for validation and tests are left out. For `keep`, see `split_text`;
+    Of text that `is_trained` on, a folder's splits for validation and tests are left out. For `keep`, see `split_text`;
     rows stay on their side by themselves. Raises DataError for text that is missing or too short, for a mixture of files and
     data sets, and for data sets and tables that are to be split by path.
     """
     is_hub = comes_from_hub(paths)
-    apart = {} if paths == task.held_out else _other_splits(paths, task.format)
+    apart = _other_splits(paths, task.format) if is_trained else {}
     if is_hub or are_tables(paths, task.format):
         if shard_by == "path":
             raise DataError(f"{paths[0]}: data sets have no paths to split by: remove data.shard_by")
@@ -130,8 +131,10 @@ def load_unlabelled(task: LanguageModelConfig) -> Documents:
 
 
 def _load_whole(paths: Sequence[Path], task: LanguageModelConfig, *, max_bytes: int | None) -> Documents:
-    ungrouped = task.model_copy(update={"group_column": None})
-    split = split_corpus(paths, ungrouped, num_shards=1, max_shard_bytes=max_bytes, max_held_out_bytes=0)
+    ungrouped, is_trained = task.model_copy(update={"group_column": None}), paths != task.held_out
+    split = split_corpus(
+        paths, ungrouped, num_shards=1, max_shard_bytes=max_bytes, max_held_out_bytes=0, is_trained=is_trained
+    )
     return _separated(split.shard_documents[0], task)
 
 

@@ -83,6 +83,14 @@ def test_a_validation_split_is_not_trained_on(tmp_path: Path) -> None:
     assert summarise_data(task, **SIZES)[1] == Naming("left out", "c4-validation.json.gz")
 
 
+def test_nor_is_it_if_held_out_names_the_same_folder(tmp_path: Path) -> None:
+    for split in ("train", "validation"):
+        rows = (f'{{"text": "{split} {number}"}}\n' for number in range(200))
+        (tmp_path / f"c4-{split}.jsonl").write_text("".join(rows))
+    text = load_site_text(LanguageModelConfig(data=(tmp_path,), held_out=(tmp_path,), max_held_out_bytes=100))
+    assert {document.split()[0] for document in text.train_documents} == {b"train"}
+
+
 @pytest.mark.parametrize(("header", "dtype"), [("ours|2", "<u2"), ("ours|4|4", "<u4"), ("ours", "<u2")])
 def test_datatrove_states_the_width_and_number_of_its_ids(tmp_path: Path, header: str, dtype: str) -> None:
     fill(
