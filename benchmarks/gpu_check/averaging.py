@@ -11,7 +11,6 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 
-from benchmarks.board import MemoryBoard
 from benchmarks.gpu_check.ranks import Job
 from benchmarks.gpu_check.student import Finding, Scale
 from p2pcodistill.assembly.joining import make_codistiller
@@ -24,6 +23,7 @@ from p2pcodistill.core.telemetry.training_events import (
     WeightsAveraged,
     WorkerWarned,
 )
+from p2pcodistill.simulation.board import MemoryBoard
 
 _NUM_STEPS, _MAX_TURNS = 40, 1000
 _CONFIG = CodistillationConfig(averaging_share="auto", wait_s=3600.0, exchange_interval_steps=4)

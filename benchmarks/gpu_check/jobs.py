@@ -10,7 +10,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from benchmarks.board import MemoryBoard
 from benchmarks.gpu_check import ranks
 from benchmarks.gpu_check.student import Finding, Scale
 from p2pcodistill.assembly.joining import make_codistiller
@@ -20,6 +19,7 @@ from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.models.device_memory import note_update, spare_bytes
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.simulation.board import MemoryBoard
 
 _NUM_STEPS = 6
 _BLOCK_BYTES = 1 << 30

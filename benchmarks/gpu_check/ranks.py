@@ -24,7 +24,6 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 
-from benchmarks.board import MemoryBoard
 from benchmarks.gpu_check.student import MAX_FRAME_BYTES, Finding, half_precision
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill import HeadLogits
@@ -44,6 +43,7 @@ from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.simulation.board import MemoryBoard
 
 _NUM_STEPS, _INTERVAL_STEPS = 6, 2
 _SITES = ("berlin", "tokyo")

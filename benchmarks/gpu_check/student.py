@@ -15,7 +15,6 @@ from torch.distributed import ProcessGroup
 from torch.nn import functional
 from torch.profiler import record_function
 
-from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
@@ -27,6 +26,7 @@ from p2pcodistill.core.group.sending import FrameSender
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import TeacherRefused
 from p2pcodistill.federated.codistiller import Codistiller
+from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.training.tasks.language_model.transformer import TransformerModel
 
 MAX_FRAME_BYTES = 1 << 34

@@ -18,7 +18,6 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-from benchmarks.board import MemoryBoard
 from benchmarks.gpu_check.student import MAX_FRAME_BYTES, Finding, Scale, Student, find_waits, half_precision
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
@@ -37,6 +36,7 @@ from p2pcodistill.core.models.precision import Precision
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.errors import RefusedError
 from p2pcodistill.simulation.arms.learner import Learner
+from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.scenario.tables import VirtualConfig
 from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.simulation.virtual.step_time import StepTimes

@@ -13,7 +13,6 @@ import torch
 from gpu.hardware import Machine
 from torch import nn
 
-from benchmarks.board import MemoryBoard
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.config.codistillation import FramesConfig
@@ -32,6 +31,7 @@ from p2pcodistill.core.telemetry.training_events import (
     WorkerWarned,
 )
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.simulation.board import MemoryBoard
 
 
 class Ring:

@@ -18,7 +18,6 @@ from torch.nn import functional
 from torch.utils.data import DataLoader
 from torchmetrics import SumMetric
 
-from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE
@@ -30,6 +29,7 @@ from p2pcodistill.core.telemetry.training_events import Evaluated, FinalMeanTrie
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.lightning import callback as integration
+from p2pcodistill.simulation.board import MemoryBoard
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore:.*LeafSpec",

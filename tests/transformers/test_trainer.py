@@ -38,7 +38,6 @@ from transformers import (
     default_data_collator,
 )
 
-from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.snapshot import START
@@ -59,6 +58,7 @@ from p2pcodistill.core.telemetry.training_events import (
 )
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.federated.codistiller import Codistiller
+from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.transformers import classes
 from p2pcodistill.transformers import trainer as integration
 

@@ -14,7 +14,6 @@ from helpers.ranks import fork_ranks, run_ranks
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
-from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.config import ExchangeSpec
 from p2pcodistill.assembly.joining import capacity_of, make_codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
@@ -24,6 +23,7 @@ from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.simulation.board import MemoryBoard
 
 
 def join(model: nn.Module, *, is_global: bool = True, **options: Any) -> Codistiller:

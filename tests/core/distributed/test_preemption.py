@@ -14,13 +14,13 @@ from helpers.ranks import fork_ranks, run_ranks
 from torch import nn
 from torch.utils.data import DataLoader
 
-from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import METADATA, Metadata
+from p2pcodistill.simulation.board import MemoryBoard
 
 
 @pytest.fixture(autouse=True)

@@ -12,7 +12,6 @@ from helpers.final_mean import try_final_mean
 from torch import Tensor, nn
 from torch.nn import functional
 
-from benchmarks.board import MemoryBoard
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.codistill.progress import Progress
@@ -34,6 +33,7 @@ from p2pcodistill.core.telemetry.training_events import (
     WorkerWarned,
 )
 from p2pcodistill.report.terminal.averaging import adoption_in_words
+from p2pcodistill.simulation.board import MemoryBoard
 
 Kind = TypeVar("Kind")
 CENTRES = 0.5 * torch.randn(4, 24, generator=torch.Generator().manual_seed(0))

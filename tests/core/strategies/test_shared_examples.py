@@ -19,7 +19,6 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 
-from benchmarks.board import MemoryBoard
 from p2pcodistill.core.checkpoint.snapshot import schema_of
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.strategies.shared_examples.predictions import (
@@ -31,6 +30,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import TeacherGated, TeacherReadmitted
 from p2pcodistill.errors import ConfigError, SchemaMismatchError
 from p2pcodistill.federated.codistiller import Codistiller
+from p2pcodistill.simulation.board import MemoryBoard
 
 CPU = torch.device("cpu")
 EXAMPLES = torch.randn(300, 6, generator=torch.Generator().manual_seed(7))

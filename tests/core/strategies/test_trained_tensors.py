@@ -10,7 +10,6 @@ import torch
 from core.codistill.scripted import descend
 from torch import Tensor, nn
 
-from benchmarks.board import MemoryBoard
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.distributed.ranks import Ranks
@@ -25,6 +24,7 @@ from p2pcodistill.core.telemetry.training_events import (
     WorkerWarned,
 )
 from p2pcodistill.report.terminal.averaging import left_out_in_words
+from p2pcodistill.simulation.board import MemoryBoard
 
 NUM_STEPS = 60
 

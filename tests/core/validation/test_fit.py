@@ -12,7 +12,6 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from benchmarks.board import MemoryBoard
 from p2pcodistill import TeacherLoss
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.ranks import Ranks
@@ -30,6 +29,7 @@ from p2pcodistill.core.validation.repeats import Repeats
 from p2pcodistill.core.validation.weighing import MAX_WEIGHT
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.migrations import training_state
+from p2pcodistill.simulation.board import MemoryBoard
 
 pytestmark = pytest.mark.usefixtures("any_confidence")
 

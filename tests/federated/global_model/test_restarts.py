@@ -8,7 +8,6 @@ import pytest
 import torch
 from federated.global_model.hospitals import INTERVAL_STEPS, NUM_STEPS, Site, Student
 
-from benchmarks.board import MemoryBoard
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.assembly.updates import Updates
 from p2pcodistill.core.codistill.exchange import NO_VERSION
@@ -21,6 +20,7 @@ from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import METADATA, Metadata
 from p2pcodistill.federated.global_model.events import ContributionLeftOut, MembersAwaited
 from p2pcodistill.federated.global_model.status import event_in_words
+from p2pcodistill.simulation.board import MemoryBoard
 
 NAMES = ("a", "b", "c")
 
