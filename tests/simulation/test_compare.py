@@ -3,6 +3,8 @@
 import csv
 import io
 import json
+import signal
+import sys
 from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
@@ -24,6 +26,7 @@ from p2pcodistill.simulation.comparison.run import Comparison, compare
 from p2pcodistill.simulation.comparison.units import Columns, read_units
 from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.virtual import pool
 
 UNITS = [Unit([{"id": index, "label": index % 10}], label=str(index % 10)) for index in range(1000)]
 
@@ -128,6 +131,17 @@ def test_a_file_that_extends_another_has_its_arms_searched(
     assert "pooled has the best of 2 trials: training.learning_rate = 0.3" in stream.getvalue()
     results = json.loads(next(tmp_path.glob("runs/compare-*/comparison.json")).read_text())
     assert results["values"]["all sites"]["pooled"][0] > 0.9
+
+
+def test_a_stopped_comparison_does_not_advise_a_resumption_that_would_test_no_model(
+    patients: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    program = f"import os, signal; os.kill(os.getppid(), {signal.SIGINT:d}); signal.pause()"
+    monkeypatch.setattr(pool, "WORKER_COMMAND", (sys.executable, "-c", program))
+    (file := tmp_path / "task.toml").write_text('[task]\nname = "table"\nclasses = ["well", "ill"]\n')
+    comparison, stream = Comparison(file, [patients], Dealing(), site_column="hospital"), io.StringIO()
+    assert compare(comparison, run_root=tmp_path / "runs", stream=stream) == 128 + signal.SIGINT
+    assert "anew" in stream.getvalue().splitlines()[-1] and "--resume" not in stream.getvalue()
 
 
 def test_an_arm_with_a_global_model_takes_faults_and_keys_of_its_own() -> None:

@@ -114,7 +114,8 @@ def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
     progress, show = stream, None
     if comparison.is_brief:
         stream, show = io.StringIO(), functools.partial(BriefView, stream=progress, stamp=time_stamp)
-    if status := simulate(path, run_root=folder, stream=stream, show=show):
+    anew = "no model has been tested; the same command begins the comparison anew"
+    if status := simulate(path, run_root=folder, stream=stream, show=show, how_to_go_on=anew):
         return status
 
     tests = {

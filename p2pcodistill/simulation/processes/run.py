@@ -77,6 +77,7 @@ def simulate(
     node_command: Sequence[str] = NODE_COMMAND,
     in_namespaces: bool = False,
     show: Callable[[str], View] | None = None,
+    how_to_go_on: str = "",
 ) -> int:
     """Run the scenario `path`, a file or a name (see `find_scenario`), report on `stream`, and return the exit status: 0, or
     128 + signal if stopped. With a `table`, that is the scenario, and `path` only stands for it in messages.
@@ -84,7 +85,8 @@ def simulate(
     Everything is kept in a new folder in `run_root` (see `simulation/files.py`), where `resume` can continue. `data`
     replaces the scenario's data, and `overrides` are `key=value` assignments. `in_namespaces`: each site of a codistilled
     arm gets its own network namespace and address (Linux, root). `node_command` runs a node when the path of its file is
-    appended. `show` makes the view of the jobs from a title; by default, the view is on `stream`.
+    appended. `show` makes the view of the jobs from a title; by default, the view is on `stream`. `how_to_go_on` is the
+    advice after an early end, for a caller whose own work `resume` would not finish.
 
     Call it from the main thread: SIGINT and SIGTERM stop the nodes cleanly, and a second signal kills them. No process is
     left when this returns.
@@ -114,7 +116,7 @@ def simulate(
             (folder / SEARCH_FOLDER).mkdir()
             write_scenario(search_scenario(scenario), prepared, folder / SEARCH_FOLDER)
         write_scenario(scenario, prepared, folder)
-        return _Simulation(folder, stream, node_command, show).go_on()
+        return _Simulation(folder, stream, node_command, show).go_on(how_to_go_on)
 
 
 def resume(run: Path, *, run_root: Path, stream: TextIO, node_command: Sequence[str] = NODE_COMMAND) -> int:
@@ -147,19 +149,19 @@ class _Simulation:
         self._setup = read_setup(folder)
         self._num_cores = available_cores()
 
-    def go_on(self) -> int:
+    def go_on(self, how_to_go_on: str = "") -> int:
         """Run the jobs that have not finished, report, and return the exit status."""
         if self._setup.in_namespaces:
             require_namespaces()
             remove_leftovers()
-        how_to_go_on = f"to resume: p2pcodistill simulate --resume {shlex.quote(str(self._folder))}"
+        resuming = f"to resume: p2pcodistill simulate --resume {shlex.quote(str(self._folder))}"
         try:
             stopped_by = self._run()
         except (GroupError, KeyboardInterrupt):
-            self._tell_early_end(f"finished jobs are kept; {how_to_go_on}")
+            self._tell_early_end(how_to_go_on or f"finished jobs are kept; {resuming}")
             raise
         if stopped_by is not None:
-            self._tell_early_end(f"stopped by {stopped_by.name}; {how_to_go_on}")
+            self._tell_early_end(f"stopped by {stopped_by.name}; {how_to_go_on or resuming}")
             return 128 + stopped_by
         return 0
 
