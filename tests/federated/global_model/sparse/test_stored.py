@@ -98,7 +98,7 @@ def test_a_run_with_other_steps_goes_on_from_its_newest_checkpoint(
     assert not consortium.of(TeacherRefused, "a")
 
 
-def test_a_member_that_still_sends_the_earlier_format_is_told_to_update(tmp_path: Path) -> None:
+def test_a_members_stored_steps_of_the_earlier_format_are_not_added_to_sparse_ones(tmp_path: Path) -> None:
     consortium = stored_by("237855a5", tmp_path)
     consortium.nodes["a"].store.drop("a")
     consortium.checkpoints.clear()
@@ -106,4 +106,4 @@ def test_a_member_that_still_sends_the_earlier_format_is_told_to_update(tmp_path
     consortium.wait(1.0)
 
     (refused,) = consortium.of(TeacherRefused, "a")
-    assert refused.why == Naming("update p2pcodistill")
+    assert refused.why == Naming("global_model.density")
