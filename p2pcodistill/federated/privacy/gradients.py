@@ -21,6 +21,8 @@ Losses: TypeAlias = Callable[[Tensor], Tensor]
 """Given the indices of rows (int64, on the CPU), runs the model on them, and returns the loss of each."""
 
 _NUM_PROBED_ROWS = 5
+_MAX_CPU_NUMBERS = 1 << 22
+"""For the gradients of the rows that a CPU computes together. More would leave its caches, and need fresh pages."""
 _TOLERANCE, _ROUGH_TOLERANCE = 0.002, 0.05
 """How far rounding may move a row's gradient between a batch and that row alone, relative to its norm: in float32 on the
 CPU, and with fewer bits, which GPUs may also use for float32."""
@@ -58,9 +60,11 @@ class RowGradients:
         """(sum_N in float64, losses_B). No row adds more than `clip_norm`, and one that is not finite adds nothing."""
         device = self._trained[0].device
         sum_N = torch.zeros(sum(each.numel() for each in self._trained), dtype=torch.float64, device=device)
-        losses = [torch.zeros(0, device=device)]
+        losses, max_rows = [torch.zeros(0, device=device)], self._max_rows
+        if device.type == "cpu":
+            max_rows = min(max_rows, max(1, _MAX_CPU_NUMBERS // len(sum_N)))
         with self._without_chance(), self._hooked():
-            for gradients_BN, losses_B in self._in_parts(rows_B):
+            for gradients_BN, losses_B in self._in_parts(rows_B, max_rows):
                 sum_N += _clipped(gradients_BN, clip_norm).sum(dim=0)
                 losses.append(losses_B.to(device))
         return sum_N, torch.cat(losses)
@@ -75,7 +79,7 @@ class RowGradients:
         rows_B = torch.tensor(sorted(rows), device="cpu")
         with self._without_chance():
             with self._hooked():
-                together_BN = torch.cat([part_BN for part_BN, _ in self._in_parts(rows_B)])
+                together_BN = torch.cat([part_BN for part_BN, _ in self._in_parts(rows_B, self._max_rows)])
             try:
                 with self._noting_precision() as is_rough:
                     alone_BN = torch.cat([self._of_one_row(row)[0] for row in torch.split(rows_B, 1)])
@@ -89,8 +93,8 @@ class RowGradients:
             advice = f"; {_ONE_BY_ONE}" if self._max_rows > 1 else ""
             raise _coupled("a row's gradient in a batch is not that of the row alone", advice)
 
-    def _in_parts(self, rows_B: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        for part_B in rows_B.tensor_split(-(-len(rows_B) // self._max_rows)) if len(rows_B) else ():
+    def _in_parts(self, rows_B: Tensor, max_rows: int) -> Iterator[tuple[Tensor, Tensor]]:
+        for part_B in rows_B.tensor_split(-(-len(rows_B) // max_rows)) if len(rows_B) else ():
             yield self._of_rows(part_B) if self._max_rows > 1 else self._of_one_row(part_B)
 
     def _of_one_row(self, row_1: Tensor) -> tuple[Tensor, Tensor]:
