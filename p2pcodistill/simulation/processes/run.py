@@ -116,7 +116,7 @@ def simulate(
             (folder / SEARCH_FOLDER).mkdir()
             write_scenario(search_scenario(scenario), prepared, folder / SEARCH_FOLDER)
         write_scenario(scenario, prepared, folder)
-        return _Simulation(folder, stream, node_command, show).go_on(how_to_go_on)
+        return _Simulation(folder, stream, node_command, show, how_to_go_on).go_on()
 
 
 def resume(run: Path, *, run_root: Path, stream: TextIO, node_command: Sequence[str] = NODE_COMMAND) -> int:
@@ -143,13 +143,15 @@ class _Simulation:
         stream: TextIO,
         node_command: Sequence[str],
         show: Callable[[str], View] | None = None,
+        how_to_go_on: str = "",
     ) -> None:
+        self._how_to_go_on = how_to_go_on
         self._show = show or (lambda title: make_view(title, stream))
         self._folder, self._stream, self._node_command = folder, stream, node_command
         self._setup = read_setup(folder)
         self._num_cores = available_cores()
 
-    def go_on(self, how_to_go_on: str = "") -> int:
+    def go_on(self) -> int:
         """Run the jobs that have not finished, report, and return the exit status."""
         if self._setup.in_namespaces:
             require_namespaces()
@@ -158,10 +160,10 @@ class _Simulation:
         try:
             stopped_by = self._run()
         except (GroupError, KeyboardInterrupt):
-            self._tell_early_end(how_to_go_on or f"finished jobs are kept; {resuming}")
+            self._tell_early_end(self._how_to_go_on or f"finished jobs are kept; {resuming}")
             raise
         if stopped_by is not None:
-            self._tell_early_end(f"stopped by {stopped_by.name}; {how_to_go_on or resuming}")
+            self._tell_early_end(f"stopped by {stopped_by.name}; {self._how_to_go_on or resuming}")
             return 128 + stopped_by
         return 0
 
