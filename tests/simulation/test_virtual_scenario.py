@@ -246,6 +246,25 @@ def test_a_job_that_fails_is_named_with_the_end_of_its_log(
         run(tmp_path, scenario())
 
 
+def test_a_worker_that_ends_between_the_looks_at_two_jobs_is_not_laid_to_the_second(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        pool, "WORKER_COMMAND", (*pool.WORKER_COMMAND[:1], "-c", "input(); raise SystemExit(3)")
+    )
+    with (tmp_path / pool.WORKERS_LOCK).open("ab") as lock:
+        worker = pool.Worker(tmp_path, tmp_path / "log", lock)
+    try:
+        assert worker.poll(0) is None
+        worker.begin(1, seat=1, num_threads=1, log=tmp_path / "log")
+        worker._process.wait()
+        assert worker.poll(1) is None
+        worker.wait()
+        assert worker.poll(0) == 3
+    finally:
+        worker.end()
+
+
 def test_an_answer_that_arrives_in_parts_is_one_answer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -61,6 +61,7 @@ class Worker:
         os.set_blocking(self._answers.fileno(), False)
         self._begun_answer = b""
         self._statuses: dict[int, int] = {}
+        self._own_status: int | None = None
 
     def begin(self, index: int, *, seat: int, num_threads: int, log: Path) -> None:
         """Start the job with this index in `make_jobs`. Its output goes to `log`. Jobs that run side by side have different
@@ -73,14 +74,15 @@ class Worker:
         with selectors.DefaultSelector() as selector:
             selector.register(self._answers, selectors.EVENT_READ)
             selector.select(POLL_INTERVAL_S)
+        # Once for all jobs, so that the first is blamed, whose log has the cause. Its last answers are read afterwards.
+        self._own_status = self._process.poll()
 
     def poll(self, index: int) -> int | None:
-        """This job's exit status, returned once, or that of the worker if it has ended. None while the job runs."""
-        own_status = self._process.poll()  # checked first, as the worker may answer and then end
+        """This job's exit status, returned once, or that of the worker if `wait` saw it end. None while the job runs."""
         # With PYTHONUNBUFFERED, a line arrives in parts.
         *answers, self._begun_answer = (self._begun_answer + (self._answers.read() or b"")).split(b"\n")
         self._statuses |= {int(job): int(status) for job, status in map(bytes.split, answers)}
-        return self._statuses.pop(index, own_status)
+        return self._statuses.pop(index, self._own_status)
 
     def end(self) -> None:
         """Kill the worker and everything that its jobs have started."""
