@@ -244,9 +244,9 @@ import sys
 from p2pcodistill.core.topology.build import build_topology
 for spec in {specs}:
     build_topology(spec, ("a", "b"))
+for spec in ("torus:2x2", "hypercube"):
+    build_topology(spec, ("a", "b", "c", "d"))
 print("networkx" in sys.modules, "numpy" in sys.modules)
-build_topology("torus:2x2", ("a", "b", "c", "d"))
-print("networkx" in sys.modules)
 """
     run = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    assert run.stdout.split() == ["False", "False", "True"]
+    assert run.stdout.split() == ["False", "False"]
