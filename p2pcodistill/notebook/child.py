@@ -6,6 +6,7 @@ import json
 import os
 import signal
 import sys
+import threading
 from pathlib import Path
 
 from p2pcodistill.cli.commands import run
@@ -15,12 +16,22 @@ from p2pcodistill.errors import UserError
 from p2pcodistill.federated.own_model.recommendation import forget
 
 _PATH_OPTIONS = ("file", "folder", "data", "test")
+_AGAIN_S = 0.05
+
+
+def _interrupt_again(lost: sys.UnraisableHookArgs) -> None:
+    """Python drops an interrupt that meets a finalizer, which each import runs, and a dead parent sends no second one."""
+    if lost.exc_type is KeyboardInterrupt:
+        threading.Timer(_AGAIN_S, os.kill, (os.getpid(), signal.SIGTERM)).start()
+    else:
+        sys.__unraisablehook__(lost)
 
 
 def main() -> int:
     """Run the command, tell the parent of any error, and return the exit status."""
     request = json.load(sys.stdin)
     stops = (signal.SIGINT, signal.SIGTERM)
+    sys.unraisablehook = _interrupt_again
     try:
         for signum in stops:  # the parent may have ignored them
             signal.signal(signum, signal.default_int_handler)

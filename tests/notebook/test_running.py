@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import logging
+import os
 import re
 import signal
 import subprocess
@@ -152,3 +154,35 @@ def test_a_site_stops_and_removes_its_rows_when_its_caller_is_interrupted_or_kil
     _, alive = psutil.wait_procs(children, GENEROUS_S)
     assert children and not alive
     assert not Path("runs/run-a/data-frames").exists()
+
+
+STOPPED_CHILD = """
+import asyncio, signal, sys
+from p2pcodistill.core.node.workers.supervise import StopSwitch
+from p2pcodistill.notebook import child
+
+class Finalized:
+    def __del__(self):
+        signal.raise_signal(signal.SIGTERM)
+
+async def in_a_finalizer():
+    Finalized()
+    await asyncio.sleep(float(sys.argv[2]))
+
+async def after_the_node():
+    with StopSwitch().on_signals():
+        pass
+    signal.raise_signal(signal.SIGTERM)
+
+child.run = lambda *_: asyncio.run(globals()[sys.argv[1]]())
+sys.exit(child.main())
+"""
+
+
+@pytest.mark.parametrize("moment", ["in_a_finalizer", "after_the_node"])
+def test_a_command_stops_and_removes_its_rows_whenever_the_signal_comes(moment: str) -> None:
+    (rows := Path("rows.jsonl")).write_text("{}\n")
+    request = {"parent": os.getpid(), "arguments": ["node"], "options": {}, "rows": [str(rows)]}
+    command = [sys.executable, "-c", STOPPED_CHILD, moment, str(GENEROUS_S)]
+    ended = subprocess.run(command, input=json.dumps(request), text=True, capture_output=True, check=False)
+    assert (ended.returncode, ended.stderr, rows.exists()) == (128 + signal.SIGINT, "", False)

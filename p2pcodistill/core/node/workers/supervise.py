@@ -69,7 +69,7 @@ class StopSwitch:
         self._inner: StopSwitch | None = None
         self._is_inner = False
         self._had_terminal = _has_terminal()
-        self._outlives_terminal = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
+        self._former_handlers = {each: signal.getsignal(each) for each in (signal.SIGTERM, signal.SIGHUP)}
 
     @property
     def is_interrupting(self) -> bool:
@@ -119,7 +119,7 @@ class StopSwitch:
         loop = asyncio.get_running_loop()
 
         def hang_up() -> None:
-            if not self._outlives_terminal and (
+            if self._former_handlers[signal.SIGHUP] is not signal.SIG_IGN and (
                 reload is None or (self._had_terminal and not _has_terminal())
             ):
                 self.press(signal.SIGHUP)
@@ -136,11 +136,11 @@ class StopSwitch:
                 self.release()
 
     def release(self) -> None:
-        """Give the signals their default effect again. A SIGHUP that was ignored before is ignored again."""
+        """Let SIGINT raise KeyboardInterrupt again, and give the others the effect that they had before."""
         for number in _HANDLED:
             asyncio.get_running_loop().remove_signal_handler(number)
-        if self._outlives_terminal:
-            signal.signal(signal.SIGHUP, signal.SIG_IGN)
+        for number, handler in self._former_handlers.items():
+            signal.signal(number, handler)
 
 
 def _has_terminal() -> bool:
