@@ -19,9 +19,16 @@ _PATH_OPTIONS = ("file", "folder", "data", "test")
 _AGAIN_S = 0.05
 
 
+def _interrupt_once(*_: object) -> None:
+    """Each thread of a dying parent may send a SIGTERM, and a second interrupt would cut the tidying short."""
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    raise KeyboardInterrupt
+
+
 def _interrupt_again(lost: sys.UnraisableHookArgs) -> None:
-    """Python drops an interrupt that meets a finalizer, which each import runs, and a dead parent sends no second one."""
+    """Python drops an interrupt that meets a finalizer, which each import runs."""
     if lost.exc_type is KeyboardInterrupt:
+        signal.signal(signal.SIGTERM, _interrupt_once)
         threading.Timer(_AGAIN_S, os.kill, (os.getpid(), signal.SIGTERM)).start()
     else:
         sys.__unraisablehook__(lost)
@@ -30,11 +37,10 @@ def _interrupt_again(lost: sys.UnraisableHookArgs) -> None:
 def main() -> int:
     """Run the command, tell the parent of any error, and return the exit status."""
     request = json.load(sys.stdin)
-    stops = (signal.SIGINT, signal.SIGTERM)
     sys.unraisablehook = _interrupt_again
     try:
-        for signum in stops:  # the parent may have ignored them
-            signal.signal(signum, signal.default_int_handler)
+        signal.signal(signal.SIGINT, signal.default_int_handler)  # the parent may have ignored it
+        signal.signal(signal.SIGTERM, _interrupt_once)
         if os.getppid() != request["parent"]:  # it has died already
             raise KeyboardInterrupt
         die_with_parent(request["parent"], signal.SIGTERM)
@@ -52,7 +58,7 @@ def main() -> int:
     except KeyboardInterrupt:
         return 128 + signal.SIGINT
     finally:  # the parent does this too, unless it has died
-        for signum in stops:
+        for signum in (signal.SIGINT, signal.SIGTERM):
             signal.signal(signum, signal.SIG_IGN)
         forget(*map(Path, request["rows"]))
 

@@ -174,15 +174,23 @@ async def after_the_node():
         pass
     signal.raise_signal(signal.SIGTERM)
 
+async def twice():
+    try:
+        signal.raise_signal(signal.SIGTERM)
+    finally:
+        signal.raise_signal(signal.SIGTERM)
+        print("tidied")
+
 child.run = lambda *_: asyncio.run(globals()[sys.argv[1]]())
 sys.exit(child.main())
 """
 
 
-@pytest.mark.parametrize("moment", ["in_a_finalizer", "after_the_node"])
+@pytest.mark.parametrize("moment", ["in_a_finalizer", "after_the_node", "twice"])
 def test_a_command_stops_and_removes_its_rows_whenever_the_signal_comes(moment: str) -> None:
     (rows := Path("rows.jsonl")).write_text("{}\n")
     request = {"parent": os.getpid(), "arguments": ["node"], "options": {}, "rows": [str(rows)]}
     command = [sys.executable, "-c", STOPPED_CHILD, moment, str(GENEROUS_S)]
     ended = subprocess.run(command, input=json.dumps(request), text=True, capture_output=True, check=False)
     assert (ended.returncode, ended.stderr, rows.exists()) == (128 + signal.SIGINT, "", False)
+    assert ("tidied" in ended.stdout) == (moment == "twice")
