@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import warnings
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import TypeAlias
 
 import torch
@@ -63,8 +63,8 @@ class RowGradients:
         losses, max_rows = [torch.zeros(0, device=device)], self._max_rows
         if device.type == "cpu":
             max_rows = min(max_rows, max(1, _MAX_CPU_NUMBERS // len(sum_N)))
-        with self._without_chance(), self._hooked():
-            for gradients_BN, losses_B in self._in_parts(rows_B, max_rows):
+        with self._without_chance(), contextlib.closing(self._in_parts(rows_B, max_rows)) as parts:
+            for gradients_BN, losses_B in parts:
                 sum_N += _clipped(gradients_BN, clip_norm).sum(dim=0)
                 losses.append(losses_B.to(device))
         return sum_N, torch.cat(losses)
@@ -78,8 +78,7 @@ class RowGradients:
         rows = {place * (num_rows - 1) // (_NUM_PROBED_ROWS - 1) for place in range(_NUM_PROBED_ROWS)}
         rows_B = torch.tensor(sorted(rows), device="cpu")
         with self._without_chance():
-            with self._hooked():
-                together_BN = torch.cat([part_BN for part_BN, _ in self._in_parts(rows_B, self._max_rows)])
+            together_BN = torch.cat([part_BN for part_BN, _ in self._in_parts(rows_B, self._max_rows)])
             try:
                 with self._noting_precision() as is_rough:
                     alone_BN = torch.cat([self._of_one_row(row)[0] for row in torch.split(rows_B, 1)])
@@ -93,9 +92,12 @@ class RowGradients:
             advice = f"; {_ONE_BY_ONE}" if self._max_rows > 1 else ""
             raise _coupled("a row's gradient in a batch is not that of the row alone", advice)
 
-    def _in_parts(self, rows_B: Tensor, max_rows: int) -> Iterator[tuple[Tensor, Tensor]]:
-        for part_B in rows_B.tensor_split(-(-len(rows_B) // max_rows)) if len(rows_B) else ():
-            yield self._of_rows(part_B) if self._max_rows > 1 else self._of_one_row(part_B)
+    def _in_parts(self, rows_B: Tensor, max_rows: int) -> Generator[tuple[Tensor, Tensor], None, None]:
+        """In the order of the rows. Parts of one row come last, without hooks, which fail if a model squeezes that axis."""
+        parts = rows_B.tensor_split(-(-len(rows_B) // max_rows)) if len(rows_B) else ()
+        with self._hooked():
+            yield from (self._of_rows(part_B) for part_B in parts if len(part_B) > 1)
+        yield from (self._of_one_row(part_B) for part_B in parts if len(part_B) == 1)
 
     def _of_one_row(self, row_1: Tensor) -> tuple[Tensor, Tensor]:
         """Like `_of_rows`, without hooks."""

@@ -67,25 +67,24 @@ def test_one_more_row_moves_the_sum_by_one_clip_norm_at_most(max_rows: int) -> N
     assert 0.99 < largest_move(max_rows=max_rows) <= 1.0001
 
 
-@pytest.mark.parametrize(("max_numbers", "largest_part"), [(1, 1), (45, 3), (10**6, 12)])
+@pytest.mark.parametrize(("max_numbers", "largest_part"), [(1, 1), (30, 2), (45, 3), (10**6, 11)])
 def test_a_cpu_takes_fewer_rows_of_a_large_model_at_once_for_the_same_sum(
     monkeypatch: pytest.MonkeyPatch, max_numbers: int, largest_part: int
 ) -> None:
     torch.manual_seed(0)
-    model, inputs_BF, sizes = nn.Linear(4, 3), torch.randn(12, 4), []
+    model, inputs_BF, sizes = nn.Linear(4, 3), torch.randn(11, 4), []
 
     def losses(rows_B: Tensor) -> Tensor:
         sizes.append(len(rows_B))
-        return model(inputs_BF[rows_B]).square().sum(1)
+        return model(inputs_BF[rows_B].squeeze()).view(-1, 3).square().sum(1)  # as is usual after pooling
 
-    def sum_of(max_rows: int) -> Tensor:
-        return RowGradients(model, [*model.parameters()], losses, max_rows).clipped_sum(
-            torch.arange(12), 0.5
-        )[0]
+    def sum_of(max_rows: int) -> tuple[Tensor, Tensor]:
+        return RowGradients(model, [*model.parameters()], losses, max_rows).clipped_sum(torch.arange(11), 0.5)
 
-    one_by_one_N = sum_of(1)
+    one_by_one = sum_of(1)
     monkeypatch.setattr(gradients, "_MAX_CPU_NUMBERS", max_numbers)
-    assert torch.allclose(sum_of(16), one_by_one_N, atol=1e-5) and max(sizes) == largest_part
+    torch.testing.assert_close(sum_of(16), one_by_one, atol=1e-5, rtol=1e-5)
+    assert max(sizes) == largest_part
 
 
 def test_the_audit_of_sensitivity_finds_statistics_of_the_batch() -> None:
