@@ -122,16 +122,18 @@ def are_tables(paths: Sequence[Path], format: TableFormat) -> bool:
 
 def load_held_out(task: LanguageModelConfig) -> Documents:
     """Load the text in `task.held_out`. Raises DataError."""
-    return _load_whole(task.held_out, task, max_bytes=task.max_held_out_bytes)
+    return _load_whole(task.held_out, task, max_bytes=task.max_held_out_bytes, is_trained=False)
 
 
 def load_unlabelled(task: LanguageModelConfig) -> Documents:
     """Load the text in `task.unlabelled`. Raises DataError."""
-    return _load_whole(task.unlabelled, task, max_bytes=task.max_data_bytes)
+    return _load_whole(task.unlabelled, task, max_bytes=task.max_data_bytes, is_trained=True)
 
 
-def _load_whole(paths: Sequence[Path], task: LanguageModelConfig, *, max_bytes: int | None) -> Documents:
-    ungrouped, is_trained = task.model_copy(update={"group_column": None}), paths != task.held_out
+def _load_whole(
+    paths: Sequence[Path], task: LanguageModelConfig, *, max_bytes: int | None, is_trained: bool
+) -> Documents:
+    ungrouped = task.model_copy(update={"group_column": None})
     split = split_corpus(
         paths, ungrouped, num_shards=1, max_shard_bytes=max_bytes, max_held_out_bytes=0, is_trained=is_trained
     )

@@ -46,7 +46,7 @@ def find_site_shards(task: LanguageModelConfig) -> SiteShards | None:
     """The shards of `task`; None if its data is text. Raises UserError for a mixture, and for keys that do not fit.
 
     In a folder, nanoGPT and llm.c keep shards for validation beside the others. Those are not trained on, and are evaluated
-    on unless `task.held_out` is given.
+    on unless `task.held_out` is given. No shard of that is trained on.
     """
     found, held_out = (_shards_in(paths, task.text_column) for paths in (task.data, task.held_out))
     if not found:
@@ -65,6 +65,12 @@ def find_site_shards(task: LanguageModelConfig) -> SiteShards | None:
     validation = [] if task.held_out else [file for file in apart if found[file] & VALIDATION_WORDS]
     unused = dict.fromkeys(sorted(apart - {*validation}), NOT_FOR_TRAINING)
     warn_of_left_out(", ".join(map(str, task.data)), unused)
+    evaluated = {file.resolve() for file in held_out}
+    if not (train := [file for file in train if file.resolve() not in evaluated]):
+        raise DataError(
+            f"{', '.join(map(str, task.held_out))}: all shards to train on are held out there: hold out other files, or "
+            "remove task.held_out"
+        )
     return SiteShards(_in_order(train), _in_order([*held_out, *validation]))
 
 

@@ -16,7 +16,8 @@ from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfi
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.plain_text import holds_rows
 from p2pcodistill.training.tasks.data_summary import example_of, summarise_data
-from p2pcodistill.training.tasks.language_model.site_text import load_site_text
+from p2pcodistill.training.tasks.language_model.site_text import load_site_text, load_unlabelled
+from p2pcodistill.training.tasks.language_model.token_files import SiteShards, find_site_shards
 
 TEXTS = [f"Page {index} tells of the sea.\n" for index in range(200)]
 LINES = "".join(json.dumps({"text": text}) + "\n" for text in TEXTS)
@@ -87,8 +88,20 @@ def test_nor_is_it_if_held_out_names_the_same_folder(tmp_path: Path) -> None:
     for split in ("train", "validation"):
         rows = (f'{{"text": "{split} {number}"}}\n' for number in range(200))
         (tmp_path / f"c4-{split}.jsonl").write_text("".join(rows))
-    text = load_site_text(LanguageModelConfig(data=(tmp_path,), held_out=(tmp_path,), max_held_out_bytes=100))
-    assert {document.split()[0] for document in text.train_documents} == {b"train"}
+    folder = (tmp_path,)
+    task = LanguageModelConfig(data=folder, held_out=folder, unlabelled=folder, max_held_out_bytes=100)
+    for documents in (load_site_text(task).train_documents, load_unlabelled(task)):
+        assert {document.split()[0] for document in documents} == {b"train"}
+
+
+def test_a_held_out_shard_of_ids_is_not_trained_on(tmp_path: Path) -> None:
+    first = write(tmp_path, "uint16").rename(tmp_path / "first.bin")
+    last = write(tmp_path, "uint16")
+    held_out = tmp_path / ".." / tmp_path.name / last.name
+    task = LanguageModelConfig(data=(tmp_path,), held_out=(held_out,))
+    assert find_site_shards(task) == SiteShards((first,), (held_out,))
+    with pytest.raises(DataError, match="all shards to train on are held out"):
+        find_site_shards(LanguageModelConfig(data=(tmp_path,), held_out=(tmp_path,)))
 
 
 @pytest.mark.parametrize(("header", "dtype"), [("ours|2", "<u2"), ("ours|4|4", "<u4"), ("ours", "<u2")])
