@@ -1,9 +1,9 @@
 # Every target sets up what it needs: the first call creates .venv, later ones start at once.
-#   PYTHON    the interpreter to use (3.11 to 3.14)
+#   PYTHON    the interpreter to use (3.14 or newer; by default that of .python-version, if there is one)
 #   PIP_ARGS  extra arguments for pip, for example to choose a CPU or CUDA build of torch (see CONTRIBUTING)
 #   WITH_UV   if set, uv installs all but torch: sooner, but from PyPI, whatever pip is told. If that fails, pip does
-PYTHON ?= $(shell for p in python3 python3.14 python3.13 python3.12 python3.11; do $$p -c $(SUPPORTED) 2>/dev/null && { echo $$p; break; }; done)
-SUPPORTED := 'import sys; sys.exit(not (3, 11) <= sys.version_info[:2] <= (3, 14))'
+PYTHON ?= $(shell for p in python$$(cat .python-version) python3; do $$p -c $(SUPPORTED) 2>/dev/null && { echo $$p; break; }; done)
+SUPPORTED := 'import sys; sys.exit(sys.version_info < (3, 14))'
 PIP_ARGS ?=
 # Settings for other projects must not reach into this environment.
 unexport PYTHONPATH PYTHONOPTIMIZE PYTHONSAFEPATH PYTHONWARNINGS PYTEST_ADDOPTS PYTEST_PLUGINS PYTEST_DISABLE_PLUGIN_AUTOLOAD
@@ -28,10 +28,9 @@ ARGS ?=
 PYTEST := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 
 # What the GPU check imports, besides PyTorch. Pip adds what these need.
-GPU_PACKAGES = $(if $(filter 3.11% 3.12% 3.13%,$(GPU_PYTHON)),backports.zstd) \
-  blake3 blosc2 cryptography msgpack networkx numpy pcodec psutil pydantic pyzmq rich safetensors tomli-w
+GPU_PACKAGES = blake3 blosc2 cryptography msgpack networkx numpy pcodec psutil pydantic pyzmq rich safetensors tomli-w
 GPU_BUNDLE := build/gpu-check
-GPU_PYTHON ?= 3.12
+GPU_PYTHON ?= $(shell cat .python-version)
 
 .PHONY: demo reproduce test test-all test-newest quick fuzz soak check docs site results bench bench-peers gpu-check gpu-bundle test-gpu-bundle clean help
 
@@ -48,7 +47,7 @@ test: $(TEST_READY) ## the quick tests, and real nodes in each way: five to eigh
 test-all: $(TEST_READY) $(TITAN_READY) ## all tests but the drills of make soak: about 45 minutes on two cores
 	$(PYTEST) -n 3 $(ARGS) # 3 even on two cores: tests with real processes wait
 
-test-newest: ## all tests without constraints.txt, in a fresh .venv-newest; an older PYTHON may get older libraries
+test-newest: ## all tests without constraints.txt, in a fresh .venv-newest
 	rm -rf $(NEWEST)
 	$(MAKE) $(NEWEST)/.ready-for-tests VENV=$(NEWEST) PINS=
 	@$(NEWEST)/bin/python -m pip freeze | grep -E '^(torch|transformers)[= ]'
@@ -122,7 +121,7 @@ $(READY): INCLUDED := $(TEST_READY)
 $(TEST_READY): EXTRAS := [test]
 $(READY) $(TEST_READY) $(DEMO_READY): pyproject.toml constraints.txt
 	@test -n "$(PYTHON)" && "$(PYTHON)" -c $(SUPPORTED) || \
-	  { echo "p2pcodistill needs Python 3.11 to 3.14: install one, or call make PYTHON=/path/to/python3.12" >&2; exit 2; }
+	  { echo "p2pcodistill needs Python 3.14 or newer: install one, or call make PYTHON=/path/to/python3.14" >&2; exit 2; }
 	@echo "Installing into $(VENV): this takes a few minutes, once."
 	"$(PYTHON)" -m venv $(VENV)
 	@# The pip that comes with Python takes three times as long to choose among the files of an index.

@@ -5,21 +5,16 @@ from __future__ import annotations
 import gzip
 import io
 import re
-import sys
 import zipfile
 import zlib
 from collections.abc import Iterator
+from compression import zstd
 from contextlib import contextmanager
 from pathlib import Path, PurePosixPath
 from typing import Any, TypeAlias
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.folders import unreadable
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 MAX_PACKING_RATIO = 250
 """Text shrinks to a third, and tables to a tenth. What shrinks more than this was made to fill the memory."""

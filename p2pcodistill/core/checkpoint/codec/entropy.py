@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import itertools
 import struct
-import sys
+from compression import zstd
 from typing import Any
 
 import blosc2
@@ -25,11 +25,6 @@ from numpy.typing import NDArray
 from pcodec import ChunkConfig, DeltaSpec, ModeSpec, standalone
 
 from p2pcodistill.errors import MalformedError
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 MAX_RAW_BYTES = 8 * 1024**2
 """The size of one raw piece before compression."""
