@@ -19,7 +19,7 @@ def current_commit(*also: str) -> str:
     try:
         is_changed = bool(git("status", "--porcelain", "--", "p2pcodistill", *also))
         return git("rev-parse", "--short", "HEAD") + " with uncommitted changes" * is_changed
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return "none, outside a git checkout"
 
 

@@ -3,15 +3,13 @@
 from __future__ import annotations
 
 import functools
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import nn
 
 TRAINING_PASSES = 3
 """What a training row counts: a backward pass costs two forward passes."""
-
-Model = TypeVar("Model", bound=nn.Module)
 
 
 class Work:
@@ -20,7 +18,7 @@ class Work:
     def __init__(self) -> None:
         self.num_passes = 0
 
-    def watch(self, model: Model) -> Model:
+    def watch[Model: nn.Module](self, model: Model) -> Model:
         """Count the rows of `model`, and return it. It gets a subclass, since the library's copies leave out hooks."""
         kind = type(model)
 

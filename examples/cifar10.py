@@ -55,7 +55,7 @@ def read(path: Path) -> dict[str, Any]:
                 files = {Path(each.name).name: file.read() for each in tar if (file := tar.extractfile(each))}
                 assert tar.fileobj is not None
                 tar.fileobj.read(-1)  # gzip only compares its checksum at the end
-    except (OSError, EOFError, tarfile.TarError, zlib.error):
+    except OSError, EOFError, tarfile.TarError, zlib.error:
         raise SystemExit(f"cannot read {path}: {advice}") from None
     data = {}
     for part, names in (

@@ -109,7 +109,7 @@ def zero_copy() -> None:
 
 
 @pytest.fixture
-def exchange() -> "ScriptedExchange":
+def exchange() -> ScriptedExchange:
     """An exchange whose answers the test sets."""
     from core.codistill.scripted import ScriptedExchange  # late: most tests need no torch
 

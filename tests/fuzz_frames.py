@@ -421,7 +421,7 @@ def mutate_frame(rng: random.Random, frame: bytes) -> bytes:
     for _ in range(rng.choice([1, 1, 1, 2, 3])):
         try:
             rng.choice(mutations)(rng, parts)
-        except (TypeError, ValueError, IndexError, AttributeError):  # an earlier one left nothing to change
+        except TypeError, ValueError, IndexError, AttributeError:  # an earlier one left nothing to change
             break
     try:
         return join(parts)

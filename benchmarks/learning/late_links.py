@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pcodistill.assembly.joining import Join
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
@@ -23,15 +23,13 @@ TABLES: dict[str, dict[str, Any]] = {
 LINK = LinkShape(bandwidth_mbit=10, latency_ms=40, jitter_ms=4)
 _STEP_S = 0.05
 
-Made = TypeVar("Made", bound=Student)
-
 
 def site_names(num_sites: int) -> list[str]:
     """In the order of their indices."""
     return [f"site{index}" for index in range(num_sites)]
 
 
-def train_together(
+def train_together[Made: Student](
     make: Callable[[int, Join], Made],
     num_sites: int,
     tables: Mapping[str, Any],

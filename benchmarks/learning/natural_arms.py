@@ -41,7 +41,7 @@ def alone(job: Job, hands: Sequence[Hand], seed: int) -> Sites:
     learners = [make_learner(job, hand, seed, index) for index, hand in enumerate(hands)]
     for learner in learners:
         learner.train(job.factors)
-    return [*map(figures_of, learners, hands)]
+    return [*map(figures_of, learners, hands, strict=True)]
 
 
 def pooled(job: Job, hands: Sequence[Hand], seed: int) -> Sites:
@@ -76,7 +76,7 @@ def with_server(job: Job, hands: Sequence[Hand], seed: int, arm: str) -> Sites:
         for learner in learners:
             learner.train(job.factors[num_rounds:] if is_equal else TUNING_FACTORS)
     num_bytes = num_rounds * sum(tensor.nbytes for tensor in clients[0])
-    return [figures | {"bytes": num_bytes} for figures in map(figures_of, learners, hands)]
+    return [figures | {"bytes": num_bytes} for figures in map(figures_of, learners, hands, strict=True)]
 
 
 class _Student:

@@ -47,7 +47,7 @@ def read_exports(run_folder: Path, step: int) -> dict[str, Path]:
         noted = json.loads((run_folder / EXPORTS_FILE).read_bytes())
         places = {name: run_folder / each for name, each in noted["paths"].items() if noted["step"] == step}
         return {name: each for name, each in places.items() if each.exists()}
-    except (OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError):
+    except OSError, ValueError, LookupError, TypeError, AttributeError, RecursionError:
         return {}
 
 

@@ -267,11 +267,10 @@ class SitePlan(CorePlan[NodeConfig]):
     def exchange_spec(self) -> ExchangeSpec:
         """See `CorePlan`."""
         config = self._config
-        told = dict(super().exchange_spec()) | {"cross_site": self.cross_site}
+        told: dict[str, Any] = dict(super().exchange_spec()) | {"cross_site": self.cross_site}
         if config.only_tests:
-            return ExchangeSpec(
-                **told | {"codistillation": CodistillationConfig(local=config.codistillation.local)}
-            )
+            told["codistillation"] = CodistillationConfig(local=config.codistillation.local)
+            return ExchangeSpec(**told)
         return ExchangeSpec(
             **told,
             global_model=config.global_model,

@@ -349,7 +349,7 @@ def _list_store(store: Path) -> dict[Manifest, Path]:
         try:
             body, _ = read_manifest(path)
             manifest = Manifest.from_bytes(body)
-        except (FileNotFoundError, RefusedError):  # just removed, or half-written before a crash
+        except FileNotFoundError, RefusedError:  # just removed, or half-written before a crash
             continue
         if (
             manifest.origin not in (CHECKPOINT, FETCHED)

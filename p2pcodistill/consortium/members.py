@@ -155,7 +155,7 @@ class MemberList(StrictModel):
             if not isinstance(table := json.loads(body), dict):
                 raise ValueError("not a table")
             return parse_model(cls, unmarked(table, source="it"), source="it is no list of members")
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise MalformedError("it is no list of members") from None
         except ConfigError as error:
             raise MalformedError(str(error)) from None

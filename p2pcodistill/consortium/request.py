@@ -88,7 +88,7 @@ def _parse(encoded: str, what: str) -> Request:
             raise ValueError("not a request")
         public = PublicIdentity(keys[:KEY_BYTES], keys[KEY_BYTES:])
         public.verify(signature, _DOMAIN + body)
-    except (ValueError, TypeError, msgpack.UnpackException, SignatureError):
+    except ValueError, TypeError, msgpack.UnpackException, SignatureError:
         raise ConfigError(f"{what} is incomplete, mistyped or forged: copy it again, in full") from None
     table = {"name": name, "public_identity": str(public), "address": address}
     table |= {"only_tests": True} if role == ONLY_TESTS else {"only_relays": role}

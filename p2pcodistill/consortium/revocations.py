@@ -38,7 +38,7 @@ class Revocations(StrictModel):
             found = parse_model(cls, table if isinstance(table, dict) else {}, source=str(path))
         except FileNotFoundError:
             return none
-        except (OSError, ValueError, RecursionError, ConfigError):
+        except OSError, ValueError, RecursionError, ConfigError:
             raise ConfigError(
                 f"{path}, which has the keys that were revoked, cannot be read: restore it, or copy it from another member"
             ) from None

@@ -90,7 +90,7 @@ def _unpack(prefix: str, text: str, what: str) -> bytes:
     encoded = body[len(prefix) :]
     try:
         raw = base64.b64decode(encoded + "=" * (-len(encoded) % 4), altchars=b"-_", validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise IdentityError(
             f"{what} contains characters that do not belong there: copy it again, in full"
         ) from None
@@ -144,7 +144,7 @@ class PublicIdentity:
         """Raise SignatureError unless this identity signed `message` with `signature`."""
         try:
             Ed25519PublicKey.from_public_bytes(self.signing_key).verify(signature, message)
-        except (InvalidSignature, ValueError):
+        except InvalidSignature, ValueError:
             raise SignatureError("the signature does not verify under the origin's key") from None
 
 

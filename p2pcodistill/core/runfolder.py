@@ -169,7 +169,7 @@ def is_bound(path: Path) -> bool:
         return True
     try:
         return not is_new(read_events(events))
-    except (OSError, EOFError, zlib.error):
+    except OSError, EOFError, zlib.error:
         return True
 
 
@@ -330,7 +330,7 @@ def _recorded(path: Path) -> dict[str, Any]:
     """The description in the folder `path`; empty if there is none that can be read."""
     try:
         return {**json.loads((path / CONFIG_FILE).read_bytes())}
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return {}
 
 
@@ -380,7 +380,7 @@ def fixed_weight_of(path: Path) -> float | None:
     """The number that `codistillation.weight` was when the run in `path` last trained, as it always was up to 0.3.0."""
     try:
         weight = float(_recorded(path)["codistillation"]["weight"])
-    except (ValueError, TypeError, KeyError):
+    except ValueError, TypeError, KeyError:
         return None
     return weight if is_bound(path) else None
 
@@ -389,7 +389,7 @@ def stage_of(path: Path) -> int:
     """The stage of the global model in which the folder `path` was last used; 0 if it does not say."""
     try:
         return int(json.loads((path / CONFIG_FILE).read_bytes()).get("stage", 1))
-    except (OSError, ValueError, TypeError, AttributeError):
+    except OSError, ValueError, TypeError, AttributeError:
         return 0
 
 

@@ -91,7 +91,7 @@ class Comparison:
         path = path_of(folder, "folder").absolute()
         try:
             return cls(path, _Stored.model_validate_json((path / RESULTS_FILE).read_bytes()))
-        except (OSError, ValidationError, KeyError):
+        except OSError, ValidationError, KeyError:
             raise ConfigError(
                 f"{path / RESULTS_FILE} is missing or corrupted: name the folder of a comparison that has finished"
             ) from None

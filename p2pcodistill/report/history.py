@@ -16,7 +16,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple, TypeAlias
 
 from p2pcodistill.assembly.simulation_events import FaultInjected
 from p2pcodistill.assembly.state import SiteState
@@ -61,7 +61,6 @@ Curve: TypeAlias = list[tuple[int, float]]
 TeacherCurve: TypeAlias = list[tuple[int, dict[str, int]]]
 """(step, {teacher: steps}), steps strictly increasing."""
 
-Value = TypeVar("Value")
 _MAX_REFUSED_RECORDS = 1000
 
 
@@ -396,7 +395,7 @@ class SiteHistory:
         return self.num_measured_steps / self.duration_s if is_measured else None
 
 
-def _put(curve: list[tuple[int, Value]], step: int, value: Value) -> None:
+def _put[Value](curve: list[tuple[int, Value]], step: int, value: Value) -> None:
     while curve and curve[-1][0] >= step:
         curve.pop()
     curve.append((step, value))

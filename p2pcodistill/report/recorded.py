@@ -126,5 +126,5 @@ def read_examples(paths: Sequence[Path]) -> tuple[str | None, str]:
         with safe_open(path, framework="numpy") as file:
             inputs = (file.metadata() or {}).get("inputs_digest", "")
             return digest_of(file.get_tensor("labels_N").tobytes()), inputs
-    except (SafetensorError, OSError, ValueError):
+    except SafetensorError, OSError, ValueError:
         return None, ""

@@ -35,7 +35,7 @@ def total_duration_s(folder: Path) -> float:
     try:
         finished = json.loads((folder / JOBS_FILE).read_bytes())["finished"]
         return math.fsum(entry["duration_s"] for entry in finished.values())
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):
+    except OSError, ValueError, KeyError, TypeError, AttributeError:
         return 0.0
 
 
@@ -55,7 +55,7 @@ class FinishedJobs:
             was = self._record["scenario"]
             for entry in self._record["finished"].values():
                 _check_entry(entry)
-        except (ValueError, KeyError, TypeError, AttributeError):
+        except ValueError, KeyError, TypeError, AttributeError:
             raise RunFolderError(f"{path} is damaged: remove it to run all jobs again") from None
         if was != digest:
             raise RunFolderError(

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import astuple
-from typing import TypeVar
 
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.stopping import StopVote
@@ -14,10 +13,8 @@ from p2pcodistill.federated.sums.asking import Joiner, SumAnswered, SumAsked, Su
 from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.federated.sums.summing import Steps, Sums, SumSetup
 
-_T = TypeVar("_T")
 
-
-def sum_in_lockstep(sites: Mapping[str, tuple[SumsConfig, Callable[[Sums], Steps[_T]]]]) -> dict[str, _T]:
+def sum_in_lockstep[T](sites: Mapping[str, tuple[SumsConfig, Callable[[Sums], Steps[T]]]]) -> dict[str, T]:
     """Run the work of each site, which asks for the same sums in the same order, and return the results by site."""
     asked: dict[str, SumAsked] = {}
 
@@ -35,7 +32,7 @@ def sum_in_lockstep(sites: Mapping[str, tuple[SumsConfig, Callable[[Sums], Steps
         site: work(Sums(SumSetup(config, links[site]), Ranks(), StopVote(Ranks(), lambda: False), None))
         for site, (config, work) in sites.items()
     }
-    results: dict[str, _T] = {}
+    results: dict[str, T] = {}
     while running:
         for site, steps in list(running.items()):
             try:

@@ -40,7 +40,7 @@ def is_run_of(folder: Path, scenario: str) -> bool:
     """Whether the run in `folder` was recorded as one of the scenario with this digest."""
     try:
         noted = _read(folder)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return isinstance(noted, dict) and noted.get("scenario") == scenario
 
@@ -61,7 +61,7 @@ def read_shared_files(folder: Path) -> list[str]:
     """What `note_shared_files` has recorded."""
     try:
         return [*map(str, _read(folder)["shared_files"])]
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return []
 
 
@@ -84,7 +84,7 @@ def read_setup(folder: Path) -> Setup:
         return Setup(
             int(setup["num_cores"]), bool(setup["in_namespaces"]), Path(setup.get("started_in", "."))
         )
-    except (OSError, KeyError, ValueError, TypeError):
+    except OSError, KeyError, ValueError, TypeError:
         raise RunFolderError(
             f"{folder} cannot be resumed, because it has no complete {RUN_RECORD_FILE}: run the scenario again"
         ) from None
@@ -110,7 +110,7 @@ def _all_made_with(folder: Path) -> list[Mapping[str, str]]:
         made_with: list[Mapping[str, str]] = [
             {str(name): str(version) for name, version in entry.items()} for entry in noted
         ]
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         raise RunFolderError(f"{path} is damaged: remove it to report without it") from None
     if run_format != RUN_FORMAT:
         raise RunFolderError(

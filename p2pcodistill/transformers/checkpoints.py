@@ -115,7 +115,7 @@ def _is_complete(checkpoint: Path) -> bool:
                     pass
             elif file.suffix in (".pt", ".pth", ".bin") and not zipfile.is_zipfile(file):
                 return False
-    except (OSError, ValueError, SafetensorError):
+    except OSError, ValueError, SafetensorError:
         return False
     return True
 

@@ -52,7 +52,7 @@ class TcpProxy:
             async with asyncio.TaskGroup() as both:
                 both.create_task(self._forward(reader, server_writer))
                 both.create_task(self._forward(server_reader, writer, from_server=True))
-        except* (OSError, asyncio.CancelledError):
+        except* OSError, asyncio.CancelledError:
             pass  # either end closed the connection, or the test cut it
         finally:
             self._connections.discard(task)

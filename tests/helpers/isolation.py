@@ -52,7 +52,7 @@ class Isolation:
         """Pytest's own choice contains the account's name."""
         config.option.basetemp = config.option.basetemp or str(self._folder / "tmp" / "run")
 
-    def pytest_terminal_summary(self, terminalreporter: "pytest.TerminalReporter") -> None:
+    def pytest_terminal_summary(self, terminalreporter: pytest.TerminalReporter) -> None:
         if terminalreporter.stats.keys() & {"failed", "error"}:
             atexit.unregister(self._remove)
             terminalreporter.write_line(f"The files of these tests are kept in {self._folder}")

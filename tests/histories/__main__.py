@@ -15,7 +15,7 @@ import time
 import traceback
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from histories import checking, drawing, playing
@@ -23,8 +23,6 @@ from histories.averaging import attempts, cross_site
 from histories.averaging import checking as averaging_checking
 from histories.averaging import drawing as averaging_drawing
 from histories.averaging import playing as averaging_playing
-
-History = TypeVar("History", drawing.History, averaging_drawing.History)
 
 
 class Way(NamedTuple):
@@ -64,7 +62,9 @@ WAYS = {
 }
 
 
-def shrunk(history: History, fails: Callable[[History], bool]) -> History:
+def shrunk[History: (drawing.History, averaging_drawing.History)](
+    history: History, fails: Callable[[History], bool]
+) -> History:
     """A history that still `fails`, but would not without any one of its faults."""
     for index in reversed(range(len(history.faults))):
         fewer = history._replace(faults=history.faults[:index] + history.faults[index + 1 :])

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 from p2pcodistill.core.checkpoint.log import log_path, tail_start
 from p2pcodistill.core.checkpoint.manifest import Part, Version
@@ -52,15 +52,14 @@ class ChainFrame(Protocol):
         """0 unless it is part of a log."""
 
 
-T = TypeVar("T", bound=ChainFrame)
-
-
 def max_chain_frames(frame: ChainFrame) -> int:
     """The longest path that may end with `frame`."""
     return MAX_CHAIN_FRAMES if frame.part is Part.WHOLE else MAX_SERIES_CHAIN_FRAMES
 
 
-def cheapest_path(frames: Iterable[T], held: Version | None, target: Version | None = None) -> list[T] | None:
+def cheapest_path[T: ChainFrame](
+    frames: Iterable[T], held: Version | None, target: Version | None = None
+) -> list[T] | None:
     """The frames that lead to `target` in the fewest bytes (then the fewest frames), oldest first.
 
     The path starts at `held`, or with a keyframe. `target` defaults to the highest version among the frames. Returns [] if
@@ -79,7 +78,7 @@ def cheapest_path(frames: Iterable[T], held: Version | None, target: Version | N
     return min(ways, key=_Way.rank).unroll() if ways else None
 
 
-def shortest_chain(frames: Iterable[T]) -> list[T]:
+def shortest_chain[T: ChainFrame](frames: Iterable[T]) -> list[T]:
     """The fewest frames (then the fewest bytes) that lead from nothing to the highest checkpoint that can be reached."""
     ordered = sorted(frames, key=lambda frame: frame.version)
     if log := _log_in(ordered):
@@ -91,7 +90,7 @@ def shortest_chain(frames: Iterable[T]) -> list[T]:
     return min(ways[ends[-1]], key=lambda way: (way.num_frames, way.num_bytes)).unroll()
 
 
-def reachable(frames: Iterable[T]) -> Version | None:
+def reachable[T: ChainFrame](frames: Iterable[T]) -> Version | None:
     """The highest version that can be reached from nothing; None if there is no keyframe."""
     ordered = sorted(frames, key=lambda frame: frame.version)
     if log := _log_in(ordered):
@@ -99,7 +98,7 @@ def reachable(frames: Iterable[T]) -> Version | None:
     return max(_ways(ordered, None), default=None)
 
 
-def _log_in(ordered: Sequence[T]) -> list[T]:
+def _log_in[T: ChainFrame](ordered: Sequence[T]) -> list[T]:
     if not (ordered and ordered[-1].log_length):
         return []
     return [frame for frame in ordered[-MAX_SERIES_CHAIN_FRAMES:] if frame.log_length]
@@ -113,7 +112,7 @@ def bypasses(path: Iterable[ChainFrame], held: Version | None) -> bool:
     )
 
 
-def worth_keeping(frames: Sequence[T], *, keyframe_bytes: int | None = None) -> list[T]:
+def worth_keeping[T: ChainFrame](frames: Sequence[T], *, keyframe_bytes: int | None = None) -> list[T]:
     """The frames that their origin should go on serving, ordered by version.
 
     The newest frame stays. So do the delta frames that lead to it, newest first, as long as together they cost no more than
@@ -154,7 +153,7 @@ def worth_keeping(frames: Sequence[T], *, keyframe_bytes: int | None = None) -> 
     return sorted(kept, key=lambda frame: frame.version)
 
 
-def _newest_chains(frames: Sequence[T]) -> list[T]:
+def _newest_chains[T: ChainFrame](frames: Sequence[T]) -> list[T]:
     of_version = {frame.version: frame for frame in frames}
     checkpoints = (version for version, frame in of_version.items() if frame.part is not Part.FRAGMENT)
     kept: dict[Version, T] = {}
@@ -172,7 +171,7 @@ def _newest_chains(frames: Sequence[T]) -> list[T]:
 
 
 @dataclass(frozen=True, slots=True)
-class _Way(Generic[T]):
+class _Way[T: ChainFrame]:
     """One way to a version: its last frame, and the way to that frame's base. Paths start from a way without a frame."""
 
     num_bytes: int = 0
@@ -195,7 +194,7 @@ class _Way(Generic[T]):
         return frames[::-1]
 
 
-def _ways(ordered: Iterable[T], held: Version | None) -> dict[Version, list[_Way[T]]]:
+def _ways[T: ChainFrame](ordered: Iterable[T], held: Version | None) -> dict[Version, list[_Way[T]]]:
     """For every version that can be reached, the ways there that no other way beats in both bytes and frames."""
     nothing: _Way[T] = _Way()
     ways: dict[Version, list[_Way[T]]] = {} if held is None else {held: [nothing]}

@@ -16,6 +16,6 @@ def usable_cores(num_sharing: int = 1) -> int:
         num_cores = min(num_cores, max(1, (os.cpu_count() or 1) // num_sharing))
     try:
         quota_us, period_us = map(int, _QUOTA_PATH.read_text().split())
-    except (OSError, ValueError):  # no such file, or "max"
+    except OSError, ValueError:  # no such file, or "max"
         return num_cores
     return min(num_cores, max(1, quota_us // period_us // num_sharing))

@@ -10,7 +10,7 @@ The store keeps the checkpoint as a series of the origin `CHECKPOINT`, whose rec
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Annotated, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 from pydantic import BaseModel, Field, ValidationError
 
@@ -26,8 +26,6 @@ CHECKPOINT = "(checkpoint)"
 """No site can have this name. It is also the encoding by which the ranks mark the frames of a checkpoint."""
 FETCHED = "(fetched)"
 """The origin of another site's checkpoint. It lies beside the site's own until the ranks have checked it, and store one."""
-
-T = TypeVar("T", bound="ChainFrame")
 
 
 class LogFrame(NamedTuple):
@@ -83,7 +81,7 @@ def num_covered(log: Sequence[ChainFrame], step: int | None) -> int:
     return 0
 
 
-def log_path(log: Sequence[T], held: Version | None, target: Version) -> list[T]:
+def log_path[T: "ChainFrame"](log: Sequence[T], held: Version | None, target: Version) -> list[T]:
     """The frames that lead from `held` to the `target`, or else the tail that ends there."""
     by_version = {frame.version: frame for frame in log}
     path: list[T] = []

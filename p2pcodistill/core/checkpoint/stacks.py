@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -17,10 +16,8 @@ SMALL_NUMBERS = 1 << 14
 _STACK_NUMBERS, _STACK_SHARE = 1 << 18, 1 / 8
 """A stack has at most so many numbers, and this share of all: it must never amount to a copy of a model."""
 
-K = TypeVar("K")
 
-
-def alike(tensors: Mapping[K, Tensor], kind: Callable[[K], Hashable] | None = None) -> list[list[K]]:
+def alike[K](tensors: Mapping[K, Tensor], kind: Callable[[K], Hashable] | None = None) -> list[list[K]]:
     """All keys, in groups that can be stacked and are of one `kind`. A tensor that is large, empty, sharded or packed is
     on its own. The first key leads the first group."""
     layouts: dict[Hashable, list[K]] = defaultdict(list)
@@ -44,12 +41,12 @@ def stacked(tensors: list[Tensor]) -> Tensor:
         return torch.stack(tensors)
 
 
-def stack(tensors: Mapping[K, Tensor], keys: Sequence[K]) -> Tensor:
+def stack[K](tensors: Mapping[K, Tensor], keys: Sequence[K]) -> Tensor:
     """These `tensors` along a new first axis. It must not be changed: a single tensor is not copied."""
     return tensors[keys[0]][None] if len(keys) == 1 else stacked([tensors[key] for key in keys])
 
 
-def rows(tensors: Mapping[K, Tensor], keys: Sequence[K]) -> Tensor:
+def rows[K](tensors: Mapping[K, Tensor], keys: Sequence[K]) -> Tensor:
     """The same with a flat row for each."""
     return stack(tensors, keys).reshape(len(keys), -1)
 
@@ -60,7 +57,7 @@ def copy_each(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
         torch._foreach_copy_([*targets], [*sources])
 
 
-def mean_squares(tensors: Mapping[K, Tensor]) -> dict[K, float]:
+def mean_squares[K](tensors: Mapping[K, Tensor]) -> dict[K, float]:
     """Of each of these small tensors."""
     found = dict.fromkeys(tensors, 0.0)
     for keys in alike(tensors):

@@ -277,7 +277,7 @@ class FragmentPublisher(Publisher):
                 try:
                     self._rpc.each(self._own.drop, self._skipped_step)
                     self._encoder.ship(num_steps, state.tensors)
-                except (MachineError, RuntimeError):
+                except MachineError, RuntimeError:
                     note("the other ranks have ended, so rank 0 publishes its checkpoint alone, as keyframes")
                     self._spread(TeacherLayout(self._schema), RankRpc())
             if self._rpc.world_size == 1:

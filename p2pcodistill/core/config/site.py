@@ -10,7 +10,7 @@ import os
 import re
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Literal, Self, TypeVar
+from typing import Annotated, Any, ClassVar, Literal, Self
 
 from pydantic import Field, PrivateAttr, model_validator
 
@@ -402,9 +402,6 @@ class CoreConfig(StrictModel):
     def public_address(self) -> str | None:
         """The address at which other sites reach this site, if the site knows it."""
         return None
-
-
-ConfigT = TypeVar("ConfigT", bound=CoreConfig)
 
 
 def identity_file_of(config: CoreConfig, base_folder: Path) -> Path:

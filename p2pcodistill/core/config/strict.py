@@ -15,7 +15,7 @@ import typing
 import unicodedata
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, NamedTuple, TypeAlias, TypeVar
+from typing import Annotated, Any, ClassVar, NamedTuple, TypeAlias
 
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, Tag, TypeAdapter, ValidationError
 from pydantic_core import PydanticCustomError, core_schema, to_json, to_jsonable_python
@@ -56,7 +56,6 @@ class StrictModel(BaseModel):
         return table
 
 
-Model = TypeVar("Model", bound=StrictModel)
 _adapter_of: Callable[[Any], TypeAdapter[Any]] = functools.cache(TypeAdapter)
 
 
@@ -96,7 +95,7 @@ def defaults_of(model: BaseModel) -> dict[str, Any]:
     return defaults
 
 
-def with_defaults(model: Model, defaults: Mapping[str, Any]) -> Model:
+def with_defaults[Model: StrictModel](model: Model, defaults: Mapping[str, Any]) -> Model:
     """`model` with these values for the keys that were left out of it. They still count as left out."""
     values = dict(model) | {
         key: value for key, value in defaults.items() if key not in model.model_fields_set
@@ -206,7 +205,7 @@ def flags_of(assignments: Sequence[str]) -> dict[tuple[str, ...], str]:
     return {tuple(assignment.partition("=")[0].strip().split(".")): "--set" for assignment in assignments}
 
 
-def parse_model(
+def parse_model[Model: StrictModel](
     model: type[Model], table: Mapping[str, Any], *, source: str, flags: Flags | None = None
 ) -> Model:
     """Validate `table` as a `model`. Raises ConfigError: one line that names the key, what to write instead, and where the
@@ -226,7 +225,7 @@ class Mistake(NamedTuple):
     source: str
 
 
-def parse_or_list(
+def parse_or_list[Model: StrictModel](
     model: type[Model], table: Mapping[str, Any], *, source: str, flags: Flags | None = None
 ) -> Model | list[Mistake]:
     """The `model` that `table` describes, or the mistakes in its single keys. Raises ConfigError for any other one."""

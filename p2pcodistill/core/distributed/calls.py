@@ -10,7 +10,7 @@ import dataclasses
 import functools
 import inspect
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgpack
 import numpy as np
@@ -18,8 +18,6 @@ import torch
 from pydantic import BaseModel
 
 from p2pcodistill import errors
-
-T = TypeVar("T")
 
 _MIN_ATTACHED_BYTES = 1 << 16
 _MARKED: dict[str, Any] = {}
@@ -35,7 +33,7 @@ _ERRORS = {kind.__name__: kind for kind in _PASSED_ON}
 _DTYPES = {str(dtype): dtype for dtype in (torch.float32, torch.float16, torch.int8)}
 
 
-def remote(marked: T) -> T:
+def remote[T](marked: T) -> T:
     """Let a function run at the owners, or let a class be made there, be passed by value, and have its methods called."""
     name = f"{marked.__module__}.{marked.__qualname__}"  # type: ignore[attr-defined]
     _MARKED[name], _NAMES[marked] = marked, name
@@ -131,7 +129,8 @@ def _rich(value: Any, named: Mapping[str, Mapping[int, object]]) -> Any:
 def _put_together(kind: str, parts: list[Any]) -> object:
     if kind in _COLLECTIONS:
         return _COLLECTIONS[kind](parts)
-    match kind, *parts:
+    whole: list[Any] = [kind, *parts]
+    match whole:
         case "dict", *items:
             return dict(items)
         case "int", digits:

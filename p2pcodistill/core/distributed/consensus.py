@@ -67,7 +67,9 @@ class Agreement:
         if (group := self._ranks.group) is None:
             return
         if len(self._bulletin) > _LENGTH_BYTES:
-            self._works.append(dist.broadcast(self._bulletin, group=group, group_src=0, async_op=True))
+            work = dist.broadcast(self._bulletin, group=group, group_src=0, async_op=True)
+            assert work is not None, "all ranks are in the group"
+            self._works.append(work)
         for numbers, operation in ((self._votes, dist.ReduceOp.MIN), (self._tally, dist.ReduceOp.SUM)):
             if numbers.numel():
                 self._works.append(dist.all_reduce(numbers, operation, group, async_op=True))

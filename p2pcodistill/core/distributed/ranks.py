@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import struct
 from datetime import timedelta
-from typing import Any
+from typing import Any, cast
 
 import msgpack
 import torch
@@ -97,5 +97,4 @@ def new_gloo_group() -> dist.ProcessGroup | None:
     """On all ranks, at the same point: a new group of them all. None if there is only one."""
     if not (dist.is_available() and dist.is_initialized() and dist.get_world_size() > 1):
         return None
-    group: dist.ProcessGroup = dist.new_group(backend="gloo", timeout=COLLECTIVE_TIMEOUT)
-    return group
+    return cast("dist.ProcessGroup", dist.new_group(backend="gloo", timeout=COLLECTIVE_TIMEOUT))

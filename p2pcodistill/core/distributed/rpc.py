@@ -27,7 +27,7 @@ import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from datetime import timedelta
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, cast
 
 import numpy as np
 import torch
@@ -58,10 +58,6 @@ another rank has a thread for each, so these jobs overlap as they do at a single
 _WATCH = len(_CALLS)
 _FAREWELL, _PING = [b""], [b"?"]
 _LAST_ANSWER_S = 5.0
-
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 class RankRpc:
@@ -106,27 +102,27 @@ class RankRpc:
     @classmethod
     def of_all_ranks(cls) -> RankRpc:
         """All ranks have to call this at the same point."""
-        return cls(dist.new_group(backend="gloo", timeout=_NEVER))
+        return cls(cast("dist.ProcessGroup", dist.new_group(backend="gloo", timeout=_NEVER)))
 
-    def pair(self, value: T) -> T:
+    def pair[T](self, value: T) -> T:
         """On all ranks, in the same order: their values are counterparts. No call may use them before all ranks have done
         this."""
         self._keep(next(self._paired_keys), value)
         return value
 
-    def each(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> list[T]:
+    def each[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> list[T]:
         """What `function` returns at each rank, which has to be plain data."""
         call = functools.partial(function, *args, **kwargs)
         return [*self._run(dict.fromkeys(range(self.world_size), call), None).values()]
 
-    def make(self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
+    def make[**P, T](self, function: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
         """What `function` returns at rank 0, which has to be a new object. Its counterparts are the other ranks' results."""
         call, key = functools.partial(function, *args, **kwargs), next(self._made_keys)
         value = self._run(dict.fromkeys(range(self.world_size), call), key)[0]
         self._keep(key, value)
         return value
 
-    def at(self, calls: Mapping[int, Callable[[], T]]) -> dict[int, T]:
+    def at[T](self, calls: Mapping[int, Callable[[], T]]) -> dict[int, T]:
         """Make one call at each of these ranks, all at the same time. They have to return plain data."""
         return self._run(calls, None)
 
@@ -175,7 +171,7 @@ class RankRpc:
 
     # --- rank 0 ------------------------------------------------------------------------------------------------------
 
-    def _run(self, calls: Mapping[int, Callable[[], T]], key: int | None) -> dict[int, T]:
+    def _run[T](self, calls: Mapping[int, Callable[[], T]], key: int | None) -> dict[int, T]:
         """Raises what the lowest rank has raised, and MachineError if the ranks cannot reach each other."""
         assert all(map(is_marked, calls.values())), "so that it also works with several ranks"
         if calls.keys() <= {0}:
@@ -352,7 +348,7 @@ def _as_tensor(data: bytes) -> Tensor:
     return torch.frombuffer((ctypes.c_char * len(data)).from_address(address), dtype=torch.uint8)
 
 
-def _outcome(call: Callable[[], T]) -> tuple[Any, Exception | None]:
+def _outcome[T](call: Callable[[], T]) -> tuple[Any, Exception | None]:
     try:
         return call(), None
     except Exception as error:

@@ -71,7 +71,7 @@ def _may_wait_in(group: dist.ProcessGroup, frame: FrameType | None) -> bool:
 def _num_collectives(group: dist.ProcessGroup) -> int | None:
     try:
         return int(group._get_sequence_number_for_group())  # type: ignore[attr-defined]
-    except (AttributeError, RuntimeError):  # not every backend counts
+    except AttributeError, RuntimeError:  # not every backend counts
         return None
 
 

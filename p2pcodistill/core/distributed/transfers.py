@@ -177,7 +177,7 @@ class Transfers:
             return None
         if shards.dim == 0:
             return received.view(tensor.shape)
-        pieces = [*map(torch.reshape, received.split_with_sizes(sizes), shards.shapes)]
+        pieces = [*map(torch.reshape, received.split_with_sizes(sizes), shards.shapes, strict=True)]
         return torch.cat(pieces, shards.dim, out=self._empty(len(received), sent.dtype).view(tensor.shape))
 
     @functools.cached_property

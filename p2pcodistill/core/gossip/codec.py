@@ -43,7 +43,7 @@ import re
 import struct
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgpack
 
@@ -65,7 +65,6 @@ from p2pcodistill.errors import MalformedError, OversizedError
 
 MAX_HEADER_BYTES = 16 << 10
 _MAX_SERVICE_BYTES = 1 << 20
-_T = TypeVar("_T")
 _FINISHED_DOMAIN = b"p2pcodistill finished 1\0"
 _STATEMENT_DOMAIN = b"p2pcodistill statement 1\0"
 _ATTEMPT_DOMAIN = b"p2pcodistill attempt 1\0"
@@ -184,7 +183,7 @@ def _unpack(header: bytes) -> list[Any]:
 # --- fields: each function checks one and returns its value, or raises MalformedError or OversizedError ---------------
 
 
-def _exactly(kind: type[_T], what: str, value: object) -> _T:
+def _exactly[T](kind: type[T], what: str, value: object) -> T:
     """A value of exactly this type: a bool is not an int here."""
     if type(value) is not kind:
         raise MalformedError(f"a {what} must be of type {kind.__name__}")

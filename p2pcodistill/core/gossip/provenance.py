@@ -74,7 +74,7 @@ def _read_folders(pairs: Any) -> dict[str, str]:
         return {
             name: mark for name, mark in pairs if type(name) is type(mark) is str and len(mark) == _MARK_CHARS
         }
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return {}
 
 

@@ -14,7 +14,7 @@ import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import MappingProxyType
-from typing import Any, TypeVar
+from typing import Any
 
 import torch.distributed as dist
 from torch import nn
@@ -50,9 +50,6 @@ from p2pcodistill.core.telemetry.training_events import FramesDescribed, StepsCo
 from p2pcodistill.errors import BeginAgainError, ConfigError, GroupError, UserError, may_pass
 
 _FRAME_SLACK_BYTES = 16 << 20
-
-
-_Launch = TypeVar("_Launch", bound=LaunchSpec)
 
 
 class Extension:
@@ -333,7 +330,7 @@ def _tell_node_why(
     show(kind, error, at)
 
 
-def read_launch(launch_type: type[_Launch]) -> _Launch | None:
+def read_launch[Launch: LaunchSpec](launch_type: type[Launch]) -> Launch | None:
     """What the node tells its ranks; None if no node has started this process. Raises ConfigError."""
     path = os.environ.get(GROUP_SPEC_VARIABLE)
     if path is None:

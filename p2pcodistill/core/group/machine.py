@@ -10,14 +10,12 @@ from collections.abc import Callable, Iterator
 from concurrent.futures import Future
 from dataclasses import dataclass
 from pathlib import Path
-from typing import BinaryIO, Protocol, TypeVar, cast
+from typing import BinaryIO, Protocol, cast
 
 from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.distributed.devices import thread_initializer
 from p2pcodistill.core.files.atomic import replacing
 from p2pcodistill.core.files.writeback import EarlyWriteback
-
-T = TypeVar("T")
 
 
 class Thread(Protocol):
@@ -35,7 +33,7 @@ class Thread(Protocol):
         """Make the calls that are waiting, and end. Safe to call twice."""
 
 
-def submit(thread: Thread, call: Callable[[], T]) -> Future[T]:
+def submit[T](thread: Thread, call: Callable[[], T]) -> Future[T]:
     """What `call` returns or raises on `thread`. Raises RuntimeError if that is closed."""
     if thread.is_closed:
         raise RuntimeError("the exchange has been closed")

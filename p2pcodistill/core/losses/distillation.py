@@ -92,7 +92,7 @@ def distillation_loss(
             values = compare(student_C, _weighted_sum(teachers_NC, weights_N))
         return _mean(values, mask) * temperature**2
     compared = _Compared(shape, weights_N, aggregation, temperature, row.minus_entropy)
-    psi: Tensor = _CrossEntropy.apply(logits_C, teacher_logits_NC, mask, compared)  # type: ignore[no-untyped-call]
+    psi: Tensor = _CrossEntropy.apply(logits_C, teacher_logits_NC, mask, compared)
     return psi
 
 

@@ -31,7 +31,7 @@ def chunked_loss(
     student_PC = student_C.flatten(0, -2)
     teachers_NPC = [teacher_C.flatten(0, -2) for teacher_C in teachers_NC]
     mask_P = None if mask is None else mask.bool().flatten()
-    psi: Tensor = _ChunkedLoss.apply(  # type: ignore[no-untyped-call]
+    psi: Tensor = _ChunkedLoss.apply(
         student_PC.hidden, student_PC.weight, student_PC.bias, student_PC, teachers_NPC, mask_P, loss_of
     )
     return psi

@@ -6,12 +6,10 @@ They have their own rules for slicing and combining, so we compute on plain view
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
-
-_T = TypeVar("_T")
 
 
 def has_metadata(value: object) -> bool:
@@ -22,12 +20,12 @@ def has_metadata(value: object) -> bool:
     return is_stored and not nn.parameter.is_lazy(value)
 
 
-def plain(value: _T) -> _T:
+def plain[T](value: T) -> T:
     """`value` without its metadata, in the same memory and graph. What has none is returned as it is."""
     if not has_metadata(value):
         return value
     with torch._C.DisableTorchFunctionSubclass():
-        return cast("_T", Tensor.as_subclass(cast("Tensor", value), Tensor))
+        return cast("T", Tensor.as_subclass(cast("Tensor", value), Tensor))
 
 
 def with_metadata_of(original: Tensor, tensor: Tensor) -> Tensor:

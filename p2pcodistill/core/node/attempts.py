@@ -22,7 +22,7 @@ class Attempts:
             self._stage, self.number = int(recorded["stage"]), int(recorded["number"])
         except FileNotFoundError:
             self._stage, self.number = 1, 0
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             raise RunFolderError(
                 f"{self._path} is damaged: move the folder {folder.training} away. What the site has published is kept"
             ) from None

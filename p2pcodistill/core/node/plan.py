@@ -6,13 +6,12 @@ import contextlib
 import functools
 import os
 from pathlib import Path
-from typing import Any, Generic
+from typing import Any
 
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.config.proxy import choose_proxy
 from p2pcodistill.core.config.roster import Status
 from p2pcodistill.core.config.site import (
-    ConfigT,
     CoreConfig,
     CoreSpec,
     LaunchSpec,
@@ -80,7 +79,7 @@ def upload_caps_of(config: CoreConfig) -> UploadCaps:
     )
 
 
-class CorePlan(Generic[ConfigT]):
+class CorePlan[ConfigT: CoreConfig]:
     """Everything that follows from `config` and stays the same while the node is running.
 
     Relative paths in `config` start from `base_folder`. Raises UserError if parts of the configuration do not fit together.

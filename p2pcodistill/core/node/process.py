@@ -22,12 +22,12 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 from p2pcodistill.core.checkpoint.store import room
 from p2pcodistill.core.checkpoint.store.store import FrameStore
 from p2pcodistill.core.config.roster import Status
-from p2pcodistill.core.config.site import ConfigT, CoreConfig
+from p2pcodistill.core.config.site import CoreConfig
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip.finished_run import leaves_weights
 from p2pcodistill.core.gossip.role import Role
@@ -67,15 +67,13 @@ from p2pcodistill.core.telemetry.node_events import (
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.state.ending import ending_of, shows_finish
 from p2pcodistill.core.telemetry.state.saving import read_state_of, saved
-from p2pcodistill.core.telemetry.state.site import StateT
+from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.core.telemetry.training_events import AttemptBegun, OnlyTeaches, TeacherSwapped
 from p2pcodistill.core.transport.buffers import keep_freed_buffers
 from p2pcodistill.core.transport.sockets import Timing
 from p2pcodistill.core.transport.zeromq import ZeroMQTransport
 from p2pcodistill.errors import LateFailureError, MachineError, RunFolderError, UnansweredError, UserError
 
-P = ParamSpec("P")
-T = TypeVar("T")
 Afterwards: TypeAlias = Callable[[Callable[[Event], None], StopSwitch], Awaitable[None]]
 """Is given what writes the site's log, and the switch for a node of its own."""
 
@@ -94,7 +92,7 @@ RESTARTING = Outcome("restarting", 1)
 
 
 @dataclass(frozen=True)
-class Features(Generic[ConfigT, StateT]):
+class Features[ConfigT: CoreConfig, StateT: CoreState]:
     """What a node is given of the features. `Features(CorePlan, CoreState)` is the core alone."""
 
     plan_type: type[CorePlan[ConfigT]]
@@ -103,7 +101,7 @@ class Features(Generic[ConfigT, StateT]):
     """For a site's configuration: what makes the node's services, in their order."""
 
 
-class Node(Generic[ConfigT, StateT]):
+class Node[ConfigT: CoreConfig, StateT: CoreState]:
     """One site. Create it (invalid input raises UserError before anything starts), then `await run()` once."""
 
     def __init__(
@@ -349,7 +347,9 @@ class Node(Generic[ConfigT, StateT]):
                 pump.cancel()
         return outcome
 
-    async def _guard(self, work: Callable[P, Awaitable[None]], /, *args: P.args, **kwargs: P.kwargs) -> None:
+    async def _guard[**P](
+        self, work: Callable[P, Awaitable[None]], /, *args: P.args, **kwargs: P.kwargs
+    ) -> None:
         try:
             await work(*args, **kwargs)
         except Exception as error:
@@ -556,7 +556,7 @@ def workers_of(
     return AttachedWorkers(config, plan, folder, events, stop, node)
 
 
-def on_thread(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
+def on_thread[**P, T](work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> asyncio.Future[T]:
     """The `world.Executor` of a real node."""
     return asyncio.get_running_loop().run_in_executor(None, functools.partial(work, *args, **kwargs))
 

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Generic, TypeAlias
+from typing import TYPE_CHECKING
 
-from p2pcodistill.core.config.site import ConfigT
-from p2pcodistill.core.telemetry.state.site import StateT
+from p2pcodistill.core.config.site import CoreConfig
+from p2pcodistill.core.telemetry.state.site import CoreState
 
 if TYPE_CHECKING:
     from p2pcodistill.core.config.roster import Status
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from p2pcodistill.core.transport.base import Rejected
 
 
-class Service(Generic[ConfigT, StateT]):
+class Service[ConfigT: CoreConfig, StateT: CoreState]:
     """One feature's part of a node. Every hook does nothing unless a service overrides it."""
 
     site: Site
@@ -99,5 +99,7 @@ class Service(Generic[ConfigT, StateT]):
         return None
 
 
-ServiceFactory: TypeAlias = Callable[[ConfigT, Path], Service[ConfigT, StateT] | None]
+type ServiceFactory[ConfigT: CoreConfig, StateT: CoreState] = Callable[
+    [ConfigT, Path], Service[ConfigT, StateT] | None
+]
 """Makes a service from a site's configuration and the folder of its file; None if the site does without the service."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Generator
 from dataclasses import dataclass
-from typing import Any, ParamSpec, Protocol, TypeVar
+from typing import Any, Protocol
 
 from p2pcodistill.core.checkpoint.manifest import (
     DEFAULT_CHUNK_BYTES,
@@ -22,14 +22,11 @@ from p2pcodistill.core.transport.base import Sender
 
 MEASURE_INTERVAL_S = 5.0
 
-P = ParamSpec("P")
-T_co = TypeVar("T_co", covariant=True)
 
-
-class Work(Protocol[T_co]):
+class Work[T](Protocol):
     """Something slow that has been started. Await it for its result."""
 
-    def __await__(self) -> Generator[Any, None, T_co]: ...
+    def __await__(self) -> Generator[Any, None, T]: ...
 
     def done(self) -> bool:
         """Whether it is over."""
@@ -38,7 +35,7 @@ class Work(Protocol[T_co]):
 class Executor(Protocol):
     """Starts what waits for the disk or hashes whole frames, so that it holds up nothing else."""
 
-    def __call__(self, work: Callable[P, T_co], /, *args: P.args, **kwargs: P.kwargs) -> Work[T_co]: ...
+    def __call__[**P, T](self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Work[T]: ...
 
 
 class RankZero(Protocol):

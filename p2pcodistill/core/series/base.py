@@ -13,7 +13,7 @@ import io
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, BinaryIO, ClassVar, Generic, TypeAlias, TypeVar
+from typing import Any, BinaryIO, ClassVar, TypeAlias
 
 import torch
 from torch import Tensor
@@ -46,7 +46,6 @@ RECORD_SLACK_BYTES = 16 << 20
 _MAX_AT_ONCE = 8
 """So many owners work at the same time at most, since rank 0 holds all their frames."""
 
-T = TypeVar("T")
 Encoded: TypeAlias = tuple[EncodedFrame, bytes]
 remote(EncodedFrame)
 remote(FramesConfig)
@@ -84,10 +83,7 @@ class PendingFrame:
         return f"step-{self.step:08d}.{'keyframe' if self.is_spare else 'frame'}"
 
 
-S = TypeVar("S", bound=Series)
-
-
-class ChainEncoder(ABC, Generic[S]):
+class ChainEncoder[S: Series](ABC):
     """At rank 0, on the sending thread: makes the frames of a site's chain. Each is written before the next is asked for."""
 
     stride = 1
@@ -116,11 +112,11 @@ class ChainEncoder(ABC, Generic[S]):
         """The copy that begins a new chain, if one is due while the series with the `next_step` waits."""
         return None
 
-    def continue_chain(self, earlier: EarlierChain, config: FramesConfig) -> None:
+    def continue_chain(self, earlier: EarlierChain, config: FramesConfig) -> None:  # noqa: B027
         """Before the first series: build on the `earlier` chain if possible. By default, a new chain begins."""
 
 
-class FragmentEncoder(ChainEncoder[S]):
+class FragmentEncoder[S: Series](ChainEncoder[S]):
     """The encoder of a `chain` with many fragments, whose frames come from their owners as bytes."""
 
     def __init__(self, chain: SeriesChain) -> None:
@@ -207,7 +203,7 @@ def _as_tensor(checksums: Sequence[Mapping[int, int]]) -> Tensor:
     return torch.tensor([*data], dtype=torch.uint8, device="cpu")
 
 
-class _Wave(Generic[T]):
+class _Wave[T]:
     """Calls for different owners, which are made at the same time."""
 
     def __init__(self, rpc: RankRpc) -> None:
@@ -342,10 +338,7 @@ class DecodedFragments:
         return {index: reference.checksum for index, reference in self._references.items()}
 
 
-D = TypeVar("D", bound=DecodedFragments)
-
-
-class FragmentFollower(Follower, Generic[D]):
+class FragmentFollower[D: DecodedFragments](Follower):
     """At rank 0: the `Follower` of an origin with these `fragments`, which the ranks in `rank_of` own."""
 
     def __init__(

@@ -299,7 +299,7 @@ class TeacherBank:
             try:
                 with torch.inference_mode(False):
                     slot.hollow.allocate()
-            except (torch.OutOfMemoryError, MemoryError):
+            except torch.OutOfMemoryError, MemoryError:
                 if not self.student.is_sharded:  # shards are only replaced once all have been made
                     slot.hollow.free()
         return slot.is_allocated

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Iterator, Sequence
-from typing import TypeVar
 
 from p2pcodistill.core.topology.graph import reached_from
 from p2pcodistill.errors import TopologyError
@@ -19,7 +18,6 @@ Pair = tuple[int, int]
 
 MAX_ATTEMPTS = 1000
 _WORD_BYTES = 8
-_Item = TypeVar("_Item")
 
 
 class Draws:
@@ -39,7 +37,7 @@ class Draws:
         """A uniform number from 0 to below 1."""
         return (next(self._words) >> 11) / (1 << 53)
 
-    def shuffled(self, items: Sequence[_Item]) -> list[_Item]:
+    def shuffled[Item](self, items: Sequence[Item]) -> list[Item]:
         """`items` in random order (Fisher-Yates)."""
         result = list(items)
         for last in range(len(result) - 1, 0, -1):

@@ -51,7 +51,7 @@ def parse_edge_list(text: str) -> list[ListedEdge]:
             )
         try:
             edges += [_edge(line.strip())] if header is None else _edges_of_row(line, *header)
-        except (ValueError, TypeError, SyntaxError, RecursionError, csv.Error):
+        except ValueError, TypeError, SyntaxError, RecursionError, csv.Error:
             raise TopologyError(
                 f"line {number} ({line.strip()[:60]!r}) is not a teacher, a student and perhaps a weight"
             ) from None

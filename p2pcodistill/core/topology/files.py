@@ -102,7 +102,7 @@ def _link(attributes: dict[str, Any], where: str) -> LinkAttributes:
 def _number(value: Any, what: str) -> float:
     try:
         return parse_number(value) if isinstance(value, str) else float(value)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise TopologyError(f"{what} is not a number: {str(value)[:40]!r}") from None
 
 

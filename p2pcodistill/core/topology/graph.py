@@ -12,7 +12,6 @@ import math
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TypeVar
 
 import msgpack
 
@@ -21,7 +20,6 @@ from p2pcodistill.errors import TopologyError
 Edge = tuple[str, str, float]
 """(teacher, student, weight)."""
 
-_Site = TypeVar("_Site")
 _Phase = tuple[Mapping[str, float], ...]
 
 
@@ -158,7 +156,7 @@ class Topology:
             )
 
 
-def reached_from(start: _Site, next_to: Callable[[_Site], Iterable[_Site]]) -> set[_Site]:
+def reached_from[Site](start: Site, next_to: Callable[[Site], Iterable[Site]]) -> set[Site]:
     """`start`, and all sites to which any number of steps lead from there."""
     reached, frontier = {start}, [start]
     while frontier:

@@ -35,7 +35,7 @@ def parse_gml(text: str) -> Graph:
     if is_from_gephi:
         for _, _, attributes in graph.edges(data=True):
             attributes.setdefault("weight", attributes.get("value", 1.0))
-    labels = {node: str(label) for node, label in graph.nodes(data="label") if label is not None}
+    labels = {node: str(has["label"]) for node, has in graph.nodes.items() if has.get("label") is not None}
     return _relabelled(graph, labels) if len(labels) == len(graph) else graph
 
 
@@ -86,7 +86,9 @@ def name_by_label(graph: Graph, members: Collection[str]) -> Graph:
     if set(ids) == set(members) or not all(map(_NUMBERED.fullmatch, ids)):
         return graph
     for key in _LABELS:
-        labels = {node: str(label).strip() for node, label in graph.nodes(data=key) if label is not None}
+        labels = {
+            node: str(has[key]).strip() for node, has in graph.nodes.items() if has.get(key) is not None
+        }
         if len(labels) == len(graph) and all(map(is_site_name, labels.values())):
             return _relabelled(graph, labels)
     return graph

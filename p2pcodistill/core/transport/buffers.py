@@ -19,7 +19,7 @@ def keep_freed_buffers() -> bool:
     """
     try:
         mallopt = ctypes.CDLL(None).mallopt
-    except (OSError, AttributeError, TypeError):
+    except OSError, AttributeError, TypeError:
         return False
     return bool(
         mallopt(_M_MMAP_THRESHOLD, LARGEST_BUFFER_BYTES) and mallopt(_M_TRIM_THRESHOLD, MAX_KEPT_BYTES)

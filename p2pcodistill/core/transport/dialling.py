@@ -371,7 +371,7 @@ class Dialler:
                         if (tunnels := self._tunnels_to(dial.address)) is not None:
                             target = await opened.enter_async_context(tunnels.open(peer, dial.address))
                         await self._serve_stream(context, dial.channel, number, target)
-                except (ProxyError, UnansweredError):
+                except ProxyError, UnansweredError:
                     pass
                 except zmq.ZMQError as error:
                     if not open_files.are_used_up(error.errno):

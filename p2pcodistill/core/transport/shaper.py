@@ -8,14 +8,11 @@ from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Mapping
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
 
 BYTES_PER_MBIT = 125_000.0
 BURST_S = 0.25
 """The most that a bucket saves up while nobody sends, as seconds of its rate: late timers must not cost throughput."""
 _NO_TIME_S = 1e-6
-
-Request = TypeVar("Request", bound=Hashable)
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,7 +48,7 @@ class ByteBucket:
         self._filled_s = now_s
 
 
-class Shaper(Generic[Request]):
+class Shaper[Request: Hashable]:
     """The requests of several peers, each peer's in order. Of those that may be served, the peer that got least is next.
 
     At most `max_requests` wait for each peer. What goes to a peer `through` a relay also counts towards the cap for that

@@ -179,7 +179,7 @@ async def resolve_address(address: str, attempt: int) -> str | None:
     if not is_ip_literal(host):
         try:
             found = await _look_up(host, port)
-        except (OSError, UnicodeError):  # the latter for names that Python's IDNA codec refuses
+        except OSError, UnicodeError:  # the latter for names that Python's IDNA codec refuses
             return None
         host = str(found[attempt % len(found)][4][0])
     return join_address(host, port)

@@ -155,7 +155,7 @@ class Tunnels:
                 if not request.is_made:  # an HTTP proxy waits in silence for the end of a SOCKS greeting
                     raise request.not_understood() from None
                 raise request.unreached(f"no answer within {timeout_s:g} s") from None
-            except (OSError, EOFError, asyncio.LimitOverrunError):
+            except OSError, EOFError, asyncio.LimitOverrunError:
                 raise request.not_understood() from None
             on_failure.pop_all()
         return reader, writer

@@ -392,7 +392,7 @@ class Judge:
             result = self._validate_in_eval_mode()
             try:
                 total = 0.0 if result is None else float(result)
-            except (TypeError, ValueError, RuntimeError):
+            except TypeError, ValueError, RuntimeError:
                 raise ConfigError(
                     f"validate has returned a {type(result).__name__}: let it return one number, the validation loss"
                 ) from None

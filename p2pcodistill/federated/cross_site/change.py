@@ -80,7 +80,7 @@ def save_with_change(
 def _parts_of(name: str, whole: Whole, start: StartFrame, *, may_round: bool) -> dict[str, Whole]:
     if whole.dtype.is_floating_point and whole.dtype.itemsize > 1 and start.has(name, whole):
         before = start.whole(name)
-        if all(map(torch.equal, before.pieces(), whole.pieces())):
+        if all(map(torch.equal, before.pieces(), whole.pieces(), strict=False)):
             return {f"step.{name}": Whole.of(torch.zeros((), device="cpu"))}
         if may_round and (step := _step_of(whole, before)):
 

@@ -18,7 +18,7 @@ from typing import Annotated
 
 from pydantic import Field
 
-from p2pcodistill.core.config.strict import Model, NonNegativeInt, PositiveInt, StrictModel
+from p2pcodistill.core.config.strict import NonNegativeInt, PositiveInt, StrictModel
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.runfolder import CONSENSUS_FILE
 
@@ -86,11 +86,11 @@ class CrossSiteFolder:
                 path.unlink(missing_ok=True)
 
 
-def read_note(path: Path, kind: type[Model]) -> Model | None:
+def read_note[Model: StrictModel](path: Path, kind: type[Model]) -> Model | None:
     """The offer or the arrivals; None if the file is missing or damaged."""
     try:
         return kind.model_validate_json(path.read_bytes())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -115,7 +115,7 @@ class Metadata:
         try:
             unpacker.feed(data)
             values = unpacker.unpack()
-        except (ValueError, msgpack.UnpackException):
+        except ValueError, msgpack.UnpackException:
             values = None
         known = values[: len(_FIELD_TYPES)] if type(values) is list else []
         if [*map(type, known)] != _FIELD_TYPES[: max(len(known), _NUM_FIRST_FIELDS)]:

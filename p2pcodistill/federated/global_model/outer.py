@@ -47,7 +47,7 @@ def inner_product(one: Tensor, other: Tensor) -> float:
     """Summed in float64, piece by piece. In float32, the norm of a large embedding comes out so small that Newton-Schulz
     diverges."""
     parts = (torch.split(each.reshape(-1), _MAX_FLOAT32_TERMS) for each in (one, other))
-    return float(torch.stack([*map(torch.dot, *parts)]).sum(dtype=torch.float64))
+    return float(torch.stack([*map(torch.dot, *parts, strict=True)]).sum(dtype=torch.float64))
 
 
 def orthogonalised(matrix: Tensor) -> Tensor:

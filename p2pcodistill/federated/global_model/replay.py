@@ -52,7 +52,7 @@ class Replay:
             try:
                 if self._is_past(decoded.result()):
                     break
-            except (RefusedError, OSError):
+            except RefusedError, OSError:
                 break
         self._exchange.forget(offer.teacher)
 

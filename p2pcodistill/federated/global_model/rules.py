@@ -88,5 +88,5 @@ def recorded_rollback(folder: Path) -> tuple[Rollback, list[str]]:
         described = json.loads((folder / CONFIG_FILE).read_bytes())
         rollback = Rollback(rollback=described["rollback"], checkpoint=described["checkpoint"])
         return rollback, [*described["withdrawals"]]
-    except (OSError, ValueError, TypeError, KeyError, RecursionError):
+    except OSError, ValueError, TypeError, KeyError, RecursionError:
         return Rollback(), []

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 import torch
 from torch import Tensor
@@ -34,8 +33,6 @@ from p2pcodistill.federated.global_model.training.local_training import SitePlan
 from p2pcodistill.federated.global_model.training.optimizer_state import forget_moments
 from p2pcodistill.federated.global_model.training.replica import Replica
 from p2pcodistill.federated.global_model.work import Interval
-
-T = TypeVar("T")
 
 
 class Syncer:
@@ -164,7 +161,7 @@ class Syncer:
         if coordinator is None and not is_collective:
             return
 
-        def read(method: Callable[[Tensor, frozenset[int]], T], chosen: frozenset[int]) -> T:
+        def read[T](method: Callable[[Tensor, frozenset[int]], T], chosen: frozenset[int]) -> T:
             if via_rpc:
                 owners.each(_without_result, method, self._correction_N, chosen)
                 return method(self._correction_N, frozenset())

@@ -53,7 +53,7 @@ def forget_unless_for(digest: str, file: Path, *paths: Path, is_run_folder: bool
     If there is none either, they are the user's, unless their folder `is_run_folder`, and only get other names."""
     try:
         made_for = json.loads(file.read_bytes())["global_model_digest"]
-    except (OSError, ValueError, KeyError, TypeError, RecursionError):
+    except OSError, ValueError, KeyError, TypeError, RecursionError:
         made_for = digest_in(file.with_name("model"), file.parent, *paths)
     if not made_for and not is_run_folder:
         for path in filter(Path.exists, (file, *paths)):
@@ -68,12 +68,12 @@ def find_recommended(run_folder: Path) -> Path:
     try:
         told = json.loads(file.read_bytes())
         version, digest, place = told["version"], told["global_model_digest"], run_folder / told["place"]
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         raise ConfigError(
             f"--recommended: {run_folder} has no {RECOMMENDATION_FILE}: name the folder of a run that has finished with an "
             "own model or a baseline, or leave the flag out"
         ) from None
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         raise ConfigError(f"{file} is corrupted: run the site again, which writes it anew") from None
     if version != _VERSION:
         raise ConfigError(f"{file} was written by a newer release of p2pcodistill: update this one")
@@ -89,6 +89,6 @@ def digest_in(*folders: Path) -> str:
     for folder in folders:
         try:
             return str(json.loads((folder / GLOBAL_MODEL_FILE).read_bytes())["digest"])
-        except (OSError, ValueError, KeyError, TypeError, RecursionError):
+        except OSError, ValueError, KeyError, TypeError, RecursionError:
             continue
     return ""

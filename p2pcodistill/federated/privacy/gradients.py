@@ -92,7 +92,7 @@ class RowGradients:
             advice = f"; {_ONE_BY_ONE}" if self._max_rows > 1 else ""
             raise _coupled("a row's gradient in a batch is not that of the row alone", advice)
 
-    def _in_parts(self, rows_B: Tensor, max_rows: int) -> Generator[tuple[Tensor, Tensor], None, None]:
+    def _in_parts(self, rows_B: Tensor, max_rows: int) -> Generator[tuple[Tensor, Tensor]]:
         """In the order of the rows. Parts of one row come last, without hooks, which fail if a model squeezes that axis."""
         parts = rows_B.tensor_split(-(-len(rows_B) // max_rows)) if len(rows_B) else ()
         with self._hooked():

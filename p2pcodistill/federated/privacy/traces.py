@@ -56,7 +56,7 @@ def other_runs(run_folder: Path, site: str, run: str) -> Iterator[tuple[str, Pri
         try:
             described = json.loads(file.read_bytes())
             is_other = described["privacy"] is True and described["name"] == site and described["run"] != run
-        except (OSError, ValueError, KeyError, TypeError):  # not a run folder, or that of another user
+        except OSError, ValueError, KeyError, TypeError:  # not a run folder, or that of another user
             continue
         if is_other and (spent := logged_spending(file.parent)) is not None:
             yield str(described["run"]), spent

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Collection
 from pathlib import Path
-from typing import Literal, TypeVar
+from typing import Literal
 
 import torch
 from torch import Tensor, nn
@@ -27,10 +27,8 @@ from p2pcodistill.federated.results.weights import Fingerprint, WeightsFile, dig
 
 _AS_AT_JOIN = "build the model as it was passed to join"
 
-Model = TypeVar("Model", bound=nn.Module)
 
-
-def load_weights(
+def load_weights[Model: nn.Module](
     model: Model, run_folder: str | os.PathLike[str], which: Literal["kept", "alone", "consensus"] = "kept"
 ) -> Model:
     """Load a result of a run into your model. It needs no node.

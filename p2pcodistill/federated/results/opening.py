@@ -84,7 +84,7 @@ def _verify(file: WeightsFile) -> None:
     header, path = file.header, file.path
     if named := _OF_A_MEMBER.fullmatch(path.name):
         with path.open("rb") as data:
-            if hashlib.file_digest(data, blake3).hexdigest().startswith(named[1]):  # type: ignore[arg-type]
+            if hashlib.file_digest(data, blake3).hexdigest().startswith(named[1]):  # type: ignore[type-var]
                 return
     if digest_of(file.tensors.items()) == header.digest:
         return

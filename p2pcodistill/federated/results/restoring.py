@@ -195,7 +195,7 @@ class _TensorBackup:
             if values is not None and not _are_equal(values, Whole.of(local := to_local(tensor).data)):
                 with torch.inference_mode():
                     fill(local, values)
-        except (RuntimeError, OSError):
+        except RuntimeError, OSError:
             return False
         return self.is_as_before()
 
@@ -204,4 +204,4 @@ class _TensorBackup:
 
 
 def _are_equal(one: Whole, other: Whole) -> bool:
-    return all(map(torch.equal, map(bytes_of, one.pieces()), map(bytes_of, other.pieces())))
+    return all(map(torch.equal, map(bytes_of, one.pieces()), map(bytes_of, other.pieces()), strict=False))

@@ -113,7 +113,7 @@ class WeightsFile:
             self.header = header = Header.model_validate_json(listed.pop("__metadata__")[_KEY])
             pairs = {*header.pairs}
             self.tensors = {name: self._whole(listed[name], offset, name in pairs) for name in sorted(listed)}
-        except (SafetensorError, OSError, LookupError, ValueError, TypeError, RuntimeError):
+        except SafetensorError, OSError, LookupError, ValueError, TypeError, RuntimeError:
             raise MalformedError(f"{path} is damaged, or holds no kept weights") from None
         self.names = [*self.tensors]
         specs = [(name, dtype_name(each.dtype), each.shape) for name, each in self.tensors.items()]

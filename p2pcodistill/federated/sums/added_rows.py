@@ -108,7 +108,7 @@ def _read(path: Path) -> list[dict[str, list[bytes]]]:
             return list(versions)
     except FileNotFoundError:
         return []
-    except (ValueError, TypeError, AttributeError):
+    except ValueError, TypeError, AttributeError:
         pass
     raise DataError(
         f"{path} is damaged, or of a newer release: restore it, or delete it if this site's rows have not changed since "

@@ -5,7 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Iterator
 from dataclasses import astuple, dataclass, fields, replace
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.core.group.link_messages import ServiceAnswer, ServiceRequest
 from p2pcodistill.errors import MalformedError
@@ -75,10 +75,7 @@ class SumAnswered:
     num_more_bytes: int = 0
 
 
-_M = TypeVar("_M", SumAsked, SumAnswered)
-
-
-def sliced(message: _M) -> Iterator[tuple[Any, ...]]:
+def sliced[M: (SumAsked, SumAnswered)](message: M) -> Iterator[tuple[Any, ...]]:
     """The fields of the messages in which `message` travels, which are all that the link sees. Each says how many bytes
     follow."""
     data = message.data
@@ -87,7 +84,7 @@ def sliced(message: _M) -> Iterator[tuple[Any, ...]]:
         yield astuple(replace(message, data=data[start:end], num_more_bytes=max(0, len(data) - end)))
 
 
-def read_fields(kind: type[_M], values: tuple[Any, ...]) -> _M:
+def read_fields[M: (SumAsked, SumAnswered)](kind: type[M], values: tuple[Any, ...]) -> M:
     """The message of this `kind` that has these `values`. They may come from a user's script. Raises MalformedError."""
     try:
         message = kind(*values)
@@ -99,13 +96,13 @@ def read_fields(kind: type[_M], values: tuple[Any, ...]) -> _M:
     return message
 
 
-class Joiner(Generic[_M]):
+class Joiner[M: (SumAsked, SumAnswered)]:
     """The inverse of `sliced`, for the messages of one connection."""
 
     def __init__(self) -> None:
-        self._slices: list[_M] = []
+        self._slices: list[M] = []
 
-    def add(self, message: _M) -> _M | None:
+    def add(self, message: M) -> M | None:
         """The whole message, if this was its last slice. Raises MalformedError."""
         slices, size = self._slices, len(message.data) + message.num_more_bytes
         if size > MAX_PART_BYTES or (slices and slices[-1].num_more_bytes != size):

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pcodistill.errors import ConfigError
@@ -63,7 +64,7 @@ def encode(name: str, tensor: Tensor) -> bytes:
         )
     if tensor.dtype != torch.float64:
         units = np.rint(values / _UNIT_32) if tensor.dtype == torch.float32 else values
-        return (units.astype("<i8") + _OFFSET).astype("<i8", copy=False).tobytes()
+        return np.asarray(units.astype("<i8") + _OFFSET, "<i8").tobytes()
     fraction, whole = np.modf(np.abs(values))
     words = np.stack([(fraction * _WORD).astype("<u8"), whole.astype("<u8")], axis=1)
     _negate(words, values < 0)
@@ -78,7 +79,8 @@ def decode(data: bytes, num_parts: int, like: Tensor) -> Tensor:
         raise ConfigError(
             "a total has another size than its parts: check which release the other members run"
         )
-    words, offset = np.frombuffer(data, "<u8").astype(np.uint64), np.uint64(num_parts * _OFFSET)
+    words: NDArray[np.uint64] = np.frombuffer(data, "<u8").astype(np.uint64)
+    offset = np.uint64(num_parts * _OFFSET)
     if is_wide:
         words = words.reshape(-1, 2)
         words[:, 1] -= offset

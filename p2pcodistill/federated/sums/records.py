@@ -17,7 +17,7 @@ import hashlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, NamedTuple, TypeAlias, TypeVar
+from typing import Any, NamedTuple, TypeAlias
 
 import msgpack
 from blake3 import blake3
@@ -38,7 +38,6 @@ _HASH_BYTES = 32
 _MAX_PIECES = MAX_PART_BYTES // PIECE_BYTES
 _DOMAIN = b"p2pcodistill sum 1\0"
 _NO_FORM = "a record of a sum has none of the known forms"
-_T = TypeVar("_T")
 
 
 class SumId(NamedTuple):
@@ -264,7 +263,7 @@ def _unpack(data: bytes) -> Any:
         raise MalformedError(f"a message about sums does not parse: {why}") from None
 
 
-def _exactly(value: object, kind: type[_T]) -> _T:
+def _exactly[T](value: object, kind: type[T]) -> T:
     if type(value) is not kind:
         raise MalformedError(f"a field of a sum must be of type {kind.__name__}")
     return value

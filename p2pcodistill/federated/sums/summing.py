@@ -5,7 +5,6 @@ from __future__ import annotations
 import numbers
 from collections.abc import Callable, Collection, Generator, Mapping
 from dataclasses import astuple, dataclass, replace
-from typing import TypeAlias, TypeVar
 
 import torch
 from torch import Tensor
@@ -22,9 +21,8 @@ from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.federated.sums.records import MAX_NUMBER, MAX_TEXT_CHARS, is_text
 
 POLL_S = 0.005
-_T = TypeVar("_T")
 
-Steps: TypeAlias = Generator[None, None, _T]
+type Steps[T] = Generator[None, None, T]
 """Work that yields whenever it has to wait for other members, and returns its result."""
 
 
@@ -184,7 +182,7 @@ class Sums:
         )
         return self._receive(asked, self._ask(asked, part, num_rows), part, tensor.device, may_differ)
 
-    def wait(self, steps: Steps[_T]) -> _T:
+    def wait[T](self, steps: Steps[T]) -> T:
         """Run `steps` to their end, and return their result.
 
         Raises SystemExit(0) if the node is stopped meanwhile, and ConfigError in virtual time, where nothing can wait.
@@ -193,7 +191,7 @@ class Sums:
             try:
                 next(steps)
             except StopIteration as end:
-                result: _T = end.value
+                result: T = end.value
                 return result
             if self.stop_requested:
                 raise SystemExit(0)

@@ -56,7 +56,7 @@ class SiteRows:
 def deal(units: Sequence[Unit], dealing: Dealing, *, keeps_test: bool) -> dict[str, SiteRows]:
     """The rows of each site, by its name. Without `keeps_test`, the test data come from elsewhere. Raises UserError."""
     random = np.random.default_rng(dealing.seed)
-    shuffled = [units[index] for index in random.permutation(len(units))[: dealing.max_units]]
+    shuffled = [units[index] for index in random.permutation(len(units))[: dealing.max_units].tolist()]
     if dealing.sizes:
         parts = _numbered(_by_sizes(shuffled, dealing.sizes))
     elif dealing.alpha is not None:

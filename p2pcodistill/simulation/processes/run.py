@@ -159,7 +159,7 @@ class _Simulation:
         resuming = f"to resume: p2pcodistill simulate --resume {shlex.quote(str(self._folder))}"
         try:
             stopped_by = self._run()
-        except (GroupError, KeyboardInterrupt):
+        except GroupError, KeyboardInterrupt:
             self._tell_early_end(self._how_to_go_on or f"finished jobs are kept; {resuming}")
             raise
         if stopped_by is not None:

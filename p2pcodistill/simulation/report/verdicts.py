@@ -9,13 +9,11 @@ from __future__ import annotations
 import math
 from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass
-from typing import Literal, TypeAlias, TypeVar
+from typing import Literal, TypeAlias
 
 Verdict: TypeAlias = Literal["reproduced", "a tie", "not at this scale", "contradicted"]
 VERDICTS: tuple[Verdict, ...] = ("reproduced", "a tie", "not at this scale", "contradicted")
 """From best to worst."""
-
-Key = TypeVar("Key", bound=Hashable)
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,7 +40,9 @@ def spread_of(figures: Iterable[float]) -> Spread:
     return Spread(math.fsum(values) / len(values), min(values), max(values), len(values))
 
 
-def paired_differences(figures: Mapping[Key, float], baseline: Mapping[Key, float]) -> dict[Key, float]:
+def paired_differences[Key: Hashable](
+    figures: Mapping[Key, float], baseline: Mapping[Key, float]
+) -> dict[Key, float]:
     """Each figure minus the baseline's under the same seed (or whatever the keys are).
 
     Raises ValueError if either side lacks a seed: means over different seeds are not comparable.
@@ -51,13 +51,15 @@ def paired_differences(figures: Mapping[Key, float], baseline: Mapping[Key, floa
     return {key: figure - baseline[key] for key, figure in figures.items()}
 
 
-def paired_ratios(figures: Mapping[Key, float], baseline: Mapping[Key, float]) -> dict[Key, float]:
+def paired_ratios[Key: Hashable](
+    figures: Mapping[Key, float], baseline: Mapping[Key, float]
+) -> dict[Key, float]:
     """Each figure divided by the baseline's under the same seed; otherwise as `paired_differences`."""
     _require_same_keys(figures, baseline)
     return {key: figure / baseline[key] for key, figure in figures.items()}
 
 
-def _require_same_keys(figures: Mapping[Key, float], baseline: Mapping[Key, float]) -> None:
+def _require_same_keys[Key: Hashable](figures: Mapping[Key, float], baseline: Mapping[Key, float]) -> None:
     if lone := sorted(map(str, figures.keys() ^ baseline.keys())):
         raise ValueError(f"without a counterpart: {', '.join(lone)}")
 

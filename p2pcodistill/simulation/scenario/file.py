@@ -66,7 +66,8 @@ def _load(path: Path, variants: tuple[Path, ...]) -> dict[str, Any]:
 
 
 def _without_arms(base: dict[str, Any], left_out: Any, path: Path) -> dict[str, Any]:
-    arms, claims = (base[key] if isinstance(base.get(key), list) else [] for key in ("arms", "claims"))
+    lists = {key: value for key, value in base.items() if isinstance(value, list)}
+    arms, claims = lists.get("arms", []), lists.get("claims", [])
     names = [_name_of(arm) for arm in arms]
     if not isinstance(left_out, list) or not all(name in names for name in left_out):
         raise ConfigError(

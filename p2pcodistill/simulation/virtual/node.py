@@ -10,7 +10,7 @@ import math
 from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from dataclasses import replace
-from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.config.roster import Status
@@ -57,8 +57,6 @@ from p2pcodistill.simulation.virtual.surroundings import Surroundings
 from p2pcodistill.simulation.virtual.transport import VirtualTransport
 from p2pcodistill.simulation.virtual.wires import VirtualLink
 
-P = ParamSpec("P")
-T = TypeVar("T")
 _Call: TypeAlias = Callable[..., Coroutine[Any, Any, None]]
 
 
@@ -309,7 +307,7 @@ class VirtualNode:
             self._run(self._upload)
 
 
-class _Done(Generic[T]):
+class _Done[T]:
     """`world.Work` that has taken no time."""
 
     __slots__ = ("_result",)
@@ -318,7 +316,7 @@ class _Done(Generic[T]):
         self._result = result
 
     @staticmethod
-    def of(work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> _Done[T]:
+    def of[**P](work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> _Done[T]:
         return _Done(work(*args, **kwargs))
 
     def __await__(self) -> Generator[Any, None, T]:

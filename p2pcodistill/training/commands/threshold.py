@@ -99,7 +99,7 @@ def _kept_predictions(folder: Path) -> tuple[Array, Array]:
         probabilities_NK, labels_N = kept["probabilities_NC"], kept["labels_N"]
         if probabilities_NK.shape == (*labels_N.shape, 2) and labels_N.ndim == 1:
             return probabilities_NK, labels_N
-    except (KeyError, OSError, SafetensorError):
+    except KeyError, OSError, SafetensorError:
         pass
     raise ConfigError(
         f"--sensitivity: no run has kept validation rows for {folder}: name labelled rows in --validation FILE"

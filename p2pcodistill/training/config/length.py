@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pcodistill.assembly.config.tasks.base import DataSource
 from p2pcodistill.assembly.config.training import TrainingConfig
@@ -22,15 +22,13 @@ _PASSES_OF_PRETRAINED = {
 }
 _PASSES_OF_NEW_NETWORKS = 10.0
 
-_Tables = TypeVar("_Tables", bound=StrictModel)
-
 
 def budget_of(table: GlobalModelConfig | None) -> int:
     """The tokens after which a run with this `[global_model]` ends; 0 if its length is given in steps."""
     return (table and table.num_tokens) or 0
 
 
-def choose_passes(tables: _Tables) -> _Tables:
+def choose_passes[Tables: StrictModel](tables: Tables) -> Tables:
     """A validator for a site's file and a scenario: set `training.num_passes` to what counts. Raises ConfigError."""
     found: dict[str, Any] = tables.__dict__
     training: TrainingConfig = found["training"]

@@ -25,7 +25,7 @@ class RowBatch:
     def cells(self, column: str) -> Sequence[Any]:
         """The cells of a column that was read, whatever the case and spaces of its name, as `Table.rows` has them."""
         cells, recode = self.columns[self.table.find(column)], self.table.recoder(column)
-        return cells if recode is None else [*map(recode, cells, self.rows)]
+        return cells if recode is None else [*map(recode, cells, self.rows, strict=True)]
 
 
 def row_batches(

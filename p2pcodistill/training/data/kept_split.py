@@ -90,7 +90,7 @@ class KeptSplit:
             return {}
         try:
             return load(path.read_bytes())
-        except (SafetensorError, KeyError, ValueError):
+        except SafetensorError, KeyError, ValueError:
             raise DataError(f"{path} is damaged: restore it, or delete it to split the data anew") from None
 
     def _write(self, arrays: dict[str, NDArray[Any]]) -> None:

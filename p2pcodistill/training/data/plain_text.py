@@ -113,7 +113,7 @@ def _has_objects(text: str, *, is_cut: bool) -> bool:
 def _as_object(line: str) -> dict[str, object] | None:
     try:
         return row if isinstance(row := json.loads(line), dict) else None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return None
 
 

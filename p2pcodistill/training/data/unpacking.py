@@ -44,7 +44,7 @@ def opened(path: Path) -> Iterator[Content]:
             file.seek(0)
             with io.BufferedReader(_Unpacked(file, path, is_gzip=is_gzip), _PIECE_BYTES) as unpacked:
                 yield unpacked
-    except (EOFError, zlib.error, gzip.BadGzipFile):
+    except EOFError, zlib.error, gzip.BadGzipFile:
         raise DataError(
             f"{path} is a damaged {'gzip' if is_gzip else 'zstd'} file: download it again"
         ) from None
@@ -133,7 +133,7 @@ def _archive(path: Path) -> Iterator[zipfile.ZipFile]:
     try:
         with zipfile.ZipFile(path) as archive:
             yield archive
-    except (zipfile.BadZipFile, EOFError, zlib.error, NotImplementedError):
+    except zipfile.BadZipFile, EOFError, zlib.error, NotImplementedError:
         raise DataError(f"{path} is a corrupted ZIP archive: download it again") from None
     except OSError as error:
         raise unreadable(error, path) from None

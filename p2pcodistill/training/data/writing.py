@@ -97,7 +97,7 @@ def _write_parquet(partial: Path, parts: Iterator[Part], path: Path) -> None:
                 ]
                 writer = pq.ParquetWriter(partial, pa.schema(fields))
             writer.write_table(group.cast(writer.schema))
-    except (pa.ArrowException, OverflowError, UnicodeError):
+    except pa.ArrowException, OverflowError, UnicodeError:
         raise DataError(
             f"{path}: a column has values of several types, which Parquet cannot hold: write .csv or .jsonl"
         ) from None

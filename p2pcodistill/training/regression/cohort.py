@@ -16,7 +16,6 @@ import os
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import IntEnum
-from typing import TypeVar
 
 import numpy as np
 
@@ -60,7 +59,6 @@ _MAX_COMBINED = 2000
 _MAX_NAMED = 3
 _NARROW = 1e-4
 """A deviation that is a smaller share of its mean has lost half of its digits."""
-_Name = TypeVar("_Name", bound=Hashable)
 
 
 @dataclass(frozen=True, slots=True)
@@ -432,9 +430,9 @@ def agree_on_thresholds(
     )
 
 
-def _judge(
-    thresholds: Thresholds, name: str, cells: Mapping[_Name, tuple[Array, Array | bool]]
-) -> Summing[dict[_Name, Verdict]]:
+def _judge[Name: Hashable](
+    thresholds: Thresholds, name: str, cells: Mapping[Name, tuple[Array, Array | bool]]
+) -> Summing[dict[Name, Verdict]]:
     """One test of several `cells`, each with this site's counts, and whether a member's own are subtracted."""
     counts = [np.zeros(0), *(counts_C.ravel() for counts_C, _ in cells.values())]
     subtracts = [np.zeros(0, bool), *(np.full(counts_C.size, each) for counts_C, each in cells.values())]

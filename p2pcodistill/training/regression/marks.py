@@ -188,7 +188,7 @@ def _count_on_grids(own: Columns, column: str, min_rows: int) -> Array:
     for place in likely_grids(values_V, max_off):
         grid = COMMON_GRIDS[place]
         is_off_V = grid.is_off(values_V)
-        num_off = counts_V[is_off_V].sum()
+        num_off = int(counts_V[is_off_V].sum())
         if 0 < num_off <= max_off:
             num_off = own.people_in(np.isin(values_N, values_V[is_off_V]))
         if num_off < min_rows:

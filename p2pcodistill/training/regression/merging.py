@@ -10,33 +10,30 @@ from __future__ import annotations
 
 from collections.abc import Collection, Hashable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Generic, TypeVar
 
 from p2pcodistill.training.regression.summing import Array
 
-_Level = TypeVar("_Level", bound=Hashable)
-
 
 @dataclass(frozen=True, slots=True)
-class Meaning(Generic[_Level]):
+class Meaning[Level: Hashable]:
     """What is known of a column's levels: their `ranks` if they are ordered, and which are the `gap` and the `other`."""
 
-    ranks: Mapping[_Level, int]
-    gap: _Level | None = None
-    other: _Level | None = None
+    ranks: Mapping[Level, int]
+    gap: Level | None = None
+    other: Level | None = None
 
-    def rank_of(self, group: Sequence[_Level]) -> int | None:
+    def rank_of(self, group: Sequence[Level]) -> int | None:
         """The lowest in `group`; None if it has no ordered level."""
         return min((self.ranks[level] for level in group if level in self.ranks), default=None)
 
-    def is_loose(self, group: Sequence[_Level]) -> bool:
+    def is_loose(self, group: Sequence[Level]) -> bool:
         """Whether `group` only has gaps, or in an ordered column, only levels without a rank."""
         return self.rank_of(group) is None if self.ranks else [*group] == [self.gap]
 
 
-def taken_together(
-    groups: Sequence[tuple[_Level, ...]], chosen: Collection[int], size_L: Array, meaning: Meaning[_Level]
-) -> list[tuple[_Level, ...]]:
+def taken_together[Level: Hashable](
+    groups: Sequence[tuple[Level, ...]], chosen: Collection[int], size_L: Array, meaning: Meaning[Level]
+) -> list[tuple[Level, ...]]:
     """Fewer `groups`, since some of those at the `chosen` places have joined others. Any that are left have to be judged
     again. If the categories of the data become one, all do: a term for gaps alone would pass for the column's."""
     by_size = sorted(range(len(groups)), key=lambda place: size_L[place])
@@ -55,8 +52,8 @@ def taken_together(
     return joined(groups, joints)
 
 
-def neighbours(
-    groups: Sequence[tuple[_Level, ...]], chosen: Collection[int], size_L: Array, meaning: Meaning[_Level]
+def neighbours[Level: Hashable](
+    groups: Sequence[tuple[Level, ...]], chosen: Collection[int], size_L: Array, meaning: Meaning[Level]
 ) -> list[list[int]]:
     """Pairs of places in an ordered column. From the smallest on, each `chosen` group joins a neighbour that is chosen too,
     or else the smaller one. A group waits if that neighbour has just joined another."""
@@ -75,7 +72,9 @@ def neighbours(
     return pairs
 
 
-def joined(groups: Sequence[tuple[_Level, ...]], joints: Sequence[Sequence[int]]) -> list[tuple[_Level, ...]]:
+def joined[Level: Hashable](
+    groups: Sequence[tuple[Level, ...]], joints: Sequence[Sequence[int]]
+) -> list[tuple[Level, ...]]:
     """The `groups` that are in none of the `joints`, and then one group for the places in each joint."""
     gone = {place for joint in joints for place in joint}
     return [

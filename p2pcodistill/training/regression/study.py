@@ -181,7 +181,11 @@ def _require_overlap(
     by_class = [residuals_NK.sum(axis=1), *residuals_NK.T]
     people = np.array([own.people_in(np.abs(each_N) > _MIN_RESIDUAL) for each_N in by_class])
     if not cohort.thresholds.checks_jointly:
-        if (yield from cohort.thresholds.is_refused(name, len(own) > 0 and people.min() < cohort.min_rows)):
+        if (
+            yield from cohort.thresholds.is_refused(
+                name, len(own) > 0 and int(people.min()) < cohort.min_rows
+            )
+        ):
             raise SeparationError(
                 f"the columns nearly separate a site's outcomes, so a maximum-likelihood fit may show fewer than "
                 f"{cohort.min_rows} people (sums.min_rows). To check that together, {ASK_FOR_JOINT_CHECKS}"

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Generator
 from dataclasses import dataclass
-from typing import Any, TypeAlias, TypeVar
+from typing import Any, TypeAlias
 
 import numpy as np
 from numpy.typing import ArrayLike, NDArray
 
 Array: TypeAlias = NDArray[Any]
-_Result = TypeVar("_Result")
 
 _MAX_NUMBER = 1e15
 """Sums have a fixed point, so they only hold numbers up to about this size."""
@@ -27,7 +26,7 @@ class Part:
     is_last: bool = False
 
 
-Summing: TypeAlias = Generator[Part, Array, _Result]
+type Summing[Result] = Generator[Part, Array, Result]
 """Yields parts, is sent the total of each, and returns a result."""
 
 
@@ -37,7 +36,7 @@ class SumAnewError(Exception):
 
 def fits(*arrays: ArrayLike) -> bool:
     """Whether all numbers in `arrays` are finite, and small enough for `add_up`."""
-    return all(bool((np.abs(each) < _MAX_NUMBER).all()) for each in arrays)
+    return all(bool((np.abs(np.asarray(each)) < _MAX_NUMBER).all()) for each in arrays)
 
 
 def add_up(
@@ -65,14 +64,14 @@ def add_up(
     return [piece.reshape(part.shape) for piece, part in zip(pieces, parts, strict=True)]
 
 
-def alone(summing: Summing[_Result]) -> _Result:
+def alone[Result](summing: Summing[Result]) -> Result:
     """The result of `summing` at a site without others."""
     try:
         part = next(summing)
         while True:
             part = summing.send(part.values)
     except StopIteration as stop:
-        result: _Result = stop.value
+        result: Result = stop.value
         return result
 
 

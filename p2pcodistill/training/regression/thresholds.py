@@ -140,7 +140,7 @@ class Thresholds:
 
     def at_most(self, size_C: Array) -> Array:
         """How many people cells can have whose rough sizes are `size_C`."""
-        return 2 * size_C + self.num_sites * self.min_rows
+        return np.asarray(2 * size_C + self.num_sites * self.min_rows)
 
     def choose_largest(self, name: str, contests: Mapping[str, Contest]) -> Summing[dict[str, int]]:
         """In each contest, a cell that was chosen before, or else the one with the most people. Only comparisons are told:

@@ -38,7 +38,7 @@ def folds_of(sample: Sample, groups_N: Array | None, *, has_classes: bool) -> Ar
         groups, group_N = np.unique(groups_N, return_inverse=True)
         return random.permutation(len(groups))[group_N] % NUM_FOLDS
     order_N = np.lexsort((random.random(len(sample)), sample.labels_N * has_classes))
-    return np.argsort(order_N) % NUM_FOLDS
+    return np.asarray(np.argsort(order_N) % NUM_FOLDS)
 
 
 def cross_validate(

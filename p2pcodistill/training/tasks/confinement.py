@@ -254,7 +254,7 @@ def _read(path: Path, source: str) -> dict[str, Any]:
         settings = json.loads(path.read_text(encoding="utf-8"))
     except OSError as error:
         raise ConfigError(f"cannot read {source}: {error.strerror}") from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         settings = None
     if not isinstance(settings, dict):
         raise ConfigError(f"{source} is corrupted: copy all its files again, or choose another model")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 import torch
 from torch import Tensor, nn
@@ -13,15 +13,13 @@ from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.training.data.examples import ExampleOrder
 from p2pcodistill.training.data.kept_split import KeptSplit
 
-_Config = TypeVar("_Config")
 
-
-class ExampleTask(ABC, Generic[_Config]):
+class ExampleTask[Config](ABC):
     """The batches and the position of `tasks.base.Task`, for a model that takes a tuple of inputs. A subclass reads its
     data, and then calls `_train_on`."""
 
     def __init__(self, spec: GroupSpec, *, rank: int, num_ranks: int, device: torch.device) -> None:
-        self._config, self._training = cast("_Config", spec.task), spec.training
+        self._config, self._training = cast("Config", spec.task), spec.training
         self._rank, self._num_ranks, self._device = rank, num_ranks, device
         self._split = KeptSplit(spec.training_folder, is_private=spec.privacy is not None)
 

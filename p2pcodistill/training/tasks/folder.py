@@ -11,7 +11,7 @@ import importlib.util
 from collections.abc import Callable
 from dataclasses import dataclass, fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 if TYPE_CHECKING:
     import torch
@@ -21,11 +21,9 @@ if TYPE_CHECKING:
     from p2pcodistill.training.tasks.data_summary import ColumnOverview
     from p2pcodistill.training.tasks.saved import SavedModel
 
-_Result_co = TypeVar("_Result_co", covariant=True)
 
-
-class _ReadsData(Protocol[_Result_co]):
-    def __call__(self, config: Any, /, *, batch_size: int, num_ranks: int) -> _Result_co: ...
+class _ReadsData[Result](Protocol):
+    def __call__(self, config: Any, /, *, batch_size: int, num_ranks: int) -> Result: ...
 
 
 class _MakesTask(Protocol):

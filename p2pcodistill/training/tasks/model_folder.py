@@ -86,7 +86,7 @@ def read_json(path: Path) -> dict[str, Any]:
     """The object in a JSON file that belongs to a model. Raises ConfigError."""
     try:
         found = json.loads(path.read_bytes()) if path.stat().st_size <= _MAX_JSON_BYTES else None
-    except (FileNotFoundError, ValueError, RecursionError):
+    except FileNotFoundError, ValueError, RecursionError:
         found = None
     if not isinstance(found, dict):
         raise ConfigError(f"{path} is missing or corrupted: copy the whole folder again")

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Protocol, TypeVar, runtime_checkable
+from typing import Any, Protocol, runtime_checkable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -21,7 +21,6 @@ from p2pcodistill.training.data.formats.base import Table
 
 PREDICTION = "prediction"
 LABEL_SEPARATOR = "; "
-_Config = TypeVar("_Config", bound=DataSource)
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,7 +53,9 @@ class SavedClassifier(Protocol):
         """These, in the order of its outputs; none if it predicts something else."""
 
 
-def with_groups(config: _Config, column: str | None, tables: Iterable[Table | None]) -> _Config:
+def with_groups[Config: DataSource](
+    config: Config, column: str | None, tables: Iterable[Table | None]
+) -> Config:
     """`config` with this `group_column` if all `tables` have it, which new data need not. None stands for other data."""
     has_all = column is not None and all(table is not None and table.has(column) for table in tables)
     return config.model_copy(update={"group_column": column}) if has_all else config

@@ -98,7 +98,7 @@ def finished_by_sums(
         last = json.loads((folder_of(spec.model_path) / GLOBAL_MODEL_FILE).read_bytes())
         earlier = [each for each in (*last.get("lineage", ()), last) if each["stage"] < stage]
         lineage = {str(each["stage"]): str(each["digest"]) for each in earlier}
-    except (FileNotFoundError, ValueError, LookupError, TypeError, AttributeError):
+    except FileNotFoundError, ValueError, LookupError, TypeError, AttributeError:
         lineage = {}
     return GlobalModelFinished(
         step,

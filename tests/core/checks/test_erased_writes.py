@@ -167,7 +167,7 @@ def test_other_scripts_end_with_the_bits_that_they_have_without_the_check(
 ) -> None:
     checked = train(script, torch.float32, noise=0.1)
     monkeypatch.setattr(ErasedWrites, "after_update", lambda *_: None)
-    assert all(map(torch.equal, checked, train(script, torch.float32, noise=0.1)))
+    assert all(map(torch.equal, checked, train(script, torch.float32, noise=0.1), strict=True))
 
 
 def test_a_solver_without_a_copy_is_only_warned_once(caplog: pytest.LogCaptureFixture) -> None:

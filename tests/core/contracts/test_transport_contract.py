@@ -6,7 +6,6 @@ import asyncio
 import math
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import suppress
-from typing import TypeVar
 
 import psutil
 import pytest
@@ -36,7 +35,6 @@ from p2pcodistill.errors import AddressError
 TIMING = Timing(
     keep_alive_s=0.05, min_redial_s=0.01, max_redial_s=0.05, refusal_interval_s=0.01, splice_after_s=0.02
 )
-E = TypeVar("E")
 
 
 class BehindRelay(ZeroMQTransport):
@@ -126,7 +124,7 @@ async def next_event(transport: Transport) -> TransportEvent:
         return await transport.receive()
 
 
-async def expect(transport: Transport, kind: type[E]) -> E:
+async def expect[E](transport: Transport, kind: type[E]) -> E:
     """The next event, which must be of this kind."""
     event = await next_event(transport)
     assert isinstance(event, kind), event

@@ -110,7 +110,7 @@ values = st.recursive(
 def refused_or_message(payload: tuple[bytes, ...]) -> Message | None:
     try:
         return decode_message(payload)
-    except (MalformedError, OversizedError):
+    except MalformedError, OversizedError:
         return None
 
 

@@ -9,7 +9,6 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 import torch
@@ -41,7 +40,6 @@ from p2pcodistill.errors import MalformedError
 
 torch.set_num_threads(1)
 
-Message = TypeVar("Message", bound=RankMessage)
 
 TOKEN = "token"
 
@@ -108,7 +106,7 @@ class StubNode:
     def events(self) -> list[Event]:
         return [from_record(m.record) for m in self.messages if isinstance(m, EventHappened)]
 
-    def all(self, kind: type[Message]) -> list[Message]:
+    def all[Message: RankMessage](self, kind: type[Message]) -> list[Message]:
         return [message for message in self.messages if isinstance(message, kind)]
 
     @property

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 from collections import Counter
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import torch
@@ -35,7 +35,6 @@ from p2pcodistill.core.telemetry.training_events import (
 from p2pcodistill.report.terminal.averaging import adoption_in_words
 from p2pcodistill.simulation.board import MemoryBoard
 
-Kind = TypeVar("Kind")
 CENTRES = 0.5 * torch.randn(4, 24, generator=torch.Generator().manual_seed(0))
 
 
@@ -97,7 +96,7 @@ class Site:
         self.num_steps += 1
         self.codistiller.step()
 
-    def told(self, kind: type[Kind]) -> list[Kind]:
+    def told[Kind](self, kind: type[Kind]) -> list[Kind]:
         return [event for event in self.events if isinstance(event, kind)]
 
 

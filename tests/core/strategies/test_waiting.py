@@ -7,7 +7,7 @@ import math
 import struct
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 import torch
@@ -38,7 +38,6 @@ from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.link_shape import LinkShape
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 
-Kind = TypeVar("Kind")
 WAIT_S = 6.0
 TRUTH = torch.randn(8, 3, generator=torch.Generator().manual_seed(0))
 
@@ -109,7 +108,7 @@ class Run:
             on_event=lambda time_s, site, event: self._events[site].append((time_s, event)),
         ).run()
 
-    def told(self, site: str, kind: type[Kind]) -> list[Kind]:
+    def told[Kind](self, site: str, kind: type[Kind]) -> list[Kind]:
         return [event for _, event in self._events[site] if isinstance(event, kind)]
 
     def published(self, site: str) -> list[int]:

@@ -34,7 +34,7 @@ VALIDATIONS: dict[str, Callable[[Tensor], Tensor]] = {
     "hundredth": lambda logits: F.nll_loss(logits.log_softmax(1), NOISY) / 100,
     "padded": lambda logits: nn.CrossEntropyLoss(ignore_index=1)(logits, NOISY),
     "unreduced": lambda logits: F.cross_entropy(logits, NOISY, reduction="none").mean(),
-    "row by row": lambda logits: sum(map(F.cross_entropy, logits[::5], NOISY[::5])),
+    "row by row": lambda logits: sum(map(F.cross_entropy, logits[::5], NOISY[::5], strict=True)),
     "masked by hand": lambda logits: F.cross_entropy(logits, NOISY, reduction="none")[5:].mean(),
     "by hand": lambda logits: -logits.log_softmax(1).gather(1, NOISY[:, None]).mean(),
 }
@@ -75,7 +75,7 @@ class Student:
         self.num_calls += 1
         return VALIDATIONS[self.validation](model(ROWS))
 
-    def train(self, end: int) -> "Student":
+    def train(self, end: int) -> Student:
         for step in range(self.site.num_steps, end):
             if (term := self.site.loss(self.model(ROWS), ROWS, NOISY if step < self.overfits else CLEAN)) > 0:
                 term.backward()

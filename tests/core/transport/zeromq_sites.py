@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-from typing import TypeVar
 
 import zmq
 import zmq.asyncio
@@ -25,7 +24,6 @@ from p2pcodistill.core.transport.zeromq import ZeroMQTransport
 
 TIMING = Timing(keep_alive_s=0.05, min_redial_s=0.01, max_redial_s=0.05, refusal_interval_s=0.0)
 ANYWHERE = "tcp://127.0.0.1:0"
-E = TypeVar("E")
 LOW, HIGH = sorted((Identity.generate() for _ in range(2)), key=lambda identity: identity.public.curve_key)
 
 
@@ -52,7 +50,7 @@ async def next_event(transport: ZeroMQTransport) -> TransportEvent:
         return await transport.receive()
 
 
-async def expect(transport: ZeroMQTransport, kind: type[E]) -> E:
+async def expect[E](transport: ZeroMQTransport, kind: type[E]) -> E:
     """The next event, which must be of this kind."""
     event = await next_event(transport)
     assert isinstance(event, kind), event
@@ -121,7 +119,7 @@ async def until_received(transport: ZeroMQTransport) -> list[TransportEvent]:
     return events
 
 
-async def next_of(transport: ZeroMQTransport, kind: type[E]) -> E:
+async def next_of[E](transport: ZeroMQTransport, kind: type[E]) -> E:
     """The next event of this kind, whatever comes before it."""
     while not isinstance(event := await next_event(transport), kind):
         pass

@@ -171,7 +171,7 @@ def test_no_noise_reaches_a_kernel_that_would_assert_on_a_gpu(use: Any) -> None:
         def __torch_dispatch__(self, operator: Any, _: Any, args: Any = (), kwargs: Any = None) -> Any:
             try:
                 return operator(*args, **(kwargs or {}))
-            except (RuntimeError, IndexError):
+            except RuntimeError, IndexError:
                 pytest.fail(f"{operator} was reached")
 
     torch.manual_seed(0)

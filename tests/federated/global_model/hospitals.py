@@ -5,7 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -25,7 +25,6 @@ NUM_STEPS = 60
 INTERVAL_STEPS = 10
 NAMES = ("a", "b", "c", "d")
 _CENTRES_KF = torch.randn(NUM_CLASSES, 12, generator=torch.Generator().manual_seed(0))
-E = TypeVar("E", bound=Event)
 
 
 def draw(classes: Sequence[int], num_rows: int, seed: int) -> tuple[Tensor, Tensor]:
@@ -119,7 +118,7 @@ class Run:
     def students(self) -> dict[str, Student]:
         return dict(self.launched)
 
-    def of(self, kind: type[E], site: str) -> list[E]:
+    def of[E: Event](self, kind: type[E], site: str) -> list[E]:
         return [event for _, name, event in self.events if name == site and isinstance(event, kind)]
 
     def differ(self, names: Sequence[str] | None = None) -> list[str]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from federated.global_model.hospitals import late_links
@@ -27,7 +27,6 @@ STEP_S = 0.1
 CHECKPOINT_STEPS = 25
 NUM_STEPS = 200
 BUDGET = NUM_STEPS * BATCH_ROWS * len(NAMES)
-E = TypeVar("E", bound=Event)
 
 
 def make_model(seed: int = 0) -> nn.Module:
@@ -102,10 +101,10 @@ class Run:
     duration_s: float = 0.0
     copies: Copies = field(init=False)
 
-    def of(self, kind: type[E], site: str) -> list[E]:
+    def of[E: Event](self, kind: type[E], site: str) -> list[E]:
         return [event for _, event in self.timed(kind, site)]
 
-    def timed(self, kind: type[E], site: str) -> list[tuple[float, E]]:
+    def timed[E: Event](self, kind: type[E], site: str) -> list[tuple[float, E]]:
         return [
             (at_s, event) for at_s, name, event in self.events if name == site and isinstance(event, kind)
         ]

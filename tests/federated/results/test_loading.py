@@ -119,7 +119,7 @@ def test_after_any_one_change_the_model_is_the_reported_one_or_is_refused(
         caplog.clear()
         try:
             found = load_weights(model, folder, which).state_dict()
-        except (ConfigError, RunFolderError):
+        except ConfigError, RunFolderError:
             assert change is not None
             torch.testing.assert_close(model.state_dict(), before, rtol=0, atol=0)
             num_refused += 1

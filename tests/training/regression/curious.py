@@ -106,7 +106,9 @@ def guesses(series: list[Totals], own: pd.DataFrame) -> Iterator[Array]:
     """
     found = [followed(totals, own) for totals in series]
     for (first, _), (second, _) in itertools.combinations(found, 2):
-        yield from (change[1:] / change[0] for change in map(np.subtract, first, second) if change[0])
+        yield from (
+            change[1:] / change[0] for change in map(np.subtract, first, second, strict=False) if change[0]
+        )
     for gram_DD in (each for _, products in found for each in products):
         units_DD = np.eye(len(gram_DD))
         singles = [unit - value * units_DD[0] for unit in units_DD[1:] for value in (0, 1, 10, 20)]

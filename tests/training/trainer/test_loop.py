@@ -805,4 +805,4 @@ def test_weights_that_share_one_storage_are_saved(tmp_path: Path) -> None:
     save_model_file(model, tmp_path / "model.safetensors")
     copy = torch.nn.LSTM(3, 5)
     load_model(copy, tmp_path / "model.safetensors")
-    assert all(map(torch.equal, copy.parameters(), model.parameters()))
+    assert all(map(torch.equal, copy.parameters(), model.parameters(), strict=True))

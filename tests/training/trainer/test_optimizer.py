@@ -64,7 +64,7 @@ def test_muon_updates_hidden_matrices_and_adamw_the_rest() -> None:
         set_step(optimizer, config, step)
         for each in (optimizer, *references):
             each.step()
-    assert all(map(torch.equal, model.parameters(), twin.parameters()))
+    assert all(map(torch.equal, model.parameters(), twin.parameters(), strict=True))
     with pytest.raises(ConfigError, match=r"training\.optimizer"):
         make_optimizer(config, nn.Linear(3, 2))
 

@@ -12,7 +12,6 @@ from pydantic import model_validator
 from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.core.config.codistillation import USUAL_BURN_IN_STEPS, burn_in_within
 from p2pcodistill.core.config.strict import (
-    Model,
     NonNegativeInt,
     PositiveInt,
     StrictModel,
@@ -240,7 +239,7 @@ def require_distinct(key: str, names: Iterable[str]) -> None:
         seen[plain] = name
 
 
-def take_suggestions(tables: Model) -> Model:
+def take_suggestions[Model: StrictModel](tables: Model) -> Model:
     """A validator for models with a `task`: let it choose the keys of their other tables that the user has left out. Raises
     ConfigError if the others do not fit it."""
     task: DataSource = tables.task  # type: ignore[attr-defined]

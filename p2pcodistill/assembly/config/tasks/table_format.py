@@ -30,7 +30,7 @@ def _encoding(name: str) -> str:
     try:
         "a".encode(name)  # refuses codecs that are not for text, too
         return codecs.lookup(name).name
-    except (LookupError, ValueError):
+    except LookupError, ValueError:
         raise ConfigError(f'unknown encoding {name!r}: write one such as "cp1252" or "shift_jis"') from None
 
 

@@ -224,7 +224,8 @@ def _scripts(results: StudyResults) -> Iterator[str]:
             return f"{site} ({_runs(numbers)})" if num_scripts[site] > 1 else site
 
         told = (
-            f"{digest} at {', '.join(map(where, sites, sites.values()))}" for digest, sites in used.items()
+            f"{digest} at {', '.join(map(where, sites, sites.values(), strict=True))}"
+            for digest, sites in used.items()
         )
         yield f"The scripts differ: {'; '.join(told)}."
 

@@ -377,7 +377,7 @@ class FrameEncoder:
         if bundle.encoding == EXACT:
             if len(names) == 1:
                 return exact_jobs(tensors[0], held[0])
-            return exact_jobs(join_flat([*map(Tensor.copy_, held, tensors)]))
+            return exact_jobs(join_flat([*map(Tensor.copy_, held, tensors, strict=True)]))
         assert plan is not None, "codes have a plan"
         differences = [
             (weights.view(-1), moved.view(-1), plan.step * rms[name], largest[name])

@@ -109,7 +109,7 @@ def decompress_raw(piece: memoryview, into: NDArray[np.uint8], itemsize: int) ->
         piece[_CHUNK_FILTERS_PLACE] = bytes(len(_CHUNK_FILTERS))
     try:
         blosc2.decompress2(piece, dst=into, nthreads=1)
-    except (ValueError, RuntimeError):
+    except ValueError, RuntimeError:
         raise MalformedError("a piece of a frame does not decompress") from None
 
 
@@ -146,7 +146,7 @@ def decompress_symbols(piece: memoryview, into: NDArray[Any]) -> None:
     """Fill `into`, whose length and dtype are the expected ones. Raises MalformedError."""
     try:
         progress = standalone.simple_decompress_into(bytes(piece), into)
-    except (RuntimeError, TypeError, ValueError):
+    except RuntimeError, TypeError, ValueError:
         raise MalformedError("a piece of a frame does not decompress") from None
     if progress.n_processed != len(into) or not progress.finished:
         raise MalformedError("a piece of a frame holds another number of codes than its tensor needs")

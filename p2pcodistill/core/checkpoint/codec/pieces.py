@@ -160,7 +160,7 @@ def _parts(num_elements: int, first: Tensor, second: Tensor) -> Iterator[tuple[T
         yield from zip(torch.split(first, num_elements), torch.split(second, num_elements), strict=True)
 
 
-def _unsigned(tensor: Tensor) -> np.ndarray[tuple[int, ...], np.dtype[np.unsignedinteger[np._NBit]]]:
+def _unsigned(tensor: Tensor) -> np.ndarray[tuple[int, ...], np.dtype[np.unsignedinteger]]:
     """The bits of a tensor with 2- or 4-byte elements, as unsigned integers."""
     if tensor.dtype == torch.bfloat16:
         tensor = tensor.view(torch.int16)

@@ -152,7 +152,7 @@ def sample_differences(
     values_TS = weights_TS - held_TS.float()
     rms, weights_rms = torch.stack([values_TS, weights_TS]).square().mean(2).sqrt().tolist()
     sizes = [weights_TN.shape[1]] * len(weights_TN)
-    return [*map(Sample, values_TS.cpu().numpy(), rms, weights_rms, sizes, tolerances)]
+    return [*map(Sample, values_TS.cpu().numpy(), rms, weights_rms, sizes, tolerances, strict=True)]
 
 
 class RateControl:

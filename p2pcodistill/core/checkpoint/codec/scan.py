@@ -75,7 +75,7 @@ def scan_each(copies: Sequence[tuple[Tensor, Tensor]], threads: Threads) -> list
     """`scan_tensor` of each (tensor, source)."""
     small = [tensor for tensor, _ in copies if _is_small(tensor)]
     copy_each(small, [source for tensor, source in copies if _is_small(tensor)])
-    of_small = map(Scan, largest_of_each(small, threads), checksum_each(small))
+    of_small = map(Scan, largest_of_each(small, threads), checksum_each(small), strict=True)
     jobs: list[list[Job[Scan]]] = []
     for tensor, source in (pair for pair in copies if not _is_small(pair[0])):
         parts = zip(_parts(tensor), _parts(source, tensor.element_size()), strict=True)

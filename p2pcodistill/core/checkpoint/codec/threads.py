@@ -15,7 +15,6 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Generic, TypeAlias, TypeVar
 
 import torch
 
@@ -31,8 +30,7 @@ _ROUND_S = 0.05  # many time slices of a scheduler
 _MIN_CORE_SHARE = 0.75
 _CALM_ROUNDS = 5
 
-T = TypeVar("T")
-Job: TypeAlias = tuple[int, Callable[[], T]]
+type Job[T] = tuple[int, Callable[[], T]]
 """The number of elements that a call works on, and the call. No two jobs may write to the same memory."""
 
 
@@ -83,13 +81,13 @@ class Threads:
         threads._devices = devices
         return threads
 
-    def run_groups(self, groups: Sequence[Sequence[Job[T]]]) -> list[list[T]]:
+    def run_groups[T](self, groups: Sequence[Sequence[Job[T]]]) -> list[list[T]]:
         """The results of each group of jobs, such as those of one tensor; see `in_order`."""
         with self.in_order(itertools.chain.from_iterable(groups)) as results:
             return [[next(results) for _ in group] for group in groups]
 
     @contextlib.contextmanager
-    def in_order(self, jobs: Iterable[Job[T]]) -> Iterator[Iterator[T]]:
+    def in_order[T](self, jobs: Iterable[Job[T]]) -> Iterator[Iterator[T]]:
         """The results of `jobs`, while the next few are being worked on. The error of the first job that fails is raised in
         its turn. When the block is left, no job is running any more."""
         if self._num_threads == 1:
@@ -122,7 +120,7 @@ class Threads:
             work.done.clear()  # errors that have not been raised would hold on to the tensors, in a cycle
 
 
-def _batches(jobs: Iterable[Job[T]]) -> list[list[Callable[[], T]]]:
+def _batches[T](jobs: Iterable[Job[T]]) -> list[list[Callable[[], T]]]:
     """Each large job ends a batch, and so do many small ones together."""
     batches: list[list[Callable[[], T]]] = []
     size = _BATCH_ELEMENTS
@@ -160,7 +158,7 @@ def _without_openmp() -> Iterator[None]:
     before = torch.get_num_threads()  # the first call in a thread sets the number
     try:
         limit = ctypes.CDLL(torch._C.__file__).omp_set_num_threads if before > 1 else None
-    except (OSError, AttributeError):  # a build without OpenMP
+    except OSError, AttributeError:  # a build without OpenMP
         limit = None
     if limit is None:
         yield
@@ -172,7 +170,7 @@ def _without_openmp() -> Iterator[None]:
         limit(before)
 
 
-class _Work(Generic[T]):
+class _Work[T]:
     """Batches of calls, which threads take in order. Few results wait, as each may be megabytes."""
 
     def __init__(self, batches: list[list[Callable[[], T]]], pace: Pace) -> None:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from p2pcodistill.core.checkpoint.manifest import Part, SignedManifest, Version
 from p2pcodistill.core.checkpoint.offer import Offer
@@ -68,14 +68,9 @@ class Partial(Protocol):
         """Release what it holds open. The chunks stay, for `Medium.open_partial` to find."""
 
 
-F = TypeVar("F", bound=Frame)
-Source = TypeVar("Source")
-"""A whole frame as this site's ranks hand it over, before it is in the store."""
-
-
-class Medium(Protocol[F, Source]):
+class Medium[F: Frame, Source](Protocol):
     """Any method may raise OSError. A frame is written with `stage` or `open_partial`, made durable together with its
-    manifest, and then admitted."""
+    manifest, and then admitted. A `Source` is a whole frame as this site's ranks hand it over."""
 
     def size_of(self, source: Source) -> int:
         """Its bytes. Raises FileNotFoundError if it is gone."""

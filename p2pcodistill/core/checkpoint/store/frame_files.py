@@ -250,7 +250,7 @@ def read_manifest(path: Path) -> tuple[bytes, bytes]:
         raise OversizedError(f"{path} is larger than a manifest can be")
     try:
         body, signature = msgpack.unpackb(raw, use_list=False, max_array_len=2, max_map_len=0, max_ext_len=0)
-    except (ValueError, TypeError, msgpack.UnpackException):
+    except ValueError, TypeError, msgpack.UnpackException:
         raise MalformedError(f"{path} is not a stored manifest") from None
     if type(body) is not bytes or type(signature) is not bytes:
         raise MalformedError(f"{path} is not a stored manifest")

@@ -29,7 +29,7 @@ from p2pcodistill.core.checkpoint.chain import max_chain_frames, reachable, shor
 from p2pcodistill.core.checkpoint.fragments import MAX_TURNS
 from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED
 from p2pcodistill.core.checkpoint.manifest import Part, SignedManifest, Version
-from p2pcodistill.core.checkpoint.store.backend import Frame, Medium, Partial, Source
+from p2pcodistill.core.checkpoint.store.backend import Frame, Medium, Partial
 from p2pcodistill.core.checkpoint.store.frame_files import FrameFiles, StoredFrame
 from p2pcodistill.core.checkpoint.store.room import DEFAULT_MAX_STORE_BYTES, beside_own_series_bytes
 from p2pcodistill.core.checkpoint.store.site_record import SiteRecord
@@ -37,9 +37,10 @@ from p2pcodistill.core.identity import PublicIdentity
 from p2pcodistill.errors import ChecksumError, OversizedError
 
 F_co = TypeVar("F_co", bound=Frame, covariant=True)
+Source = TypeVar("Source")
 
 
-class Store(Generic[F_co, Source]):
+class Store(Generic[F_co, Source]):  # noqa: UP046 (mypy would not infer that it is covariant)
     """The frames that `site` keeps on `medium`, its own and those of others, and its `record`.
 
     Every method blocks on the disk. Threads may share a store. Methods that make something durable (`adopt`, `begin`,

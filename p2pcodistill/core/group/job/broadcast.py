@@ -90,7 +90,7 @@ class FrameBroadcast:
         if self._link is not None:
             try:
                 frame = self._fetch(self._link, teacher, file_name)
-            except (OSError, RefusedError, MemoryError):
+            except OSError, RefusedError, MemoryError:
                 self._lowest(_NOTHING)
                 raise
         num_bytes = self._lowest(self._max_frame_bytes if self._link is None else len(frame))

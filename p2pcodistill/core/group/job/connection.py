@@ -52,7 +52,7 @@ def _resolved(address: str, attempt: int) -> str | None:
     host, port = split_address(address)
     try:
         found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return None
     return join_address(str(found[attempt % len(found)][4][0]), port)
 

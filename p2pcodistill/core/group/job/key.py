@@ -94,7 +94,7 @@ class JobKey:
             keys = [bytes.fromhex(table[name]) for name in ("node_key", "secret")]
             names = [table["run"], table["site"]]
             is_key = all(len(key) == KEY_BYTES for key in keys) and all(map(is_site_name, names))
-        except (ValueError, TypeError, KeyError, RecursionError):
+        except ValueError, TypeError, KeyError, RecursionError:
             is_key = False
         if not is_key:
             raise IdentityError(f"{path} is not a job key: {_HOW}")

@@ -251,7 +251,7 @@ class JobLink:
                 if self._wake_read.fileno() in dict(poller.poll(round(1000 * ALIVE_INTERVAL_S))):
                     self._wake_read.recv(4096)
 
-    def _outgoing(self) -> Generator[bytes | None, None, None]:
+    def _outgoing(self) -> Generator[bytes | None]:
         """What has to arrive in order, and in the end `Leaving`; None whenever there is nothing to send."""
         while (leaving := self._leaving) is None or self._ordered:
             if not self._ordered:

@@ -11,10 +11,9 @@ agrees. So after these keys have taken effect, the node restarts by itself.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
-from typing import Generic
 
 from p2pcodistill.core.config.roster import Status
-from p2pcodistill.core.config.site import ConfigT, CoreConfig, PeerConfig
+from p2pcodistill.core.config.site import CoreConfig, PeerConfig
 from p2pcodistill.core.config.strict import StrictModel
 from p2pcodistill.core.identity import PublicIdentity
 from p2pcodistill.core.transport.base import check_address
@@ -23,7 +22,7 @@ _AT_ONCE = ("public_identity", "address")
 
 
 @dataclass(frozen=True)
-class Reload(Generic[ConfigT]):
+class Reload[ConfigT: CoreConfig]:
     """What follows from a reloaded file: `config` is now in force, `changed` describes what is new in it, and
     `needs_restart` lists the keys whose changes are ignored.
 
@@ -49,7 +48,7 @@ class Reload(Generic[ConfigT]):
         return not self.config.restarting_keys.isdisjoint(self.changed)
 
 
-def compare(old: ConfigT, new: ConfigT) -> Reload[ConfigT]:
+def compare[ConfigT: CoreConfig](old: ConfigT, new: ConfigT) -> Reload[ConfigT]:
     """Compare `old`, the configuration in force, with `new`. Raises ConfigError or AddressError if `new` is not valid."""
     _ = new.ordered_members
     listed = {peer.name: peer for peer in new.peers}

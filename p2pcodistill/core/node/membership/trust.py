@@ -10,11 +10,10 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Generic
 
 from p2pcodistill.core.checkpoint.store.store import FrameStore
 from p2pcodistill.core.config.roster import Roster, Status
-from p2pcodistill.core.config.site import ConfigT
+from p2pcodistill.core.config.site import CoreConfig
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip import withholding
 from p2pcodistill.core.gossip.statements import sign_statement
@@ -30,7 +29,7 @@ from p2pcodistill.errors import UserError
 
 
 @dataclass(kw_only=True)
-class Trust(Generic[ConfigT]):
+class Trust[ConfigT: CoreConfig]:
     """Keeps the parts of one node in line with `config`, the configuration in force.
 
     `reload` reads the site's file in `base_folder` again, whenever `reload_requested` is set. Setting `stop` makes the node
@@ -130,7 +129,7 @@ class Trust(Generic[ConfigT]):
         self.report(ConfigReloaded(list(found.changed), list(found.needs_restart)))
 
 
-async def declare_revoked(site: Site, config: ConfigT, plan: CorePlan[ConfigT]) -> None:
+async def declare_revoked[ConfigT: CoreConfig](site: Site, config: ConfigT, plan: CorePlan[ConfigT]) -> None:
     """Have all members keep this site's frames from the students that its own file revokes."""
     names = set(config.roster.having(Status.REVOKED)).intersection(plan.revocable_students)
     body = withholding.encode_names(names)

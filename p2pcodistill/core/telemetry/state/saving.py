@@ -12,7 +12,7 @@ from pydantic import TypeAdapter
 from p2pcodistill.core.telemetry.log import read_events, read_since
 from p2pcodistill.core.telemetry.node_events import StateSaved
 from p2pcodistill.core.telemetry.records import Record
-from p2pcodistill.core.telemetry.state.site import CoreState, StateT
+from p2pcodistill.core.telemetry.state.site import CoreState
 
 FORMAT = 4
 """Raise it when a field of the state changes its meaning: older ones are then computed afresh from the events."""
@@ -26,7 +26,7 @@ def saved(state: CoreState) -> StateSaved:
     return StateSaved(FORMAT, adapter_of(type(state)).dump_python(state, mode="json"))
 
 
-def read_state_of(path: Path, state_type: type[StateT]) -> StateT:
+def read_state_of[StateT: CoreState](path: Path, state_type: type[StateT]) -> StateT:
     """The state of the site whose events are logged in `path`.
 
     It takes milliseconds if the log holds a state, as those of nodes do once they are longer than a megabyte. Otherwise, all
@@ -40,7 +40,7 @@ def read_state_of(path: Path, state_type: type[StateT]) -> StateT:
         if not isinstance(first, StateSaved) or first.format != FORMAT:
             raise ValueError("another version wrote it")
         state = adapter_of(state_type).validate_python(first.state)
-    except (IndexError, ValueError):
+    except IndexError, ValueError:
         records = read_events(path)
     for record in records:
         state.update(record)

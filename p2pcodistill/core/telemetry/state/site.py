@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field, replace
-from typing import ClassVar, Literal, TypeAlias, TypeVar
+from typing import ClassVar, Literal, TypeAlias
 
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import (
@@ -533,6 +533,3 @@ class CoreState:
         if self.state != "training" or self.num_steps is None or self._smooth_step_s is None:
             return None
         return max(0, self.num_steps - self.step) * self._smooth_step_s
-
-
-StateT = TypeVar("StateT", bound=CoreState)

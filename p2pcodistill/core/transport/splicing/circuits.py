@@ -153,7 +153,7 @@ class Circuits:
             return False  # it was under way when the circuit ended
         try:
             self._obey(circuit, cell)
-        except (MalformedError, OversizedError):
+        except MalformedError, OversizedError:
             self._close(circuit)
             raise
         return True

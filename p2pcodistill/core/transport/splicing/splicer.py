@@ -97,7 +97,7 @@ class Splicer:
             return False  # it was under way when the circuit ended
         try:
             self._obey(peer, circuit, cell)
-        except (MalformedError, OversizedError):
+        except MalformedError, OversizedError:
             self._close(peer, cell.other, told=(peer, cell.other))
             raise
         return True

@@ -118,7 +118,7 @@ def _open_start(store: CheckpointStore, digest: str, roster: Roster) -> Manifest
     try:
         manifest = store.manifest(digest)
         store.pin(digest)
-    except (FileNotFoundError, MalformedError):
+    except FileNotFoundError, MalformedError:
         raise ConfigError(
             f"the run starts from the checkpoint {digest}, which is not in {store.folder}: copy its folder there"
         ) from None

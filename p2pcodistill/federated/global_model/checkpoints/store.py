@@ -141,7 +141,7 @@ class Checkpoint:
 def digest_of_file(path: Path) -> str:
     """The hash by which a manifest names a file. Raises OSError."""
     with path.open("rb") as file:
-        return hashlib.file_digest(file, blake3).hexdigest()[:_DIGEST_CHARACTERS]  # type: ignore[arg-type]
+        return hashlib.file_digest(file, blake3).hexdigest()[:_DIGEST_CHARACTERS]  # type: ignore[type-var]
 
 
 def _digest_of(data: bytes) -> str:
@@ -171,7 +171,7 @@ class CheckpointStore:
         """The files of a checkpoint that are missing or do not match their hashes. This reads all of it."""
         try:
             files = self.manifest(digest).files
-        except (OSError, MalformedError):
+        except OSError, MalformedError:
             return [MANIFEST_FILE]
         paths = map(self.path(digest).joinpath, files)
         return [

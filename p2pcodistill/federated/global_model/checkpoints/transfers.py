@@ -10,7 +10,6 @@ import math
 import struct
 from collections.abc import Callable, Iterable
 from pathlib import Path
-from typing import Generic, TypeVar
 
 from p2pcodistill.core.gossip.codec import send
 from p2pcodistill.core.gossip.fetching.pieces import PieceRequests
@@ -25,10 +24,8 @@ from p2pcodistill.federated.global_model.checkpoints.download import (
 REQUEST = struct.Struct(">32sI")
 """The id of a body, which is the mark of a service followed by the hash of a file, and the index of a piece."""
 
-DownloadT = TypeVar("DownloadT", bound=FileDownload | CheckpointDownload)
 
-
-class FileTransfers(Generic[DownloadT]):
+class FileTransfers[DownloadT: FileDownload | CheckpointDownload]:
     """Those of the service with this `mark` at `site`. `paths_of` says where the file with a hash may lie."""
 
     def __init__(self, site: Site, mark: bytes, paths_of: Callable[[str], Iterable[Path]]) -> None:

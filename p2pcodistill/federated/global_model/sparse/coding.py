@@ -6,7 +6,7 @@ The bytes of a fragment are its *body*. Decoding trusts nothing, and never makes
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Annotated, Any, NamedTuple, TypeVar
+from typing import Annotated, Any, NamedTuple
 
 import msgpack
 import numpy as np
@@ -31,8 +31,6 @@ _MIN_RAW = 1 << 16
 """From so many multiples on, a piece takes the faster coder."""
 _DENSE = -1
 _MAX_ITEMS = 1 << 20
-
-T = TypeVar("T")
 
 
 class Change(NamedTuple):
@@ -100,13 +98,13 @@ def rounded(values: NDArray[np.float32], resolution: float) -> Change:
     return Change(size, np.rint(values / np.float32(size * UNIT)).astype(np.int32))
 
 
-def unpacked(data: bytes | memoryview, form: TypeAdapter[T]) -> T:
+def unpacked[T](data: bytes | memoryview, form: TypeAdapter[T]) -> T:
     """Untrusted msgpack of this `form`. Raises MalformedError."""
     try:
         return form.validate_python(
             msgpack.unpackb(data, max_array_len=min(len(data), _MAX_ITEMS), max_ext_len=0)
         )
-    except (ValueError, TypeError, msgpack.UnpackException):
+    except ValueError, TypeError, msgpack.UnpackException:
         raise MalformedError("one of its steps cannot be read") from None
 
 

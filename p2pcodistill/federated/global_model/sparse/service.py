@@ -131,7 +131,7 @@ class SparseSumService(Service[NodeConfig, SiteState]):
     async def _hear(self, peer: str, data: bytes) -> None:
         try:
             message = msgpack.unpackb(data, max_array_len=_MAX_FRAMES + 2, max_map_len=0, max_ext_len=0)
-        except (ValueError, msgpack.UnpackException):
+        except ValueError, msgpack.UnpackException:
             message = None
         match message:
             case ["ask" | "describe", *_] if not self._questions[peer].take(self.site.world.clock()):

@@ -89,7 +89,7 @@ def counts_of(class_counts: Sequence[float] | Tensor | None) -> list[float] | No
         return None
     try:
         counts = [float(count) for count in class_counts] if not isinstance(class_counts, Mapping) else []
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         counts = []
     if not 2 <= len(counts) <= MAX_CLASSES or not all(0 <= count < math.inf for count in counts):
         raise ConfigError(

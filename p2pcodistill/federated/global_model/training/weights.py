@@ -12,7 +12,7 @@ import threading
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from types import MappingProxyType
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -38,8 +38,6 @@ _SECOND_MOMENT = "exp_avg_sq"
 _RUNNING = ("running_mean", "running_var", "num_batches_tracked")
 _BATCH = 1 << 22
 """About so many numbers go to the other ranks at a time, or through one kernel of a GPU."""
-
-T = TypeVar("T")
 
 
 @remote
@@ -97,7 +95,7 @@ class Weights:
         for event in self._copied.values():
             event.synchronize()
 
-    def paired(self, value: T) -> T:
+    def paired[T](self, value: T) -> T:
         """On all ranks: rank 0 may use their values as counterparts from now on."""
         self._owners.pair(value)
         self.barrier()

@@ -30,7 +30,7 @@ from p2pcodistill.training.data.values import (
     spelt,
 )
 
-Rows: TypeAlias = Generator[tuple[int, list[Any]], None, None]
+Rows: TypeAlias = Generator[tuple[int, list[Any]]]
 """The number of each row, and its values."""
 
 MAX_ROW_CHARS = 16 << 20
@@ -129,7 +129,7 @@ class Table(ABC):
         assert not after, "only tables that have blocks can go on after one"
         return self._rows([self.find(name) for name in columns])
 
-    def blocks(self, numbers: Sequence[str], texts: Sequence[str]) -> Generator[Block, None, None]:
+    def blocks(self, numbers: Sequence[str], texts: Sequence[str]) -> Generator[Block]:
         """Yield the first rows by columns, as far as that is faster and gives the same as `saved_rows`, which has the rest.
 
         `numbers` are wanted as `as_number` reads them, but may come as `texts`. It raises nothing for what is in the rows.

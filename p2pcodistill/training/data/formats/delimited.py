@@ -150,7 +150,7 @@ class DelimitedTable(GridTable):
             yield f'only the rows of {self.source} show how it writes quotes: set task.format.quotes = "{self._quotes}"'
         yield from super().guesses(columns)
 
-    def blocks(self, numbers: Sequence[str], texts: Sequence[str]) -> Generator[Block, None, None]:
+    def blocks(self, numbers: Sequence[str], texts: Sequence[str]) -> Generator[Block]:
         """See `Table`."""
         header, separator = self._header, self._separator
         is_plain = separator in SEPARATORS and header.units_row is None

@@ -18,7 +18,7 @@ from p2pcodistill.training.data.formats.json_stream import JsonStream
 from p2pcodistill.training.data.formats.text import opened_text
 
 _Keys: TypeAlias = tuple[str, ...]
-_Objects: TypeAlias = Generator[tuple[int, dict[str, Any]], None, None]
+_Objects: TypeAlias = Generator[tuple[int, dict[str, Any]]]
 _MAX_DEPTH = 3
 _MAX_LISTS = 1000
 

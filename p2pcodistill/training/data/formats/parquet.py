@@ -78,7 +78,7 @@ class _ArrowTable(Table):
     def _values(self, column: Any, name: str, first_row: int) -> list[Any]:
         try:
             values: list[Any] = column.to_pylist()
-        except (ValueError, OverflowError):  # text that is not UTF-8, or a date that Python has not
+        except ValueError, OverflowError:  # text that is not UTF-8, or a date that Python has not
             values = [self._value(cell, name, row) for row, cell in enumerate(column, first_row)]
         if column.nbytes > MAX_ROW_CHARS:
             for row, value in enumerate(values, first_row):

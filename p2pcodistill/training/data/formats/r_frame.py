@@ -91,7 +91,7 @@ class _Object:
         try:
             encoding = "utf-8" if flags & _UTF_8 else "cp1252" if flags & _LATIN_1 else self.encoding
             return None if spelt is None else str(spelt, encoding)
-        except (UnicodeError, LookupError):
+        except UnicodeError, LookupError:
             return str(spelt, "latin-1") if flags & _LATIN_1 else bytes(spelt)
 
 
@@ -273,7 +273,7 @@ def _time(value: float | None, unit_s: int) -> datetime.datetime | None:
     """None also for what is no date, such as the Inf that `min` gives for no dates at all."""
     try:
         return None if value is None else _EPOCH + datetime.timedelta(seconds=value * unit_s)
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         return None
 
 
@@ -282,7 +282,9 @@ def _calendar_times(fields: dict[str, list[Any]]) -> list[datetime.datetime | No
         try:
             day, hour, minute, second = map(int, rest)
             return datetime.datetime(1900 + year, 1 + month, day, hour, minute, second)
-        except (OverflowError, ValueError, TypeError):
+        except OverflowError, ValueError, TypeError:
             return None
 
-    return [*map(time, *(fields[name] for name in ("year", "mon", "mday", "hour", "min", "sec")))]
+    return [
+        *map(time, *(fields[name] for name in ("year", "mon", "mday", "hour", "min", "sec")), strict=False)
+    ]

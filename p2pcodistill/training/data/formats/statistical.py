@@ -76,7 +76,7 @@ class StatisticalTable(Table):
                         '"cp1252"'
                     ) from None
                 why = shorten(str(error))
-            except (ValueError, OverflowError, IndexError, MemoryError):
+            except ValueError, OverflowError, IndexError, MemoryError:
                 why = "a date or a size is out of range"
         raise DataError(f"{path} is not a file of {self._program}, or corrupted ({why}): export it again")
 

@@ -164,7 +164,7 @@ def _opened(path: Path) -> Iterator[Any]:
                 book = openpyxl.load_workbook(file, read_only=True, data_only=True, keep_links=False)
             with closing(book):
                 yield book
-        except (DataError, MemoryError):
+        except DataError, MemoryError:
             raise
         except Exception:  # the library passes on the errors of its ZIP and XML parsers, and of wrong values
             raise DataError(

@@ -126,7 +126,7 @@ class ChatTable:
             if isinstance(value, str) and value.lstrip().startswith(("[", "{")):
                 try:
                     value = json.loads(value)
-                except (ValueError, RecursionError):
+                except ValueError, RecursionError:
                     raise DataError(
                         f"{place}: {name!r} is not JSON: write it with json.dumps, or rename the column"
                     ) from None
@@ -180,7 +180,7 @@ def _listed_messages(value: Any, place: str, *, is_learnt: bool) -> list[Message
     if not isinstance(value, list | tuple):
         try:
             value = json.loads(value)
-        except (ValueError, RecursionError):
+        except ValueError, RecursionError:
             raise DataError(
                 f"{place}: the messages are not JSON: save the table as JSON Lines, or write them with json.dumps"
             ) from None

@@ -42,7 +42,7 @@ class SavedClickModel:
         self._network = ClickNetwork(config)
         try:
             self._network.load_state_dict(load_file(path))
-        except (SafetensorError, RuntimeError):
+        except SafetensorError, RuntimeError:
             raise ConfigError(f"{path} is corrupted, or not the model of this run: copy it again") from None
         self._network.to(device).eval()
 

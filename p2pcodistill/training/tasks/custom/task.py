@@ -66,6 +66,6 @@ def find_task_class(path: str) -> Any:
 def _require_parameters(path: str, name: str, function: Any, positional: list[str], named: list[str]) -> None:
     try:
         inspect.signature(function).bind(*positional, **dict.fromkeys(named))
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         wanted = ", ".join([*positional, "*", *named] if named else positional)
         raise ConfigError(f"task.task {path!r}: {name!r} does not take ({wanted})") from None

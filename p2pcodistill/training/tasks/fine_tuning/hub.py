@@ -11,7 +11,7 @@ import json
 import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.errors import ConfigError, MachineError, RunFolderError, UserError
@@ -22,7 +22,6 @@ COMMIT_FILE = "pretrained-commit.json"
 """Beside a run's training checkpoints: the commit of the model that they belong to."""
 WEIGHTS = ("model.safetensors", "model.safetensors.index.json")
 _COMMIT = re.compile("[0-9a-f]{40}")
-_Loaded = TypeVar("_Loaded")
 
 
 class MissingFileError(ConfigError):
@@ -94,7 +93,7 @@ def kept_commit(name: str, revision: str, folder: Path, *, may_write: bool) -> s
             kept = json.loads(path.read_bytes())
             if not _COMMIT.fullmatch(kept["commit"]):
                 raise ValueError(kept["commit"])
-        except (ValueError, KeyError, TypeError):
+        except ValueError, KeyError, TypeError:
             raise RunFolderError(f"{path} is damaged: remove it to go on with {name} as it is now") from None
         if kept.items() >= asked.items():
             return str(kept["commit"])
@@ -106,15 +105,15 @@ def kept_commit(name: str, revision: str, folder: Path, *, may_write: bool) -> s
     return commit
 
 
-def load_from_hub(
+def load_from_hub[Loaded](
     what: str,
     name: str,
     revision: str,
     files: Sequence[str],
-    load: Callable[[str | None], _Loaded],
+    load: Callable[[str | None], Loaded],
     *,
     needed: str = CONFIG,
-) -> _Loaded:
+) -> Loaded:
     """Call `load` with the commit of `revision`, once those of `files` that exist are in the cache, and name nothing
     outside of the model.
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -27,10 +27,9 @@ from p2pcodistill.training.tasks.pretrained import describe_base, save_network
 _MAX_PREDICTION_BYTES = 16 << 20
 _MAX_PREDICTED_SEQUENCES = 256
 _PREDICTED_AT_ONCE = 4
-_Config = TypeVar("_Config", bound=SequenceTaskConfig)
 
 
-class SequenceTask(ExampleTask[_Config]):
+class SequenceTask[Config: SequenceTaskConfig](ExampleTask[Config]):
     """Implements `tasks.base.Task`, except for `make_model` and `evaluate`. Models have the library's one as `network`."""
 
     published = "trained"

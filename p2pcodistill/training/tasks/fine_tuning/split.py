@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import numpy as np
 
@@ -24,15 +24,11 @@ class Keyed(Protocol):
         """`data.validation.key_of` its group, or else of what the model is given."""
 
 
-_Example = TypeVar("_Example", bound=Keyed)
-_Config = TypeVar("_Config", bound=SequenceTaskConfig)
-
-
-def split_site(
-    config: _Config,
-    read: Callable[[Sequence[Path], _Config], Iterable[_Example]],
+def split_site[Config: SequenceTaskConfig, Example: Keyed](
+    config: Config,
+    read: Callable[[Sequence[Path], Config], Iterable[Example]],
     split: KeptSplit = NEW_SPLIT,
-) -> tuple[list[_Example], list[_Example]]:
+) -> tuple[list[Example], list[Example]]:
     """The examples to train on, and those to evaluate on: those of `held_out`, or else one in eight. Raises DataError."""
     train = list(read(config.data, config))
     held_out = list(read(config.held_out, config)) if config.held_out else []

@@ -267,7 +267,7 @@ def _content_keys(*sides: Sequence[_Example]) -> list[NDArray[np.uint64]]:
                 if source.sample is not None:
                     keys_N[row] = key_of(source.sample(index, num_bytes))
         is_alike = [shared_keys(*keys), shared_keys(*keys[::-1])]
-        keys = [*map(np.where, is_alike, keys, numbers)]
+        keys = [*map(np.where, is_alike, keys, numbers, strict=True)]
     return keys
 
 

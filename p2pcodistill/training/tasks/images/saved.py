@@ -94,7 +94,7 @@ class SavedImageClassifier:
 
     def _predict_table(self, pictures: PictureTable) -> Iterator[Predicted]:
         for batch in row_batches(pictures.table):
-            files = [*map(pictures.file_of, batch.cells(pictures.column), batch.rows)]
+            files = [*map(pictures.file_of, batch.cells(pictures.column), batch.rows, strict=True)]
             source = _files_source(pictures.table.source, [*filter(None, files)])
             yield Predicted(
                 batch.columns, with_gaps(self._columns(source, range(len(source.keys))), [*map(bool, files)])

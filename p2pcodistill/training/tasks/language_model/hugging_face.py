@@ -129,7 +129,7 @@ def _read_architecture(architecture: str) -> tuple[str, dict[str, Any]]:
         table = json.loads(decode(path.read_bytes(), path, error=ConfigError))
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from None
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ConfigError(f"{path} is not valid JSON: name a model's config.json") from None
     model_type = table.pop("model_type", None) if isinstance(table, dict) else None
     if not isinstance(model_type, str):

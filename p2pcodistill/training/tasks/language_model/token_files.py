@@ -141,7 +141,7 @@ def _table_has_ids(file: Path, column: str) -> bool:
                 id_column(open_arrow(content).schema if is_arrow else pq.read_schema(content), column)
                 is not None
             )
-    except (pa.ArrowException, OSError, UnicodeDecodeError):
+    except pa.ArrowException, OSError, UnicodeDecodeError:
         return False
 
 

@@ -149,7 +149,7 @@ def _read_npy_header(file: BinaryIO, path: Path) -> tuple[np.dtype[Any], int, in
         is_first = np.lib.format.read_magic(file) == (1, 0)
         read = np.lib.format.read_array_header_1_0 if is_first else np.lib.format.read_array_header_2_0
         shape, is_by_columns, dtype = read(file)
-    except (ValueError, TypeError, SyntaxError, tokenize.TokenError):
+    except ValueError, TypeError, SyntaxError, tokenize.TokenError:
         raise DataError(f"{path} has a damaged header: copy it again") from None
     if dtype.kind not in "iu":
         raise DataError(
@@ -183,7 +183,7 @@ def _read_megatron_index(path: Path) -> tuple[np.dtype[Any], int]:
             (last_length,) = struct.unpack("<i", file.read(4))
             file.seek(_MEGATRON_HEADER.size + 12 * num_sequences - 8)
             (last_start_bytes,) = struct.unpack("<q", file.read(8))
-    except (struct.error, KeyError, ValueError):
+    except struct.error, KeyError, ValueError:
         raise DataError(
             f"{path} is damaged, or no index of token ids as Megatron writes it: copy it again, or move it away"
         ) from None

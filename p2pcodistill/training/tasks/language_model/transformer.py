@@ -74,7 +74,8 @@ class _Block(nn.Module):
         self.shrink = nn.Linear(_MLP_FACTOR * width, width)
 
     def forward(self, features_BTH: Tensor, cache: Cache | None) -> Tensor:
-        features_BTH = features_BTH + self.attention(self.norm_attention(features_BTH), cache)
+        attended_BTH: Tensor = self.attention(self.norm_attention(features_BTH), cache)
+        features_BTH = features_BTH + attended_BTH
         hidden = functional.gelu(self.grow(self.norm_mlp(features_BTH)))
         added_BTH: Tensor = self.shrink(hidden)
         return features_BTH + added_BTH

@@ -124,7 +124,7 @@ def _words_of(numbers_BD: Floats, codes_BC: NDArray[np.int32]) -> NDArray[np.uin
 
 def _keys_of(words_BW: NDArray[np.uint32]) -> NDArray[np.uint64]:
     places_W = np.arange(1, words_BW.shape[1] + 1, dtype=np.uint64) << np.uint64(32)
-    return _mixed(_mixed(words_BW.astype(np.uint64) + places_W).sum(axis=1))
+    return _mixed(_mixed(words_BW.astype(np.uint64) + places_W).sum(axis=1, dtype=np.uint64))
 
 
 def _with_labels(keys_N: NDArray[np.uint64], rows: Rows) -> NDArray[np.uint64]:

@@ -130,7 +130,7 @@ def is_of_earlier_release(folder: Path) -> bool:
     try:
         with safe_open(folder / WEIGHTS_FILE, "numpy") as file:
             return (folder / COEFFICIENTS_FILE).is_file() and (file.metadata() or {}).get("sums") != RELEASE
-    except (SafetensorError, FileNotFoundError):
+    except SafetensorError, FileNotFoundError:
         return False
 
 
@@ -175,7 +175,7 @@ class Regression:
         self.summary, self._classes = described.summary, config.classes
         try:
             tensors: Mapping[str, Array] = load_file(folder / WEIGHTS_FILE)
-        except (SafetensorError, FileNotFoundError, TypeError):
+        except SafetensorError, FileNotFoundError, TypeError:
             tensors = {}
         shapes = {
             "parameters": (max(1, len(config.classes) - 1), len(design.terms)),
@@ -235,7 +235,7 @@ class Regression:
         relative to the average row."""
         design, rows = self.design, columns_of(numbers_BM, codes_BC, self._features, names)
         means = means_of(design.family, design.matrix(rows) @ self._used_KD.T)
-        return means * design.label.deviation + design.label.mean
+        return np.asarray(means * design.label.deviation + design.label.mean)
 
     def coefficients(self) -> tuple[list[str], Array, Array]:
         """The names of the terms, their coefficients in the columns' own units, and the intercepts, by output."""

@@ -127,9 +127,7 @@ def _samples_of(names: Sequence[str], config: TableConfig) -> dict[str, Sample]:
     return samples
 
 
-def first_rows(
-    names: Sequence[str], config: TableConfig
-) -> Generator[tuple[Table, int, list[Any]], None, None]:
+def first_rows(names: Sequence[str], config: TableConfig) -> Generator[tuple[Table, int, list[Any]]]:
     """Yield the table, the number and the cells of each row of `config.data`, for a look at them: nothing is noted of what
     is left out. Raises DataError."""
     for table in labelled_tables(config.data, config):

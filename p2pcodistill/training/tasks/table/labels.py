@@ -65,7 +65,7 @@ def declared_of(rows: ExactRows) -> dict[str, Declared]:
 def _tables_of(rows: ExactRows) -> list[Table]:
     try:
         return [*labelled_tables(rows.config.data, rows.config)]
-    except (DataError, OSError):  # the files may have gone since they were read
+    except DataError, OSError:  # the files may have gone since they were read
         return []
 
 

@@ -65,7 +65,7 @@ def _describe_rows(rows: ExactRows, site: NodeConfig) -> Iterator[str]:
     counts = ""
     if task.classes:
         counts_K = [int((own.class_N == index).sum()) for index in range(len(task.classes))]
-        counts = f" ({', '.join(map('{}: {:,}'.format, task.classes, counts_K))})"
+        counts = f" ({', '.join(map('{}: {:,}'.format, task.classes, counts_K, strict=True))})"
     held_out = "" if rows.held_out is None else f", {len(rows.held_out):,} held out"
     left_out = f", {rows.num_left_out:,} left out for their gaps" if rows.num_left_out else ""
     yield f"{len(own):,} rows to fit{counts}{held_out}{left_out}"

@@ -87,7 +87,7 @@ def load_table_network(network: TableNetwork, folder: Path) -> None:
     """The inverse of `save_table_model`. Raises ConfigError if the weights are missing, or do not fit."""
     try:
         saved = load_file(folder / WEIGHTS_FILE)
-    except (SafetensorError, FileNotFoundError):
+    except SafetensorError, FileNotFoundError:
         saved = {}
     if {name: each.shape for name, each in saved.items()} != {
         name: each.shape for name, each in network.needed_state().items()

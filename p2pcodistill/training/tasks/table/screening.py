@@ -78,7 +78,7 @@ class Screening:
             if len(wrong := np.flatnonzero(is_wrong_B & is_kept_B)):
                 self._num_wrong[what, fix] += len(wrong)
                 places = self._wrong_places[what, fix]
-                places += [table.place(rows[place]) for place in wrong[: _MAX_NAMED_ROWS - len(places)]]
+                places += [table.place(rows[int(place)]) for place in wrong[: _MAX_NAMED_ROWS - len(places)]]
 
         if self._requires_counts:
             refuse(

@@ -213,7 +213,7 @@ class TableTask(ExampleTask[TableConfig]):
         config, features, num_held_out = self._config, self._features, len(self._site.held_out)
         counts = ""
         if config.classes:
-            counts = f" ({', '.join(map('{}: {}'.format, config.classes, self.class_counts))})"
+            counts = f" ({', '.join(map('{}: {}'.format, config.classes, self.class_counts, strict=True))})"
         few = ", too few for a reliable figure" if few_rows_caveat(num_held_out) else ""
         yield f"{self.num_examples} rows to train on{counts}, {num_held_out} held out{few}"
         yield f"columns of numbers: {listed(features.numbers)}; of categories: {listed([*features.categories])}"

@@ -82,7 +82,7 @@ class PooledClassifier(NetworkModel):
         try:
             saved = load_file(folder / HEAD_FILE)
             self.head.load_state_dict({name: saved[name] for name in ("weight", "bias")}, strict=False)
-        except (OSError, SafetensorError, KeyError, RuntimeError):
+        except OSError, SafetensorError, KeyError, RuntimeError:
             raise ConfigError(
                 f"{folder / HEAD_FILE} is missing, corrupted or of another model: copy the whole folder again"
             ) from None

@@ -120,7 +120,7 @@ def _digest_of(path: Path) -> str:
     if described.is_file():
         try:
             return str(json.loads(described.read_bytes())["digest"])[:32]
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             raise ConfigError(f"{described} is damaged: copy the model's folder again") from None
     for file in (
         [path] if path.is_file() else sorted(path.rglob("*.safetensors")) or sorted(path.glob("*.json"))

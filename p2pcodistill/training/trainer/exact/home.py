@@ -61,7 +61,7 @@ def read_other_sites(training_folder: Path, digest: str) -> tuple[OtherSites, st
             metadata, arrays = file.metadata() or {}, {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
         if metadata["global_model"] == digest:
             return OtherSites.from_arrays(arrays), metadata["rows"]
-    except (SafetensorError, OSError, KeyError):
+    except SafetensorError, OSError, KeyError:
         pass
     return None
 

@@ -19,7 +19,7 @@ import secrets
 from collections.abc import Callable, Generator, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Generic, Protocol, TypeAlias, TypeVar
+from typing import Protocol
 
 import numpy as np
 import torch
@@ -43,18 +43,17 @@ _MARK = "mark"
 A site that refuses adds it with a minus."""
 _SECRET = "secret"
 """The key of another, which never leaves the site; see `regression.thresholds`."""
-_Result = TypeVar("_Result")
-Work: TypeAlias = Callable[[Columns, bytes], Summing[_Result]]
+type Work[Result] = Callable[[Columns, bytes], Summing[Result]]
 """Is given the rows that this site adds, and its secret for this generation."""
 _OVER, _FAILED = "over", "failed"
 """Entries for a generation that is not to be run again, and for one that has failed once without this site's rows."""
 
 
 @dataclass(frozen=True, slots=True)
-class Summed(Generic[_Result]):
+class Summed[Result]:
     """The `result` for the rows of these `members`, among which this site is if it `has_added`."""
 
-    result: _Result
+    result: Result
     members: tuple[str, ...]
     has_added: bool
     num_sums: int
@@ -125,7 +124,7 @@ class Series:
         self._added, self._views = AddedRows(spec.training_folder, kind), views_of(self._rows)
         self._refuses = differs_in_few(self._rows, self._added.changes(self._views), self._min_rows)
 
-    def run(self, work: Work[_Result], *, is_repeated: bool = False) -> Steps[Summed[_Result]]:
+    def run[Result](self, work: Work[Result], *, is_repeated: bool = False) -> Steps[Summed[Result]]:
         """Do `work`. With `is_repeated`, each start sums anew, and takes no totals that were made without it.
 
         Raises what `work` raises; DataError if the site's rows or thresholds have changed since the sums were made, or if a
@@ -158,7 +157,7 @@ class Series:
                 return summed
         raise AssertionError("generations do not run out")
 
-    def decline(self, work: Work[_Result]) -> Steps[tuple[str, ...]]:
+    def decline[Result](self, work: Work[Result]) -> Steps[tuple[str, ...]]:
         """At a site with `[privacy]`: add nothing to the first sum of `work`, and tell the others why. Returns the members
         that have come without `[privacy]`."""
         if len(self._roster) == 1:
@@ -181,9 +180,9 @@ class Series:
     def _has_added(self) -> bool:
         return self._members is not None and self._site in self._members
 
-    def _sum_generation(
-        self, generation: int, work: Work[_Result], is_stale: bool, is_repeated: bool
-    ) -> Generator[None, None, Summed[_Result] | None]:
+    def _sum_generation[Result](
+        self, generation: int, work: Work[Result], is_stale: bool, is_repeated: bool
+    ) -> Generator[None, None, Summed[Result] | None]:
         """None if it has to be given up."""
         secret = hashlib.sha256(f"{self._secret} {self._key(generation)}".encode()).digest()
         self._members, summing = None, work(self._rows, secret)
@@ -277,6 +276,6 @@ class Series:
 def _read(path: Path) -> dict[str, str]:
     try:
         notes = json.loads(path.read_bytes())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         notes = {}
     return notes if isinstance(notes, dict) else {}

@@ -144,6 +144,6 @@ class Convergence:
     def _read(self) -> dict[str, Array]:
         try:
             points = load(self._path.read_bytes())
-        except (FileNotFoundError, SafetensorError):
+        except FileNotFoundError, SafetensorError:
             return {}
         return {key: array for key, array in points.items() if key.startswith(self._key(""))}

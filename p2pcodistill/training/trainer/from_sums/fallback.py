@@ -120,14 +120,14 @@ class Fallback:
         """None in a run that has begun without a head, or with an earlier release."""
         try:
             start = load(self._start_path.read_bytes())
-        except (FileNotFoundError, SafetensorError):
+        except FileNotFoundError, SafetensorError:
             return None
         return start if start.keys() == self._trained(self._learner.model).keys() else None
 
     def _kept_verdict(self, digest: str) -> StepsJudged | None:
         try:
             return StepsJudged(**json.loads(self._verdict_path.read_bytes())[digest])
-        except (FileNotFoundError, ValueError, LookupError, TypeError):
+        except FileNotFoundError, ValueError, LookupError, TypeError:
             return None
 
     @staticmethod

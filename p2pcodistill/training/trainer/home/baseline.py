@@ -177,7 +177,7 @@ class _Best:
 def _read(path: Path) -> Measured | None:
     try:
         arrays = load_file(path)
-    except (SafetensorError, OSError):
+    except SafetensorError, OSError:
         return None
     rows: dict[str, Any] = {name: arrays.pop(name) for name in _ROW_FIELDS if name in arrays}
     loss = float(arrays.pop("loss")[0])

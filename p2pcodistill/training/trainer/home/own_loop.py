@@ -47,7 +47,7 @@ def read_logit_shift(spec: GroupSpec, digest: str) -> Tensor | None:
         return torch.tensor(
             json.loads((spec.training_folder / _SHIFT_FILE).read_bytes())[digest], device="cpu"
         )
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return None
 
 

@@ -139,12 +139,12 @@ def test_batches_made_ahead_are_the_same_and_so_is_what_is_resumed(num_batches: 
     _, resumed = two_of(ImagesInMemory(IMAGES))
     resumed.next_batch()  # nothing remains of the batches in preparation
     for _ in range(num_batches):
-        assert all(map(torch.equal, plain.next_batch(), ahead.next_batch()))
+        assert all(map(torch.equal, plain.next_batch(), ahead.next_batch(), strict=True))
     resumed.load_state_dict(ahead.state_dict())
     for _ in range(11):
         expected = plain.next_batch()
-        assert all(map(torch.equal, expected, ahead.next_batch()))
-        assert all(map(torch.equal, expected, resumed.next_batch()))
+        assert all(map(torch.equal, expected, ahead.next_batch(), strict=True))
+        assert all(map(torch.equal, expected, resumed.next_batch(), strict=True))
     assert resumed.state_dict()["order"] == plain.state_dict()["order"]
 
 
@@ -166,7 +166,7 @@ def test_an_image_that_cannot_be_read_is_an_error_where_its_batch_is_due() -> No
             with pytest.raises(DataError, match=r"^cannot read picture 7$"):
                 ahead.next_batch()
             break
-        assert all(map(torch.equal, expected, ahead.next_batch()))
+        assert all(map(torch.equal, expected, ahead.next_batch(), strict=True))
     else:
         pytest.fail("an epoch has all images but one")
 

@@ -187,9 +187,9 @@ def test_images_that_are_decoded_again_and_again_give_the_same_batches(
     task, resumed = task_of(tmp_path, data, **keys), task_of(tmp_path, data, **keys)
     for number in range(12):
         expected = in_memory.next_batch()
-        assert all(map(torch.equal, expected, task.next_batch()))
+        assert all(map(torch.equal, expected, task.next_batch(), strict=True))
         if number >= 6:
-            assert all(map(torch.equal, expected, resumed.next_batch()))
+            assert all(map(torch.equal, expected, resumed.next_batch(), strict=True))
         resumed.load_state_dict(task.state_dict())
 
 

@@ -20,7 +20,9 @@ def test_the_default_model_has_its_documented_size_and_draws() -> None:
     torch.manual_seed(7)
     plain = [nn.Embedding(256, 64), nn.LSTM(64, 256, 2, batch_first=True), nn.Linear(256, 256)]
     expected = [parameter for part in plain for parameter in part.parameters()]
-    assert all(map(torch.equal, model.parameters(), expected)), "runs with old seeds can be repeated"
+    assert all(map(torch.equal, model.parameters(), expected, strict=True)), (
+        "runs with old seeds can be repeated"
+    )
 
 
 def test_the_papers_model_has_the_papers_size() -> None:
