@@ -3,11 +3,11 @@
 #   podman build --target cpu -t p2pcodistill:cpu .      or: docker build -f Containerfile ...
 #   podman build --target cuda -t p2pcodistill:cuda .
 #   podman build --target relay -t p2pcodistill:relay .
-ARG BASE=docker.io/library/debian:bookworm-slim
+ARG BASE=docker.io/library/python:3.14-slim
 
 FROM ${BASE} AS python
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends ca-certificates python3-venv tini \
+    && apt-get install --yes --no-install-recommends ca-certificates tini \
     && rm -rf /var/lib/apt/lists/* \
     && python3 -m venv /opt/p2pcodistill \
     && useradd --uid 10001 --user-group --no-log-init p2pcodistill \
@@ -38,7 +38,7 @@ FROM python AS cuda
 ARG TORCH_INDEX=https://pypi.org/simple
 ARG EXTRAS=fine-tuning,transformers
 RUN apt-get update \
-    && apt-get install --yes --no-install-recommends gcc libc6-dev python3-dev \
+    && apt-get install --yes --no-install-recommends gcc libc6-dev \
     && rm -rf /var/lib/apt/lists/* \
     && pip install -c /opt/p2pcodistill/constraints.txt --no-deps --index-url "$TORCH_INDEX" torch \
     && pip install -c /opt/p2pcodistill/constraints.txt --extra-index-url "$TORCH_INDEX" torch

@@ -17,7 +17,7 @@ READY := $(VENV)/.ready
 PINS := --constraint constraints.txt
 INSTALL = $(BIN)/python -m pip install --quiet --no-compile $(PINS) $(PIP_ARGS)
 COMPILE := PYTHONDONTWRITEBYTECODE= $(BIN)/python -c
-# For the benchmarks against hivemind, which needs an older numpy, Flower and torchft.
+# For the benchmarks against hivemind, which needs an older torch, Flower and torchft.
 PEERS := .venv-peers
 PEERS_READY := $(PEERS)/.ready
 # The newest torchtitan, which is tested beside the one in .venv.
@@ -139,11 +139,12 @@ $(TITAN_READY): tests/integration/titan-requirements.txt | $(TEST_READY)
 	$(BIN)/python -m pip install --quiet --no-compile --no-deps $(PIP_ARGS) --target $(TITAN) --requirement $<
 	@touch $@
 
-$(PEERS_READY): constraints.txt Makefile
+$(PEERS_READY): Makefile
 	"$(PYTHON)" -m venv $(PEERS)
-	$(PEERS)/bin/pip install --quiet $(PIP_ARGS) 'hivemind==1.1.12' 'numpy<2.3' "$$(grep '^torch==' constraints.txt)"
-	$(PEERS)/bin/pip install --quiet --target $(PEERS)/flower 'flwr==1.42.0'
-	@# torchft runs with the PyTorch of .venv, and with the version of opentelemetry that it names.
-	$(PEERS)/bin/pip install --quiet --target $(PEERS)/torchft --no-deps 'torchft==0.2.0'
-	$(PEERS)/bin/pip install --quiet --target $(PEERS)/torchft 'opentelemetry-sdk==1.39.*' 'opentelemetry-exporter-otlp-proto-http==1.39.*'
+	$(PEERS)/bin/pip install --quiet $(PIP_ARGS) 'hivemind==1.1.12' 'torch==2.13.0'
+	$(PEERS)/bin/pip install --quiet --target $(PEERS)/flower 'flwr==1.47.0'
+	@# torchft runs with the PyTorch of .venv, and with the version of opentelemetry that it names. It has to be
+	@# compiled with Rust; if that fails, only its own benchmark is left out.
+	-$(PEERS)/bin/pip install --quiet --target $(PEERS)/torchft --no-deps 'torchft==0.2.0' && \
+	  $(PEERS)/bin/pip install --quiet --target $(PEERS)/torchft 'opentelemetry-sdk==1.39.*' 'opentelemetry-exporter-otlp-proto-http==1.39.*'
 	@touch $@

@@ -7,6 +7,7 @@ fp16. Only that call is timed; the processes have found each other before. hivem
 from __future__ import annotations
 
 import json
+import multiprocessing
 import subprocess
 import sys
 import time
@@ -91,4 +92,5 @@ def _make_averager(
 
 
 if __name__ == "__main__":
+    multiprocessing.set_start_method("fork", force=True)  # hivemind's processes cannot be pickled
     main(sys.argv[1])

@@ -62,7 +62,7 @@ SETTINGS: dict[str, dict[str, Any]] = {
     "slow_links": _OURS | {"max_upload_mbit": 0.3},
     "scikit_learn": {},
 }
-_ON = "banking77 at four sites, Dirichlet 0.1; Flower 1.42 with long-lived clients"
+_ON = "banking77 at four sites, Dirichlet 0.1; Flower 1.47 with long-lived clients"
 _EMBEDDINGS: dict[str, Any] = {}
 """By the text; the seeds share many."""
 
