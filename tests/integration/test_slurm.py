@@ -52,7 +52,8 @@ echo up
 wait
 """
 RANK = """\
-import runpy, time
+import os, runpy, time
+from p2pcodistill.core.codistill.codistiller import CoreCodistiller
 from p2pcodistill.core.telemetry.training_events import TrainingEnded
 from p2pcodistill.training.trainer.loop import Training
 
@@ -60,12 +61,12 @@ def advance(self, advance=Training.advance):
     advance(self)
     time.sleep(0.3)
 
-def report(self, event, report=Training.report):
-    if self.is_rank_zero and isinstance(event, TrainingEnded):
+def report(self, event, report=CoreCodistiller.report):
+    if os.environ["RANK"] == "0" and isinstance(event, TrainingEnded):
         time.sleep(4)  # the other machine is done long before
     report(self, event)
 
-Training.advance, Training.report = advance, report
+Training.advance, CoreCodistiller.report = advance, report
 runpy.run_module("p2pcodistill", run_name="__main__")
 """
 
