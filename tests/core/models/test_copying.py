@@ -89,6 +89,7 @@ def test_an_opened_part_is_read_once_and_keeps_nothing_afterwards() -> None:
 
 
 @pytest.mark.filterwarnings("ignore:.*torch.jit")
+@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="this torch makes no TorchScript")
 def test_a_hollow_copy_runs_its_scripted_modules_in_eval_mode() -> None:
     def make() -> nn.Module:
         return nn.Sequential(nn.Linear(4, 64), torch.jit.script(nn.Dropout()))

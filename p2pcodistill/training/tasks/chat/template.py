@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import inspect
-import os.path
 from array import array
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
@@ -154,7 +153,7 @@ class ChatTemplate:
             if not (index and message.is_learnt):
                 continue
             asking = self.render(chat.messages[:index], chat.place, asks=True, context=chat.context)
-            start = len(os.path.commonprefix([asking, text[: len(asking)]]))  # noqa: RUF071
+            start = _num_alike(asking, text)
             if start >= num_chars:
                 return
             # The turn of the question is over before the answer begins, unless the template rewrites earlier messages.
@@ -226,3 +225,10 @@ class TokenizedChats:
             if not self.num_kept or self._left_out.total() > max_share * num_chats:
                 raise DataError(what)
             warn(f"left out: {what}")
+
+
+def _num_alike(beginning: str, text: str) -> int:
+    """How many characters these have in common at their start."""
+    if text.startswith(beginning):
+        return len(beginning)
+    return next(place for place, letter in enumerate(beginning) if letter != text[place : place + 1])
