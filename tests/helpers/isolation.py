@@ -31,6 +31,8 @@ _FIXED = {
 }
 _SHORT_AND_PLAIN = re.compile(r"[a-zA-Z0-9_/-]{1,16}")
 """Tests type their `tmp_path` into commands, and put sockets there, whose paths are limited to 107 bytes."""
+_MAX_TIMEOUT_S = 24 * 3600
+"""httpcore2 2.19 cannot connect with a timeout of more than 24 days, which overflows in `poll`."""
 _CHILDREN = Path(__file__).parents[1] / "children"
 
 
@@ -66,6 +68,8 @@ def _replace_settings(home: Path, temporary: Path) -> None:
     home.mkdir()
     temporary.mkdir()
     kept = {name: value for name, value in os.environ.items() if _KEPT.fullmatch(name)}
+    for name in filter(re.compile(r"HF_HUB_\w+_TIMEOUT").fullmatch, kept):
+        kept[name] = str(min(int(kept[name]), _MAX_TIMEOUT_S))
     paths = {
         "HOME": str(home),
         "TMPDIR": str(temporary),
