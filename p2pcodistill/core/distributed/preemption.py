@@ -3,12 +3,16 @@ to stop (see `stopping`)."""
 
 from __future__ import annotations
 
+import multiprocessing.forkserver
 import os
 import signal
 import threading
 from types import FrameType
 
 from p2pcodistill.core.diagnostics import warn
+
+_PRELOADED = (f"{__package__}.fork_server", "torch")
+"""If a worker imported torch itself, SIGTERM could end it through the threads that this starts."""
 
 
 class _Listener:
@@ -36,6 +40,8 @@ def listen() -> None:
     is_free = signal.getsignal(signal.SIGTERM) in (signal.SIG_DFL, signal.SIG_IGN, _disregard)
     if is_free and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGTERM, _Listener())
+    preloaded = multiprocessing.forkserver._forkserver._preload_modules  # type: ignore[attr-defined]
+    multiprocessing.set_forkserver_preload([*dict.fromkeys([*preloaded, *_PRELOADED])])
 
 
 def stop_listening() -> None:
@@ -81,12 +87,12 @@ def outlast_sigterm(worker_id: int = 0) -> None:
     A scheduler signals all processes of a job, and a worker that dies raises an error in its rank before that has saved.
     Does nothing on macOS, which does not tell who has sent a signal.
     """
-    if not hasattr(signal, "sigwaitinfo"):
+    rank = multiprocessing.parent_process()  # the system's parent may be a fork server
+    if rank is None or not hasattr(signal, "sigwaitinfo"):
         return
-    rank_pid = os.getppid()
 
     def end_with_rank() -> None:
-        while signal.sigwaitinfo({signal.SIGTERM}).si_pid != rank_pid:
+        while signal.sigwaitinfo({signal.SIGTERM}).si_pid != rank.pid:
             pass
         os._exit(0)
 

@@ -441,6 +441,18 @@ def test_a_site_trains_one_model(spec: GroupSpec, launch: Callable[[GroupSpec], 
     assert other_process.returncode == 1 and "needs group.num_ranks = 1" in spec.error_path.read_text()
 
 
+def test_a_script_that_its_workers_run_again_is_told_of_the_guard(
+    spec: GroupSpec, launch: Callable[[GroupSpec], Path], tmp_path: Path
+) -> None:
+    (script := tmp_path / "train.py").write_text(
+        "import p2pcodistill, torch\n"
+        "p2pcodistill.join(torch.nn.Linear(3, 4))\n"
+        "[*torch.utils.data.DataLoader(range(3), num_workers=1)]\n"
+    )
+    ended = run_script(f"import runpy; runpy.run_path({str(script)!r}, run_name='__main__')", launch(spec))
+    assert ended.returncode == 1 and 'under if __name__ == "__main__"' in ended.stderr
+
+
 def test_the_node_learns_of_a_mistake_that_a_script_would_repeat(
     spec: GroupSpec, launch: Callable[[GroupSpec], Path]
 ) -> None:
