@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import errno
 import os
+import stat
 import unicodedata
 from collections.abc import Callable, Collection, Iterable, Iterator
 from contextlib import contextmanager
@@ -20,7 +22,7 @@ def distinct_files(
     hub is unless the reader `takes_hub`."""
     found: dict[Path, Path] = {}
     for path in paths:
-        if not (takes_hub and is_hub_source(path)) and not path.exists():
+        if not (takes_hub and is_hub_source(path)) and _mode_of(path) is None:
             raise DataError(f"no such file or folder: {path}")
         for file in files_of(path):
             found.setdefault(file.resolve(), file)
@@ -31,14 +33,27 @@ def files_in(root: Path, *, without: Collection[str] = ()) -> list[Path]:
     """The regular files under `root`, sorted by their portable names, without hidden entries and folders called one of
     `without`.
 
-    Links are followed, but no folder is read twice. Raises DataError for a folder that cannot be read.
+    Links are followed, but no folder is read twice. Raises DataError for a folder or file that cannot be reached.
     """
 
     def refuse(error: OSError) -> NoReturn:
         raise unreadable(error)
 
     found = (file for _, files in _walk(root, without, refuse) for file in files)
-    return sorted((file for file in found if file.is_file()), key=lambda file: portable_parts(file, root))
+    regular = (file for file in found if stat.S_ISREG(_mode_of(file) or 0))
+    return sorted(regular, key=lambda file: portable_parts(file, root))
+
+
+def _mode_of(path: Path) -> int | None:
+    """None if nothing is there. Raises DataError if the way there is closed, which `Path.exists` takes for absence."""
+    try:
+        return path.stat().st_mode
+    except ValueError:  # no path has such characters
+        return None
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
+            return None
+        raise unreadable(error) from None
 
 
 def portable_parts(path: Path, root: Path) -> tuple[str, ...]:
