@@ -341,6 +341,7 @@ def test_fine_tuning_that_makes_no_sense(task, message):
         r"group.script = 'C:\Users\ada\train.py'",
         r'group.script = "C:\\Users\\ada\\train.py"',
         r'run_folder = "runs\berlin"',
+        r'run_folder = "runs\essen"',
         r'run_folder = "runs\"',
         r'topology = "graphs\ring.gml"',
         r'group = { script = "a.py", script_arguments = ["--data", "data\new.csv"] }',

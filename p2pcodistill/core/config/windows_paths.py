@@ -10,9 +10,9 @@ from pathlib import Path
 from pydantic import BaseModel
 
 ADVICE = r"write paths with forward slashes, and C:\ as /mnt/c/"
-_ESCAPES = str.maketrans({"\b": r"\b", "\t": r"\t", "\n": r"\n", "\f": r"\f", "\r": r"\r"})
-_UP_TO_ODD_NAME = re.compile(r".*[\\\b\t\n\f\r][^/]*", re.DOTALL)
-_FILE_NAME = re.compile(r"(?:--?[\w-]+=)?(?:[A-Za-z]:)?[\w./\b\t\n\f\r-]+\.[a-z]\w+")
+_ESCAPES = str.maketrans({"\b": r"\b", "\t": r"\t", "\n": r"\n", "\f": r"\f", "\r": r"\r", "\x1b": r"\e"})
+_UP_TO_ODD_NAME = re.compile(r".*[\\\b\t\n\f\r\x1b][^/]*", re.DOTALL)
+_FILE_NAME = re.compile(r"(?:--?[\w-]+=)?(?:[A-Za-z]:)?[\w./\b\t\n\f\r\x1b-]+\.[a-z]\w+")
 """Any text, such as an argument of a script, is taken for a path if it has this form."""
 _NAME_OR_PATH = frozenset(("pretrained", "tokenizer", "topology"))
 
