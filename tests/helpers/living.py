@@ -1,6 +1,7 @@
 """Which processes still run. Any of them may end between two looks."""
 
 import contextlib
+from multiprocessing import forkserver, resource_tracker
 
 import psutil
 from helpers.patience import GENEROUS_S
@@ -15,11 +16,12 @@ def is_alive(process: psutil.Process) -> bool:
 
 
 def living_descendants(mark: str = "") -> list[psutil.Process]:
-    """Those of this process with `mark` in their command line. It may have adopted zombies in other tests."""
-    found = []
+    """Those of this process with `mark` in their command line. It may have adopted zombies in other tests, and the
+    helpers that `multiprocessing` has started for it stay until it ends."""
+    found, helpers = [], (resource_tracker._resource_tracker._pid, forkserver._forkserver._forkserver_pid)
     for process in psutil.Process().children(recursive=True):
         with contextlib.suppress(psutil.NoSuchProcess):
-            if is_alive(process) and mark in " ".join(process.cmdline()):
+            if process.pid not in helpers and is_alive(process) and mark in " ".join(process.cmdline()):
                 found.append(process)
     return found
 
