@@ -229,6 +229,7 @@ def simulation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Simu
     before = living_descendants()
     # Shells ignore SIGINT for tests in the background; restore the behaviour of a terminal.
     inherited = signal.signal(signal.SIGINT, signal.default_int_handler)
+    former = signal.signal(signal.SIGTERM, lambda *_: None)  # a caller's own
     handlers = [signal.getsignal(signum) for signum in (signal.SIGINT, signal.SIGTERM)]
     yield Simulation(tmp_path, monkeypatch)
     until_s = time.monotonic() + GENEROUS_S  # orphans of killed processes take a moment to end
@@ -237,6 +238,7 @@ def simulation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Simu
     assert left == before, "processes were left behind"
     assert [signal.getsignal(signum) for signum in (signal.SIGINT, signal.SIGTERM)] == handlers
     signal.signal(signal.SIGINT, inherited)
+    signal.signal(signal.SIGTERM, former)
 
 
 def test_all_arms_finish_and_are_reported(simulation: Simulation) -> None:

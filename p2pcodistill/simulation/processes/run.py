@@ -313,6 +313,7 @@ class NodeProcesses:
         """
         loop, task = asyncio.get_running_loop(), asyncio.current_task()
         assert task is not None
+        former_handler = signal.getsignal(signal.SIGTERM)
         for signum in _STOP_SIGNALS:
             loop.add_signal_handler(signum, self._on_signal, signum, task)
         try:
@@ -329,6 +330,7 @@ class NodeProcesses:
         finally:
             for signum in _STOP_SIGNALS:
                 loop.remove_signal_handler(signum)
+            signal.signal(signal.SIGTERM, former_handler)
         return self._stopped_by
 
     def _on_signal(self, signum: signal.Signals, task: asyncio.Task[object]) -> None:

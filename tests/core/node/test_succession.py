@@ -73,6 +73,7 @@ def restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Restart
     monkeypatch.setattr(supervise, "kill_descendants", lambda: None)
     handlers = {number: signal.getsignal(number) for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)}
     signal.signal(signal.SIGHUP, signal.SIG_DFL)  # pytest itself may run under nohup
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)  # Lightning leaves its handler after other tests
     yield Restart(tmp_path)
     for number, handler in handlers.items():
         signal.signal(number, handler)
