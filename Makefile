@@ -1,8 +1,8 @@
 # Every target sets up what it needs: the first call creates .venv, later ones start at once.
-#   PYTHON    the interpreter to use (3.14 or newer; by default that of .python-version, if there is one)
+#   PYTHON    the interpreter to use (3.14 or newer; that of .python-version is preferred)
 #   PIP_ARGS  extra arguments for pip, for example to choose a CPU or CUDA build of torch (see CONTRIBUTING)
 #   WITH_UV   if set, uv installs all but torch: sooner, but from PyPI, whatever pip is told. If that fails, pip does
-PYTHON ?= $(shell for p in python$$(cat .python-version) python3; do $$p -c $(SUPPORTED) 2>/dev/null && { echo $$p; break; }; done)
+PYTHON ?= $(shell for p in python$$(cat .python-version) python3 python3.15; do $$p -c $(SUPPORTED) 2>/dev/null && { echo $$p; break; }; done)
 SUPPORTED := 'import sys; sys.exit(sys.version_info < (3, 14))'
 PIP_ARGS ?=
 # Settings for other projects must not reach into this environment.
@@ -20,7 +20,7 @@ COMPILE := PYTHONDONTWRITEBYTECODE= $(BIN)/python -c
 # For the benchmarks against hivemind, which needs an older torch, Flower and torchft.
 PEERS := .venv-peers
 PEERS_READY := $(PEERS)/.ready
-# The newest torchtitan, which is tested beside the one in .venv.
+# The newer of the two releases of torchtitan that the recipe takes; the older is in .venv.
 TITAN := $(VENV)/newest-torchtitan
 TITAN_READY := $(TITAN)/.ready
 NEWEST := .venv-newest

@@ -149,7 +149,7 @@ async def test_both_sites_save_the_same_model_and_a_start_by_hand_leaves_it(site
     assert saved and files() == saved
 
 
-@pytest.mark.skipif(not NEWEST.exists(), reason="`make test-all` installs the newest torchtitan")
+@pytest.mark.skipif(not NEWEST.exists(), reason="`make test-all` installs torchtitan 0.4.0")
 async def test_both_sites_save_the_same_model_with_the_newest_release(sites, folder, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(NEWEST), prepend=os.pathsep)
     monkeypatch.setenv("TITAN_FOLDER", str(folder))

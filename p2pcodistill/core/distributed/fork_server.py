@@ -1,4 +1,4 @@
-"""Lets the fork server of `multiprocessing` outlast a scheduler's SIGTERM, as the workers of data loaders end with it.
+"""Keeps a scheduler's SIGTERM from ending the fork server of `multiprocessing`, without which a loader's workers exit.
 
 `preemption.listen` has that server import this module. In other processes, the import does nothing.
 """

@@ -244,7 +244,7 @@ def _join_once(spec: LaunchSpec) -> None:
     """Raise GroupError if this launch has joined already, be it in this process or in another one that it has started."""
     if getattr(multiprocessing.current_process(), "_inheriting", False):
         raise GroupError(
-            "the workers of a DataLoader, or other processes of the script, import it and so run it again: move its "
+            "the script runs again in each process that it starts, such as the workers of a DataLoader: move its "
             'training into a function, and call that under if __name__ == "__main__":'
         )
     mark = Path(spec.link_address.removeprefix("ipc://")).with_name(f"joined-{spec.link_token}")
