@@ -15,8 +15,8 @@ from benchmarks.gpu_check.student import Finding, Scale
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.distributed.gpu_memory import note_update, spare_bytes
 from p2pcodistill.core.distributed.shards import full_tensor
-from p2pcodistill.core.models.device_memory import note_update, spare_bytes
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.board import MemoryBoard

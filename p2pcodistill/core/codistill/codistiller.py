@@ -31,8 +31,8 @@ from p2pcodistill.core.codistill.training_log import Number, TimeLog, to_float
 from p2pcodistill.core.codistill.wiring import Options, Parts
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed import preemption
+from p2pcodistill.core.distributed.gpu_memory import note_update
 from p2pcodistill.core.losses.head_logits import HeadLogits
-from p2pcodistill.core.models.device_memory import note_update
 from p2pcodistill.core.models.garbage import without_collections
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.base import Evaluate, unmeasured

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from p2pcodistill.core.models import device_memory
-from p2pcodistill.core.models.device_memory import note_update, spare_bytes
+from p2pcodistill.core.distributed import gpu_memory
+from p2pcodistill.core.distributed.gpu_memory import note_update, spare_bytes
 
 GPU = torch.device("cuda", 0)
 
@@ -15,7 +15,7 @@ GPU = torch.device("cuda", 0)
 def memory(monkeypatch):
     """Of 80 bytes, 3 are taken outside of PyTorch, and 20 by tensors that last."""
     now = SimpleNamespace(held=20, peak=20, reserved=70)
-    monkeypatch.setattr(device_memory, "_step_bytes", {})
+    monkeypatch.setattr(gpu_memory, "_step_bytes", {})
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (77 - now.reserved, 80))
     monkeypatch.setattr(torch.cuda, "memory_allocated", lambda _: now.held)
