@@ -4,11 +4,14 @@ Tensors stay on the CPU and have real values, but say that they are on "cuda". I
 backward passes:
 
 - What CUDA refuses is a `DeviceFault`: tensors of two devices in one operation, `numpy()`, a generator of another device.
-- So is what would give garbage now and then: reading a copy, or the result of another stream, that nobody has waited for.
-- The machine lists each wait for a device, and counts the memory of tensors.
+- So is what would give garbage now and then: reading a copy, or the result of another stream, that nobody has waited for;
+  changing what another stream still reads; and freeing that without `record_stream`.
+- A collective of tensors on a GPU goes through gloo, but holds its stream like one of NCCL, until all ranks have come.
+  The first launch of a kernel waits for that, too.
+- The machine lists each wait for a device, and counts launches, copies and the memory of tensors.
 
 It is no GPU. Kernels, autocast's rules and random numbers are those of the CPU, `torch.save` writes host tensors, and there
-are no NCCL, compiler or tensor subclasses. `torch.cuda.is_available()` stays False, because libraries cache its answer.
+are no compiler or tensor subclasses. `torch.cuda.is_available()` stays False, because libraries cache its answer.
 
 Two modes of PyTorch share the work. `_Calls` sees what a program calls, and checks devices. `_Operators` sees the
 operators behind these, also inside of layers and autograd: all memory, and all values that the host asks for.
@@ -20,11 +23,12 @@ import collections
 import contextlib
 import functools
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from typing import Any
 from unittest import mock
 
 import torch
+import torch.distributed as dist
 from gpu.hardware import HOST, Event, Machine, Stream, device_of, is_pinned, shares_memory
 from torch import Tensor
 from torch.overrides import TorchFunctionMode, _get_current_function_mode_stack
@@ -58,6 +62,7 @@ _PASSED_ON = {
 _NO_HOST_SCALARS = {"cat", "concat", "stack"}
 _CHECKED_ON_CPU_ONLY = {"one_hot"}
 """These look at their values on the CPU, and leave that to the kernel on a GPU."""
+_COLLECTIVES = (dist.all_reduce, dist.broadcast, dist.all_to_all_single, dist.all_gather)
 
 
 def _tensors_in(values: Iterable[Any]) -> list[Tensor]:
@@ -112,6 +117,8 @@ class _Operators(TorchDispatchMode):
                     self._machine.read(tensor)
             if gpu and call not in _CHECKED_ON_CPU_ONLY and _needs_values(operator, name, args, kwargs):
                 self._machine.wait_for(gpu, f"{name} needs values")
+            if (gpu or device.type == "cuda") and operator.namespace == "aten" and "empty" not in name:
+                self._machine.launch(_kernel_of(operator, name, inputs))
             result = operator(*args, **kwargs)
             for tensor in _written_by(operator, args, kwargs):
                 self._machine.write(tensor)
@@ -120,6 +127,11 @@ class _Operators(TorchDispatchMode):
                     self._machine.place(tensor, device_of(inputs[index]) if "_foreach" in name else device)
                     self._machine.write(tensor)
             return result
+
+
+def _kernel_of(operator: Any, name: str, inputs: list[Tensor]) -> Hashable:
+    """cuBLAS also chooses by the shapes."""
+    return operator, *((each.dtype, each.shape if name.endswith("mm") else None) for each in inputs[:3])
 
 
 def _needs_values(operator: Any, name: str, args: Any, kwargs: Any) -> bool:
@@ -189,6 +201,8 @@ class _Calls(TorchFunctionMode):
                 kwargs["device"] = next((m.device for m in modes if isinstance(m, DeviceContext)), None)
             if name in _FROM_DATA:
                 return self._from_data(function, args, kwargs)
+            if function in _COLLECTIVES:
+                return self._collective(function, args, kwargs)
             if special := getattr(self, f"_on_{name.strip('_')}", None):
                 return special(function, *args, **kwargs)
             return self._compute(function, args, kwargs)
@@ -228,6 +242,16 @@ class _Calls(TorchFunctionMode):
         if len(devices) > 1:
             self._machine.fail(f"{name} got tensors of {' and '.join(sorted(map(str, devices)))}")
         return devices.pop() if devices else HOST
+
+    def _collective(self, function: Any, args: Any, kwargs: Any) -> Any:
+        tensors = _tensors_in((*args, *kwargs.values()))
+        if kwargs.get("async_op") or self._common_device(function.__name__, tensors) == HOST:
+            return self._compute(function, args, kwargs)
+        for tensor in tensors:
+            self._machine.write(tensor)
+        with _unseen():
+            self._machine.hold(tensors, function(*args, **kwargs | {"async_op": True}))
+        return None
 
     # --- from one device to another ----------------------------------------------------------------------------------
 
@@ -283,6 +307,15 @@ class _Calls(TorchFunctionMode):
             self._machine.copy(source, target, non_blocking=non_blocking)
             return function(target, source)
 
+    def _on_foreach_copy(self, function: Any, targets: Any, sources: Any, non_blocking: bool = False) -> Any:
+        """Between devices, PyTorch copies one tensor after the other."""
+        pairs = [*zip(targets, sources, strict=True)]
+        if all(device_of(target) == device_of(source) for target, source in pairs):
+            return self._compute(function, (targets, sources), {})
+        for target, source in pairs:
+            self._on_copy(Tensor.copy_, target, source, non_blocking)
+        return targets
+
     def _on_pin_memory(self, _: Any, tensor: Tensor) -> Tensor:
         if is_pinned(tensor):
             return tensor
@@ -293,9 +326,6 @@ class _Calls(TorchFunctionMode):
 
     def _on_get_device(self, _: Any, tensor: Tensor) -> int:
         return -1 if device_of(tensor).index is None else device_of(tensor).index
-
-    def _on_record_stream(self, *_: Any) -> None:
-        """Memory is never used again here."""
 
     # --- indexing, and values that leave PyTorch ---------------------------------------------------------------------
 
@@ -378,7 +408,8 @@ def _cuda_functions(machine: Machine) -> dict[str, Any]:
         "Stream": of_machine(Stream),
         "stream": stream,
         "current_stream": machine.current_stream,
-        "synchronize": lambda device=None: machine.current_stream(device).synchronize(),
+        "default_stream": machine.default_stream,
+        "synchronize": machine.synchronize,
         "device_count": lambda: machine.num_gpus,
         "current_device": lambda: machine.thread.index,
         "set_device": set_device,
@@ -450,7 +481,13 @@ def pretended_cuda(num_gpus: int = 2) -> Iterator[Machine]:
         with of_thread.calls:
             return run_engine(*args, **kwargs)
 
+    def record_stream(tensor: Tensor, stream: Stream) -> None:
+        """PyTorch refuses a pretended stream before a mode sees the call."""
+        with _unseen():
+            machine.record_stream(tensor, stream)
+
     with (
+        mock.patch.object(Tensor, "record_stream", record_stream),
         mock.patch.multiple(torch.cuda, **_cuda_functions(machine)),
         mock.patch.multiple(
             torch,

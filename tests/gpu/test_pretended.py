@@ -2,11 +2,14 @@
 
 import copy
 import threading
+from unittest import mock
 
 import pytest
 import torch
+import torch.distributed as dist
 from gpu.hardware import PINNED, DeviceFault
 from gpu.pretended import pretended_cuda
+from helpers.ranks import fork_ranks, run_ranks
 from torch import nn
 from torch.nn import functional as F
 
@@ -24,6 +27,25 @@ def change_what_is_being_sent():
     pinned = ones("cpu").pin_memory()
     pinned.to("cuda", non_blocking=True)
     pinned.zero_()
+
+
+def read_beside(tensor):
+    """Returns the stream that reads it."""
+    side = torch.cuda.Stream()
+    side.wait_stream(torch.cuda.current_stream())
+    with torch.cuda.stream(side):
+        tensor.sum()
+    return side
+
+
+def change_what_another_stream_reads():
+    read_beside(weights := ones())
+    weights.zero_()
+
+
+def free_what_another_stream_reads():
+    read_beside(ones())
+    ones()
 
 
 def shuffle_by_default_on_the_gpu():
@@ -57,6 +79,8 @@ FAULTS = {
     "an early array": lambda: ones().to("cpu", non_blocking=True).numpy(),
     "an early change": change_what_is_being_sent,
     "another stream": lambda: on_another_stream(torch.sum, ones()),
+    "an early update": change_what_another_stream_reads,
+    "an early free": free_what_another_stream_reads,
     "backward": lambda: ForgetsItsDevice.apply(ones().requires_grad_()).backward(),
 }
 WAITS = {
@@ -109,6 +133,104 @@ def test_a_wait_covers_only_what_was_queued_before_it(gpu):
     gpu.faults.clear()
 
 
+def wait_through_a_third_stream(_, side):
+    third = torch.cuda.Stream()
+    third.wait_stream(side)
+    third.synchronize()
+
+
+SAFEGUARDS = {
+    "record_stream": lambda tensor, side: tensor.record_stream(side),
+    "its stream waits": lambda _, side: torch.cuda.current_stream().wait_stream(side),
+    "the host waits": lambda _, side: side.record_event().synchronize(),
+    "the host waits for the device": lambda *_: torch.cuda.synchronize(),
+    "a third stream": wait_through_a_third_stream,
+}
+
+
+@pytest.mark.parametrize("name", SAFEGUARDS)
+def test_memory_may_be_freed_behind_a_safeguard(gpu, name):
+    tensor = ones()
+    SAFEGUARDS[name](tensor, read_beside(tensor))
+    del tensor
+    ones()
+    assert not gpu.faults
+
+
+def test_a_worker_has_to_wait_before_it_frees_what_training_has_made(gpu):
+    def work(held):
+        side = read_beside(held[0])
+        held.clear()
+        side.synchronize()
+
+    thread = threading.Thread(target=work, args=([ones()],))
+    thread.start()
+    thread.join()
+    assert "freed memory is used again" in gpu.faults.pop()
+
+
+def test_pieces_of_one_buffer_are_used_side_by_side(gpu):
+    pinned, side = torch.zeros(8, pin_memory=True), torch.cuda.Stream()
+    with torch.cuda.stream(side):
+        pinned[:4].copy_(ones(), non_blocking=True)
+        first = side.record_event()
+        pinned[4:].copy_(ones(), non_blocking=True)
+    first.synchronize()
+    assert pinned[:4].mul_(2).sum() == 8
+    with pytest.raises(DeviceFault, match="the host reads"):
+        pinned[3:5].sum()
+    gpu.faults.clear()
+
+
+def test_launches_are_counted_by_thread_and_copies_by_stream(gpu):
+    pinned = [torch.zeros(4, pin_memory=True) for _ in range(2)]
+
+    def work():
+        with torch.cuda.stream(torch.cuda.Stream()):
+            torch._foreach_copy_(pinned, [ones(), ones()], non_blocking=True)
+
+    thread = threading.Thread(target=work, name="worker")
+    thread.start()
+    thread.join()
+    torch.empty(4, device="cuda").view(2, 2).zero_().to("cpu", non_blocking=True)
+    assert gpu.num_launches == {"worker": 4, threading.current_thread().name: 2}
+    assert gpu.num_default_stream_bytes == 16 and not gpu.waits and not gpu.intrusions
+
+
+def test_a_worker_that_waits_for_the_training_stream_is_noted(gpu):
+    thread = threading.Thread(target=lambda: torch.cuda.Stream().wait_stream(torch.cuda.current_stream()))
+    thread.start()
+    thread.join()
+    assert ["test_pretended.py" in where for where in gpu.intrusions] == [True]
+
+
+def test_a_collective_holds_its_stream_until_all_ranks_have_come(tmp_path):
+    run_ranks(__file__, tmp_path)
+
+
+def rank_main(rank, folder):
+    dist.init_process_group("gloo", init_method=(folder / "store").as_uri(), rank=rank, world_size=2)
+    control = dist.new_group(backend="gloo")
+    with pretended_cuda() as machine:
+        total, behind, beside = ones(), torch.cuda.Stream(), torch.cuda.Stream()
+        if rank == 0:
+            dist.all_reduce(total)
+            behind.wait_stream(torch.cuda.current_stream())
+            event = behind.record_event()
+            assert not any(event.query() for _ in range(3))
+            with mock.patch.object(machine, "patience_s", 0.01), torch.cuda.stream(beside):
+                ones().tolist()
+                for hanging in (behind.synchronize, lambda: ones().exp()):
+                    with pytest.raises(DeviceFault, match="collective"):
+                        hanging()
+            machine.faults.clear()
+        dist.barrier(control)
+        if rank == 1:
+            dist.all_reduce(total)
+        assert total.tolist() == [2.0] * 4
+    dist.destroy_process_group()
+
+
 def test_a_fault_that_another_thread_catches_fails_the_test():
     def forgiving():
         with pytest.raises(RuntimeError):
@@ -147,3 +269,7 @@ def test_a_model_on_two_gpus_learns_what_it_does_on_the_cpu():
         pretended = train("cuda:0", "cuda:1")
     assert pretended == train("cpu", "cpu")
     assert len(machine.waits) == 6, "three tensors there and back, and none in a step"
+
+
+if __name__ == "__main__":
+    fork_ranks(rank_main)
