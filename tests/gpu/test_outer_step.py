@@ -40,7 +40,7 @@ def test_the_gpu_takes_the_step_if_it_has_room(
 
     monkeypatch.setattr(outer, "orthogonalised", watched)
     torch.testing.assert_close(step_on("cuda"), expected_N)
-    assert devices == (["cuda"] if has_room else ["cuda", "cpu"])
+    assert devices[1:] == (["cuda"] if has_room else ["cuda", "cpu"]), "after one call that loads kernels"
     assert ("'weight'" in caplog.text) != has_room
 
 
@@ -59,7 +59,7 @@ def test_the_gpu_selects_a_sparse_step(monkeypatch: pytest.MonkeyPatch) -> None:
             GlobalModelConfig(outer_optimizer="nesterov", density=0.05), layout, Owners([240])
         )
         steps.append(optimizer.step(torch.arange(240.0) / 240, [0], 1, 1, 1)[0])
-    assert devices == ["cpu", "cuda"]
+    assert devices == ["cpu", "cuda", "cuda"], "the first call on the GPU loads kernels"
     assert steps[0] == steps[1] and decode_body(steps[0], [240])[0].places.tolist() == [*range(228, 240)]
 
 

@@ -55,28 +55,28 @@ def have_all_met(ranks: Ranks, device: torch.device) -> bool:
 
 
 @contextlib.contextmanager
-def awaiting_rank_zero(ranks: Ranks) -> Iterator[None]:
+def awaiting_rank_zero(ranks: Ranks, kind: str = "") -> Iterator[None]:
     """Around work of rank 0 on the host: hold the other ranks at its end, and not in the script's next collective, which has
     a timeout of its own. Some scripts only make the call on some ranks. So rank 0 waits for nobody, and the others go on if
-    it does not begin."""
-    _count_pass(ranks, ranks.rank, 1)
+    it does not begin. Each `kind` of work is counted apart."""
+    _count_pass(ranks, kind, ranks.rank, 1)
     try:
         yield
     finally:
-        number = _count_pass(ranks, ranks.rank, 1)
+        number = _count_pass(ranks, kind, ranks.rank, 1)
     began_s = time.monotonic()
-    while (passed := _count_pass(ranks, 0, 0)) is not None and number is not None and passed < number:
+    while (passed := _count_pass(ranks, kind, 0, 0)) is not None and number is not None and passed < number:
         is_at_work = passed == number - 1
         if time.monotonic() - began_s > (COLLECTIVE_TIMEOUT.total_seconds() if is_at_work else LATE_WAIT_S):
             return
         time.sleep(0.01)
 
 
-def _count_pass(ranks: Ranks, rank: int, added: int) -> int | None:
+def _count_pass(ranks: Ranks, kind: str, rank: int, added: int) -> int | None:
     """How often `rank` has begun or ended such work. None without a store, which may have ended with rank 0."""
     if ranks.group is not None:
         with contextlib.suppress(RuntimeError):
-            return ranks.group.get_group_store().add(f"{_PASSES}/{rank}", added)
+            return ranks.group.get_group_store().add(f"{_PASSES}/{kind}/{rank}", added)
     return None
 
 

@@ -18,6 +18,8 @@ from p2pcodistill.core.codistill.attempt import Attempt
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.selection import Predictions
 from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.distributed.meeting import awaiting_rank_zero
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.local import has_local_head
 from p2pcodistill.core.strategies.base import Context, Evaluate, Strategy
 from p2pcodistill.core.strategies.counts import UNCOUNTED_TOKENS
@@ -60,6 +62,8 @@ class GlobalModel(Collaboration):
         self.repeats_from_zero = False
         """Whether a library's loop begins at step 0, whatever has been published; set it before the first `poll`."""
         self._began_at_zero = False
+        self._is_finishing = False
+        """Whether all ranks are in `finish`. Otherwise, rank 0 may be the only one that publishes."""
 
     def strategies(self, config: CodistillationConfig, shared: Predictions | None) -> list[Strategy]:
         if shared is not None:
@@ -134,7 +138,7 @@ class GlobalModel(Collaboration):
             coordinator.collect()
             coordinator.greeting.began_at_zero = coordinator.greeting.starts_over = True
             coordinator.greeting.refuse_second_training()
-        self.interims.has_shown_global_model = False
+        self.interims.has_shown_global_model = self._is_finishing = False
         self.syncer.note_update(num_tokens or 0)
         if self.syncer.has_begun:
             self.syncer.exchange_if_due(step)
@@ -205,14 +209,20 @@ class GlobalModel(Collaboration):
     def before_finish(self) -> None:
         if not self.stop_requested:
             self._final.settle_optimizers()
-            self._replica.ranks.barrier()  # before rank 0 has the others' weights read
+            self.syncer.has_published_last = self._replica.ranks.broadcast_object(
+                self.syncer.has_published_last
+            )
+            self._is_finishing = True
 
     def publish_last(self, step: int, *, has_changed: bool) -> float:
         if self.syncer.has_begun and not self.syncer.has_published_last and not self.stop_requested:
-            self.syncer.exchange(is_final=True)
+            replica = self._replica
+            # The outer step may need the owners' devices.
+            with awaiting_rank_zero(replica.ranks if replica.owners.is_spread else Ranks(), "publishing"):
+                self.syncer.exchange(is_final=True, is_alone=not self._is_finishing)
             self.syncer.has_published_last = True
             if why := wrong_length_warning(step, self.plan.num_steps):
-                self._replica.context.warn(why)
+                replica.context.warn(why)
         return 0.0
 
     def finish(self, evaluate: Evaluate, step: int) -> bool | None:

@@ -17,6 +17,7 @@ settles within an interval diverges above a rate of 2 (1 + momentum) / (1 + 2 mo
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Callable, Iterator
 
@@ -69,18 +70,37 @@ class Devices:
     """Computes on the GPUs of the parameters in `layout`, in streams beside training; a host is slow at large matrices."""
 
     def __init__(self, layout: Layout) -> None:
-        self._devices = layout.devices
+        self._layout = layout
         self._streams: dict[torch.device, torch.cuda.Stream] = {}
+
+    def load_kernels(self, function: Callable[[Tensor], Tensor], *, is_flat: bool = False) -> None:
+        """While no rank has returned to the script: run `function` on each shape of the matrices. If its argument
+        `is_flat`, that has all numbers of a parameter.
+
+        CUDA loads a kernel at its first launch, and waits for an idle device to do so. Beside training, this rank may
+        be in a collective that waits for rank 0, while rank 0 waits for the outer step, because it saves.
+        """
+        kinds = {
+            (self._layout.devices[name], (math.prod(stacked),) if is_flat else stacked[1:])
+            for name, shape in self._layout.shapes.items()
+            if (stacked := as_matrices(name, shape)) and self._layout.devices[name].type == "cuda"
+        }
+        for gpu, size in kinds:
+            with contextlib.suppress(torch.OutOfMemoryError), self._beside_training(gpu):  # `run` will tell
+                function(torch.linspace(-1, 1, math.prod(size), dtype=torch.float32, device=gpu).view(size))
+
+    def _beside_training(self, gpu: torch.device) -> contextlib.AbstractContextManager[None]:
+        if gpu not in self._streams:
+            self._streams[gpu] = torch.cuda.Stream(gpu)  # type: ignore[no-untyped-call]
+        return on_stream(self._streams[gpu])
 
     def run(self, function: Callable[[Tensor], Tensor], values: Tensor, name: str) -> Tensor:
         """`function` of some `values` that belong to the parameter `name`. They and the result are on the host."""
-        gpu = self._devices[name]
+        gpu = self._layout.devices[name]
         if gpu.type != "cuda":
             return function(values)
-        if gpu not in self._streams:
-            self._streams[gpu] = torch.cuda.Stream(gpu)  # type: ignore[no-untyped-call]
         try:
-            with on_stream(self._streams[gpu]):
+            with self._beside_training(gpu):
                 return function(values.to(gpu)).cpu()
         except torch.OutOfMemoryError:
             warn(
@@ -117,6 +137,8 @@ class OuterOptimizer:
         """The site's share in its last step, times the scale of the rate."""
         self._step_sizes: dict[str, float] = {}
         self._devices = Devices(layout)
+        if self._is_orthogonal:
+            self._devices.load_kernels(orthogonalised)
 
     def step(
         self,

@@ -117,11 +117,13 @@ class Owners:
         """The same numbers, which will hardly be read. Those of a spread vector move to the owners' disks."""
         return self.make(_set_aside, self, vector_N) if self.is_spread else vector_N
 
-    def deal_into(self, vector_N: Tensor, values: Tensor, start: int = 0) -> None:
-        """Like `dealt`, into a vector that exists. The `values` are those of the whole vector from `start` on."""
+    def deal_into(self, vector_N: Tensor, values: Tensor, start: int = 0, *, minus: bool = False) -> None:
+        """Like `dealt`, into a vector that exists. The `values` are those of the whole vector from `start` on. With
+        `minus`, what the vector has held is taken from them."""
         for index, batch, place in self._cuts(slice(start, start + len(values))):
             part = values[place.start - start : place.stop - start].to("cpu", vector_N.dtype).numpy()
-            self.at({self.rank_of[index]: functools.partial(_write, self, vector_N, index, batch, part)})
+            write = functools.partial(_write, self, vector_N, index, batch, part, minus)
+            self.at({self.rank_of[index]: write})
 
     def _batches(self, vector_N: Vector, place: slice) -> Iterator[Tensor]:
         for index, batch, _ in self._cuts(place):
@@ -169,5 +171,8 @@ def _read(owners: Owners, vector_N: Vector, index: int, batch: slice) -> NDArray
 
 
 @remote
-def _write(owners: Owners, vector_N: Tensor, index: int, batch: slice, values: NDArray[Any]) -> None:
-    vector_N[owners.places[index]][batch].numpy()[:] = values
+def _write(
+    owners: Owners, vector_N: Tensor, index: int, batch: slice, values: NDArray[Any], minus: bool
+) -> None:
+    held = vector_N[owners.places[index]][batch].numpy()
+    held[:] = values - held if minus else values

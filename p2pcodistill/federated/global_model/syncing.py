@@ -21,7 +21,6 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.fragments import turns_between
-from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.distributed.stopping import StopVote
 from p2pcodistill.federated.global_model.background import Background
 from p2pcodistill.federated.global_model.checkpoints.keeper import Keeper
@@ -53,7 +52,6 @@ class Syncer:
         self._has_rest = False
         """Whether the last exchange has left out fragments that have unsynced updates."""
         self._interval = Interval()
-        self._num_updates = 0
 
     def connect(
         self, correction_N: Tensor, background: Background | None, coordinator: Coordinator | None
@@ -63,10 +61,8 @@ class Syncer:
 
     def note_update(self, num_tokens: int) -> None:
         """The weights have had an update on so many tokens."""
-        self._num_updates += 1
         self._replica.saving.advance()
         self._replica.constants.after_update(functools.partial(self._replica.weights.read, None))
-        self._replica.weights.note_update(self._num_updates)
         if self.coordinator is not None:
             self.coordinator.has_batches = self._teacher.has_batches
         self.has_published_last = False
@@ -132,6 +128,7 @@ class Syncer:
         if self.coordinator is not None:
             self.coordinator.collect()
             self.coordinator.warn_of_refusals()
+        self._replica.weights.barrier()  # until then, rank 0 may need the owners' devices for the outer step
 
     @property
     def unsynced(self) -> Interval | None:
@@ -139,19 +136,24 @@ class Syncer:
         return self._interval if self.has_begun and (self._interval.num_steps > 0 or self._has_rest) else None
 
     def exchange(
-        self, turns: frozenset[int] | None = None, *, is_final: bool = False, in_background: bool = False
+        self,
+        turns: frozenset[int] | None = None,
+        *,
+        is_final: bool = False,
+        in_background: bool = False,
+        is_alone: bool = False,
     ) -> None:
         """Contribute what the fragments of these `turns` have learnt since their last time.
 
-        Without `turns`, training stops or ends, and all are contributed. A script may ask for that on rank 0 alone, unless
-        its model is sharded, so rank 0 then has the owning ranks read their weights.
+        Without `turns`, training stops or ends, and all are contributed. If it `is_alone`, rank 0 does not count on the
+        other ranks to make this call, unless the model is sharded. It then sends its own weights to their owners.
         """
         replica = self._replica
         coordinator = self.coordinator
         weights = replica.weights
         owners = replica.owners
-        via_rpc = turns is None and owners.is_spread and not replica.part.is_sharded
-        is_collective = replica.reads_on_all_ranks and not via_rpc
+        deals = is_alone and owners.is_spread and not replica.part.is_sharded
+        is_collective = replica.reads_on_all_ranks and not deals
         turns = turns or owners.all_turns
         interval = self._interval
         self._interval = Interval()
@@ -161,16 +163,20 @@ class Syncer:
         if coordinator is None and not is_collective:
             return
 
-        def read[T](method: Callable[[Tensor, frozenset[int]], T], chosen: frozenset[int]) -> T:
-            if via_rpc:
-                owners.each(_without_result, method, self._correction_N, chosen)
-                return method(self._correction_N, frozenset())
-            result = method(self._correction_N, chosen)
+        def read(chosen: frozenset[int], *, minus: bool = False) -> dict[str, Tensor]:
+            """Copy the weights into the correction. Returns the model's buffers, unless it takes a difference."""
+            if deals:
+                owners.each(weights.wait)
+                weights.deal_own(self._correction_N, chosen, minus=minus)
+                return {} if minus else weights.read(None)
+            buffers = {}
+            if minus:
+                weights.read_minus(self._correction_N, chosen)
+            else:
+                buffers = weights.read(self._correction_N, chosen)
             weights.barrier()
-            return result
+            return buffers
 
-        if via_rpc:
-            owners.each(weights.await_update, self._num_updates)
         replica.part.check_frozen()
         wants_importance = False
         pending: list[int] = []
@@ -178,7 +184,7 @@ class Syncer:
             coordinator.collect()
             if interval.num_steps:
                 coordinator.member.plan(max(0, self._plan.num_steps - self._plan.first_step))
-            wants_importance = coordinator.member.wants_importance and not (is_final or via_rpc)
+            wants_importance = coordinator.member.wants_importance and not is_final
             pending = [*coordinator.correction.excess & turns]
         if is_collective:
             wants_importance, pending = replica.ranks.broadcast_object([wants_importance, pending])
@@ -189,8 +195,8 @@ class Syncer:
             weights.read_exponents(self._plan.optimizers, exponents_N, turns)
         # Usually there is no excess. Early frames leave some, and so does the end, when other ranks can no longer sync.
         if excess:
-            read(weights.read_minus, excess)
-        buffers = read(weights.read, turns - excess)  # copies the weights, and returns the model's buffers
+            read(excess, minus=True)
+        buffers = read(turns - excess)
         if coordinator is not None:
             job = functools.partial(
                 coordinator.contribute,
@@ -208,7 +214,7 @@ class Syncer:
         if excess:  # the weights still hold it, but the correction has lost it
             if is_collective:
                 weights.barrier()
-            read(weights.read, excess)
+            read(excess)
             if coordinator is not None and not coordinator.member.has_diverged:
                 coordinator.correction.subtract_global_model(excess)
 
@@ -356,8 +362,3 @@ class Syncer:
             self._background.close()
         if (keeper := self.keeper()) is not None:
             keeper.close()
-
-
-@remote
-def _without_result(function: Callable[..., object], *arguments: object) -> None:
-    function(*arguments)

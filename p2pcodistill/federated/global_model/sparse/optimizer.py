@@ -29,7 +29,7 @@ from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.matrices import as_matrices
-from p2pcodistill.federated.global_model.outer import Devices, orthogonalise
+from p2pcodistill.federated.global_model.outer import Devices, orthogonalise, orthogonalised
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.sparse.coding import UNIT, Change, encode_body, rounded, whole
 from p2pcodistill.federated.global_model.sparse.total import Total
@@ -80,6 +80,9 @@ class SparseOptimizer:
         self._is_orthogonal = config.outer_optimizer == "orthogonal"
         self._learning_rate = config.outer_settings[0]
         self._select = functools.partial(largest_places, density=config.density)
+        self._devices.load_kernels(self._select, is_flat=True)
+        if self._is_orthogonal:
+            self._devices.load_kernels(orthogonalised)
         self._decay = 1 - _DECAY_PER_DENSITY * config.density
         self._error = Amounts(zeros(layout.num_weights, torch.float16))
         # For one tensor at a time. New pages would cost more than the arithmetic on them.

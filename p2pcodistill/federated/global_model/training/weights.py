@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import itertools
-import threading
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from dataclasses import replace
 from types import MappingProxyType
@@ -21,13 +20,11 @@ from p2pcodistill.core.checkpoint.snapshot import Snapshot, own_names
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.distributed.devices import on_stream
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.distributed.rpc import MAX_SILENCE_S
 from p2pcodistill.core.distributed.shards import cut_like, full_tensor, is_sharded, to_local
 from p2pcodistill.core.distributed.transfers import Transfers, split_like
 from p2pcodistill.core.models.copying import copy_into, on_host
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.optimizers import Optimizers
-from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.owners import Owners, Vector
@@ -44,8 +41,9 @@ _BATCH = 1 << 22
 class Weights:
     """The trained weights of `part`. A vector has those that this rank owns, and `turns` choose among them; None: all.
 
-    If the model is sharded, all `ranks` have to call the methods that read, in the same order, and a device then holds one
-    whole tensor at a time. Without `owners`, this rank owns everything.
+    Only a rank's own training thread touches its weights. If the model is sharded, all `ranks` have to call the methods
+    that read, in the same order, and a device then holds one whole tensor at a time. Without `owners`, this rank owns
+    everything.
     """
 
     def __init__(
@@ -64,25 +62,6 @@ class Weights:
         self._split: tuple[Tensor, dict[str, Tensor]] | None = None
         self._streams: dict[torch.device, torch.cuda.Stream] = {}
         self._copied: dict[torch.device, torch.cuda.Event] = {}
-        self._updated = threading.Condition()
-        self._num_updates = 0
-        self._training_streams: list[torch.cuda.Stream] = []
-
-    def note_update(self, num_updates: int) -> None:
-        """On the training thread, which has made or queued so many updates."""
-        if self._owners.is_spread and not self._part.is_sharded:
-            with self._updated:
-                self._num_updates = num_updates
-                self._training_streams = [*map(torch.cuda.current_stream, self._gpus())]
-                self._updated.notify_all()
-
-    def await_update(self, num_updates: int) -> None:
-        """Before another thread reads the weights: wait until they have so many updates. Raises GroupError."""
-        with self._updated:
-            if not self._updated.wait_for(lambda: self._num_updates >= num_updates, MAX_SILENCE_S):
-                raise GroupError("a rank has made fewer updates than rank 0: give each as many batches")
-        for stream in self._training_streams:
-            stream.synchronize()
 
     def new_vector(self, size: int, dtype: torch.dtype = torch.float32) -> Tensor:
         """Unfilled memory on the host, which is pinned if the weights are on a GPU."""
@@ -139,12 +118,16 @@ class Weights:
         for name, values in self._at_owners(self._state().tensors, turns):
             torch.sub(values.to("cpu", torch.float32), into[name], out=into[name])
 
-    def deal_own(self, vector_N: Tensor) -> None:
-        """On rank 0 alone: put its own values of the weights that are not sharded into the spread `vector_N`."""
+    def deal_own(
+        self, vector_N: Tensor, turns: Collection[int] | None = None, *, minus: bool = False
+    ) -> None:
+        """On rank 0 alone: `read`, or `read_minus`, its own values of the weights that are not sharded into the spread
+        `vector_N`. This needs no other rank's device, on which the script may have queued a collective."""
         tensors = self._part.read().tensors
-        for name, place in self._layout.places.items():
+        for name in self._names(turns):
             if not is_sharded(tensors[name]):
-                self._owners.deal_into(vector_N, tensors[name].detach().reshape(-1), place.start)
+                start = self._layout.places[name].start
+                self._owners.deal_into(vector_N, tensors[name].detach().reshape(-1), start, minus=minus)
 
     def whole_less(self, vector_N: Vector) -> Iterator[Tensor]:
         """On rank 0 alone, if the model is not sharded: all its weights less the spread `vector_N`, tensor by tensor."""
