@@ -18,6 +18,7 @@ from torch.nn.modules.dropout import _DropoutNd
 
 from p2pcodistill.core.checkpoint.codec.rate import NUM_SAMPLES, sample_places
 from p2pcodistill.core.checkpoint.snapshot import all_inherit, inherits, own_names
+from p2pcodistill.core.models.recurrent_dropout import without_cudnn_dropout, without_reseeding_cudnn
 from p2pcodistill.core.models.subclasses import has_metadata, plain
 from p2pcodistill.errors import ConfigError
 
@@ -249,7 +250,7 @@ def leaving_no_trace(model: nn.Module, *, keeps_hooks: bool, keeps_mode: bool = 
                 vars(module).pop("_output_capturing_hooks_installed", None)  # see `copy_frozen`
         for table, key, _ in [] if keeps_hooks else _foreign_hooks(attributes):
             del table[key]
-        with torch.no_grad():
+        with torch.no_grad(), without_cudnn_dropout(attributes):
             yield
     finally:
         for module, own in attributes.items():
@@ -272,10 +273,11 @@ def same_random_numbers(device: torch.device) -> Iterator[Callable[[], None]]:
         if of_gpu is not None:
             backend.set_rng_state(of_gpu, device)
 
-    try:
-        yield rewind
-    finally:
-        rewind()
+    with without_reseeding_cudnn():
+        try:
+            yield rewind
+        finally:
+            rewind()
 
 
 def has_dropout(model: nn.Module) -> bool:
