@@ -14,6 +14,8 @@ from torch import Tensor
 from torch.linalg import vecdot
 from torch.linalg import vector_norm as norm
 
+from p2pcodistill.core.models.gradient_hooks import watch_gradient
+
 Finding: TypeAlias = Literal["classes on axis 1", "no classes"]
 
 _BALANCED, _UNBALANCED = 0.02, 0.3
@@ -46,23 +48,23 @@ class LossGradient:
         source, index, *_ = torch.autograd.graph.get_gradient_edge(logits)
         while source.name().startswith("Alias"):  # of a subclass, from which the script computes its loss
             source, index = source.next_functions[0]  # type: ignore[assignment]
-        self._hooks = [source.register_prehook(lambda gradients: self._measure(gradients[index]))]
+        self._removals = [watch_gradient(source, index, self._measure)]  # before the balance changes it
 
     def set_apart(self, logits: Tensor) -> Tensor:
         """The watched logits, for terms that are not the script's, and so do not count."""
         apart = logits.view_as(logits)
-        self._hooks.append(apart.register_hook(self._keep_ours))  # type: ignore[no-untyped-call]
+        self._removals.append(apart.register_hook(self._keep_ours).remove)  # type: ignore[no-untyped-call]
         return apart
 
     def close(self) -> Finding | None:
         """What all passes that showed anything agree on. This waits for the device."""
-        for hook in self._hooks:
-            hook.remove()
+        for remove in self._removals:
+            remove()
         findings = {_finding(one) for one in self._passes if one[-1].imbalance.isfinite()}
         return findings.pop() if len(findings) == 1 else None
 
     def _keep_ours(self, gradient: Tensor | None) -> None:
-        self._ours = gradient
+        self._ours = None if gradient is None else gradient.detach()  # the balance may give it other memory
 
     @torch.no_grad()
     def _measure(self, whole: Tensor | None) -> None:

@@ -12,6 +12,7 @@ tiny gradients. A gradient that never meets the script's passes as it is. Nothin
 from __future__ import annotations
 
 import functools
+import weakref
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, TypeAlias, cast
@@ -20,10 +21,12 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.losses.criterion import have_labels
-from p2pcodistill.core.losses.distillation import in_parts
+from p2pcodistill.core.losses.distillation import by_position, in_parts
+from p2pcodistill.core.losses.fusion import fused, pays
 from p2pcodistill.core.losses.head_logits import HeadLogits, as_head_logits, chunks_of, computed
 from p2pcodistill.core.losses.outputs import Outputs
-from p2pcodistill.core.models.routes import way_back
+from p2pcodistill.core.models.gradient_hooks import watch_gradient
+from p2pcodistill.core.models.routes import Stage, way_back
 
 MAX_RATIO = 1.5
 """Of the norm of the teachers' gradient to that of the script's."""
@@ -74,7 +77,9 @@ class Meeting:
     """Follows the teachers' gradient of one batch back through slices, casts and factors, until the script's joins it.
 
     Autograd adds the two up by itself, and the script's is their difference. In 16 bits, a small one would be lost in that
-    sum, so zeros are sent in the place of the teachers'."""
+    sum, so zeros are sent in the place of the teachers'. `autograd.grad` may take the gradient of any tensor on the way: it
+    runs no hook of a node that it does not need, and takes the gradient before all hooks of one that it needs. So the two
+    meet in a hook of the tensor, which changes the gradient in place."""
 
     def __init__(self, balance: Balance, plain: Tensor | None, *, is_softmax: bool) -> None:
         self._balance, self._plain, self._is_softmax = balance, plain, is_softmax
@@ -83,6 +88,13 @@ class Meeting:
         self._sent: Tensor | None = None
         self._gain: Tensor | float = 1.0  # of the stages that it has passed
         self._has_company = False
+        self._put_off: Tensor | None = None
+        self._pass = -1
+
+    @property
+    def _is_under_way(self) -> bool:
+        """Whether the teachers' gradient has come in this backward pass. An earlier one may have ended half way."""
+        return self._ours is not None and self._pass == torch._C._current_graph_task_id()
 
     def apart(self, logits: Tensor) -> Tensor:
         """The `logits` from which to compute the term, and nothing else."""
@@ -95,13 +107,24 @@ class Meeting:
         view = logits.view_as(logits)
         for position, stage in enumerate(way_back(view)):
             # What a hook holds must not lead back to its node.
-            output, input_, is_first = stage.output, stage.input, not position
+            input_, is_first = stage.input, not position
             if position:
                 is_put_off = self._is_softmax and stage.name == "LogSoftmax" and input_ is not None
-                stage.node.register_prehook(functools.partial(self._meet, output, input_ is None, is_put_off))
+                self._hook(stage, is_put_off)
+                if is_put_off:
+                    stage.node.register_prehook(self._without_ours)
             if input_ is not None:
                 stage.node.register_hook(functools.partial(self._follow, input_, is_first, stage.keeps_size))
         return view
+
+    def _hook(self, stage: Stage, is_put_off: bool) -> None:
+        meet, is_last = weakref.WeakMethod(self._meet), stage.input is None
+
+        def hook(gradient: Tensor | None) -> None:
+            if (method := meet()) is not None:  # a leaf may outlast the batch
+                method(is_last, is_put_off, gradient)
+
+        weakref.finalize(self, watch_gradient(stage.node, stage.output, hook))
 
     def watch(self, term: Tensor) -> Tensor:
         """The `term` for the script, which may multiply it."""
@@ -123,8 +146,8 @@ class Meeting:
         self, index: int, is_first: bool, keeps_size: bool, passed_on: _Gradients, _: _Gradients
     ) -> _Gradients | None:
         if is_first:
-            self._gain, self._has_company = 1.0, False
-        elif self._ours is None or self._has_company:
+            self._gain, self._has_company, self._pass = 1.0, False, torch._C._current_graph_task_id()
+        elif not self._is_under_way or self._has_company:
             return None
         before, ours = self._ours, passed_on[index]
         self._ours = self._sent = ours
@@ -135,22 +158,30 @@ class Meeting:
         self._sent = ours.new_zeros(()).expand_as(ours)
         return _with(passed_on, index, self._sent)
 
-    def _meet(self, index: int, is_last: bool, is_put_off: bool, gradients: _Gradients) -> _Gradients | None:
+    def _meet(self, is_last: bool, is_put_off: bool, whole: Tensor | None) -> None:
         """At log-probabilities, the script's gradient is large even for a row that the student knows. So the two are
         compared before the `log_softmax`, which leaves the teachers' gradient as it is."""
-        ours, sent, whole = self._ours, self._sent, gradients[index]
-        if ours is None or sent is None or whole is None:
-            return None
+        ours, sent = self._ours, self._sent
+        if ours is None or sent is None or whole is None or not self._is_under_way:
+            return
         if whole is sent:
             if is_last:
                 self._ours = self._sent = self._balance.scale = self._balance.lowering = None
-            return _with(gradients, index, ours)
-        if is_put_off:
+            whole.data = ours.data
+        elif is_put_off:
             self._has_company = True
-            return None
-        self._ours = self._sent = None
-        own = whole - sent  # on a GPU, a `log_softmax` may have taken 16 bits and returned 32
-        return _with(gradients, index, own.addcmul_(ours, self._scale(own, ours)).to(whole.dtype))
+            if sent is not ours:
+                self._put_off = whole.clone()
+                whole.add_(ours)
+        else:
+            self._ours = self._sent = None
+            own = whole.sub_(sent) if sent is ours else whole
+            _add_scaled(own, ours, self._scale(own, ours))
+
+    def _without_ours(self, _: _Gradients) -> _Gradients | None:
+        """What goes on through the `log_softmax`, in 16 bits."""
+        own, self._put_off = self._put_off, None
+        return (own,) if own is not None and self._is_under_way else None
 
     @torch.no_grad()
     def _scale(self, own: Tensor, ours: Tensor) -> Tensor:
@@ -169,6 +200,18 @@ class Meeting:
 
 def _with(gradients: _Gradients, index: int, gradient: Tensor) -> _Gradients:
     return *gradients[:index], gradient, *gradients[index + 1 :]
+
+
+def _add_scaled(own: Tensor, ours: Tensor, scale: Tensor) -> None:
+    """Add to `own` in place."""
+    are_rows = pays(own) and own.ndim > 1 and own.is_contiguous() and ours.is_contiguous()
+    if not are_rows or fused(_add_to, own.flatten(0, -2), ours.flatten(0, -2), scale) is None:
+        _add_to(own, ours, scale)
+
+
+def _add_to(own: Tensor, ours: Tensor, scale: Tensor) -> tuple[()]:
+    own.addcmul_(ours, scale)
+    return ()
 
 
 def _norm(gradient: Tensor) -> Tensor:
@@ -195,7 +238,7 @@ def plain_norm(outputs: Outputs, logits: Tensor, labels: Tensor) -> Tensor:
     if (head := as_head_logits(logits_PC)) is not None:
         norms = [_at_hidden(head[chunk], labels_P[chunk]) for chunk in chunks_of(head)]
     else:
-        norms = [torch.linalg.vector_norm(_errors(*part), dim=-1) for part in in_parts(logits_PC, labels_P)]
+        norms = [*by_position(_at_logits, logits_PC, labels_P)]
     return _norm(torch.cat(norms).where(is_given_P, 0.0)) / is_given_P.sum()
 
 
@@ -204,7 +247,15 @@ def _errors(logits_PC: Tensor, labels_P: Tensor) -> Tensor:
     errors_PC = logits_PC.softmax(-1, dtype=torch.float32)
     if labels_P.is_floating_point():
         return errors_PC.sub_(labels_P)
+    if torch.compiler.is_compiling():  # to scatter, it would have to write out all of them
+        is_label_PC = torch.arange(logits_PC.shape[1], device=labels_P.device) == labels_P[:, None]
+        return errors_PC - is_label_PC.float()
     return errors_PC.scatter_add_(1, labels_P[:, None], errors_PC.new_full((len(labels_P), 1), -1.0))
+
+
+def _at_logits(logits_PC: Tensor, labels_P: Tensor) -> tuple[Tensor]:
+    """The norm of that gradient at each position."""
+    return (torch.linalg.vector_norm(_errors(logits_PC, labels_P), dim=-1),)
 
 
 def _at_hidden(head_PC: HeadLogits, labels_P: Tensor) -> Tensor:

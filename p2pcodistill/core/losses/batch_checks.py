@@ -25,16 +25,28 @@ _MAX_LOSS = 1e6
 
 @dataclass(frozen=True, slots=True)
 class Watched:
-    """One teacher's predictions for a batch: logits that make a finite target, and whether it may teach on this batch (a
-    bool tensor on the device)."""
+    """One teacher's predictions for a batch, and whether it may teach on this batch (a bool tensor on the device).
 
-    logits: Tensor
+    What is `given` makes a finite target, unless it has `tops`: a compiled loss sees to that itself, and needs no copy."""
+
+    given: Tensor
     is_sound: Tensor
+    tops: Tensor | None = None
+
+    @property
+    def logits(self) -> Tensor:
+        """Logits that make a finite target."""
+        return self.given if self.tops is None else self.given.where(are_finite_tops(self.tops).all(), 0.0)
 
 
 def are_finite_classes(logits_C: Tensor) -> Tensor:
-    """Whether these logits make a finite target and a finite loss; a bool scalar. NaN fails the comparison."""
-    return (logits_C.amax(-1).float().abs_() <= MAX_LOGIT).all()  # in fp16, MAX_LOGIT would be infinite
+    """Whether these logits make a finite target and a finite loss; a bool scalar."""
+    return are_finite_tops(logits_C.amax(-1)).all()
+
+
+def are_finite_tops(tops: Tensor) -> Tensor:
+    """The same for each position, given its largest logit. NaN fails the comparison."""
+    return tops.float().abs() <= MAX_LOGIT  # in fp16, MAX_LOGIT would be infinite
 
 
 def are_finite_numbers(numbers: Tensor, student_numbers: Tensor) -> Tensor:

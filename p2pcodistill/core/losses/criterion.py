@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from typing import Any, TypeAlias
 
 import torch
 from torch import Tensor
 from torch.nn import functional
 
-from p2pcodistill.core.losses.distillation import in_parts
+from p2pcodistill.core.losses.distillation import by_position
 from p2pcodistill.core.losses.head_logits import as_head_logits, chunks_of, computed
 
 Criterion: TypeAlias = Callable[[Tensor, Any], Tensor]
@@ -37,14 +37,14 @@ def label_losses(logits_C: Tensor, targets: Any) -> Tensor:
         targets_P = targets.flatten(0, -2).float()
     else:
         targets_P = targets.flatten().long().where(is_labelled_P, IGNORED_CLASS)
-    parts: Iterable[tuple[Tensor, ...]]
-    if (head_PC := as_head_logits(logits_PC)) is not None:
-        parts = ((computed(head_PC[chunk]), targets_P[chunk]) for chunk in chunks_of(head_PC))
-    else:
-        parts = in_parts(logits_PC, targets_P)
-    return torch.cat(
-        [functional.cross_entropy(part_PC.float(), labels_P, reduction="none") for part_PC, labels_P in parts]
-    )
+    if (head_PC := as_head_logits(logits_PC)) is None:
+        return by_position(_label_losses, logits_PC, targets_P)[0]
+    chunks = ((computed(head_PC[chunk]), targets_P[chunk]) for chunk in chunks_of(head_PC))
+    return torch.cat([by_position(_label_losses, *chunk)[0] for chunk in chunks])
+
+
+def _label_losses(logits_PC: Tensor, targets_P: Tensor) -> tuple[Tensor]:
+    return (functional.cross_entropy(logits_PC.float(), targets_P, reduction="none"),)
 
 
 def have_labels(targets: Any, logits_C: Tensor) -> Tensor:

@@ -6,29 +6,40 @@ Axes of tensors, in order:
     C     classes, always last
     N     teachers, always first
 
-Everything is computed in float32, regardless of autocast and of the logits' precision.
+Everything is computed in float32, regardless of autocast and of the logits' precision. Only where many logits in bfloat16
+are not compiled, their probabilities are stored in that dtype between two operations.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
-from typing import Any, Literal, NamedTuple, TypeAlias
+import contextlib
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
+from torch.utils import _pytree as pytree
 
 from p2pcodistill.core.config.losses import LOSSES, DistillationLoss
-
-Aggregation = Literal["mean-probabilities", "mean-logits", "mean-losses"]
-Weight: TypeAlias = float | Tensor
-"""A number, or a scalar tensor on the logits' device."""
+from p2pcodistill.core.losses.fusion import can_fuse, fused
+from p2pcodistill.core.losses.soft_targets import Aggregation as Aggregation
+from p2pcodistill.core.losses.soft_targets import (
+    Rule,
+    Teachers,
+    compare,
+    losses_and_totals,
+    pull,
+    weighted_sum,
+    write_gradient,
+)
+from p2pcodistill.core.losses.soft_targets import Weight as Weight
 
 _PART_NUMBERS = (1 << 25, 1 << 18)
 """The number of logits processed at a time: on a GPU, more could fill its memory; on a CPU, these fit into its cache."""
 _GRADIENT_SCALE = 2.0**15
 """In float16, the gradient is kept this many times larger: most of it would be too small, even for a `GradScaler`."""
-_LOWEST_LOGIT = -1e30
-"""A class with this logit or less has no probability next to any class above it."""
+_MIN_NARROW_NUMBERS = 1 << 16
+"""With fewer logits, the time goes into launching operations, and odds in bfloat16 would save nothing."""
 
 
 def in_parts(logits_PC: Tensor, *others_P: Tensor) -> Iterable[tuple[Tensor, ...]]:
@@ -38,6 +49,45 @@ def in_parts(logits_PC: Tensor, *others_P: Tensor) -> Iterable[tuple[Tensor, ...
         return [(logits_PC, *others_P)]
     # Not by slices: the backward pass of each would allocate a gradient as large as all the logits.
     return zip(*(torch.split(tensor, num_positions) for tensor in (logits_PC, *others_P)), strict=True)
+
+
+def by_position(
+    function: Callable[..., tuple[Tensor, ...]], logits_PC: Tensor, *others: Any
+) -> tuple[Tensor, ...]:
+    """What a `function` that suits `fusion` returns for all positions: compiled if that pays, and otherwise `in_parts`."""
+    if (results := fused(function, logits_PC, *others)) is not None:
+        return results
+    parts = [function(*arguments) for arguments in _parts_of(logits_PC, *others)]
+    return parts[0] if len(parts) == 1 else tuple(torch.cat(each) for each in zip(*parts, strict=True))
+
+
+def _parts_of(logits_PC: Tensor, *others: Any) -> Iterable[tuple[Any, ...]]:
+    """`in_parts` for arguments of any structure. Whatever has no axis goes with each part."""
+    if logits_PC.numel() <= _PART_NUMBERS[logits_PC.is_cpu]:
+        yield logits_PC, *others
+        return
+    leaves, structure = pytree.tree_flatten((logits_PC, *others))
+    places = [place for place, leaf in enumerate(leaves) if isinstance(leaf, Tensor) and leaf.ndim]
+    for tensors in in_parts(*(leaves[place] for place in places)):
+        for place, tensor in zip(places, tensors, strict=True):
+            leaves[place] = tensor
+        yield pytree.tree_unflatten(leaves, structure)
+
+
+def tops_of(logits_C: Tensor) -> Tensor:
+    """The largest logit of each position in float32, with an axis in the place of the classes; NaN if any is."""
+    logits_C = logits_C.detach()
+    found = fused(_tops, logits_C.flatten(0, -2)) if logits_C.ndim > 1 and logits_C.is_contiguous() else None
+    return _tops(logits_C) if found is None else found.view(*logits_C.shape[:-1], 1)
+
+
+def _tops(logits_C: Tensor) -> Tensor:
+    return logits_C.amax(-1, keepdim=True).float()
+
+
+def is_fused(logits: object) -> bool:
+    """Whether the cross-entropy with such logits is compiled, so that it can use their `tops_of`."""
+    return can_fuse(losses_and_totals, logits)
 
 
 def distillation_loss(
@@ -50,6 +100,7 @@ def distillation_loss(
     temperature: float = 1.0,
     mask: Tensor | None = None,
     num_rows: int | None = None,
+    tops_N: Sequence[Tensor] | None = None,
 ) -> Tensor:
     """psi(teachers, student): a float32 scalar whose gradient flows only into `logits_C`.
 
@@ -71,6 +122,8 @@ def distillation_loss(
     With `num_rows`, only the student's first rows are compared, and teachers and `mask` have no others. That is cheaper than
     to pass a slice, whose gradient is copied once more.
 
+    `tops_N` are `tops_of` the teachers' logits, for a cross-entropy that `is_fused`. These then need not be finite.
+
     Raises ValueError if a teacher's logits have another shape than the student's, or if logits are not a distribution per
     position because they have fewer than two axes or classes, and `loss` needs one.
     """
@@ -81,19 +134,48 @@ def distillation_loss(
         )
     shape = tuple(logits_C.shape if num_rows is None else (num_rows, *logits_C.shape[1:]))
     require_shape(teacher_logits_NC, shape)
-    if (compare := row.at_positions) is not None:  # autocast lowers the precision of none of these operations
+    if (
+        distance := row.at_positions
+    ) is not None:  # autocast lowers the precision of none of these operations
         student_C = (logits_C if num_rows is None else logits_C[:num_rows]).float() / temperature
         teachers_NC = [teacher_C.detach().float() / temperature for teacher_C in teacher_logits_NC]
         if aggregation == "mean-losses":
-            values = _weighted_sum([compare(student_C, teacher_C) for teacher_C in teachers_NC], weights_N)
+            values = weighted_sum([distance(student_C, teacher_C) for teacher_C in teachers_NC], weights_N)
         elif aggregation == "mean-probabilities" and row.needs_classes:
-            values = compare(student_C, _mean_prediction(teachers_NC, weights_N))
+            values = distance(student_C, _mean_prediction(teachers_NC, weights_N))
         else:
-            values = compare(student_C, _weighted_sum(teachers_NC, weights_N))
+            values = distance(student_C, weighted_sum(teachers_NC, weights_N))
         return _mean(values, mask) * temperature**2
-    compared = _Compared(shape, weights_N, aggregation, temperature, row.minus_entropy)
-    psi: Tensor = _CrossEntropy.apply(logits_C, teacher_logits_NC, mask, compared)
+    own_PC = logits_C.detach()[:num_rows].flatten(0, -2)
+    teachers = Teachers([each_C.detach().flatten(0, -2) for each_C in teacher_logits_NC], weights_N)
+    rule = Rule(aggregation, temperature, row.minus_entropy)
+    if tops_N is not None or is_fused(own_PC):
+        teachers = _for_compiler(teachers, tops_N)
+    elif _can_be_narrow(own_PC, teachers, rule):
+        rule = rule._replace(dtype=torch.bfloat16)
+    counts_P1 = None if mask is None else mask.bool().reshape(-1, 1)
+    psi: Tensor = _CrossEntropy.apply(logits_C, _Compared(own_PC, teachers, rule, counts_P1))
     return psi
+
+
+def _for_compiler(teachers: Teachers, tops_N: Sequence[Tensor] | None) -> Teachers:
+    """With tops, and with weights that are tensors: numbers would become constants of a graph."""
+    tops_NP1 = [each.reshape(-1, 1) for each in tops_N or map(tops_of, teachers.logits_NPC)]
+    weights_N = [
+        each if isinstance(each, Tensor) else tops_NP1[0].new_full((), each) for each in teachers.weights_N
+    ]
+    return Teachers(teachers.logits_NPC, weights_N, tops_NP1)
+
+
+def _can_be_narrow(own_PC: Tensor, teachers: Teachers, rule: Rule) -> bool:
+    """Whether the odds may be in bfloat16, which halves what the operations move. A mean of teachers or a quotient of logits
+    would be rounded once more, and a divergence may be smaller than the rounding of its two terms."""
+    return (
+        own_PC.numel() >= _MIN_NARROW_NUMBERS
+        and [each_PC.dtype for each_PC in (own_PC, *teachers.logits_NPC)] == [torch.bfloat16] * 2
+        and rule.temperature == 1
+        and not rule.minus_entropy
+    )
 
 
 def require_shape(teachers_NC: Iterable[Any], shape: tuple[int, ...]) -> None:
@@ -112,117 +194,102 @@ def _mean(values: Tensor, mask: Tensor | None) -> Tensor:
 
 def _mean_prediction(teachers_NC: Sequence[Tensor], weights_N: Sequence[Weight]) -> Tensor:
     """The logits of the teachers' mean predictive distribution."""
-    mean_C = _weighted_sum([teacher_C.softmax(-1) for teacher_C in teachers_NC], weights_N)
+    mean_C = weighted_sum([teacher_C.softmax(-1) for teacher_C in teachers_NC], weights_N)
     return mean_C.clamp_min(torch.finfo(mean_C.dtype).tiny).log()
 
 
 class _Compared(NamedTuple):
-    """How a student is compared with its teachers, whose logits have this `shape`."""
+    """The student's logits at the positions that are compared, with whom and how, and which of the positions count."""
 
-    shape: tuple[int, ...]
-    weights_N: Sequence[Weight]
-    aggregation: Aggregation
-    temperature: float
-    minus_entropy: bool
-
-    def target(self, teachers_NPC: Sequence[Tensor]) -> tuple[Tensor, Tensor | None]:
-        """What the student should predict at P positions, and the entropy to subtract from its loss, if any."""
-        if self.aggregation == "mean-logits":
-            # Masked classes may have a logit of minus infinity, which would become NaN with a weight of 0.
-            lowest_N = [self.scale(teacher_PC).clamp_min(_LOWEST_LOGIT) for teacher_PC in teachers_NPC]
-            target_PC = _weighted_sum(lowest_N, self.weights_N).softmax(-1)
-            return target_PC, _entropy(target_PC) if self.minus_entropy else None
-        targets_NPC = [self.scale(teacher_PC).softmax(-1) for teacher_PC in teachers_NPC]
-        # The cross-entropy is linear in the target, so the mean prediction also gives the mean of the losses.
-        target_PC = _weighted_sum(targets_NPC, self.weights_N)
-        if not self.minus_entropy:
-            return target_PC, None
-        if self.aggregation == "mean-losses":
-            return target_PC, _weighted_sum([_entropy(other_PC) for other_PC in targets_NPC], self.weights_N)
-        return target_PC, _entropy(target_PC)
-
-    def scale(self, logits_PC: Tensor) -> Tensor:
-        """The logits in float32, divided by the temperature. May return `logits_PC` themselves."""
-        return logits_PC.float() if self.temperature == 1 else logits_PC.float() / self.temperature
+    own_PC: Tensor
+    teachers: Teachers
+    rule: Rule
+    counts_P1: Tensor | None
 
 
 class _CrossEntropy(torch.autograd.Function):
     """The mean cross-entropy, with the teachers as soft targets. Minus their entropy, it is the KL divergence.
 
-    Positions are processed in parts: with a large vocabulary, the intermediate tensors would be several times as large as
-    the logits. Only the gradient is kept, which costs little to compute while the predictions are at hand.
+    Uncompiled, positions are processed in parts: with a large vocabulary, the intermediate tensors would be several times as
+    large as the logits. Only the gradient is kept, which costs little to compute while the predictions are at hand.
+    Compiled, it costs less to keep the logits, and to write the gradient once, when its factor is known.
     """
 
-    @staticmethod
-    def forward(
-        ctx: Any,
-        logits_C: Tensor,
-        teacher_logits_NC: Sequence[Tensor],
-        mask: Tensor | None,
-        compared: _Compared,
-    ) -> Tensor:
-        student_PC = logits_C[: compared.shape[0]].flatten(0, -2)
-        others = [teacher_C.flatten(0, -2) for teacher_C in teacher_logits_NC]
-        if mask is not None:
-            others.append(mask.bool().reshape(-1, 1))
-        # A tensor, not a number: so the comparison also makes the logits float32, in the same pass.
-        lowest = student_PC.new_full((1,), _LOWEST_LOGIT, dtype=torch.float32)
-        is_half = logits_C.dtype == torch.float16
-        sums, gradients = [], []
-        for own_PC, *theirs_NPC in in_parts(student_PC, *others):
-            counts_P1 = None if mask is None else theirs_NPC.pop()
-            target_PC, entropy_P = compared.target(theirs_NPC)
-            if counts_P1 is not None:
-                target_PC *= counts_P1  # loss and gradient are linear in it
-            # Masked classes may have a logit of minus infinity, which would become NaN with a probability of 0.
-            log_q_PC = compared.scale(torch.maximum(own_PC, lowest)).log_softmax(-1)
-            if entropy_P is None:
-                sums.append(torch.dot(target_PC.flatten(), log_q_PC.flatten()))
-            else:  # by position, because a small difference of two long sums would be imprecise
-                entropy_P = entropy_P if counts_P1 is None else entropy_P * counts_P1[:, 0]
-                sums.append((target_PC * log_q_PC).sum(-1).add_(entropy_P).sum())
-            if ctx.needs_input_grad[0]:
-                gradient_PC = log_q_PC.exp_().mul_(target_PC.sum(-1, keepdim=True)).sub_(target_PC)
-                gradients.append(
-                    (gradient_PC.mul_(_GRADIENT_SCALE) if is_half else gradient_PC).to(logits_C.dtype)
-                )
-        num_positions = max(1, student_PC.shape[0]) if mask is None else others[-1].sum().clamp_min(1).float()
-        ctx.save_for_backward(*gradients)
-        ctx.shape, ctx.num_positions, ctx.temperature = logits_C.shape, num_positions, compared.temperature
-        ctx.scale = _GRADIENT_SCALE if is_half else 1.0
-        return sum(sums[1:], sums[0]) * (-(compared.temperature**2) / num_positions)
+    copies_logits = False
+    """Whether this process has been seen to overwrite logits between the two passes."""
 
     @staticmethod
-    def backward(ctx: Any, of_psi: Tensor) -> tuple[Tensor, None, None, None]:
+    def forward(ctx: Any, logits_C: Tensor, compared: _Compared) -> Tensor:
+        own_PC, teachers, rule, counts_P1 = compared
+        ctx.shape, ctx.dtype, ctx.rule, ctx.counts_P1 = logits_C.shape, logits_C.dtype, rule, counts_P1
+        ctx.num_positions = max(1, len(own_PC)) if counts_P1 is None else counts_P1.sum().clamp_min(1).float()
+        ctx.is_fused = teachers.tops_NP1 is not None
+        losses_P1 = (_keeping_logits if ctx.is_fused else _keeping_gradient)(ctx, own_PC, teachers)
+        total = (losses_P1 if counts_P1 is None else losses_P1 * counts_P1).sum()
+        psi: Tensor = total * (rule.temperature**2 / ctx.num_positions)
+        return psi
+
+    @staticmethod
+    def backward(ctx: Any, of_psi: Tensor) -> tuple[Tensor, None]:
         if torch.is_grad_enabled():
             raise RuntimeError(
                 "the distillation loss cannot be differentiated twice: leave it out of anything differentiated with "
                 "create_graph=True"
             )
-        gradients = ctx.saved_tensors
         # Not a scalar, which would be rounded to the precision of the logits. Another order would round differently, and
         # runs would no longer repeat those of earlier releases to the bit.
-        factor = of_psi.view(1) * ctx.temperature**2 / ctx.num_positions / (ctx.scale * ctx.temperature)
-        result_C = gradients[0].new_empty(ctx.shape)
-        result_PC, start = result_C.flatten(0, -2), 0
-        for gradient_PC in gradients:
-            end = start + gradient_PC.shape[0]
-            torch.mul(gradient_PC, factor, out=result_PC[start:end])
-            start = end
-        result_PC[start:].zero_()
-        return result_C, None, None, None
+        temperature = ctx.rule.temperature
+        factors_P1 = of_psi.view(1, 1) * temperature**2 / ctx.num_positions / (ctx.scale * temperature)
+        factors_P1 = factors_P1 if ctx.counts_P1 is None else factors_P1 * ctx.counts_P1
+        result_C = of_psi.new_empty(ctx.shape, dtype=ctx.dtype)
+        result_PC = result_C.flatten(0, -2)
+        num_written = (_from_logits if ctx.is_fused else _from_gradient)(ctx, factors_P1, result_PC)
+        result_PC[num_written:].zero_()
+        return result_C, None
 
 
-def _entropy(target_C: Tensor) -> Tensor:
-    entropy: Tensor = -torch.special.xlogy(target_C, target_C).sum(-1)
-    return entropy
+def _keeping_gradient(ctx: Any, own_PC: Tensor, teachers: Teachers) -> Tensor:
+    ctx.scale = _GRADIENT_SCALE if own_PC.dtype == torch.float16 else 1.0
+    losses, pulls = [], []
+    is_narrow = ctx.rule.dtype != torch.float32  # which a GPU's autocast would undo
+    with torch.autocast(own_PC.device.type, enabled=False) if is_narrow else contextlib.nullcontext():
+        for part_PC, theirs in _parts_of(own_PC, teachers):
+            losses_P1, own, target = compare(part_PC, None, theirs, ctx.rule)
+            losses.append(losses_P1)
+            if ctx.needs_input_grad[0]:
+                pull_PC = pull(own, target)
+                pulls.append((pull_PC if ctx.scale == 1 else pull_PC.mul_(ctx.scale)).to(own_PC.dtype))
+            del own, target
+    ctx.save_for_backward(*pulls)
+    return losses[0] if len(losses) == 1 else torch.cat(losses)
 
 
-def _weighted_sum(tensors_N: Sequence[Tensor], weights_N: Sequence[Weight]) -> Tensor:
-    """The sum with these weights, which add up to 1."""
-    if len(tensors_N) == 1:
-        return tensors_N[0]
-    total = tensors_N[0] * weights_N[0]
-    for tensor, weight in zip(tensors_N[1:], weights_N[1:], strict=True):
-        total += tensor * weight
-    return total
+def _from_gradient(ctx: Any, factors_P1: Tensor, into_PC: Tensor) -> int:
+    start, factors_P1 = 0, -factors_P1
+    for pull_PC in ctx.saved_tensors:
+        part = slice(start, start := start + len(pull_PC))
+        torch.mul(pull_PC, factors_P1 if ctx.counts_P1 is None else factors_P1[part], out=into_PC[part])
+    return start
+
+
+def _keeping_logits(ctx: Any, own_PC: Tensor, teachers: Teachers) -> Tensor:
+    top_P1, ctx.scale = tops_of(own_PC), 1.0
+    losses_P1, *totals_P1 = by_position(losses_and_totals, own_PC, top_P1, teachers, ctx.rule)
+    own_PC = own_PC.clone() if _CrossEntropy.copies_logits else own_PC
+    # Autograd would end the training if the loop wrote to its logits. So it gets an alias that counts no writes, and they
+    # are read from one that holds no memory.
+    ctx.writes, ctx.num_writes = own_PC.detach(), own_PC._version
+    ctx.writes.data = own_PC.new_empty(0)
+    kept, ctx.structure = pytree.tree_flatten((own_PC.data, top_P1, teachers, totals_P1))
+    ctx.save_for_backward(*kept)
+    return losses_P1
+
+
+def _from_logits(ctx: Any, factors_P1: Tensor, into_PC: Tensor) -> int:
+    if ctx.writes._version != ctx.num_writes:
+        _CrossEntropy.copies_logits = True
+        return 0  # this one batch teaches nothing
+    own_PC, top_P1, teachers, totals_P1 = pytree.tree_unflatten(ctx.saved_tensors, ctx.structure)
+    factors_P1, into_PC = factors_P1.expand_as(top_P1).contiguous(), into_PC[: len(own_PC)]
+    by_position(write_gradient, own_PC, top_P1, teachers, ctx.rule, totals_P1, factors_P1, into_PC)
+    return len(own_PC)

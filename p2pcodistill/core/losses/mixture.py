@@ -12,7 +12,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from p2pcodistill.core.distributed.shards import full_tensor, is_sharded
-from p2pcodistill.core.losses.distillation import in_parts
+from p2pcodistill.core.losses.distillation import by_position
 from p2pcodistill.core.losses.outputs import Outputs
 from p2pcodistill.core.models.subclasses import plain, with_metadata_of
 
@@ -41,35 +41,51 @@ def mix(
         return with_metadata_of(own, plain(own).clone()), False
     whole = [outputs.classes_last(full_tensor(plain(each))) for each in (own, *(each for each, _ in theirs))]
     mixed = whole[0].new_empty(whole[0].shape)
-    is_broken: Tensor | bool = False
-    for into, own_part, *parts in in_parts(*(each[None].flatten(0, -2) for each in (mixed, *whole))):
-        pairs = [(part, odds) for part, (_, odds) in zip(parts, theirs, strict=True)]
-        part = (change(outputs, own_part) if change else _mean(outputs, own_part, pairs)).to(own.dtype)
-        if (
-            part.is_cpu and part.sum().isfinite()
-        ):  # the quick way, for which a GPU would have to be waited for
-            into.copy_(part)
-            continue
-        is_finite = part.isfinite()
-        into.copy_(part.where(is_finite, own_part))
-        is_broken = (own_part.isfinite() & ~is_finite).any() | is_broken
-    mixed = mixed.movedim(-1, outputs.class_axis).contiguous()
-    return _sharded_like(mixed, own) if is_sharded(own) else with_metadata_of(own, mixed), is_broken
-
-
-def _mean(outputs: Outputs, own: Tensor, theirs: Sequence[tuple[Tensor, float]]) -> Tensor:
     total = 1 + sum(odds for _, odds in theirs)
-    parts = [(each, odds / total) for each, odds in ((own, 1.0), *theirs)]
+    shares = [odds / total for odds in (1.0, *(odds for _, odds in theirs))]
+    # Tensors, because numbers would become constants of a compiled graph.
+    weights = [
+        mixed.new_full((), share if outputs.kind == "numbers" else math.log(share), dtype=torch.float32)
+        for share in shares
+    ]
+    into_PC, own_PC, *theirs_NPC = (each[None].flatten(0, -2) for each in (mixed, *whole))
+    (is_broken_P,) = by_position(_mix_into, own_PC, theirs_NPC, weights, outputs, change, into_PC)
+    mixed = mixed.movedim(-1, outputs.class_axis).contiguous()
+    return _sharded_like(mixed, own) if is_sharded(own) else with_metadata_of(own, mixed), is_broken_P.any()
+
+
+def _mix_into(
+    own_PC: Tensor,
+    theirs_NPC: Sequence[Tensor],
+    weights: Sequence[Tensor],
+    outputs: Outputs,
+    change: Change | None,
+    into_PC: Tensor,
+) -> tuple[Tensor]:
+    """Returns at which positions that has failed."""
+    mixed_PC = change(outputs, own_PC) if change else _mean(outputs, [own_PC, *theirs_NPC], weights)
+    mixed_PC = mixed_PC.to(own_PC.dtype)
+    # The quick way, for which a GPU would have to be waited for.
+    if mixed_PC.is_cpu and not torch.compiler.is_compiling() and mixed_PC.sum().isfinite():
+        into_PC.copy_(mixed_PC)
+        return (own_PC.new_zeros(len(own_PC), dtype=torch.bool),)
+    is_finite_PC = mixed_PC.isfinite()
+    into_PC.copy_(mixed_PC.where(is_finite_PC, own_PC))
+    return ((own_PC.isfinite() & ~is_finite_PC).any(-1),)
+
+
+def _mean(outputs: Outputs, models: Sequence[Tensor], weights: Sequence[Tensor]) -> Tensor:
+    """The student comes first. The `weights` are the shares of numbers, and otherwise their logarithms."""
+    parts = [(each.float(), weight) for each, weight in zip(models, weights, strict=True)]
 
     def log_mean(log_probabilities: Callable[[Tensor], Tensor]) -> Tensor:
-        terms = (log_probabilities(each.float()) + math.log(share) for each, share in parts)
-        return functools.reduce(torch.logaddexp, terms)
+        return functools.reduce(torch.logaddexp, [log_probabilities(each) + weight for each, weight in parts])
 
     if outputs.are_classes:
-        return log_mean(lambda logits: logits.log_softmax(-1)) + own.float().logsumexp(-1, keepdim=True)
+        return log_mean(lambda logits: logits.log_softmax(-1)) + parts[0][0].logsumexp(-1, keepdim=True)
     if outputs.kind == "multi-label":
         return log_mean(functional.logsigmoid) - log_mean(lambda logits: functional.logsigmoid(-logits))
-    return functools.reduce(torch.add, (share * each.float() for each, share in parts))
+    return functools.reduce(torch.add, [weight * each for each, weight in parts])
 
 
 def sharper(outputs: Outputs, logits: Tensor) -> Tensor:

@@ -24,7 +24,7 @@ from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.config.losses import LOSS_FOR_NUMBERS, LOSSES, DistillationLoss
 from p2pcodistill.core.losses.batch_checks import MAX_LOGIT, are_finite_classes, are_finite_numbers
 from p2pcodistill.core.losses.criterion import IGNORED_CLASS, cross_entropy, have_labels
-from p2pcodistill.core.losses.distillation import Weight, distillation_loss
+from p2pcodistill.core.losses.distillation import Weight, distillation_loss, is_fused, tops_of
 from p2pcodistill.core.losses.head_logits import as_head_logits
 from p2pcodistill.core.losses.head_loss import chunked_loss
 from p2pcodistill.errors import ConfigError
@@ -103,6 +103,14 @@ class Outputs:
             return are_finite_classes(self.classes_last(theirs))
         return (theirs.float() <= MAX_LOGIT).all()  # minus infinity is a probability of 0
 
+    def tops(self, theirs: Tensor, own: Tensor, loss: DistillationLoss) -> Tensor | None:
+        """A teacher's largest logit at each position, if `distillation_loss` can use them for this student."""
+        if not (
+            self.are_classes and LOSSES[loss].at_positions is None and is_fused(theirs) and is_fused(own)
+        ):
+            return None
+        return tops_of(self.classes_last(theirs))
+
     def distillation_loss(
         self,
         logits: Tensor,
@@ -112,8 +120,10 @@ class Outputs:
         *,
         mask: Tensor | None = None,
         num_rows: int | None = None,
+        tops: Sequence[Tensor] | None = None,
     ) -> Tensor:
-        """psi(teachers, student); see `losses.distillation_loss`. `mask` is what `spread` returns.
+        """psi(teachers, student); see `losses.distillation_loss`. `mask` is what `spread` returns, and `tops` are what
+        the method of that name does for each teacher.
 
         Labels and numbers count one by one, as in PyTorch's losses for them.
         """
@@ -144,6 +154,7 @@ class Outputs:
             temperature=config.temperature,
             mask=mask,
             num_rows=num_rows,
+            tops_N=tops,
         )
 
     def is_linear_in_teachers(self, config: CodistillationConfig) -> bool:

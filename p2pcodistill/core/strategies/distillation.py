@@ -350,12 +350,15 @@ class Distillation(Teaching):
         mask = batch.mask
         if mask is None and self.fit is not None:
             mask = without_padding(self._gate.outputs, batch.logits, plain(batch.targets))
+        tops = [teacher.tops for teacher in teachers if teacher.tops is not None]
+        have_tops = len(tops) == len(teachers)
         psi = self._gate.outputs.distillation_loss(
             batch.logits if batch.uncut is None else batch.uncut,
-            [teacher.logits for teacher in teachers],
+            [teacher.given if have_tops else teacher.logits for teacher in teachers],
             sound_weights,
             self._config,
             mask=mask,
             num_rows=None if batch.uncut is None else batch.logits.shape[0],
+            tops=tops if have_tops else None,
         )
         return psi * is_any_sound

@@ -33,14 +33,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import torch
 from torch import Tensor
 
 from p2pcodistill.core.config.losses import DistillationLoss
-from p2pcodistill.core.losses.batch_checks import STEP_MARGINS, Watched, compare_losses
+from p2pcodistill.core.losses.batch_checks import STEP_MARGINS, Watched, are_finite_tops, compare_losses
 from p2pcodistill.core.losses.criterion import Criterion
 from p2pcodistill.core.losses.head_logits import gather_logits
 from p2pcodistill.core.losses.outputs import Baseline, Outputs
@@ -206,9 +206,14 @@ class Gate:
         watched, measured = {}, []
         for teacher in list(teacher_logits):
             theirs = teacher_logits.pop(teacher)
-            is_finite = self.outputs.are_finite(theirs, logits, self._distillation_loss)
+            if (tops := self.outputs.tops(theirs, logits, self._distillation_loss)) is not None:
+                is_finite = are_finite_tops(tops).all()
+            else:
+                is_finite = self.outputs.are_finite(theirs, logits, self._distillation_loss)
             is_known_finite = is_finite.is_cpu and bool(is_finite)  # looking at a GPU's would wait for it
-            watched[teacher] = Watched(theirs if is_known_finite else theirs.where(is_finite, 0.0), is_finite)
+            if tops is None and not is_known_finite:
+                theirs = theirs.where(is_finite, 0.0)
+            watched[teacher] = Watched(theirs, is_finite, tops)
             if has_targets and (measures_all or teacher in self.outdated or teacher not in self._trusted):
                 measured.append(teacher)
             elif not (has_targets and is_known_finite):
@@ -243,13 +248,13 @@ class Gate:
         margin = self._margin if self._is_strict else STEP_MARGINS * self._margin
         watched = {}
         for teacher, theirs in finite.items():
-            loss = loss_of(theirs.logits)
+            loss = loss_of(theirs.given if self.criterion is None else theirs.logits)  # it may raise on NaN
             reference = self._floored(student_loss, teacher, unit)
             if teacher in self._accepted:
                 reference = reference.maximum(loss.nan_to_num())
             is_sound, counts = compare_losses(loss, reference, theirs.is_sound, num_predictions, margin)
             self._tally.add(self._rows[teacher], counts)
-            watched[teacher] = Watched(theirs.logits, is_sound)
+            watched[teacher] = replace(theirs, is_sound=is_sound)
         return watched
 
     def _floored(self, student_loss: Tensor, teacher: str, unit: Tensor | None) -> Tensor:

@@ -133,6 +133,34 @@ def test_a_small_gradient_of_the_script_is_not_lost_in_16_bits() -> None:
         assert (gradient_in(torch.bfloat16, of_own) - expected).norm() < 0.02 * expected.norm()
 
 
+@pytest.mark.parametrize("has_own", [True, False])
+@pytest.mark.parametrize("place", ["leaf", "inner", "inner, with what is before it", "before a cast"])
+def test_autograd_grad_finds_the_teachers_at_the_logits_in_16_bits(place: str, has_own: bool) -> None:
+    def gradient_in(dtype: torch.dtype) -> Tensor:
+        torch.manual_seed(0)
+        leaf, targets, soft = torch.randn(32, 4), torch.randint(4, (32,)), torch.rand(32, 4).softmax(1)
+        leaf = leaf.to(dtype).requires_grad_()
+        logits = leaf if place == "leaf" else leaf @ torch.eye(4, dtype=dtype)
+        given = logits.float() if place == "before a cast" else logits
+        term = balanced(Outputs("classes"), given, targets, lambda each: F.cross_entropy(each.float(), soft))
+        loss = term + F.cross_entropy(logits.float(), targets) / 8 if has_own else term
+        found = torch.autograd.grad(loss, [logits, leaf] if "with" in place else logits)[0].float()
+        exact = logits.detach().float().requires_grad_()
+        own, theirs = (F.cross_entropy(exact, each) for each in (targets, soft))
+        (expected,) = torch.autograd.grad((own + theirs) / 8 if has_own else theirs, exact)
+        return (found - expected).norm() / expected.norm()
+
+    assert gradient_in(torch.float32) < 1e-5 and gradient_in(torch.bfloat16) < 0.01
+
+
+def test_a_leaf_that_outlasts_its_batch_keeps_no_hook() -> None:
+    leaf, targets = torch.randn(8, 4).requires_grad_(), torch.randint(4, (8,))
+    term = balanced(Outputs("classes"), leaf, targets, lambda given: given.square().mean())
+    assert leaf._backward_hooks
+    del term
+    assert not leaf._backward_hooks
+
+
 def test_an_absolute_error_is_not_drowned_by_a_squared_one() -> None:
     site = taught("numbers")
     inputs, targets = (1000 * each for each in site.draw(64))

@@ -317,3 +317,23 @@ def test_a_large_vocabulary_is_worked_on_in_parts(
 def test_names_the_shapes_that_differ() -> None:
     with pytest.raises(ValueError, match=r"\(2, 4\).*\(2, 5\)"):
         distillation_loss(torch.zeros(2, 5), [torch.zeros(2, 4)], [1.0])
+
+
+@pytest.mark.parametrize("lead", [0.0, 17.0], ids=["unsure", "sure"])
+def test_many_logits_in_bfloat16_lose_less_than_their_own_rounding(lead: float) -> None:
+    """Where both models are sure, probabilities of nearly 1 in bfloat16 have no digits left for their difference."""
+    torch.manual_seed(0)
+    exact = 2 * torch.randn(64, 2048).index_fill_(1, torch.tensor(0), lead / 2)
+    unrounded = exact, exact + 0.3 * torch.randn_like(exact)
+    rounded = [each.bfloat16() for each in unrounded]
+
+    def figures(student: Tensor, teacher: Tensor) -> tuple[float, Tensor]:
+        psi = distillation_loss(student.requires_grad_(), [teacher], [1.0])
+        return psi.item(), torch.autograd.grad(psi, student)[0].float()
+
+    with Operations() as operations:
+        psi, gradient = figures(*rounded)
+    expected_psi, expected = figures(*(each.detach().float() for each in rounded))
+    assert psi == pytest.approx(expected_psi, abs=2e-3, rel=2e-3)
+    assert (gradient - expected).norm() < 0.25 * (figures(*unrounded)[1] - expected).norm()
+    assert operations.names.count("aten::_to_copy") == 1  # that of `figures`

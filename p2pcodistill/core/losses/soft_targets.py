@@ -1,0 +1,167 @@
+"""The cross-entropy with soft targets at each position, and its gradient, as pure functions of tensors.
+
+Axes of tensors: P positions, C classes, N teachers.
+
+A softmax is kept as *odds*, which are its probabilities times any number for each position. Whoever knows the `tops`,
+the largest logit of each position, gets `exp(logits - top)`. Compiled, the loss then takes a single pass over the
+logits, and so does the gradient. Without tops, the odds come from PyTorch's own kernel for the softmax.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Literal, NamedTuple, TypeAlias
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.losses.batch_checks import are_finite_tops
+
+Aggregation = Literal["mean-probabilities", "mean-logits", "mean-losses"]
+Weight: TypeAlias = float | Tensor
+"""A number, or a scalar tensor on the logits' device."""
+
+_LOWEST_LOGIT = -1e30
+"""A class with this logit or less has no probability next to any class above it."""
+
+
+class Rule(NamedTuple):
+    """How a student is compared with its teachers."""
+
+    aggregation: Aggregation
+    temperature: float
+    minus_entropy: bool
+    dtype: torch.dtype = torch.float32
+    """Of the odds. Their sums are in float32, so rounding them to bfloat16 is like moving each logit by at most 1/256."""
+
+
+class Teachers(NamedTuple):
+    """Their logits and shares. With `tops_NP1`, positions that are not finite count as if all their logits were 0."""
+
+    logits_NPC: Sequence[Tensor]
+    weights_N: Sequence[Weight]
+    tops_NP1: Sequence[Tensor] | None = None
+
+
+class Softmax(NamedTuple):
+    """Its probabilities are `odds / total`."""
+
+    odds_PC: Tensor
+    total_P1: Tensor
+
+
+def compare(
+    own_PC: Tensor, top_P1: Tensor | None, teachers: Teachers, rule: Rule
+) -> tuple[Tensor, Softmax, Softmax]:
+    """The loss at each position, the student's prediction, and the target."""
+    target_PC, entropy_P1 = _target(teachers, rule)
+    target = Softmax(target_PC, _total(target_PC))
+    logits_PC = _scores(own_PC, top_P1, rule)
+    scores_PC = logits_PC.log_softmax(-1) if top_P1 is None else logits_PC
+    losses_P1 = -_sum(target_PC * scores_PC) / target.total_P1
+    if entropy_P1 is not None:  # by position, because a small difference of two long sums would be imprecise
+        losses_P1 -= entropy_P1
+    if rule.dtype != torch.float32:  # logarithms are too coarse in it
+        odds_PC = logits_PC.softmax(-1)
+        return losses_P1, Softmax(odds_PC, _sum(odds_PC)), target
+    odds_PC = scores_PC.exp_()
+    if top_P1 is None:
+        return losses_P1, Softmax(odds_PC, odds_PC.new_ones(())), target
+    own = Softmax(odds_PC, _sum(odds_PC))
+    return losses_P1 + own.total_P1.log(), own, target
+
+
+def pull(own: Softmax, target: Softmax) -> Tensor:
+    """Minus the gradient of each position's loss at the scaled logits, times the target's total. It takes the place of the
+    student's odds."""
+    odds_PC, ratio_P1 = own.odds_PC, target.total_P1 / own.total_P1
+    if odds_PC.dtype == torch.float32:
+        return odds_PC.mul_(-ratio_P1).add_(target.odds_PC)
+    return torch.addcmul(target.odds_PC, odds_PC, -ratio_P1, out=odds_PC)  # only the difference is rounded
+
+
+def losses_and_totals(own_PC: Tensor, top_P1: Tensor, teachers: Teachers, rule: Rule) -> tuple[Tensor, ...]:
+    """The loss at each position, and the totals of the student and of the target."""
+    losses_P1, own, target = compare(own_PC, top_P1, teachers, rule)
+    return losses_P1, own.total_P1, target.total_P1
+
+
+def write_gradient(
+    own_PC: Tensor,
+    top_P1: Tensor,
+    teachers: Teachers,
+    rule: Rule,
+    totals_P1: Sequence[Tensor],
+    factors_P1: Tensor,
+    into_PC: Tensor,
+) -> tuple[Tensor, ...]:
+    """The gradient of each position's loss times its factor, given the totals that `losses_and_totals` has returned."""
+    own = Softmax(_scores(own_PC, top_P1, rule).exp(), totals_P1[0])
+    target = Softmax(_target(teachers, rule)[0], totals_P1[1])
+    into_PC.copy_(pull(own, target) * (-factors_P1 / target.total_P1))
+    return ()
+
+
+def _sum(values_PC: Tensor) -> Tensor:
+    return values_PC.sum(-1, keepdim=True, dtype=torch.float32)
+
+
+def _total(target_PC: Tensor) -> Tensor:
+    """It is about 1 or more, unless all teachers are unsound and so have a weight of 0."""
+    return _sum(target_PC).clamp_min_(0.5)
+
+
+def _scaled(logits: Tensor, rule: Rule) -> Tensor:
+    """Divided by the temperature. May return the `logits` themselves."""
+    logits = logits.to(rule.dtype)
+    return logits if rule.temperature == 1 else logits / rule.temperature
+
+
+def _scores(own_PC: Tensor, top_P1: Tensor | None, rule: Rule) -> Tensor:
+    """The student's scaled logits, less their top if that is known.
+
+    Masked classes may have a logit of minus infinity, which would become NaN with a probability of 0."""
+    # A tensor, not a number: so the comparison also changes the dtype, in the same pass.
+    lowest = own_PC.new_full((1,), _LOWEST_LOGIT, dtype=rule.dtype)
+    scores_PC = torch.maximum(own_PC, lowest)
+    return _scaled(scores_PC if top_P1 is None else scores_PC - torch.maximum(top_P1, lowest), rule)
+
+
+def _target(teachers: Teachers, rule: Rule) -> tuple[Tensor, Tensor | None]:
+    """The odds that the student should predict, and the entropy to subtract from its loss, if any."""
+    logits_NPC, weights_N, tops_NP1 = teachers
+    if tops_NP1 is not None:
+        logits_NPC = [
+            (each_PC.float() - top_P1).where(are_finite_tops(top_P1), 0.0)
+            for each_PC, top_P1 in zip(logits_NPC, tops_NP1, strict=True)
+        ]
+        if len(logits_NPC) == 1 and not rule.minus_entropy:
+            return _scaled(logits_NPC[0], rule).exp(), None
+    if rule.aggregation == "mean-logits" and len(logits_NPC) > 1:
+        # Masked classes may have a logit of minus infinity, which would become NaN with a weight of 0.
+        lowest_N = [_scaled(each_PC, rule).clamp_min(_LOWEST_LOGIT) for each_PC in logits_NPC]
+        targets_NPC = [weighted_sum(lowest_N, weights_N).softmax(-1)]
+    else:
+        targets_NPC = [_scaled(each_PC, rule).softmax(-1) for each_PC in logits_NPC]
+    # The cross-entropy is linear in the target, so the mean prediction also gives the mean of the losses.
+    target_PC = weighted_sum(targets_NPC, weights_N)
+    if not rule.minus_entropy:
+        return target_PC, None
+    if rule.aggregation == "mean-losses":
+        return target_PC, weighted_sum([_entropy(each_PC) for each_PC in targets_NPC], weights_N)
+    return target_PC, _entropy(target_PC)
+
+
+def _entropy(target_PC: Tensor) -> Tensor:
+    """Rounded probabilities do not add up to 1, and the cross-entropy is divided by their total, too."""
+    return -_sum(torch.special.xlogy(target_PC, target_PC)) / _total(target_PC)
+
+
+def weighted_sum(tensors_N: Sequence[Tensor], weights_N: Sequence[Weight]) -> Tensor:
+    """The sum with these weights, which add up to 1."""
+    if len(tensors_N) == 1:
+        return tensors_N[0]
+    total = tensors_N[0] * weights_N[0]
+    for tensor, weight in zip(tensors_N[1:], weights_N[1:], strict=True):
+        total += tensor * weight
+    return total
