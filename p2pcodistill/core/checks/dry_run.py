@@ -6,7 +6,6 @@ also looks for several mistakes that would not fail, but teach nonsense.
 
 from __future__ import annotations
 
-import sys
 from typing import Any
 
 import torch
@@ -17,6 +16,8 @@ from p2pcodistill.core.checks.inference import WHERE
 from p2pcodistill.core.config.losses import LOSSES
 from p2pcodistill.core.losses.head_logits import HeadLogits, gather_like
 from p2pcodistill.core.losses.outputs import Outputs, are_probabilities
+from p2pcodistill.core.models.compilation import eagerly
+from p2pcodistill.core.models.device_memory import NoRoomError
 from p2pcodistill.core.models.forward import all_tensors
 from p2pcodistill.core.models.trial_runs import functions_behind, in_one_line, may_pass
 from p2pcodistill.core.strategies.base import Batch, Context
@@ -72,7 +73,6 @@ def _dry_run(context: Context, logits: Tensor, inputs: Any, targets: Any) -> Non
     is_sharded = bank.student.is_sharded
     if not is_sharded:
         bank.check_student()
-    _allow_more_graphs()
     if not gate.outputs.are_numbers(config.loss):
         _require_logits(gate.outputs, logits)
     own = {id(parameter) for parameter in student.parameters()}
@@ -95,13 +95,6 @@ def _dry_run(context: Context, logits: Tensor, inputs: Any, targets: Any) -> Non
         ) from error
 
 
-def _allow_more_graphs() -> None:
-    """Dynamo keeps eight graphs of a function, and then runs it eagerly, or raises. A compiled part of the model needs
-    further ones as a teacher and in a mixture, for each shape, which must not use up those of the script."""
-    if (dynamo := sys.modules.get("torch._dynamo")) is not None:
-        dynamo.config.recompile_limit = max(dynamo.config.recompile_limit, _MIN_GRAPHS)
-
-
 def _run_teacher(context: Context, name: str, logits: Tensor, inputs: Any, own: set[int]) -> None:
     """Run the teacher `name`. `own` are the ids of the student's parameters."""
     bank, config, outputs = context.teachers, context.config, context.gate.outputs
@@ -109,7 +102,7 @@ def _run_teacher(context: Context, name: str, logits: Tensor, inputs: Any, own: 
     versions = [_version_of(tensor) for tensor in given]
     try:
         with torch.no_grad():
-            theirs = gather_like(bank.dry_run(inputs, name), logits)
+            theirs = gather_like(bank.prepare(inputs, name), logits)
         if outputs.kind != "none":
             # With its gradient, because the memory for it must not be missing only after burn-in.
             psi = outputs.distillation_loss(logits.detach().requires_grad_(), [theirs], [1.0], config)
@@ -117,7 +110,7 @@ def _run_teacher(context: Context, name: str, logits: Tensor, inputs: Any, own: 
         elif theirs.shape != logits.shape:
             raise ValueError(f"it returns the shape {tuple(theirs.shape)}, the student {tuple(logits.shape)}")
     except Exception as error:  # whatever it is, the message quotes it
-        if may_pass(error):
+        if may_pass(error) or isinstance(error, NoRoomError):
             raise
         if not bank.is_like_student(name):
             raise ConfigError(
@@ -205,7 +198,7 @@ def _foreign_weights(bank: TeacherBank, name: str, inputs: Any) -> set[int]:
     """The ids of the parameters into which a gradient would flow from a teacher's logits. Its own need none."""
     try:
         with torch.enable_grad():
-            logits = bank.dry_run(inputs, name)
+            logits = eagerly(lambda: bank.dry_run(inputs, name))
     except Exception as error:  # it did run without gradients, as teachers do
         if bank.student.is_sharded and may_pass(error):  # the other ranks may go on gathering the teacher
             raise

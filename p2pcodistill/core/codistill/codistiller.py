@@ -307,6 +307,7 @@ class CoreCodistiller:
             is_last=is_last,
             may_validate=may_validate and not self.stop_requested,
         )
+        self.context.teachers.rest()
         self._stop_vote.before_script()
         for check in self._checks:
             check.before_update()

@@ -249,7 +249,10 @@ class Capacity:
     def _require_device_memory(self, part: ModelPart) -> None:
         precision = self._spec.codistillation.teacher_precision
         num_teachers = self.num_given_models if self._holds_neighbours else len(self._others)
-        device_memory.require_device_memory(part, precision, num_teachers, averages=self._averages)
+        halves = precision == "float32" and not self._averages
+        device_memory.require_device_memory(
+            part, precision, num_teachers, averages=self._averages, halves=halves
+        )
 
 
 def _local_ranks(ranks: Ranks) -> range:

@@ -2,7 +2,8 @@
 
 Each slot is a copy of the student's module. A neighbour's checkpoint is loaded into it in place, including buffers, and it
 runs in eval mode without gradients: a teacher that updated its batch statistics, or kept its own, would not be the model
-that was saved. Its weights may take fewer bytes than the student's (see `precision`).
+that was saved. Its weights may take fewer bytes than the student's (see `precision` and `halving`), and it is compiled
+like the student (`compilation`).
 
 At a site that may only average, checkpoints stay on the host (`held`), and a slot is `hollow` until it has to run.
 """
@@ -28,9 +29,11 @@ from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.distributed.transfers import Transfers
 from p2pcodistill.core.models.changed_tensors import describe_change
-from p2pcodistill.core.models.copying import buffers_of, device_of, in_training_mode
-from p2pcodistill.core.models.device_memory import has_room, teacher_bytes
+from p2pcodistill.core.models.compilation import CompiledCalls, allow_more_graphs, compile_parts_like, eagerly
+from p2pcodistill.core.models.copying import buffers_of, device_of, in_training_mode, same_random_numbers
+from p2pcodistill.core.models.device_memory import has_room, require_room, spare_beside, teacher_bytes
 from p2pcodistill.core.models.forward import Forward, State, map_tensors, own_containers
+from p2pcodistill.core.models.halving import Autocast, Halves, autocast_of
 from p2pcodistill.core.models.hollow import HollowCopy
 from p2pcodistill.core.models.local import LentTensors
 from p2pcodistill.core.models.part import ModelPart
@@ -88,6 +91,8 @@ class Teacher:
     held: HeldCheckpoint | None = field(default=None, repr=False)
     is_shown: bool = False
     """Whether the script has been given the model, which then has to stay."""
+    halves: Halves = field(default_factory=Halves, repr=False)
+    """The matrices that rest in float16. The `part` has them as they are at present, and the `module` widened."""
 
     @property
     def is_allocated(self) -> bool:
@@ -96,8 +101,16 @@ class Teacher:
 
     @property
     def module(self) -> nn.Module:
-        """The model, in eval mode."""
-        return self.part.module
+        """The model, in eval mode and in the student's dtypes. It stays so until the end of the step."""
+        module = self.part.module
+        self.halves.widen()
+        return module
+
+    def rest(self) -> nn.Module:
+        """The model with its `halves` in float16."""
+        module = self.part.module
+        self.halves.narrow()
+        return module
 
 
 class TeacherBank:
@@ -130,6 +143,12 @@ class TeacherBank:
         self.device = device_of(student.module)
         """The device of the teachers: that of the student when the bank was created."""
         self._kind = Kind.of(student) if names else None
+        self._compiled = CompiledCalls()
+        self._autocasts: dict[
+            int, Autocast
+        ] = {}  # by the id of a kind: under which its halves have been tried
+        may_halve = bool(names) and precision == "float32" and not tries_means
+        self._spare_bytes = spare_beside(student) if may_halve else None
         self.teachers: dict[str, Teacher] = {}
         for name in names:
             if on_host and name not in models:
@@ -140,13 +159,14 @@ class TeacherBank:
             )
             kind = Kind.of(models[name]) if name in models else self._kind
             assert kind is not None, "there is a teacher"
-            self.teachers[name] = Teacher(part, kind, packed)
+            self.teachers[name] = Teacher(part, kind, packed, halves=Halves(part if may_halve else None))
+            compile_parts_like(models.get(name, student).module, part.module)
         self._slots = dict(self.teachers)
         if tries_means and names:
             self._slots[MEAN] = self._hollow_slot()
         self._copy_bytes = teacher_bytes(student, "float32") if names else 0
         self._lent = [
-            LentTensors(student.module, slot.module, student.local & slot.part.local)
+            LentTensors(student.module, slot.part.module, student.local & slot.part.local)
             for slot in self._slots.values()
             if student.local
         ]
@@ -154,12 +174,19 @@ class TeacherBank:
     def _hollow_slot(self) -> Teacher:
         assert self._kind is not None, "there is a teacher"
         hollow = HollowCopy(self.student)
+        compile_parts_like(self.student.module, hollow.part.module)
         return Teacher(hollow.part, self._kind, {}, hollow=hollow)
 
     def follow_local(self) -> None:
         """After each update: give all copies the student's local tensors."""
         for lent in self._lent:
             lent.renew()
+
+    def rest(self) -> None:
+        """Before each update: give back the memory of teachers that have been widened."""
+        for teacher in self.teachers.values():
+            if teacher.halves.is_wide:
+                teacher.rest()
 
     @property
     def versions(self) -> dict[str, Version]:
@@ -230,6 +257,7 @@ class TeacherBank:
         """On every rank: load a checked reference into the teacher `name`, in the teachers' precision. Its carried state
         stays. The reference may then change, unless it is in pinned memory: that is kept, or copied in the background."""
         teacher, start = self.teachers[name], reference.tensors.get(START)
+        teacher.halves.admit(reference.tensors)
         owners = reference.owners if isinstance(reference, SpreadTeacher) else {}
         if teacher.hollow is not None and not (
             teacher.teaches or teacher.is_on_host or self._is_shown(teacher)
@@ -327,6 +355,7 @@ class TeacherBank:
         for name in (names := [*names]):
             teacher = self.teachers[name]
             teacher.is_shown, held = True, teacher.held
+            teacher.halves.release(teacher.halves.names)
             if held is not None and held.spread:
                 if not have_all_met(self._ranks, self.device):
                     raise ConfigError(
@@ -355,7 +384,7 @@ class TeacherBank:
 
     def _fill(self, teacher: Teacher, tensors: Iterable[tuple[str, Tensor]]) -> None:
         assert teacher.is_allocated, "the weights of a hollow copy may be the student's"
-        with torch.no_grad(), in_training_mode(teacher.module):
+        with torch.no_grad(), in_training_mode(teacher.part.module):
             targets = teacher.part.state()
             for tensor_name, tensor in tensors:
                 if tensor_name not in targets and tensor_name not in teacher.packed:
@@ -365,7 +394,7 @@ class TeacherBank:
                     # A buffer that the forward pass has resized: `copy_` needs one of the old shape.
                     path, _, buffer_name = tensor_name.rpartition(".")
                     resized = targets[tensor_name].new_empty(tensor.shape)
-                    setattr(teacher.module.get_submodule(path), buffer_name, resized)
+                    setattr(teacher.part.module.get_submodule(path), buffer_name, resized)
                     targets[tensor_name] = resized
                 target = targets[tensor_name] if packed is None else packed
                 # Tensors are mostly fp16: they are copied to the device as they are and cast there. The next delta frame may
@@ -394,14 +423,52 @@ class TeacherBank:
                 if tensor_name not in of_criteria:
                     target.copy_(kept[tensor_name])
 
+    def prepare(self, inputs: Any, name: str) -> Tensor:
+        """The first `dry_run` for the kind of this teacher, on a training batch and without gradients. It shows which
+        matrices can stay halved, and compiles what the student has compiled. Raises ConfigError if the others do not fit."""
+        teacher, student = self.teachers[name], self.student.module
+        alike = [each for each in self._slots.values() if each.kind is teacher.kind]
+        allow_more_graphs()
+
+        def run() -> Tensor:
+            with same_random_numbers(self.device):
+                return self._from_no_state(teacher, teacher.rest(), inputs)
+
+        logits, halved = eagerly(lambda: teacher.halves.try_out(run))
+        self._autocasts[id(teacher.kind)] = autocast_of(self.device)
+        if teacher.kind is self._kind and teacher.halves.names - halved:
+            saved = teacher.halves.saved_bytes(halved)
+            require_room(self.student, len(alike) * (self._copy_bytes - saved), self._spare_bytes)
+        is_compiled = self._compiled.follow(student)
+        for each in alike:
+            module = each.part.module
+            each.halves.release(each.halves.names - halved)
+            if each.kind is self._kind:  # the script may have compiled blocks since `join`
+                is_compiled |= compile_parts_like(student, module)
+        if is_compiled and teacher.is_allocated:
+            del logits
+            return self._compiled.run(teacher.part.module, run)
+        return logits
+
     def dry_run(self, inputs: Any, name: str, *, follows: bool = True) -> Tensor:
         """The logits of a teacher, whatever its weights are, starting without a state. Its own carried state stays.
         `follows` is for `HollowCopy.runnable`."""
         teacher = self.teachers[name]
+        return self._from_no_state(teacher, self._runnable(teacher), inputs, follows=follows)
+
+    def _from_no_state(
+        self, teacher: Teacher, module: nn.Module, inputs: Any, *, follows: bool = True
+    ) -> Tensor:
         with contextlib.nullcontext() if teacher.hollow is None else teacher.hollow.runnable(follows=follows):
-            logits, state = self._forward(teacher.module, own_containers(inputs), None)
+            logits, state = self._forward(module, own_containers(inputs), None)
         self.carries_state |= state is not None
         return full_tensor(logits)
+
+    def _runnable(self, teacher: Teacher) -> nn.Module:
+        """Its model for the script's `forward`, under the present autocast."""
+        key = id(teacher.kind)
+        is_as_tried = key in self._autocasts and self._autocasts[key] == autocast_of(self.device)
+        return teacher.rest() if is_as_tried else teacher.module
 
     def predict(self, inputs: Any, names: Collection[str]) -> dict[str, Tensor]:
         """The logits of the copies with these names, which must have their weights. Advances their carried states.
@@ -411,14 +478,18 @@ class TeacherBank:
         logits = {}
         for name, teacher in self._slots.items():
             if name in names:
-                with torch.no_grad():
-                    predicted, teacher.state = self._forward(
-                        teacher.module, own_containers(inputs), teacher.state
-                    )
-                    logits[name] = full_tensor(predicted)
+                logits[name] = self._advance(teacher, inputs)
             else:
                 teacher.state = None
         return logits
+
+    @torch.no_grad()
+    def _advance(self, teacher: Teacher, inputs: Any) -> Tensor:
+        module = self._runnable(teacher)
+        logits, teacher.state = self._compiled.run(
+            module, lambda: self._forward(module, own_containers(inputs), teacher.state)
+        )
+        return full_tensor(logits)
 
     def event_of(self, verdict: Verdict, step: int) -> TeacherGated | TeacherReadmitted:
         """What reports a verdict on the version of a teacher that is in use after `step` updates."""

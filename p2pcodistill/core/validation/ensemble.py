@@ -259,7 +259,7 @@ class Ensemble:
 def changes_outputs(bank: TeacherBank, name: str, inputs: Any, outputs: Outputs) -> bool:
     """Whether the script's `forward` does more than to pick positions from what this teacher returns."""
     returned: list[Any] = []
-    with bank.teachers[name].module.register_forward_hook(lambda _, __, output: returned.append(output)):
+    with bank.teachers[name].part.module.register_forward_hook(lambda _, __, output: returned.append(output)):
         logits = bank.dry_run(inputs, name)
     leaves = [
         each

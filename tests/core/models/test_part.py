@@ -188,14 +188,16 @@ def test_teachers_share_a_base_that_bitsandbytes_has_quantised(bits: int, has_ru
     )
     layer.load_state_dict(base().state_dict(), strict=False)
     student = Adapted(layer.to("cpu"))
+    for adapter in (student.down, student.up):
+        adapter.half().float()  # as they would travel
     inputs = torch.randn(5, 64)
     if has_run:
         student(inputs)
     part = ModelPart.of(student, "trained")
     assert part.state().keys() == {"down.weight", "up.weight"}
     bank = TeacherBank(part, ["a"], forward_stateless)
-    assert teachers_bytes(bank) == student.down.weight.nbytes + student.up.weight.nbytes
     theirs = bank.dry_run(inputs, "a")
+    assert teachers_bytes(bank) == student.down.weight.nbytes + student.up.weight.nbytes
     assert torch.equal(student.eval()(inputs), theirs)
 
 

@@ -1,0 +1,166 @@
+"""Keeps in two bytes those matrices of a teacher that autocast would cast anyway.
+
+They rest in float16, in which they have travelled, so nothing is lost: autocast makes the same numbers of them as of their
+copies in float32, whether it computes in float16 or bfloat16. And whoever needs the model in any other way, such as for a
+start or for a validation without autocast, gets it widened to exactly the weights that it would have had.
+
+All matrices that may qualify begin halved, so that they never take their full size beside a step. The first batch shows
+which of them can stay so.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, KeysView, Mapping
+from typing import Any, TypeAlias
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional
+from torch.overrides import TorchFunctionMode
+from torch.utils import _pytree as pytree
+
+from p2pcodistill.core.models.copying import merged_by_eval
+from p2pcodistill.core.models.part import ModelPart
+
+Autocast: TypeAlias = torch.dtype | None
+
+_CASTING = {
+    *(functional.linear, functional.conv1d, functional.conv2d, functional.conv3d),
+    *(functional.conv_transpose1d, functional.conv_transpose2d, functional.conv_transpose3d),
+    *(torch.matmul, torch.mm, torch.addmm, torch.bmm, torch.baddbmm, Tensor.matmul, Tensor.__matmul__),
+    functional.multi_head_attention_forward,  # which passes its matrices to `linear`
+}
+"""Autocast lowers all arguments of these, on any device."""
+_OF_LAYOUT = {"shape", "ndim", "device", "is_cuda", "is_cpu", "requires_grad", "size", "dim", "numel"}
+_NEVER_CAST = (nn.Embedding, nn.EmbeddingBag, nn.RNNBase)
+
+
+def autocast_of(device: torch.device) -> Autocast:
+    """The dtype in which autocast computes there at present; None if it is off."""
+    is_on = torch.amp.is_autocast_available(device.type) and torch.is_autocast_enabled(device.type)
+    return torch.get_autocast_dtype(device.type) if is_on else None
+
+
+def may_be_halved(part: ModelPart) -> dict[str, Tensor]:
+    """Those of its matrices that autocast may cast, as far as their modules tell; tied ones under each name."""
+    if part.is_sharded:
+        return {}
+    never = {
+        id(each)
+        for module in part.module.modules()
+        if isinstance(module, _NEVER_CAST)
+        for each in module.parameters()
+    }
+    return {
+        name: each
+        for name, each in part.tensors().items()
+        if type(each) is nn.Parameter
+        and (each.dtype, each.layout) == (torch.float32, torch.strided)
+        and each.ndim > 1
+        and each.untyped_storage().nbytes() == each.nbytes  # so no other tensor is a part of its memory
+        and id(each) not in never
+    }
+
+
+def saved_bytes(matrices: Iterable[Tensor]) -> int:
+    """What it saves to halve these `matrices`. Tied ones count once."""
+    return 2 * sum({id(each): each.numel() for each in matrices}.values())
+
+
+class Halves:
+    """The halved matrices of a teacher's `part`, which has not been loaded yet. Without a part, there are none."""
+
+    def __init__(self, part: ModelPart | None = None) -> None:
+        # Merging adapters computes with the weights, outside of any pass.
+        self._matrices = {} if part is None or merged_by_eval(part.module) else may_be_halved(part)
+        self.is_wide = True
+        self.narrow()
+
+    @property
+    def names(self) -> KeysView[str]:
+        """Of the matrices that rest in float16."""
+        return self._matrices.keys()
+
+    def saved_bytes(self, names: Collection[str]) -> int:
+        """By those with these `names`."""
+        return saved_bytes(each for name, each in self._matrices.items() if name in names)
+
+    def narrow(self) -> None:
+        """Let them rest."""
+        if self.is_wide:
+            self._convert(self._matrices.values(), torch.float16)
+        self.is_wide = False
+
+    def widen(self) -> None:
+        """Give them the student's dtype, until `narrow`."""
+        if not self.is_wide:
+            self._convert(self._matrices.values(), torch.float32)
+        self.is_wide = True
+
+    def release(self, names: Collection[str]) -> None:
+        """Widen these for good."""
+        released = {id(each): each for name, each in self._matrices.items() if name in names}
+        self._convert(released.values(), torch.float32)
+        self._matrices = {name: each for name, each in self._matrices.items() if id(each) not in released}
+
+    def admit(self, tensors: Mapping[str, Tensor]) -> None:
+        """Call this before these `tensors` of a checkpoint are loaded. Some may have travelled in a wider dtype."""
+        self.release({name for name in self.names & tensors.keys() if tensors[name].dtype != torch.float16})
+
+    def try_out[T](self, run: Callable[[], T]) -> tuple[T, set[str]]:
+        """The logits that a pass of the model gives, and the names of those matrices that can stay halved for it."""
+        if not self._matrices:
+            return run(), set()
+        self.narrow()
+        with _AsIfWide(self._matrices.values()) as uses:
+            logits = run()
+        cast = {name for name, each in self._matrices.items() if id(each) in uses.cast - uses.other}
+        if not cast:
+            return logits, cast
+        # Some layers take another way if nobody watches, such as attention with a fused kernel.
+        self._convert([each for name, each in self._matrices.items() if name not in cast], torch.float32)
+        try:
+            is_same = torch.equal(_numbers(run()), _numbers(logits))
+        except torch.OutOfMemoryError:
+            raise
+        except RuntimeError:
+            is_same = False
+        return logits, cast if is_same else set()
+
+    @staticmethod
+    def _convert(matrices: Collection[Tensor], dtype: torch.dtype) -> None:
+        with torch.inference_mode(False):  # the next version has to overwrite them
+            for each in matrices:
+                each.data = each.data.to(dtype)
+
+
+def _numbers(logits: Any) -> Any:
+    """Those that stand for `HeadLogits`, too."""
+    return getattr(logits, "hidden", logits)
+
+
+class _AsIfWide(TorchFunctionMode):
+    """Notes how these halved matrices are used. Unless autocast casts one, a copy in float32 takes its place."""
+
+    def __init__(self, matrices: Collection[Tensor]) -> None:
+        super().__init__()
+        self._ids = {*map(id, matrices)}
+        self.cast: set[int] = set()
+        self.other: set[int] = set()
+
+    def __torch_function__(self, function: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        name = getattr(function, "__name__", "")
+        name = getattr(function.__self__, "__name__", "") if name == "__get__" else name
+
+        def stand_in(tensor: Tensor) -> Tensor:
+            if id(tensor) not in self._ids:
+                return tensor
+            is_cast = function in _CASTING and autocast_of(tensor.device) is not None
+            (self.cast if is_cast else self.other).add(id(tensor))
+            return tensor if is_cast else tensor.float()
+
+        if name not in _OF_LAYOUT and any(
+            id(each) in self._ids for each in pytree.tree_leaves((args, kwargs))
+        ):
+            args, kwargs = pytree.tree_map_only(Tensor, stand_in, (args, kwargs))
+        return function(*args, **(kwargs or {}))

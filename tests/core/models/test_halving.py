@@ -1,0 +1,159 @@
+"""Matrices that autocast casts take half the memory in a teacher, which nothing else can tell."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from typing import Any
+
+import pytest
+import torch
+from core.teachers.test_bank import reference_of
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from p2pcodistill import CodistillationConfig
+from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.checkpoint.snapshot import take_snapshot
+from p2pcodistill.core.models import device_memory
+from p2pcodistill.core.models.forward import forward_stateless
+from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.teachers.bank import TeacherBank
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.federated.codistiller import Codistiller
+from p2pcodistill.simulation.board import MemoryBoard
+
+
+class Habits(nn.Module):
+    """Autocast casts only `plain` and `kernel` wherever they are used."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.embedding, self.kernel = nn.Embedding(10, 8), nn.Conv1d(8, 8, 1)
+        self.plain, self.router, self.normed, self.asked, self.unused = (nn.Linear(8, 8) for _ in range(5))
+        self.positions = nn.Parameter(torch.randn(5, 8))
+        self.head = nn.Linear(8, 10, bias=False)
+        self.head.weight = self.embedding.weight
+
+    def forward(self, tokens: Tensor) -> Tensor:
+        hidden = self.plain(self.embedding(tokens) + self.positions)
+        hidden = self.kernel(hidden.mT).mT
+        with torch.autocast("cpu", enabled=False):
+            hidden = self.router(hidden.float())
+        hidden = self.normed(hidden) / self.normed.weight.norm()
+        return self.head(self.asked((hidden * 1.001).to(self.asked.weight.dtype)))
+
+
+def attention() -> nn.Module:
+    layer = nn.TransformerEncoderLayer(8, 2, 16, batch_first=True)
+    return nn.Sequential(nn.Embedding(10, 8), layer, nn.Linear(8, 10))
+
+
+TOKENS = torch.arange(20).view(4, 5) % 10
+
+
+def autocast(dtype: torch.dtype | None) -> contextlib.AbstractContextManager[Any]:
+    return torch.autocast("cpu", dtype) if dtype else contextlib.nullcontext()
+
+
+def halved(bank: TeacherBank, name: str = "a") -> set[str]:
+    return {key for key, each in bank.teachers[name].part.state().items() if each.dtype == torch.float16}
+
+
+@torch.no_grad()
+def taught(make: Callable[[], nn.Module], dtype: torch.dtype | None) -> tuple[TeacherBank, nn.Module]:
+    """A bank that has seen a batch, and a model in float32 with the weights of its teachers."""
+    torch.manual_seed(0)
+    bank, peer = TeacherBank(make(), ["a", "b"], forward_stateless), make().half().float().eval()
+    peer.requires_grad_(False)  # which decides between kernels
+    bank.load("a", reference_of(peer), Version(0, 1))
+    with autocast(dtype):
+        bank.prepare(TOKENS, "a")
+    bank.load("b", reference_of(peer), Version(0, 1))
+    return bank, peer
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, None])
+def test_only_what_is_always_cast_stays_halved(dtype: torch.dtype | None) -> None:
+    bank, _ = taught(Habits, dtype)
+    assert halved(bank, "a") == halved(bank, "b") == ({"plain.weight", "kernel.weight"} if dtype else set())
+
+
+@pytest.mark.parametrize("make", [Habits, attention])
+@pytest.mark.parametrize("later", [torch.bfloat16, torch.float16, None])
+@torch.no_grad()
+def test_no_prediction_changes_by_a_bit(make: Callable[[], nn.Module], later: torch.dtype | None) -> None:
+    bank, peer = taught(make, torch.bfloat16)
+    for dtype in (torch.bfloat16, later, torch.bfloat16):
+        with autocast(dtype):
+            found, expected = bank.predict(TOKENS.flip(0), ["a", "b"]), peer(TOKENS.flip(0))
+        assert torch.equal(found["a"], expected) and torch.equal(found["b"], expected)
+
+
+def test_starts_and_the_scripts_models_are_exact() -> None:
+    bank, peer = taught(Habits, torch.bfloat16)
+    bank.copy_to_student("a")
+    shown = bank.models(["b"])["b"]
+    bank.rest()
+    with autocast(torch.bfloat16):
+        bank.predict(TOKENS, ["a", "b"])
+    for model in (bank.student.module, shown):
+        torch.testing.assert_close(model.state_dict(), peer.state_dict(), rtol=0, atol=0)
+    assert halved(bank, "a")
+
+
+def test_a_matrix_that_has_travelled_in_float32_is_kept_so() -> None:
+    bank, peer = taught(Habits, torch.bfloat16)
+    reference = reference_of(peer)
+    reference.tensors["plain.weight"] = exact = 1e6 * torch.randn(8, 8)
+    bank.load("a", reference, Version(0, 2))
+    assert halved(bank) == {"kernel.weight"} and torch.equal(bank.teachers["a"].module.plain.weight, exact)
+
+
+def test_the_students_frozen_weights_and_teachers_that_are_averaged_stay() -> None:
+    student = Habits()
+    student.plain.requires_grad_(False)
+    assert "kernel.weight" in halved(TeacherBank(ModelPart.of(student, "trained"), ["a"], forward_stateless))
+    assert {each.dtype for each in student.parameters()} == {torch.float32}
+    assert not halved(TeacherBank(Habits(), ["a"], forward_stateless, tries_means=True))
+
+
+def test_a_validation_without_autocast_is_exact_and_gives_the_memory_back() -> None:
+    torch.manual_seed(0)
+    student, peer, board, losses = Habits(), Habits().half().float(), MemoryBoard(), []
+    board.exchange("a", ()).publish(take_snapshot(peer, 1000))
+
+    def validate(model: nn.Module) -> Tensor:
+        losses.append(F.cross_entropy(model(TOKENS).mT, peer(TOKENS).argmax(-1)))
+        return losses[-1]
+
+    codistiller = Codistiller(
+        student,
+        CodistillationConfig(burn_in_steps=0),
+        exchange=board.exchange("site", ["a"]),
+        teachers=[{"a": 1.0}],
+        num_students=0,
+        validate=validate,
+    )
+    for _ in range(12):
+        with autocast(torch.bfloat16):
+            codistiller.loss(student(TOKENS), TOKENS, TOKENS)
+        codistiller.step()
+        assert halved(codistiller.context.teachers) == {"plain.weight", "kernel.weight"}
+    assert codistiller.teacher_weights and min(losses) < losses[0]
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, None])
+@torch.no_grad()
+def test_a_teacher_that_only_fits_halved_is_refused_once_there_is_no_autocast(
+    dtype: torch.dtype | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    part = ModelPart.of(nn.Linear(100, 100, bias=False))
+    monkeypatch.setattr(device_memory, "spare_bytes", lambda _: 30_000)
+    device_memory.require_device_memory(part, "float32", 1, halves=True)
+    bank = TeacherBank(part, ["a"], forward_stateless)
+    refusal = (
+        contextlib.nullcontext() if dtype else pytest.raises(ConfigError, match="teachers need 4e-05 GB")
+    )
+    with autocast(dtype), refusal:
+        bank.prepare(torch.ones(2, 100), "a")
