@@ -95,7 +95,7 @@ bench-peers: $(READY) $(PEERS_READY) ## against Flower (with BANKING77=FOLDER, w
 	$(BIN)/python -m benchmarks $(ARGS) versus_torchft $(TEXTS)
 	$(BIN)/python -m benchmarks $(ARGS) exchange_vs_hivemind
 
-gpu-check: $(DEMO_READY) ## does it work on this machine's GPUs, alone and as two ranks, and how fast? (ARGS="step_times" for one check)
+gpu-check: $(DEMO_READY) ## does it work on this machine's GPUs, and what does joining cost there? (ARGS="habits" or "costs" for a part)
 	$(BIN)/python -m benchmarks.gpu_check $(ARGS)
 
 gpu-bundle: $(DEMO_READY) ## build/gpu-check.tar.gz: the same for a machine with PyTorch where nothing can be installed
@@ -103,7 +103,7 @@ gpu-bundle: $(DEMO_READY) ## build/gpu-check.tar.gz: the same for a machine with
 	$(BIN)/python -m pip install --quiet --no-compile --only-binary=:all: --python-version $(GPU_PYTHON) \
 	  $(foreach glibc,2_17 2_26 2_27 2_28,--platform manylinux_$(glibc)_x86_64) --platform manylinux2014_x86_64 \
 	  --constraint constraints.txt --target $(GPU_BUNDLE) $(GPU_PACKAGES)
-	tar -c --exclude=__pycache__ p2pcodistill benchmarks | tar -x -C $(GPU_BUNDLE)
+	tar -c --exclude=__pycache__ p2pcodistill benchmarks examples/ddp.py | tar -x -C $(GPU_BUNDLE)
 	tar -czf $(GPU_BUNDLE).tar.gz -C build gpu-check
 
 test-gpu-bundle: $(TEST_READY) ## build that archive, and run its checks with tiny models in an environment that only has PyTorch

@@ -44,13 +44,16 @@ _MODULES = (
     "cost.many_tensors",
     "cost.price",
     "cost.fused_loss",
+    "cost.gpu_sites",
+    "cost.bus_traffic",
+    "cost.loss_traffic",
     "cost.commands",
     "large_models.large_exchange",
     "traffic.wan_goodput",
 )
 BENCHMARKS = {module.rpartition(".")[2]: f"benchmarks.{module}" for module in _MODULES}
 """The module of each benchmark, by its name."""
-_WITHOUT_ARGUMENTS = ("exchange_vs_hivemind", "unlike_sites", "disjoint_labels", "fused_loss")
+_WITHOUT_ARGUMENTS = ("exchange_vs_hivemind", "unlike_sites", "disjoint_labels", "fused_loss", "loss_traffic")
 
 
 def main(words: list[str]) -> int:

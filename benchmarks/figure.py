@@ -9,10 +9,15 @@ from importlib.metadata import version
 from typing import Any
 
 
-def print_figure(
+def print_figure(figure: str, value: float | None, unit: str, **details: Any) -> None:
+    """Print the `figure_line` of these arguments."""
+    print(json.dumps(figure_line(figure, value, unit, **details)), flush=True)
+
+
+def figure_line(
     figure: str, value: float | None, unit: str, *, on: str, case: str = "", why: str = "", **details: Any
-) -> None:
-    """Print one figure.
+) -> dict[str, Any]:
+    """One figure.
 
     `on` says what the figure was measured on; the machine is added to it. `case` tells figures of the same name apart.
     `why` says why it could not be measured.
@@ -21,4 +26,4 @@ def print_figure(
     line = {"figure": figure, **({"case": case} if case else {}), "value": value, "unit": unit}
     if why:
         line["why"] = why
-    print(json.dumps(line | {"measured_on": f"{on}; {machine}"} | details), flush=True)
+    return line | {"measured_on": f"{on}; {machine}"} | details

@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import os
 import platform
 import subprocess
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
+
+
+def environment_of_children() -> dict[str, str]:
+    """With it, a process in any folder imports this checkout, and all that this process finds by `PYTHONPATH`."""
+    inherited = [Path(each).absolute() for each in os.environ.get("PYTHONPATH", "").split(os.pathsep) if each]
+    return os.environ | {"PYTHONPATH": os.pathsep.join(map(str, [ROOT, *inherited]))}
 
 
 def current_commit(*also: str) -> str:

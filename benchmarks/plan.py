@@ -14,6 +14,7 @@ from typing import Any
 import psutil
 
 from benchmarks.origin import ROOT
+from p2pcodistill.cli.node_ranks import has_gpu_driver
 
 PLAN: dict[str, Any] = tomllib.loads(Path(__file__).with_suffix(".toml").read_text(encoding="utf-8"))
 _DATA = re.compile(r"\{(\w+)\}")
@@ -63,6 +64,8 @@ def _part(
         lack = "they need Flower, torchft or hivemind, which `make results` installs"
     elif needs == "root" and os.geteuid():
         lack = "they need root, for network namespaces"
+    elif needs == "gpu" and not has_gpu_driver():
+        lack = "they need a GPU"
     elif memory_gb * 1e9 > psutil.virtual_memory().total:
         lack = f"they need {memory_gb:g} GB of memory"
     arguments = [str(folder) if word == "FOLDER" else word.format(**found) for word in command.split()[1:]]

@@ -3,7 +3,7 @@
 `python -m benchmarks --store NAME` stores a summary in `benchmarks/summaries/`. `benchmarks/rows.toml` has the words of
 each row, and no result. The page asks for what stands between two comments:
 
-    <!-- benchmarks: graphs -->    a table of rows.toml, `natural-sites` or `random-jobs FAMILY`
+    <!-- benchmarks: graphs -->    a table of rows.toml, `gpu-sites`, `natural-sites` or `random-jobs FAMILY`
     <!-- end of benchmarks -->
 
 The table `choice` stands in the README and in the manual instead, without the names of its runs.
@@ -32,6 +32,7 @@ NOT_MEASURED = "not measured yet"
 _PLACEHOLDER = re.compile(r"\{(?P<figure>[^.:}]+)(?:\.(?P<field>[\w.]+))?:(?P<format>[^}±]+)(?P<range>±)?\}")
 _TIMED = {
     "exchange_vs_hivemind",
+    "gpu_sites",
     "large_exchange",
     "photos",
     "price",
@@ -63,12 +64,26 @@ def with_benchmarks(text: str, summaries: Summaries) -> str:
             prefix = f"random_jobs {family[0]}-"
             runs = [run for run in summaries["random_jobs"] if any(prefix in each for each in run.figures)]
             return _with_origin(random_jobs.table(runs, *family), _origin("random_jobs", runs))
+        if name == "gpu-sites":
+            return _gpu_table(summaries)
         rows = [row(cells, summaries) for cells in TABLES[name]["rows"]]
         if name == "choice":
             return blocks.table(TABLES[name]["columns"], *(cells[:-1] for cells in rows))
         return _table(TABLES[name]["columns"], *rows)
 
     return blocks.with_blocks(text, "benchmarks", block)
+
+
+def _gpu_table(summaries: Summaries) -> list[str]:
+    """The one row of rows.toml, for each case that has been measured. Not every GPU has room for all."""
+    table = TABLES["gpu-sites"]
+    measured = {name for run in summaries["gpu_sites"] for name in run.figures}
+    rows = [
+        row([words, *(cell.replace("CASE", name) for cell in table["cells"])], summaries)
+        for case, words in table["cases"].items()
+        if (name := f"gpu_sites {case}") in measured
+    ]
+    return _table(table["columns"], *rows) if rows else ["No run on a GPU is stored. Benchmark: `gpu_sites`"]
 
 
 def _table(heading: Sequence[str], *rows: Sequence[str]) -> list[str]:
@@ -97,6 +112,8 @@ def row(cells: Sequence[str], summaries: Summaries) -> list[str]:
             values.append(_value(line, placeholder["field"] or "value"))
         if not values or None in values:
             return NOT_MEASURED
+        if placeholder["format"] == "s":
+            return " and ".join(dict.fromkeys(values))
         if placeholder["format"] == "MB":
             return f"{fmean(values) / 1e6:.1f} MB"
         mean, spread = format(fmean(values), placeholder["format"]), (max(values) - min(values)) / 2

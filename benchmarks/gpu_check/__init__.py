@@ -1,5 +1,5 @@
-"""`make gpu-check`: does codistillation work on this GPU, and how fast is it?
+"""`make gpu-check`: does codistillation work on this GPU, and what does joining cost there?
 
-`__main__` lists the checks. Each is a function of a `Scale` that yields a `Finding` for everything it measures. The tests
-call the same functions on the CPU, with tiny models.
+`__main__` lists the checks. Each yields a `Finding` for everything it measures.
+The tests run them on the CPU, with tiny models.
 """

@@ -1,30 +1,39 @@
-"""Runs the checks in order, each in a process of its own: a crash or a time limit ends one check, not those after it.
+"""Does codistillation work on this machine's GPUs, and what does joining cost there?
 
-The checks of several ranks run under torchrun, with two ranks. If you launch this module with torchrun yourself, only these
-run, on your ranks. Each finding is a line of JSON, printed at once. The exit status is 1 if anything has not passed.
+Each check has processes of its own, so a crash or a time limit ends one check and not the others. Checks of values and
+habits run side by side, as far as there is room. Costs are measured last, and alone. The checks of several ranks run under
+torchrun, with two ranks. If you launch this module with torchrun yourself, only these run, on your ranks.
+
+Each finding is a line of JSON on the standard output. The exit status is 1 if anything has not passed.
 """
 
 from __future__ import annotations
 
 import argparse
-import contextlib
+import functools
+import importlib.util
 import itertools
-import json
+import math
 import os
 import subprocess
 import sys
 import time
-import traceback
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
-import psutil
 import torch
 import torch.distributed as dist
 
-from benchmarks.gpu_check import averaging, jobs, ranks, speed, values
+from benchmarks.cost import gpu_sites
+from benchmarks.gpu_check import averaging, jobs, ranks, real_nodes, values
+from benchmarks.gpu_check.costs import costs_in_words, measure_costs
+from benchmarks.gpu_check.finding import Finding, print_finding, print_findings
 from benchmarks.gpu_check.global_model import global_model
+from benchmarks.gpu_check.habits.catalogue import HABITS
+from benchmarks.gpu_check.habits.trial import VARIABLES, try_habit
 from benchmarks.gpu_check.resuming import resuming_on_ranks
-from benchmarks.gpu_check.student import GPU, TINY, Finding, Scale
+from benchmarks.gpu_check.side_by_side import count_places, side_by_side
+from benchmarks.gpu_check.student import GPU, TINY, Scale
+from benchmarks.sites.typed_nodes import kill_with_offspring
 
 VALUE_CHECKS: dict[str, Callable[[Scale], Iterator[Finding]]] = {
     "device": values.device,
@@ -37,9 +46,14 @@ VALUE_CHECKS: dict[str, Callable[[Scale], Iterator[Finding]]] = {
     "averaging": averaging.averaging,
     "process_groups": values.process_groups,
     "cuda_graph": jobs.cuda_graph,
-    "room": jobs.room,
     "deterministic_text": jobs.deterministic_text,
+    "room": jobs.room,
 }
+NODE_CHECKS: dict[str, Callable[[int, float], Iterator[Finding]]] = {
+    "readme": real_nodes.readme,
+    "rehearsal": real_nodes.rehearse,
+}
+"""They get the number of GPUs, and their time limit."""
 RANK_CHECKS: dict[str, Callable[[ranks.Job], Iterator[Finding]]] = {
     "teachers_on_ranks": ranks.teachers_on_ranks,
     "offload_on_ranks": ranks.offload_on_ranks,
@@ -50,72 +64,113 @@ RANK_CHECKS: dict[str, Callable[[ranks.Job], Iterator[Finding]]] = {
     "stops_on_ranks": ranks.stops_on_ranks,
 }
 """With fewer GPUs than ranks, they run on CPUs."""
-SPEED_CHECKS: dict[str, Callable[[Scale], Iterator[Finding]]] = {
-    "step_times": speed.step_times,
-    "loss_parts": speed.loss_parts,
-    "teacher_stream": speed.teacher_stream,
-    "exchange_stall": speed.exchange_stall,
-    "member_exchange": speed.member_exchange,
-    "rehearsal": speed.rehearse,
-    "codec": speed.codec,
-    "profile": speed.profile,
+GROUPS: dict[str, Sequence[str]] = {
+    "nodes": [*NODE_CHECKS],
+    "values": [*VALUE_CHECKS],
+    "habits": [*HABITS],
+    "ranks": [*RANK_CHECKS],
+    "costs": gpu_sites.USUAL_CASES,
 }
-CHECKS = VALUE_CHECKS | SPEED_CHECKS
-"""Those of one device."""
-LIMIT_S = 600.0
+_WITH_TINY = ("values", "sparse", "tiny-teaching")
+_LIBRARIES = {"readme": ("sklearn",)} | {name: habit.libraries for name, habit in HABITS.items()}
+LIMIT_S = 300.0
 """For each check. It is to end one that hangs, and not one that compiles on the two cores of a notebook."""
 _TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2")
 
 
 def main(arguments: Sequence[str]) -> int:
     """Run the named checks, or all. Returns the exit status; 2 for a name that does not exist, or without a GPU."""
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.gpu_check", description=__doc__)
-    parser.add_argument("names", nargs="*", metavar="CHECK", help="by default, all")
-    parser.add_argument(
-        "--tiny", action="store_true", help="try the checks of one device on the CPU, with tiny models"
-    )
-    options = parser.parse_args(arguments)
-    is_rank = dist.is_torchelastic_launched()
-    known = [
-        *(
-            RANK_CHECKS
-            if is_rank
-            else CHECKS
-            if options.tiny
-            else (*VALUE_CHECKS, *RANK_CHECKS, *SPEED_CHECKS)
-        )
-    ]
-    wanted = options.names or known
-    if unknown := [name for name in wanted if name not in known]:
-        print(f"no check {unknown[0]!r}: choose from {', '.join(known)}", file=sys.stderr)
-        return 2
-    if is_rank:
-        return _run_as_rank(wanted)
+    options = _parse(arguments)
+    if dist.is_torchelastic_launched():
+        return _run_as_rank(options.names or [*RANK_CHECKS])
     if options.tiny:
         os.environ["CUDA_VISIBLE_DEVICES"] = ""
-        return _conclude({name: run(name, TINY) for name in wanted})
-    num_gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
-    if not num_gpus and CHECKS.keys() & wanted:
-        print(
+    if options.here:
+        return int(not run(options.names[0], TINY if options.tiny else GPU))
+    num_gpus = torch.cuda.device_count() if torch.cuda.is_available() and not options.tiny else 0
+    named = options.names or (_WITH_TINY if options.tiny else GROUPS)
+    wanted = [*dict.fromkeys(each for name in named for each in GROUPS.get(name, [name]))]
+    if not (num_gpus or options.tiny) and {*wanted} - {*RANK_CHECKS}:
+        _tell(
             "PyTorch finds no GPU here, so only the checks of several ranks can run, on CPUs: is its build for CUDA, and "
-            "the driver loaded?",
-            file=sys.stderr,
+            "the driver loaded? --tiny tries others on the CPU."
         )
-        return _conclude({name: run_apart(name) for name in wanted if name in RANK_CHECKS}) or 2
+        return _run_all([name for name in wanted if name in RANK_CHECKS], {}, 0, options) or 2
+    lacks = {name: lack for name in wanted if (lack := _lack_of(name))}
     if num_gpus == 1 and not options.names:
-        print("There is one GPU, so the checks of several ranks are left out.", file=sys.stderr)
-        wanted = [*CHECKS]
-    if len(wanted) == 1 and wanted[0] in CHECKS:
-        return 0 if run(wanted[0], GPU.fitting(torch.cuda.mem_get_info(GPU.device)[0])) else 1
-    return _conclude({name: run_apart(name) for name in wanted})
+        lacks |= dict.fromkeys(RANK_CHECKS, "it needs two GPUs")
+    return _run_all([name for name in wanted if name not in lacks], lacks, num_gpus, options)
 
 
-def _conclude(has_passed: Mapping[str, bool]) -> int:
-    failed = [name for name in has_passed if not has_passed[name]]
-    which = f" These have not: {', '.join(failed)}" if failed else ""
-    told = f"{len(has_passed) - len(failed)} of {len(has_passed)} checks have passed.{which}"
-    print(told if has_passed else "No check has run: --tiny tries them on the CPU.", file=sys.stderr)
+def _parse(arguments: Sequence[str]) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="python -m benchmarks.gpu_check", description=__doc__)
+    known = [*GROUPS, *NODE_CHECKS, *HABITS, *VALUE_CHECKS, *RANK_CHECKS, *gpu_sites.CASES]
+    parser.add_argument(
+        "names",
+        nargs="*",
+        metavar="CHECK",
+        choices=[*RANK_CHECKS] if dist.is_torchelastic_launched() else known,
+        help=f"checks, or groups of them ({', '.join(GROUPS)}); by default, all",
+    )
+    parser.add_argument("--tiny", action="store_true", help="try checks on the CPU, with tiny models")
+    parser.add_argument("--store", action="store_true", help="record the costs for `make docs`")
+    parser.add_argument("--limit", type=float, default=LIMIT_S, metavar="SECONDS", help="for each check")
+    parser.add_argument("--here", action="store_true", help=argparse.SUPPRESS)  # in the process of a check
+    return parser.parse_intermixed_args(arguments)
+
+
+def _lack_of(name: str) -> str:
+    if name in gpu_sites.CASES:
+        return gpu_sites.lack_of(name)
+    missing = [each for each in _LIBRARIES.get(name, ()) if importlib.util.find_spec(each) is None]
+    return f"it needs {missing[0]}" if missing else ""
+
+
+def _run_all(
+    names: Sequence[str], lacks: Mapping[str, str], num_gpus: int, options: argparse.Namespace
+) -> int:
+    start_s, failed = time.perf_counter(), []
+
+    def note(name: str, has_passed: bool) -> None:
+        failed.extend([] if has_passed else [name])
+        _tell(f"{time.perf_counter() - start_s:4.0f} s  {name}: {'passed' if has_passed else 'FAILED'}")
+
+    cases = [name for name in names if name in gpu_sites.CASES]
+    num_places = count_places(torch.cuda.mem_get_info(GPU.device)[0] if num_gpus else math.inf)
+    checks = {name: _job_of(name, num_places, num_gpus, options) for name in names if name not in cases}
+    for name, has_passed in side_by_side(checks, num_places):
+        note(name, has_passed)
+    costs = {}
+    for case, cost in measure_costs(cases, stores=options.store):
+        note(case, cost is not None)
+        costs |= {case: cost} if cost else {}
+
+    which = f" These have not: {', '.join(failed)}." if failed else ""
+    minutes = (time.perf_counter() - start_s) / 60
+    _tell(
+        f"\n{len(names) - len(failed)} of {len(names)} checks have passed, in {minutes:.1f} minutes.{which}"
+    )
+    for lack in dict.fromkeys(lacks.values()):
+        _tell(f"Left out, because {lack}: {', '.join(name for name in lacks if lacks[name] == lack)}.")
+    for line in costs_in_words(costs):
+        _tell(line)
     return 1 if failed else 0
+
+
+def _job_of(
+    name: str, num_places: int, num_gpus: int, options: argparse.Namespace
+) -> tuple[int, Callable[[], bool]]:
+    """How many places a check takes, and what runs it."""
+    if name in HABITS:
+        return 3, lambda: print_findings(name, functools.partial(try_habit, name, options.limit))
+    if name in NODE_CHECKS:
+        return 4, lambda: print_findings(name, functools.partial(NODE_CHECKS[name], num_gpus, options.limit))
+    takes_all = name == "room" or name in RANK_CHECKS
+    return num_places if takes_all else 1, lambda: run_apart(name, options.limit, is_tiny=options.tiny)
+
+
+def _tell(text: str) -> None:
+    sys.stderr.write(f"{text}\n")
 
 
 def _run_as_rank(names: Sequence[str]) -> int:
@@ -127,7 +182,7 @@ def _run_as_rank(names: Sequence[str]) -> int:
         start_s = time.perf_counter()
         for finding in itertools.chain([Finding("where it runs", where, "none", None)], check(job)):
             if dist.get_rank() == 0:
-                _print(name, finding, start_s)
+                print_finding(name, finding, start_s)
             has_passed, start_s = has_passed and finding.passed is not False, time.perf_counter()
     dist.barrier()
     dist.destroy_process_group()
@@ -135,56 +190,26 @@ def _run_as_rank(names: Sequence[str]) -> int:
 
 
 def run(name: str, scale: Scale) -> bool:
-    """Run a check in this process and print its findings. Returns whether none has failed."""
-    has_passed, start_s = True, time.perf_counter()
-    check = CHECKS[name]
-    try:
-        for finding in check(scale):
-            _print(name, finding, start_s)
-            has_passed = has_passed and finding.passed is not False
-            start_s = time.perf_counter()
-    except Exception as error:
-        traceback.print_exc()
-        _print(name, Finding("error", f"{type(error).__name__}: {error}", "none", False), start_s)
-        return False
-    return has_passed
+    """Run a check of values in this process and print its findings. Returns whether none has failed."""
+    return print_findings(name, functools.partial(VALUE_CHECKS[name], scale))
 
 
-def run_apart(name: str, limit_s: float = LIMIT_S) -> bool:
-    """Run a check in a new process, and end it at the time limit."""
+def run_apart(name: str, limit_s: float, *, is_tiny: bool = False) -> bool:
+    """Run a check of values or of ranks in a new process, and end it at the time limit."""
     launcher = _TORCHRUN if name in RANK_CHECKS else ()
+    command = [sys.executable, *launcher, "-m", "benchmarks.gpu_check", "--here", name, *["--tiny"] * is_tiny]
     start_s = time.perf_counter()
-    with subprocess.Popen([sys.executable, *launcher, "-m", "benchmarks.gpu_check", name]) as process:
-        try:
-            status = process.wait(limit_s)
-        except subprocess.TimeoutExpired:
-            _kill_with_ranks(process.pid)
-            _print(name, Finding("time limit", "exceeded", f"at most {limit_s} s", False), start_s)
-            return False
+    process = subprocess.Popen(command, env=os.environ | VARIABLES)
+    try:
+        status = process.wait(limit_s)
+    except subprocess.TimeoutExpired:
+        print_finding(name, Finding("time limit", "exceeded", f"at most {limit_s} s", False), start_s)
+        return False
+    finally:
+        kill_with_offspring(process)
     if status not in (0, 1) or (status and launcher):  # a rank's error is only on the standard error
-        _print(name, Finding("exit status", status, "0", False), start_s)
+        print_finding(name, Finding("exit status", status, "0", False), start_s)
     return status == 0
-
-
-def _kill_with_ranks(pid: int) -> None:
-    parent = psutil.Process(pid)
-    for process in (*parent.children(recursive=True), parent):
-        with contextlib.suppress(psutil.NoSuchProcess):
-            process.kill()
-
-
-def _print(check: str, finding: Finding, start_s: float) -> None:
-    line = {
-        "check": check,
-        "name": finding.name,
-        "value": finding.value,
-        "expected": finding.expected,
-        "passed": finding.passed,
-        "on_target": finding.on_target,
-        "seconds": time.perf_counter() - start_s,
-    }
-    rounded = json.loads(json.dumps(line), parse_float=lambda digits: float(f"{float(digits):.3g}"))
-    print(json.dumps(rounded), flush=True)
 
 
 if __name__ == "__main__":

@@ -11,8 +11,9 @@ from torch import Tensor, nn
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 
+from benchmarks.gpu_check.finding import Finding
 from benchmarks.gpu_check.ranks import Job
-from benchmarks.gpu_check.student import Finding, Scale
+from benchmarks.gpu_check.student import Scale
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.event import Event

@@ -8,7 +8,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional
 
-from benchmarks.gpu_check.student import Finding, Scale, find_waits
+from benchmarks.gpu_check.finding import Finding
+from benchmarks.gpu_check.student import Scale, find_waits
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.federated.codistiller import Codistiller

@@ -11,7 +11,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from benchmarks.gpu_check import ranks
-from benchmarks.gpu_check.student import Finding, Scale
+from benchmarks.gpu_check.finding import Finding
+from benchmarks.gpu_check.student import Scale
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.config.codistillation import CodistillationConfig

@@ -24,7 +24,9 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 from torch.nn import functional
 from torch.nn.parallel import DistributedDataParallel
 
-from benchmarks.gpu_check.student import MAX_FRAME_BYTES, Finding, half_precision
+from benchmarks.gpu_check.finding import Finding
+from benchmarks.gpu_check.student import MAX_FRAME_BYTES
+from benchmarks.precision import half_precision
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill import HeadLogits
 from p2pcodistill.assembly.joining import make_codistiller

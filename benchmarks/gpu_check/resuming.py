@@ -21,8 +21,8 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
+from benchmarks.gpu_check.finding import Finding
 from benchmarks.gpu_check.ranks import WAYS, Job, Model, at_any_rank
-from benchmarks.gpu_check.student import Finding
 from benchmarks.large_models.echo_exchange import EchoExchange, anonymous_bytes
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.assembly.config import ExchangeSpec

@@ -18,7 +18,9 @@ from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard
 from torch.nn.parallel import DistributedDataParallel
 
-from benchmarks.gpu_check.student import MAX_FRAME_BYTES, Finding, Scale, Student, find_waits, half_precision
+from benchmarks.gpu_check.finding import Finding
+from benchmarks.gpu_check.student import MAX_FRAME_BYTES, Scale, Student, find_waits
+from benchmarks.precision import half_precision
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.assembly.config.training import TrainingConfig
@@ -61,8 +63,6 @@ def device(scale: Scale) -> Iterator[Finding]:
     if scale.is_gpu:
         expected = torch.bfloat16 if half_precision(chosen) == torch.bfloat16 else torch.float32
         yield Finding("precision", str(precision), str(expected), precision == expected)
-    timed = {"autocast": str(half_precision(scale.device)), "large_batch_size": scale.large.batch_size}
-    yield Finding("what the checks on speed train with", timed, "", None)
 
 
 # --- frames and snapshots ---------------------------------------------------------------------------------------
@@ -255,7 +255,7 @@ def losses(scale: Scale) -> Iterator[Finding]:
         with torch.no_grad():
             next(codistiller.teacher_models["tokyo"].parameters()).fill_(torch.nan)
     if scale.is_gpu:
-        waits = find_waits(functools.partial(scale.time_s, student.step))
+        waits = find_waits(lambda: [student.step() for _ in range(scale.num_steps)])
         yield Finding("lines that wait for the GPU in steps without an exchange", waits, "none", not waits)
 
 

@@ -28,17 +28,12 @@ class LargeModel(nn.Module):
             for parameter in self.parameters():
                 parameter.normal_(0, WEIGHT_RMS, generator=generator)
 
+    @torch.no_grad()
     def change(self, generator: torch.Generator | None = None) -> None:
         """Move the weights about as far as training does between two exchanges."""
-        change_weights(self, generator)
-
-
-@torch.no_grad()
-def change_weights(model: nn.Module, generator: torch.Generator | None = None) -> None:
-    """Do the same to any model whose weights are of that size."""
-    for parameter in model.parameters():
-        noise = torch.empty_like(parameter).normal_(0, RELATIVE_CHANGE * WEIGHT_RMS, generator=generator)
-        parameter.add_(noise)
+        for parameter in self.parameters():
+            noise = torch.empty_like(parameter).normal_(0, RELATIVE_CHANGE * WEIGHT_RMS, generator=generator)
+            parameter.add_(noise)
 
 
 def num_parameters(model: nn.Module) -> int:

@@ -5,7 +5,7 @@
 One site has two DDP ranks, and the other a single rank. With `--average --wait --cross-site`, they join, make a common
 start and four exchanges, finish, test each other's models, and load their results. Nearly all weights are ballast, which
 takes a random step before each exchange. So the sites stand in for ones with GPUs: their steps cost nothing, and sleep until
-the exchange is complete. `make gpu-check` runs the same on GPUs.
+the exchange is complete. `make gpu-check` runs the same on GPUs, to see that it works.
 
 Times of phases are wall times, with both sites on one machine. `cross-site` is the part of `finish()` from its first call
 of `test`. Memory is the anonymous memory of a site's node and ranks together, read every 20 ms, less that before `join`,
@@ -78,13 +78,11 @@ class SiteCost:
     """The peak that `join` expects."""
     processor_s: float
     stall_s: float
-    stall_wall_s: float
-    """The same by the clock, with what the device does for it, but without waits for the other site."""
     bits: float
     """Of the median exchange's frames, for each weight."""
 
 
-def measure(num_weights: int, num_gpus: int = 0) -> dict[str, SiteCost]:
+def measure(num_weights: int, num_gpus: int = 0, *, limit_s: float = _PATIENCE_S) -> dict[str, SiteCost]:
     """Rehearse once. Raises RuntimeError if a site fails, leaves out a mean or a test, or if its ranks differ."""
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
@@ -97,15 +95,17 @@ def measure(num_weights: int, num_gpus: int = 0) -> dict[str, SiteCost]:
             pids = {site: node.pid for site, node in nodes.items()}
             settings = {"num_weights": num_weights, "num_gpus": num_gpus, "nodes": pids}
             (folder / SETTINGS_FILE).write_text(json.dumps(settings))
-            samples = _watch(folder, nodes)
+            samples = _watch(folder, nodes, limit_s)
         return {site: _cost_of(folder, site, samples[site]) for site in SITES}
 
 
-def _watch(folder: Path, nodes: Mapping[str, subprocess.Popen[bytes]]) -> dict[str, list[tuple[float, int]]]:
+def _watch(
+    folder: Path, nodes: Mapping[str, subprocess.Popen[bytes]], limit_s: float
+) -> dict[str, list[tuple[float, int]]]:
     """The memory of each site over time, until its node has ended."""
     samples: dict[str, list[tuple[float, int]]] = {site: [] for site in nodes}
     pids: dict[str, list[int]] = {}
-    deadline_s = time.monotonic() + _PATIENCE_S
+    deadline_s = time.monotonic() + limit_s
     while any(node.poll() is None for node in nodes.values()):
         for site, node in nodes.items():
             if node.returncode or time.monotonic() > deadline_s:
@@ -140,15 +140,14 @@ def _cost_of(folder: Path, site: str, samples: Sequence[tuple[float, int]]) -> S
         earlier = [num_bytes for at_s, num_bytes in samples if at_s <= since_s]
         return [earlier[-1], *(num_bytes for at_s, num_bytes in samples if since_s < at_s <= until_s)]
 
-    def beyond_idle_s(rank: Mapping[str, Any], clock: int) -> float:
-        times_s = [rank["steps"][step - 1][clock] for step in steps]
+    def beyond_idle_s(rank: Mapping[str, Any]) -> float:
+        times_s = [rank["steps"][step - 1] for step in steps]
         return float(sum(times_s) - statistics.median(times_s) * len(times_s))
 
     before_bytes = held(began["join"], began["join"])[0]
-    stalls_s = [beyond_idle_s(rank, 0) for rank in ranks]
+    stalls_s = [beyond_idle_s(rank) for rank in ranks]
     others_s = sum(rank["others_s"][-1] - rank["others_s"][0] for rank in ranks)
     node_s = ranks[0]["node_s"][-1] - ranks[0]["node_s"][0]
-    waited_s = sum(each["waited_s"] for each in named("wait-ended") if each["step"] in steps[:-1])
     edges_s = [began[f"exchange {number + 1}"] for number in range(NUM_EXCHANGES)] + [began["finish"]]
     sizes_bytes = [
         sum(
@@ -165,7 +164,6 @@ def _cost_of(folder: Path, site: str, samples: Sequence[tuple[float, int]]) -> S
         estimate=ranks[0]["estimate_bytes"] / num_weights,
         processor_s=(sum(stalls_s) + others_s + node_s) / NUM_EXCHANGES,
         stall_s=max(stalls_s) / NUM_EXCHANGES,
-        stall_wall_s=(max(beyond_idle_s(rank, 1) for rank in ranks) - waited_s) / NUM_EXCHANGES,
         bits=8 * statistics.median(sizes_bytes) / num_weights,
     )
 

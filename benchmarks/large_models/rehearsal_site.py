@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 
 import p2pcodistill
+from benchmarks.large_models.ballast import MOVE_RMS, NUM_INPUTS, BallastModel, RandomWalk, labels_of
 from benchmarks.large_models.rehearsal import INTERVAL_STEPS, NUM_EXCHANGES, SETTINGS_FILE
 from benchmarks.sites.site_pair import SITES
 from p2pcodistill.assembly.joining import capacity_of, read_group_spec
@@ -24,31 +25,11 @@ from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.federated.global_model.vectors import trim_heap
 
-_WIDTH = 512
-_BLOCK = [(3 * _WIDTH, _WIDTH), (_WIDTH, _WIDTH), (4 * _WIDTH, _WIDTH), (_WIDTH, 4 * _WIDTH), (_WIDTH,)]
-_WEIGHT_RMS, _MOVE_RMS = 0.02, 1e-3
 _NUM_EARLIER_INTERVALS = 16
 """The sites move together as far as in so many intervals at first, which decides how exact their frames are."""
-_NOISE_SIZE = 1 << 20
 _POLL_S = 0.02
 _MIN_PAUSE_S, _PAUSE_S_PER_WEIGHT, _PAUSE_GROWTH = 0.05, 1e-9, 1.15
 """A step that waits for an exchange sleeps ever longer, so that an interval suffices for any model."""
-
-
-class _Model(nn.Module):
-    """A small classifier, and `ballast` in the shapes of a transformer, a quarter of it in one embedding."""
-
-    def __init__(self, num_weights: int) -> None:
-        super().__init__()
-        num_blocks = int(0.75 * num_weights / (12 * _WIDTH**2))
-        num_rows = max(1, num_weights // _WIDTH - 12 * _WIDTH * num_blocks)
-        shapes = [(num_rows, _WIDTH), *_BLOCK * num_blocks]
-        self.ballast = nn.ParameterList(torch.empty(shape).normal_(0, _WEIGHT_RMS) for shape in shapes)
-        self.head = nn.Linear(64, 4)
-
-    def forward(self, inputs: Tensor, *, reads_ballast: bool = False) -> Tensor:
-        logits: Tensor = self.head(inputs)
-        return logits + sum(weight.sum() for weight in self.ballast) * 1e-9 if reads_ballast else logits
 
 
 class _Rank:
@@ -67,12 +48,12 @@ class _Rank:
         self._node = psutil.Process(settings["nodes"][self._site])
         torch.set_num_threads(1)
         torch.manual_seed(0)
-        self._model = _Model(settings["num_weights"]).to(self._device)
+        self._model = BallastModel(settings["num_weights"]).to(self._device)
         self._wrapped: nn.Module = self._model
         if num_ranks > 1:
             self._wrapped = nn.parallel.DistributedDataParallel(self._model, gradient_as_bucket_view=True)
-        self._noise = torch.randn(2 * _NOISE_SIZE).to(self._device)
-        self._held_out = torch.randn(512, 64).to(self._device)
+        self._walk = RandomWalk(self._model)
+        self._held_out = torch.randn(512, NUM_INPUTS).to(self._device)
         self._optimizer = torch.optim.SGD(self._model.head.parameters(), lr=0.05)
         self._generator = torch.Generator().manual_seed(1 + SITES.index(self._site))
         self._found: dict[str, Any] = {"began": {}, "steps": [], "others_s": [], "node_s": []}
@@ -120,42 +101,26 @@ class _Rank:
         (peer,) = {*SITES} - {self._site}
         pause_s = first_pause_s = max(_MIN_PAUSE_S, _PAUSE_S_PER_WEIGHT * self._found["num_weights"])
         for step in range(1, (NUM_EXCHANGES + 1) * INTERVAL_STEPS):
-            inputs = torch.randn(16, 64, generator=self._generator).to(self._device)
+            inputs = torch.randn(16, NUM_INPUTS, generator=self._generator).to(self._device)
             logits = self._wrapped(inputs, reads_ballast=True) if step <= 2 else self._model(inputs)
             self._optimizer.zero_grad(set_to_none=False)
-            labels = inputs[:, :4].argmax(1)
+            labels = labels_of(inputs)
             (cross_entropy(logits, labels) + codistiller.loss(logits, inputs, labels)).backward()
             self._optimizer.step()
             if step <= 2:
-                self._move(_MOVE_RMS / INTERVAL_STEPS**0.5, self._generator)
+                self._walk.move(MOVE_RMS / INTERVAL_STEPS**0.5, self._generator)
             elif step == 3:
-                self._move(_MOVE_RMS * _NUM_EARLIER_INTERVALS**0.5, torch.Generator().manual_seed(0))
+                self._walk.move(MOVE_RMS * _NUM_EARLIER_INTERVALS**0.5, torch.Generator().manual_seed(0))
             elif step % INTERVAL_STEPS == 0:
-                self._move(_MOVE_RMS, self._generator)
+                self._walk.move(MOVE_RMS, self._generator)
                 self._begin(f"exchange {step // INTERVAL_STEPS}")
                 pause_s = first_pause_s
-            self._time_step(codistiller)
+            start_s = time.thread_time()
+            codistiller.step()
+            self._found["steps"].append(time.thread_time() - start_s)
             version = codistiller.teacher_versions.get(peer)
             if version is None or version.step < step - step % INTERVAL_STEPS:
                 time.sleep(pause_s := pause_s * _PAUSE_GROWTH)
-
-    def _move(self, rms: float, generator: torch.Generator) -> None:
-        """Stands in for the updates of the ballast. Drawing a number for each weight would take longer than an exchange."""
-        for weight in self._model.ballast:
-            for piece in weight.detach().view(-1).split(_NOISE_SIZE):
-                first = int(torch.randint(_NOISE_SIZE, (), generator=generator))
-                piece.add_(self._noise[first : first + len(piece)], alpha=rms)
-
-    def _time_step(self, codistiller: p2pcodistill.Codistiller) -> None:
-        self._await_device()
-        thread_s, wall_s = time.thread_time(), time.perf_counter()
-        codistiller.step()
-        self._await_device()
-        self._found["steps"].append([time.thread_time() - thread_s, time.perf_counter() - wall_s])
-
-    def _await_device(self) -> None:
-        if self._device.type == "cuda":  # copies on other streams do not hold training up
-            torch.cuda.current_stream().synchronize()
 
     def _begin(self, phase: str) -> None:
         """The last phase is over here, and this one begins once it is over at all ranks of both sites."""
@@ -169,7 +134,7 @@ class _Rank:
             self._found["node_s"].append(sum(self._node.cpu_times()[:2]))
 
     def _loss(self, model: nn.Module) -> Tensor:
-        return cross_entropy(model(self._held_out), self._held_out[:, :4].argmax(1))
+        return cross_entropy(model(self._held_out), labels_of(self._held_out))
 
     def _test(self, model: nn.Module) -> tuple[dict[str, Tensor], int]:
         self._found["began"].setdefault("cross-site", time.time())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 import subprocess
 import sys
@@ -13,11 +12,11 @@ from typing import Any
 
 import tomli_w
 
+from benchmarks.origin import environment_of_children
 from p2pcodistill.core.identity import Identity
 
 SITES = ("berlin", "tokyo")
 _STOP_S = 30.0
-_ROOT = str(Path(__file__).parents[2])
 
 
 def write_node_files(
@@ -100,4 +99,4 @@ def start_node(folder: Path, site: str, prefix: Sequence[str] = ()) -> subproces
     """Start the node process of one site, with `prefix` before its command."""
     command = [*prefix, sys.executable, "-m", "p2pcodistill", "node", str(folder / f"{site}.toml")]
     with (folder / f"{site}.log").open("ab") as log:
-        return subprocess.Popen(command, stdout=log, stderr=log, env=os.environ | {"PYTHONPATH": _ROOT})
+        return subprocess.Popen(command, stdout=log, stderr=log, env=environment_of_children())

@@ -20,6 +20,9 @@ from tools.blocks import digest_in
 
 NO_BENCHMARKS = {
     "__main__",
+    "script",
+    "bus_traffic_site",
+    "gpu_sites_site",
     "flower_peer",
     "natural_site",
     "photo_site",

@@ -6,19 +6,18 @@ import pytest
 import torch
 from gpu import hardware
 
-from benchmarks.gpu_check import global_model, speed, values
-from benchmarks.gpu_check.__main__ import CHECKS
-from benchmarks.gpu_check.student import GPU, TINY, Size, Student
+from benchmarks.gpu_check import global_model, values
+from benchmarks.gpu_check.__main__ import VALUE_CHECKS
+from benchmarks.gpu_check.student import TINY
 from benchmarks.large_models import large_exchange
 from p2pcodistill.core.checks import erased_writes
-from p2pcodistill.core.losses import distillation as losses
 from p2pcodistill.federated.global_model import vectors
 
-NEED_CUDA = ("process_groups", "cuda_graph", "room", "profile", "rehearsal")
-"""They ask NCCL, the driver or the profiler, or start processes. tests/benchmarks runs their other branches."""
+NEED_CUDA = ("process_groups", "cuda_graph", "room")
+"""They ask NCCL or the driver. tests/benchmarks runs their other branches."""
 
 
-@pytest.mark.parametrize("name", [name for name in CHECKS if name not in NEED_CUDA])
+@pytest.mark.parametrize("name", [name for name in VALUE_CHECKS if name not in NEED_CUDA])
 def test_a_check_passes(name, gpu, monkeypatch):
     def find_waits(run):
         gpu.waits.clear()
@@ -27,7 +26,7 @@ def test_a_check_passes(name, gpu, monkeypatch):
             wait for wait in gpu.waits if "is synchronised" not in wait
         ]  # which PyTorch does not warn of either
 
-    for module in (global_model, speed, values):
+    for module in (global_model, values):
         monkeypatch.setattr(module, "find_waits", find_waits)
     for function, answer in {
         "get_device_name": lambda: "pretended",
@@ -38,22 +37,8 @@ def test_a_check_passes(name, gpu, monkeypatch):
     }.items():
         monkeypatch.setattr(f"torch.cuda.{function}", answer)
     monkeypatch.setenv("CUBLAS_WORKSPACE_CONFIG", ":4096:8")  # which a check would set for good
-    monkeypatch.setattr(large_exchange, "INTERVAL_STEPS", 6)
-    findings = list(CHECKS[name](replace(TINY, device=torch.device("cuda", 0))))
+    findings = list(VALUE_CHECKS[name](replace(TINY, device=torch.device("cuda", 0))))
     assert findings and not [finding for finding in findings if finding.passed is False]
-
-
-@pytest.mark.parametrize("free_bytes", [7.5e9, 15.5e9])
-def test_the_large_student_and_three_teachers_fit_with_a_fifth_to_spare(free_bytes, gpu, monkeypatch):
-    """With a 32nd of the width, the window and the vocabulary, weights and activations take a 1024th of the memory."""
-    large = GPU.fitting(free_bytes).large
-    shrunk = {key: getattr(large.config, key) // 32 for key in ("hidden_size", "window_tokens")}
-    size = Size(large.config.model_copy(update=shrunk), large.num_tokens // 32, large.batch_size)
-    monkeypatch.setattr(losses, "_PART_NUMBERS", [each // 1024 for each in losses._PART_NUMBERS])
-    student = Student(GPU, size, ("tokyo", "lima", "oslo"))
-    student.step()
-    student.step()
-    assert 0.4 * free_bytes < 1024 * gpu.peak_bytes["cuda:0"] < 0.8 * free_bytes
 
 
 def test_a_large_member_copies_on_a_stream_of_its_own_and_never_waits_for_that(gpu, monkeypatch, tmp_path):

@@ -33,6 +33,7 @@ FORKING = {
         "tests/integration/test_fault_processes.py::test_two_sites_are_cut_off",
         "tests/integration/test_firewalls.py::test_sites_that_only_dial_out",
         "tests/integration/test_global_model.py",
+        "tests/integration/test_gpu_check_at_nodes.py",
         "tests/integration/test_hostile_peer.py",
         "tests/integration/test_jobs.py::test_a_job_teaches_and_learns",
         "tests/integration/test_lifecycle.py::test_what_only_the_user_can_mend",
