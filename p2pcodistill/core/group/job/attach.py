@@ -77,8 +77,8 @@ def _meet() -> dist.ProcessGroup | None:
         why = str(error).strip().partition("\n")[0]
         raise MachineError(
             f"rank {rank} has not met the others in p2pcodistill.join, which waits for up to "
-            f"{MEETING_TIMEOUT / timedelta(minutes=1):g} min ({why}). If some need longer to get there, call "
-            f"torch.distributed.barrier() before it; otherwise {advice}"
+            f"{MEETING_TIMEOUT / timedelta(minutes=1):g} min ({why}). If some need longer to get there, give "
+            f"init_process_group a longer timeout, and call torch.distributed.barrier() before it; otherwise {advice}"
         ) from None
     group = new_gloo_group()
     dist.destroy_process_group(meeting)
