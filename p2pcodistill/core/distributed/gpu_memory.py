@@ -33,10 +33,11 @@ def spare_bytes(device: torch.device) -> int | None:
 
     The driver's figure counts CUDA's context, NCCL and other processes, but also PyTorch's cache, which batches of changing
     shapes blow up far beyond what a step needs. All of that cache is only kept for the steps if their peak is not known.
+    The script may also have limited that cache, with `set_per_process_memory_fraction`.
     """
     if not _is_gpu(device):
         return None
-    free_bytes, _ = torch.cuda.mem_get_info(device)
+    free_bytes, total_bytes = torch.cuda.mem_get_info(device)
     kept_bytes = reserved_bytes = torch.cuda.memory_reserved(device)
     step_bytes = _step_bytes[device] if device in _step_bytes else _past_peak_bytes(device)
     peak_bytes = max(
@@ -44,4 +45,5 @@ def spare_bytes(device: torch.device) -> int | None:
     )
     if step_bytes:
         kept_bytes = min(reserved_bytes, round((1 + _FRAGMENTED_SHARE) * peak_bytes))
-    return max(0, free_bytes + reserved_bytes - max(peak_bytes, kept_bytes))
+    allowed_bytes = int(torch.cuda.get_per_process_memory_fraction(device) * total_bytes)
+    return max(0, min(free_bytes + reserved_bytes, allowed_bytes) - max(peak_bytes, kept_bytes))

@@ -14,13 +14,14 @@ GPU = torch.device("cuda", 0)
 @pytest.fixture
 def memory(monkeypatch):
     """Of 80 bytes, 3 are taken outside of PyTorch, and 20 by tensors that last."""
-    now = SimpleNamespace(held=20, peak=20, reserved=70)
+    now = SimpleNamespace(held=20, peak=20, reserved=70, fraction=1.0)
     monkeypatch.setattr(gpu_memory, "_step_bytes", {})
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (77 - now.reserved, 80))
     monkeypatch.setattr(torch.cuda, "memory_allocated", lambda _: now.held)
     monkeypatch.setattr(torch.cuda, "max_memory_allocated", lambda _: now.peak)
     monkeypatch.setattr(torch.cuda, "memory_reserved", lambda _: now.reserved)
+    monkeypatch.setattr(torch.cuda, "get_per_process_memory_fraction", lambda _: now.fraction)
     return now
 
 
@@ -47,3 +48,8 @@ def test_a_small_peak_after_a_reset_in_each_step_is_not_taken_for_that_of_the_st
     note_update(GPU, 1)
     memory.peak = 22
     assert spare_bytes(GPU) == 7
+
+
+def test_only_the_share_that_the_script_allows_itself_is_spare(memory):
+    memory.peak, memory.reserved, memory.fraction = 30, 35, 0.5
+    assert spare_bytes(GPU) == 40 - 33
