@@ -1,6 +1,7 @@
 """Reads from the autograd graph what a script has done to each number of a tensor, so that it can be done to another.
 
-The graph keeps factors, divisors and limits, but not what was added or written over. Nothing here waits for the device.
+The graph keeps factors, divisors and limits, but not what was added or written over. Nothing here waits for the device,
+or runs the hooks of saved tensors: those of activation checkpointing would recompute their region before the backward pass.
 """
 
 from __future__ import annotations
@@ -59,6 +60,8 @@ _FUNCTIONS: dict[str, tuple[Callable[..., Tensor], tuple[str, ...]]] = {
 """Each with the names under which its node saves the further arguments."""
 _SYMMETRIC = {"Mul", "Add", "Sub", "Where"}
 """The tensor may be either of their inputs."""
+_OFFSETTING = {"Add", "Sub", "Rsub", "LogSoftmax"}
+"""They may shift all numbers, so that these no longer show a factor."""
 _LAYERS = {"Addmm", "Mm", "Bmm", "Convolution"}
 COMPILED = "CompiledFunction"
 
@@ -109,6 +112,8 @@ class Route(NamedTuple):
     """Whether something was also added, or written over some of its numbers."""
     is_picked: bool
     """Whether indices have chosen among its numbers."""
+    lacks_factor: bool
+    """Whether the steps are followed by a factor that a hook has packed away. Most numbers then show it."""
 
 
 def edge_of(tensor: Tensor) -> Edge:
@@ -173,6 +178,19 @@ def way_back(tensor: Tensor) -> Iterator[Stage]:
 
 def route_to(tensor: Tensor, is_start: Callable[[Edge], bool]) -> Route | None:
     """The shortest one from any start; None if there is none that could be repeated."""
+    try:
+        return None if (way := _way_to(tensor, is_start)) is None else _route(*way, tensor.shape)
+    except RuntimeError:  # a backward pass has freed the arguments
+        return None
+
+
+def origin_of(tensor: Tensor, is_start: Callable[[Edge], bool]) -> Edge | None:
+    """The start of that route, whether it could be repeated or not."""
+    return None if (way := _way_to(tensor, is_start)) is None else way[0]
+
+
+def _way_to(tensor: Tensor, is_start: Callable[[Edge], bool]) -> tuple[Edge, tuple[Edge, ...]] | None:
+    """The nearest start, and what `_route` takes as `passed`."""
     if not tensor.requires_grad:
         return None
     waiting: collections.deque[tuple[Edge, tuple[Edge, ...]]] = collections.deque([(edge_of(tensor), ())])
@@ -180,10 +198,7 @@ def route_to(tensor: Tensor, is_start: Callable[[Edge], bool]) -> Route | None:
     while waiting:
         edge, passed = waiting.popleft()
         if is_start(edge):
-            try:
-                return _route(edge, passed, tensor.shape)
-            except RuntimeError:  # a backward pass has freed the arguments
-                return None
+            return edge, passed
         if edge not in seen:
             seen.add(edge)
             waiting.extend((before, (*passed, (edge[0], index))) for index, before in _inputs(edge))
@@ -214,6 +229,7 @@ def _route(start: Edge, passed: tuple[Edge, ...], shape: torch.Size) -> Route | 
     """`passed` are the nodes from the last one back, each with the number of the input by which the route comes."""
     steps: list[Step] = []
     names: set[str] = set()
+    lacks_factor = False
     for node, index in passed:
         name = _name(node)
         if name != "View" or node._saved_self_sym_sizes != shape:
@@ -222,11 +238,42 @@ def _route(start: Edge, passed: tuple[Edge, ...], shape: torch.Size) -> Route | 
             steps.append(Step(torch.neg))
         elif name in _FUNCTIONS:
             function, keys = _FUNCTIONS[name]
-            saved = [getattr(node, f"_saved_{key}") for key in (("self",) if index else keys)]
-            step = Step(
-                function, tuple(each.detach() if isinstance(each, Tensor) else each for each in saved)
-            )
+            try:
+                step = Step(function, _arguments(node, keys, index))
+            except _PackedError:
+                if steps or name not in ("Mul", "Div"):
+                    return None
+                lacks_factor = True
+                continue
             if any(is_sharded(each) or (each.numel() > 1 and names & _MOVING) for each in step.tensors):
                 return None  # its arguments are not where the numbers are now
             steps.append(step)
-    return Route(start, tuple(reversed(steps)), bool(names & _SHIFTING), bool(names & _PICKING))
+    if lacks_factor and names & _OFFSETTING:
+        return None
+    return Route(start, tuple(reversed(steps)), bool(names & _SHIFTING), bool(names & _PICKING), lacks_factor)
+
+
+class _PackedError(Exception):
+    """Only the hook that has packed a saved tensor could give it back."""
+
+
+def _arguments(node: Any, keys: tuple[str, ...], index: int) -> tuple[Any, ...]:
+    """Those of a `node` in `_FUNCTIONS` beside its input of this `index`. Raises _PackedError."""
+    found = []
+    for place, key in [(0, "self")] if index else enumerate(keys, 1):
+        if getattr(getattr(node, f"_raw_saved_{key}", None), "unpack_hook", None) is None:
+            value = getattr(node, f"_saved_{key}")
+        else:
+            value = _learnt(node.next_functions[place][0] if place < len(node.next_functions) else None)
+        found.append(value.detach() if isinstance(value, Tensor) else value)
+    return tuple(found)
+
+
+def _learnt(node: Any) -> Tensor:
+    """The output of `node`, if that is a parameter or a function of one. Raises _PackedError."""
+    if isinstance(weights := getattr(node, "variable", None), Tensor):
+        return weights.detach()
+    if node is None or _name(node) not in _FUNCTIONS:
+        raise _PackedError
+    function, keys = _FUNCTIONS[_name(node)]
+    return function(_learnt(node.next_functions[0][0]), *_arguments(node, keys, 0))

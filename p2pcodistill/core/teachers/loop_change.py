@@ -23,7 +23,7 @@ from torch.utils.hooks import RemovableHandle
 
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.losses.head_logits import HeadLogits, gather_like
-from p2pcodistill.core.losses.masks import masked_like
+from p2pcodistill.core.losses.masks import are_masked, masked_like
 from p2pcodistill.core.losses.outputs import Outputs
 from p2pcodistill.core.models.compilation import compiler_stance
 from p2pcodistill.core.models.copying import same_random_numbers
@@ -36,6 +36,7 @@ from p2pcodistill.core.models.routes import (
     is_compiled,
     is_from_layer,
     last_operations,
+    origin_of,
     route_to,
     through,
 )
@@ -43,6 +44,9 @@ from p2pcodistill.core.models.subclasses import plain
 
 _NUM_CALLS = 4
 """A loop may call its model on other views of a batch before it passes the logits of one."""
+_NUM_RATIOS = 4096
+_CHANGED = -1
+"""A version that no tensor has."""
 
 
 class Sight(enum.Enum):
@@ -111,6 +115,13 @@ def _with_head_of(own: HeadLogits, theirs: Any, *, is_copy: bool) -> Any:
     return replace(theirs, transform=own.transform) if is_copy and theirs.transform is None else theirs
 
 
+def _factor_between(before: Tensor, after: Tensor) -> Step:
+    """That which most numbers have in common. What has been written over the others counts as a shift."""
+    own, theirs = (each.reshape(-1)[:: 1 + each.numel() // _NUM_RATIOS].float() for each in (after, before))
+    ratios = (own / theirs).masked_fill(are_masked(own) | (theirs == 0), torch.nan)
+    return Step(torch.mul, (ratios.nanmedian().nan_to_num(1.0),))
+
+
 class _Call(NamedTuple):
     """What the model has returned, and how each tensor in it was then."""
 
@@ -119,8 +130,18 @@ class _Call(NamedTuple):
 
     @classmethod
     def of(cls, output: Any) -> _Call:
-        leaves = (leaf for leaf in pytree.tree_leaves(output) if _is_trained(leaf))
-        return cls(output, [(leaf, edge_of(leaf), leaf._version) for leaf in leaves])
+        return cls(output, [(leaf, edge_of(leaf), leaf._version) for leaf in _trained_in(output)])
+
+    @classmethod
+    def of_compiled(cls, output: Any, given: Any) -> _Call:
+        """In hindsight, since compiled code shows no graph. The loop has been `given` the output, or a copy of it."""
+        tensors = []
+        for (tensor, edge, version), its in zip(cls.of(output).tensors, _trained_in(given), strict=True):
+            if its is tensor:
+                tensors.append((tensor, edge, version if last_operations(its) == (COMPILED,) else _CHANGED))
+            else:
+                tensors.append((tensor, origin_of(its, is_compiled) or edge, version))
+        return cls(output, tensors)
 
     @property
     def is_overwritten(self) -> bool:
@@ -131,6 +152,10 @@ def _is_trained(leaf: Any) -> bool:
     return isinstance(leaf, Tensor) and leaf.requires_grad and leaf.ndim > 0
 
 
+def _trained_in(output: Any) -> list[Tensor]:
+    return [leaf for leaf in pytree.tree_leaves(output) if _is_trained(leaf)]
+
+
 class _Hook:
     """Keeps the model's last outputs. In a copy of the model, it does nothing."""
 
@@ -138,7 +163,7 @@ class _Hook:
         self.gives_copies = False
         """For a loop that changes them in place."""
         self._calls: collections.deque[_Call] = collections.deque(maxlen=_NUM_CALLS)
-        self._compiled: tuple[Any, ...] = ()
+        self._compiled: tuple[Any, Any] | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A function of three arguments that does nothing, and lets a saved model load without this package."""
@@ -147,16 +172,17 @@ class _Hook:
     def __call__(self, model: nn.Module, inputs: Any, output: Any) -> Any:
         if not torch.is_grad_enabled():
             return None
+        given = pytree.tree_map_only(_is_trained, torch.clone, output) if self.gives_copies else output
         if torch.compiler.is_compiling():  # more than this would break its graph
-            self._compiled = (output,)
-            return None
-        self._calls.append(_Call.of(output))
-        return pytree.tree_map_only(_is_trained, torch.clone, output) if self.gives_copies else None
+            self._compiled = output, given
+        else:
+            self._calls.append(_Call.of(output))
+        return given if self.gives_copies else None
 
     def take(self) -> list[_Call]:
-        calls = [*self._calls, *map(_Call.of, self._compiled)]
+        calls = [*self._calls, *([_Call.of_compiled(*self._compiled)] if self._compiled else ())]
         self._calls.clear()
-        self._compiled = ()
+        self._compiled = None
         return calls
 
 
@@ -184,7 +210,7 @@ class LoopChange:
         self._handle: RemovableHandle | None = None
         self._settled: dict[tuple[str, ...], Sight] = {}  # by the last operations, where no hook helps
         self._has_followed = self._has_answered = False
-        self._has_given_up = False
+        self._has_given_up = self._has_set_forward = False
 
     def follow(self, logits: Any, inputs: Any, outputs: Outputs) -> Change:
         """The change behind the `logits` of a training batch."""
@@ -201,7 +227,7 @@ class LoopChange:
             return replace(change, sight=Sight.UNCHANGED)
         if self._has_given_up or operations in self._settled:
             return replace(change, sight=self._settled.get(operations, Sight.HIDDEN))
-        if self._needs_hook(calls):
+        if self._needs_hook(calls, operations):
             return replace(change, sight=Sight.NEXT_TIME)
         change = self._trace(change, logits, inputs, calls)
         self._has_followed |= change.sight is Sight.FOLLOWED
@@ -210,9 +236,13 @@ class LoopChange:
             self.close()
         return change
 
-    def _needs_hook(self, calls: list[_Call]) -> bool:
+    def _needs_hook(self, calls: list[_Call], operations: tuple[str, ...]) -> bool:
         """Whether the hook has to be set, or has to work in another way, before it can show anything."""
         if self._sets_hook():
+            return True
+        if not calls and operations[-1] == COMPILED and self._handle and "forward" not in vars(self._model):
+            # Code into which the model's call has been compiled takes no notice of a late hook, but of this.
+            vars(self._model)["forward"], self._has_set_forward = self._model.forward, True
             return True
         if not self._hook.gives_copies and any(call.is_overwritten for call in calls):
             self._hook.gives_copies = True
@@ -227,29 +257,28 @@ class LoopChange:
 
     def _trace(self, hidden: Change, logits: Tensor, inputs: Any, calls: list[_Call]) -> Change:
         starts = {edge: (call, tensor) for call in calls for tensor, edge, _ in call.tensors}
-        # Compiled code takes no notice of a late hook on a module of PyTorch's own, such as a `Sequential`.
-        is_stock = type(self._model).forward.__module__.startswith("torch.nn.")
-        if not calls and is_stock and self._forward is forward_stateless:
-            route = route_to(logits, is_compiled)
-            return hidden if route is None else replace(hidden, sight=Sight.FOLLOWED, steps=route.steps)
         if (route := route_to(logits, starts.__contains__)) is None:
             return hidden
-        if not (route.steps or route.is_shifted):
+        if not (route.steps or route.is_shifted or route.lacks_factor):
             return replace(hidden, sight=Sight.UNCHANGED)
         answer, start = self._as_teacher(*starts[route.start], inputs)
         if answer is None or (of_forward := route_to(answer, lambda edge: edge == start)) is None:
             return hidden
-        if of_forward.steps:  # the script has seen to its teachers itself
-            return (
-                hidden if len(route.steps) > len(of_forward.steps) else replace(hidden, sight=Sight.UNCHANGED)
-            )
+        if num_own := len(of_forward.steps) + of_forward.lacks_factor:  # the script has seen to its teachers
+            has_more = len(route.steps) + route.lacks_factor > num_own
+            return hidden if has_more else replace(hidden, sight=Sight.UNCHANGED)
         is_aligned = answer.shape == logits.shape and of_forward.is_picked == route.is_picked
+        steps = route.steps
+        if route.lacks_factor:
+            if not is_aligned:
+                return hidden
+            steps += (_factor_between(through(steps, answer.detach()), logits.detach()),)
         return replace(
             hidden,
             sight=Sight.FOLLOWED,
-            steps=route.steps,
+            steps=steps,
             outputs=answer.detach() if is_aligned else None,
-            is_shifted=route.is_shifted,
+            is_shifted=route.is_shifted or route.lacks_factor,
         )
 
     def _as_teacher(self, call: _Call, tensor: Tensor, inputs: Any) -> tuple[Tensor | None, Edge]:
@@ -303,5 +332,7 @@ class LoopChange:
         """Take the hook from the model. Another batch may bring it back."""
         if self._handle is not None:
             self._handle.remove()
-        self._handle = None
+        if self._has_set_forward:
+            vars(self._model).pop("forward", None)
+        self._handle, self._has_set_forward = None, False
         self._hook.take()

@@ -12,6 +12,7 @@ import torch
 from core.validation.test_fit import Site, model
 from torch import Tensor, nn
 from torch.nn import functional
+from torch.utils import checkpoint as checkpointing
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pcodistill import HeadLogits
@@ -234,12 +235,64 @@ def test_a_batch_may_be_part_of_a_larger_one() -> None:
     assert site.train(40).excess() < 2e-3
 
 
+class Viewing(Named):
+    """Returns a view, as a linear layer does for sequences."""
+
+    def forward(self, inputs: Tensor) -> Any:
+        return self.layer(inputs[None])[0]
+
+
 @pytest.mark.filterwarnings("ignore:The .grad attribute")  # which Dynamo hides from users
-@pytest.mark.parametrize(("name", "wrap"), [("margin", Named), ("infinite mask", nn.Sequential)])
-def test_a_compiled_model_is_followed(name: str, wrap: Any) -> None:
+@pytest.mark.parametrize("name", ["margin", "in place"])
+@pytest.mark.parametrize("wrap", [Named, Viewing, nn.Sequential])
+@pytest.mark.parametrize("way", ["wrapper", "method", "function"])
+def test_a_compiled_model_is_followed(name: str, wrap: Any, way: str) -> None:
+    torch.compiler.reset()
     site = Looping(LOOPS[name], wrap)
-    site.call = torch.compile(site.student, backend="aot_eager", fullgraph=True)
+    if way == "method":
+        site.student.compile(backend="aot_eager")
+    else:
+        compiled = site.student if way == "wrapper" else lambda inputs: site.student(inputs.clone())
+        site.call = torch.compile(compiled, backend="aot_eager", fullgraph=True)
     assert site.train(40).excess() < 2e-3
+    site.codistiller.close()
+    assert "forward" not in vars(site.student)
+
+
+SAVING = {
+    "plain": checkpointing.noop_context_fn,
+    "selective": lambda: checkpointing.create_selective_checkpoint_contexts([torch.ops.aten.addmm.default]),
+}
+CHECKPOINTED: dict[str, Loop] = {
+    "learnt": LOOPS["learnt"],
+    "learnt cap": lambda outputs, _: torch.tanh(outputs / (8 * SCALE)) * (SCALE * 8),
+    "tensor": lambda outputs, targets: (outputs / torch.tensor(0.25)).masked_fill(follows(targets), -1e9),
+    "number": LOOPS["soft cap"],
+    "in place": lambda outputs, targets: in_place(outputs.clone(), targets),
+}
+
+
+@pytest.mark.parametrize("name", CHECKPOINTED)
+@pytest.mark.parametrize("saving", SAVING)
+def test_a_checkpointed_change_is_followed_without_running_it_again(name: str, saving: str) -> None:
+    site, runs = Looping(CHECKPOINTED[name]), []
+
+    def region(inputs: Tensor, targets: Tensor) -> Tensor:
+        runs.append(inputs)
+        return site.loop(site.student(inputs), targets)
+
+    def loss(inputs: Tensor, targets: Tensor) -> Tensor:
+        runs.clear()
+        site.logits = checkpointing.checkpoint(
+            region, inputs, targets, use_reentrant=False, context_fn=SAVING[saving]
+        )
+        term = site.codistiller.loss(site.logits, inputs, targets)
+        assert len(runs) == 1
+        (functional.cross_entropy(site.logits, targets) + term).backward()
+        return term
+
+    site.loss = loss
+    assert site.train(40, validates=False).excess() < 2e-3
 
 
 class Beside(Looping):
