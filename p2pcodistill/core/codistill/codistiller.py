@@ -33,6 +33,7 @@ from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.distributed.gpu_memory import note_update
 from p2pcodistill.core.losses.head_logits import HeadLogits
+from p2pcodistill.core.models.cuda_graphs import sparing_outputs
 from p2pcodistill.core.models.garbage import without_collections
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.base import Evaluate, unmeasured
@@ -250,7 +251,7 @@ class CoreCodistiller:
             ConfigError: `logits` is no tensor, or a teacher cannot be run on the batch or compared with the student.
             ValueError: The mask has the wrong shape.
         """
-        with self._parts.tensors:
+        with self._in_call():
             return self.batches.loss(logits, inputs, targets, mask, self._num_steps)
 
     def step(self, *, is_last: bool = False, num_tokens: int | None = None) -> None:
@@ -268,8 +269,14 @@ class CoreCodistiller:
             ConfigError: The model has been wrapped with Opacus, or the run has a budget of tokens that cannot be counted.
         """
         self._check_call("step")
-        with self._parts.tensors:
+        with self._in_call():
             self._step(num_tokens, is_last=is_last)
+
+    @contextlib.contextmanager
+    def _in_call(self) -> Iterator[None]:
+        """Around each call of the script in which a model may run."""
+        with self._parts.tensors, sparing_outputs(self.context.teachers.device):
+            yield
 
     def _step(self, num_tokens: int | None, *, is_last: bool) -> None:
         note_update(self.context.teachers.device, self._num_steps + 1)
@@ -366,7 +373,7 @@ class CoreCodistiller:
 
     def poll(self) -> None:
         """While the site `is_held`, on every rank: look for what it waits for, once."""
-        with self._parts.tensors:
+        with self._in_call():
             if self.ending.is_running:
                 with self._stopwatch.doing("exchanges"):
                     self.ending.poll()

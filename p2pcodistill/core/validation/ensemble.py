@@ -21,6 +21,7 @@ from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.losses.mixture import MAX_KEPT_BYTES, Change, mix, opposite
 from p2pcodistill.core.losses.outputs import Outputs
 from p2pcodistill.core.models.compilation import compiler_stance
+from p2pcodistill.core.models.cuda_graphs import sparing_outputs
 from p2pcodistill.core.models.forward import own_containers
 from p2pcodistill.core.models.subclasses import plain, with_metadata_of
 from p2pcodistill.core.teachers.bank import TeacherBank
@@ -148,7 +149,7 @@ class Ensemble:
         """Within a call, the student is as ever: what it compiles stays fused, and what it replicates is its own."""
         self._patches.close()
         try:
-            with compiler_stance("default"):
+            with compiler_stance("default"), sparing_outputs(self._bank.device):
                 return self._answer(path, forward, args, kwargs)
         finally:
             self._patch()

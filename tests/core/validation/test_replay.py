@@ -82,3 +82,31 @@ def test_means_of_weights_are_only_judged_on_batches_that_give_the_same(sign):
 def test_random_numbers_are_not_taken_for_variables():
     site = Site(model(1), {"a": model(3)}, forward=lambda net, rows, _: (net(rows) + torch.rand(4), None))
     assert site.train(12).codistiller.context.judge.is_available
+
+
+@pytest.mark.parametrize("sign", [1, -1])
+def test_the_logits_that_a_loop_shows_outlast_the_call(sign):
+    """As with CUDA graphs, each call of this `forward` overwrites what the last one has returned."""
+    returned = []
+
+    def overwriting(graph, _):
+        def run(*arguments):
+            for each in returned:
+                each.data.fill_(torch.nan)
+            returned[:] = graph(*arguments)
+            return [*returned]
+
+        return run
+
+    torch.compiler.reset()
+    call = torch.compile(lambda model, inputs: model(inputs), backend=overwriting)
+    loop = Loop(forward=lambda teacher, inputs, _: (call(teacher, inputs * loop.signs).clone(), None))
+    for _ in range(3):
+        loop.train(20, validates=False)
+        with torch.no_grad():
+            inputs, targets = loop.draw(64)
+            loop.signs = torch.full_like(inputs, sign)
+            logits = call(loop.student, inputs)
+            loop.codistiller.loss(logits, inputs * sign, targets)
+        assert logits.isfinite().all()
+    assert loop.validated[-1] == RIGHT

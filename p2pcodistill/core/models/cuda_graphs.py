@@ -1,0 +1,28 @@
+"""Keeps our passes from destroying outputs that the script has got from CUDA graphs, as with `mode="reduce-overhead"`.
+
+All such graphs of a device share their memory. Unless a backward pass is pending, the next call of any of them ends the life
+of all earlier outputs, although the script may still want to log its logits.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+
+import torch
+
+from p2pcodistill.core.models.compilation import compiler_stance
+
+
+def sparing_outputs(device: torch.device) -> contextlib.AbstractContextManager[object]:
+    """A context in which compiled code runs eagerly if it might end the life of outputs on `device`."""
+    trees = sys.modules.get("torch._inductor.cudagraph_trees")
+    if trees is None or device.type != "cuda" or torch.compiler.is_compiling():
+        return contextlib.nullcontext()
+    try:
+        manager = trees.get_manager(device.index, create_if_none_exists=False)
+    except AssertionError:  # of older versions, in a thread that has no graphs
+        manager = None
+    if manager is None or manager.running_forwards_with_pending_backwards:
+        return contextlib.nullcontext()
+    return compiler_stance("force_eager")
