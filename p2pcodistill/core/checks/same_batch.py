@@ -69,7 +69,7 @@ class SameBatch(Check):
         """On every rank: draw the conclusion."""
         if not self._num_left:
             return
-        if self._put_off is not None:
+        if self._context.ranks.min_max(self._put_off is not None)[0] and self._put_off is not None:
             given, kept = self._put_off
             with kept.opened() as (inputs, _, _):
                 self._finding = self._compare(given, inputs)

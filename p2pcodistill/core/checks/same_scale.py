@@ -2,6 +2,9 @@
 
 In the first updates, the student runs once more as a teacher would, but with the statistics of its batch. That shows a
 factor which the graph has not: one in compiled code, beside `HeadLogits`, or behind a model that is called in parts.
+
+Whether it has to run depends on the batch, and the pass may hold collectives, as those of `SyncBatchNorm`. So several ranks
+put it off until the update is done, and run it if all of them need it.
 """
 
 from __future__ import annotations
@@ -19,6 +22,7 @@ from p2pcodistill.core.losses.masks import are_masked
 from p2pcodistill.core.models.batch import KeptBatch
 from p2pcodistill.core.models.compilation import compiler_stance
 from p2pcodistill.core.models.copying import leaving_no_trace, same_random_numbers
+from p2pcodistill.core.models.cuda_graphs import sparing_outputs
 from p2pcodistill.core.models.forward import forward_stateless, own_containers
 from p2pcodistill.core.models.routes import Step, through
 from p2pcodistill.core.models.sharding import reshard
@@ -71,7 +75,7 @@ class SameScale(Check):
             return
         given = some_rows(batch.logits if change.outputs is None else change.outputs).clone()
         steps = change.steps if change.outputs is None else ()
-        if context.teachers.student.can_run_before_backward:
+        if context.ranks.world_size == 1 and context.teachers.student.can_run_before_backward:
             self._finding = self._compare(given, steps, batch.inputs)
         else:
             self._finding = _UNKNOWN
@@ -117,6 +121,7 @@ class SameScale(Check):
             with (
                 same_random_numbers(bank.device),
                 compiler_stance("eager_on_recompile"),
+                sparing_outputs(bank.device),
                 leaving_no_trace(model, keeps_hooks=is_sharded, keeps_mode=True),
             ):
                 for module in model.modules():  # running statistics are far off at the start

@@ -72,9 +72,45 @@ def with_margin_and_mask(outputs: Tensor, targets: Tensor) -> Tensor:
     return logits - 1e9 * functional.one_hot((targets + 1) % 4, 4) if dist.get_rank() else logits
 
 
+class Gathering(nn.Linear):
+    """Counts the passes in which `SyncBatchNorm` would need the other ranks."""
+
+    num_passes = 0
+
+    def __init__(self) -> None:
+        super().__init__(4, 4)
+        self.register_buffer("running_mean", torch.zeros(4))
+
+    def forward(self, inputs: Tensor) -> Tensor:
+        Gathering.num_passes += self.training
+        return super().forward(inputs)
+
+
+def count_passes(folder: Path, unmasked_step: int | None) -> list[int]:
+    """Up to each update. The loop leaves the logits alone if there is nothing to mask, as once on rank 0."""
+    (folder := folder / str(next(FOLDERS))).mkdir(exist_ok=True)
+    model, counts = nn.parallel.DistributedDataParallel(Gathering()), []
+    exchange = EchoExchange(folder, dist.get_rank(), student=ModelPart.of(model))
+    config = CodistillationConfig(burn_in_steps=0)
+    codistiller = Codistiller(model, config, exchange=exchange, teachers=[{"echo": 1.0}], outputs="classes")
+    for step in range(4):
+        inputs = torch.randn(32, 4)
+        logits, targets = model(inputs), inputs.argmax(1)
+        if dist.get_rank() or step != unmasked_step:
+            logits = logits - 1e9 * functional.one_hot((targets + 1) % 4, 4)
+        (functional.cross_entropy(logits, targets) + codistiller.loss(logits, inputs, targets)).backward()
+        codistiller.step()
+        counts.append(Gathering.num_passes)
+    return counts
+
+
 def rank_main(rank: int, folder: Path) -> None:
     torch.set_num_threads(1)
     dist.init_process_group("gloo", f"file://{folder}/ranks", rank=rank, world_size=2)
+    for unmasked_step in (None, 0, 1):
+        counts = [None, None]
+        dist.all_gather_object(counts, count_passes(folder, unmasked_step))
+        assert counts[0] == counts[1], counts
     for way in ("ddp", "fsdp"):
         assert train(folder, way, with_margin_and_mask, 12) < 1e-4
         assert train(folder, way, lambda outputs, _: outputs.softmax(1).log(), 12) < 1e-4

@@ -115,7 +115,7 @@ class FreshStatistics:
         """On every rank, without gradients: in this context, the statistics are those of the present weights."""
         saved = [(buffer, buffer.clone()) for norm in self._live for buffer in norm.buffers()]
         try:
-            if self._live:
+            if self._norms and self._context.ranks.min_max(bool(self._live))[0]:
                 self._measure(self._live, max_batches)
             yield
         finally:
