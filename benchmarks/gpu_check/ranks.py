@@ -262,7 +262,12 @@ class _StoredTeacher:
         self._offer = Offer("tokyo", 1, 2, str(folder), files)
         send = (lambda _: None) if dist.get_rank() == 0 else None
         self._receiver = FrameReceiver(
-            folder, MAX_FRAME_BYTES, send, part.schema(), pin_memory=job.is_gpu, cuts=part.cuts()
+            folder,
+            MAX_FRAME_BYTES,
+            send,
+            part.schema(),
+            gpu=job.device if job.is_gpu else None,
+            cuts=part.cuts(),
         )
         self.forget, self.close = self._receiver.forget, self._receiver.close
         self.num_host_bytes = 0

@@ -26,10 +26,11 @@ from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfi
 from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.core.checkpoint.codec.measure import checksum_tensor, find_largest
 from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
-from p2pcodistill.core.checkpoint.codec.scan import scan_tensor
 from p2pcodistill.core.checkpoint.manifest import Version
-from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
+from p2pcodistill.core.checkpoint.snapshot import Snapshot, copy_state, take_snapshot
+from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.config.site import GroupConfig
 from p2pcodistill.core.config.strict import parse_model
@@ -69,21 +70,26 @@ def device(scale: Scale) -> Iterator[Finding]:
 
 
 def frames(scale: Scale) -> Iterator[Finding]:
-    """Frames encoded on the device and decoded on the CPU, in each precision and alphabet; and what both measure."""
+    """Frames of each kind, encoded on the device and decoded there and on the CPU; and what both measure."""
     fields = FramesConfig.model_fields
     configs = [FramesConfig(delta=delta) for delta in get_args(fields["delta"].annotation)]
     configs += [FramesConfig(keyframe=keyframe) for keyframe in get_args(fields["keyframe"].annotation)]
     for name, config in {f"{config.keyframe}, then {config.delta}": config for config in configs}.items():
-        error = _send(_moving_weights(scale), config)
+        error = max(_send(scale, config, on_device=on_device) for on_device in (False, True))
         expected = "the sender's bits, and at most 0.5 from the weights (rms, relative)"
         yield Finding(name, error, expected, error <= 0.5)
     differing = [
-        name
-        for name, tensor in _awkward_tensors(scale)
-        if str(scan_tensor(tensor))
-        != str(scan_tensor(tensor.to("cpu", copy=True)))  # NaN is only equal as text
+        name for name, tensor in _awkward_tensors(scale) if _measure(tensor) != _measure(tensor.cpu())
     ]
     yield Finding("checksums and largest magnitudes that differ", differing, "none", not differing)
+
+
+def _measure(tensor: Tensor) -> tuple[str, int]:
+    return str(find_largest(tensor)), checksum_tensor(tensor)  # NaN is only equal as text
+
+
+def _lane(scale: Scale) -> Lane:
+    return Lane(scale.device if scale.is_gpu else None)
 
 
 def _moving_weights(scale: Scale) -> Iterator[Snapshot]:
@@ -105,21 +111,25 @@ def _moving_weights(scale: Scale) -> Iterator[Snapshot]:
         yield Snapshot(step, tensors | {"counter": counter}, {})
 
 
-def _send(snapshots: Iterator[Snapshot], config: FramesConfig) -> float:
+def _send(scale: Scale, config: FramesConfig, *, on_device: bool) -> float:
     """How far what arrives is from the last snapshot; infinitely far if its bits are not the sender's."""
-    encoder, held = FrameEncoder(config), None
-    for snapshot in snapshots:
-        sink = io.BytesIO()
-        encoder.encode(snapshot, sink)
+    encoder, lanes, held = FrameEncoder(config), (_lane(scale), Lane()), dict[Lane, Reference]()
+    for state in _moving_weights(scale):
+        encoder.encode(copy_state(state, on_device=on_device, lane=lanes[0]), sink := io.BytesIO())
         try:
-            held = decode_frame(sink.getvalue(), held, max_bytes=MAX_FRAME_BYTES)
+            for lane in lanes:
+                held[lane] = decode_frame(
+                    sink.getvalue(), held.get(lane), max_bytes=MAX_FRAME_BYTES, lane=lane
+                )
         except RefusedError:
             return float("inf")
-    assert held is not None and encoder.reference is not None
+    assert encoder.reference is not None
     for name, sent in encoder.reference.tensors.items():
-        if not torch.equal(raw_bytes(sent).cpu(), raw_bytes(held.tensors[name])):
+        if not all(
+            torch.equal(raw_bytes(sent).cpu(), raw_bytes(each.tensors[name])) for each in held.values()
+        ):
             return float("inf")
-    return max(_distance(held.tensors[name], tensor) for name, tensor in snapshot.tensors.items())
+    return max(_distance(held[lanes[0]].tensors[name], tensor) for name, tensor in state.tensors.items())
 
 
 def _distance(tensor: Tensor, exact: Tensor) -> float:
@@ -150,8 +160,9 @@ def snapshots(scale: Scale) -> Iterator[Finding]:
         if scale.is_gpu:
             torch.cuda._sleep(10**8)  # type: ignore[no-untyped-call]  # some 50 ms
         _add(model, 1.0)
-        snapshot = take_snapshot(model, 1, on_device=on_device)
+        snapshot = copy_state(Snapshot(1, model.state_dict(), {}), on_device=on_device, lane=_lane(scale))
         _add(model, 1.0)
+        snapshot.wait()
         same = all(torch.equal(tensor.cpu(), expected[name]) for name, tensor in snapshot.tensors.items())
         place = "device" if on_device else "host"
         yield Finding(f"copied to the {place}", same, "the weights between two updates", same)

@@ -21,11 +21,12 @@ from safetensors import SafetensorError
 from safetensors.torch import save_file
 from torch import Tensor
 
+from p2pcodistill.core.checkpoint.blocks import BLOCK_ELEMENTS
 from p2pcodistill.core.checkpoint.chain import shortest_chain
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame, read_codes
 from p2pcodistill.core.checkpoint.codec.entries import TensorEntry
 from p2pcodistill.core.checkpoint.codec.frames import FrameHeader, read_header
-from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS, BLOCK_ELEMENTS, Alphabet
+from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS, Alphabet
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED
 from p2pcodistill.core.checkpoint.log import MAGIC as SPARSE_MAGIC

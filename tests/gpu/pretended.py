@@ -131,7 +131,8 @@ class _Operators(TorchDispatchMode):
 
 def _kernel_of(operator: Any, name: str, inputs: list[Tensor]) -> Hashable:
     """cuBLAS also chooses by the shapes."""
-    return operator, *((each.dtype, each.shape if name.endswith("mm") else None) for each in inputs[:3])
+    kinds = [(each.dtype, each.shape if name.endswith("mm") else None) for each in inputs[:3]]
+    return operator, *dict.fromkeys(kinds)
 
 
 def _needs_values(operator: Any, name: str, args: Any, kwargs: Any) -> bool:

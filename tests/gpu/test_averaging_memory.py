@@ -14,6 +14,7 @@ from gpu.hardware import Machine
 from torch import nn
 
 from p2pcodistill import CodistillationConfig, Codistiller
+from p2pcodistill.core.checkpoint import staging
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.ranks import Ranks
@@ -32,6 +33,12 @@ from p2pcodistill.core.telemetry.training_events import (
 )
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.board import MemoryBoard
+
+
+@pytest.fixture(autouse=True)
+def nothing_is_borrowed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An exchange takes spare memory for a moment, which would hide what a site needs."""
+    monkeypatch.setattr(staging, "spare_bytes", lambda _: 0)
 
 
 class Ring:

@@ -12,8 +12,8 @@ AVERAGE = {"codistillation": {"averaging_share": "auto"}}
 
 @pytest.mark.parametrize(
     ("tables", "num_blocks_bytes"),
-    [({}, 4 + 2), (AVERAGE, 3 * 4 + 2), ({"global_model": {}}, 4)],
-    ids=["a snapshot and a teacher", "two snapshots, a backup and a teacher", "a correction"],
+    [({}, 4 + 3 * 2), (AVERAGE, 3 * 4 + 3 * 2), ({"global_model": {}}, 4)],
+    ids=["a snapshot and three references", "two snapshots, a backup and three references", "a correction"],
 )
 def test_one_more_row_doubles_the_pinned_blocks(sites, tables, num_blocks_bytes: int) -> None:
     spec = sites.launch("berlin", **tables)

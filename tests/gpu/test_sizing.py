@@ -10,6 +10,7 @@ from torch import nn
 from torch.nn import functional as F
 
 import p2pcodistill
+from p2pcodistill.core.checkpoint import staging
 
 WIDTH, NUM_LAYERS = 128, 8
 NUM_PARAMETERS = NUM_LAYERS * WIDTH**2
@@ -84,7 +85,7 @@ CASES = {
         1,
         0,
     ),
-    "frames made on the GPU": ({"tables": {"frames": {"device": "model"}}}, 4 + 2, 4 + 6, 5),
+    "frames made on the GPU": ({"tables": {"frames": {"device": "model"}}}, 4 + 2, 4 + 5, 2),
     "averaging by a fixed share": (distilling(averaging_share=0.5), 4 + 4, 4 + 4, 2),
     "averaging": (distilling(averaging_share="auto"), 0, 0, 3),
     "a global model": ({"tables": {"global_model": {"weight": 1, "wait_s": 0.0}}}, 0, 4, 0),
@@ -99,10 +100,17 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_memory_is_what_the_manual_says(name, sites, gpu):
+def test_memory_is_what_the_manual_says(name, sites, gpu, monkeypatch):
+    monkeypatch.setattr(staging, "spare_bytes", lambda _: 0)
     case, kept_bytes, peak_bytes, num_layers = CASES[name]
     kept, peak, pinned = measure(sites, gpu, **case)
     assert kept == pytest.approx(kept_bytes, abs=0.1)
     assert peak_bytes <= peak <= peak_bytes + num_layers * 4 / NUM_LAYERS + 0.1
     averaging = 4 * 4 * name.startswith("averaging")
-    assert pinned <= 4 + 2 + averaging, "a snapshot on its way out, and a checkpoint on its way in"
+    assert pinned <= 4 + 2 + 2 * 2 + 1 + averaging, "a snapshot, its reference, two of a teacher, and codes"
+
+
+def test_an_exchange_borrows_no_more_of_the_spare_memory_than_a_snapshot_takes(sites, gpu, monkeypatch):
+    monkeypatch.setattr(staging, "MIN_GPU_PIECE_ELEMENTS", 1)
+    kept, peak, _ = measure(sites, gpu, **distilling())
+    assert kept == pytest.approx(4, abs=0.1) and 4 + 3 <= peak <= 4 + 4 + 1.5

@@ -9,6 +9,7 @@ from pathlib import Path
 from p2pcodistill.core.checkpoint.manifest import Part
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.config.codistillation import FramesConfig
+from p2pcodistill.core.distributed.devices import gpu_of
 from p2pcodistill.core.group.exchange import RankExchange
 from p2pcodistill.core.group.link_messages import FragmentArrived, FrameOffered, FrameReady, FrameTaken
 from p2pcodistill.core.group.receiving import FrameReceiver
@@ -41,6 +42,7 @@ class EchoExchange(RankExchange):
             None if rank else self._store,
             None if student is None else student.schema(),
             cuts={} if student is None else student.cuts(),
+            gpu=None if student is None else gpu_of(student.module),
         )
         receiver.shortens_chains = False
         super().__init__(self.sender, receiver, time.monotonic)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import runpy
 import shlex
@@ -96,6 +97,47 @@ async def test_the_command_of_the_readme_at_three_sites_with_two_ranks_each(site
         assert (
             accuracy > 0.9 and f"test accuracy: {accuracy:.3f}" in (site.run_folder / "group.log").read_text()
         )
+
+
+ON_PRETENDED_GPUS = f"""
+import gc, json, os, runpy, sys
+from types import SimpleNamespace
+
+import torch._dynamo
+import torch.distributed as dist
+
+import p2pcodistill
+
+sys.path.insert(0, {str(ROOT / "tests")!r})
+from gpu.pretended import pretended_cuda
+
+train = runpy.run_path("examples/ddp.py")["train"]
+dist.init_process_group("gloo")
+with pretended_cuda() as machine:
+    torch.cuda.set_device(device := torch.device("cuda", int(os.environ["LOCAL_RANK"])))
+    train(SimpleNamespace(lr=float(sys.argv[2]), steps=60, batch_size=16), device)
+    gc.collect()
+found = {{"launches": machine.num_launches, "intrusions": [*machine.intrusions]}}
+(p2pcodistill.site().folder / f"gpu-{{dist.get_rank()}}.json").write_text(json.dumps(found))
+dist.destroy_process_group()
+"""
+
+
+async def test_the_command_of_the_readme_on_pretended_gpus(sites) -> None:
+    made = make(sites, "run", "berlin", "lagos", "lima")
+    Path("pretending.py").write_text(ON_PRETENDED_GPUS)
+    command = command_in(ROOT / "README.md", "p2pcodistill node").replace("examples/ddp.py", "pretending.py")
+    for site in made:
+        await site.start(command=typed_at(site, made, command))
+    for number, site in enumerate(made):
+        assert await site.wait() == 0, (site.run_folder / "group.log").read_text()
+        assert len({each["teacher"] for each in site.all("teacher-swapped")}) == 2
+        assert "delta" in {each["kind"] for each in site.all("frame-published")}
+        first, second = (json.loads((site.run_folder / f"gpu-{rank}.json").read_text()) for rank in (0, 1))
+        assert first["launches"]["p2pcodistill-send"] and second["launches"]["p2pcodistill-decode"]
+        assert first["intrusions"] == second["intrusions"] == []
+        images, labels = DDP["load_data"](SimpleNamespace(number=number, num_sites=3))[2].tensors
+        assert (result_of(site)(images).argmax(dim=1) == labels).float().mean() > 0.7
 
 
 async def test_a_site_that_was_stopped_ends_as_if_it_had_not_been(sites) -> None:

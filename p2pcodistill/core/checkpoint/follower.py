@@ -14,6 +14,7 @@ from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.offer import ChainFile
 from p2pcodistill.core.checkpoint.snapshot import Schema
+from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.core.distributed.shards import Cut
 from p2pcodistill.errors import MalformedError
 
@@ -85,15 +86,20 @@ class ChainFollower(Follower):
     """The `Follower` of whole frames.
 
     `max_bytes` caps the decoded tensors of a frame. With a `schema`, keyframes of any other model are refused before they
-    are decoded. With `cuts` as well, only these shards are kept: see `decode_shards`.
+    are decoded. With `cuts` as well, only these shards are kept: see `decode_shards`. For the `lane`, see `decode_frame`.
     """
 
     def __init__(
-        self, *, max_bytes: int, schema: Schema | None = None, cuts: Mapping[str, Cut] | None = None
+        self,
+        *,
+        max_bytes: int,
+        schema: Schema | None = None,
+        cuts: Mapping[str, Cut] | None = None,
+        lane: Lane | None = None,
     ) -> None:
         super().__init__()
         self._max_bytes = max_bytes
-        self._schema, self._cuts = schema, cuts
+        self._schema, self._cuts, self._lane = schema, cuts, lane
         self._reference: Reference | None = None
         self._written: Version | None = None
 
@@ -108,9 +114,13 @@ class ChainFollower(Follower):
         base = self._reference
         self._drop()
         if self._cuts and self._schema is not None:
-            reference = decode_shards(frame, base, self._cuts, max_bytes=self._max_bytes, schema=self._schema)
+            reference = decode_shards(
+                frame, base, self._cuts, max_bytes=self._max_bytes, schema=self._schema, lane=self._lane
+            )
         else:
-            reference = decode_frame(frame, base, max_bytes=self._max_bytes, schema=self._schema)
+            reference = decode_frame(
+                frame, base, max_bytes=self._max_bytes, schema=self._schema, lane=self._lane
+            )
         if reference.step != version.step:
             raise MalformedError(
                 f"a frame that was signed as step {version.step} is of step {reference.step}"

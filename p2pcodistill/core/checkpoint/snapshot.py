@@ -26,6 +26,9 @@ from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.core.checkpoint.base_tag import BaseTag
 from p2pcodistill.core.checkpoint.host_copy import copy_to_host
+from p2pcodistill.core.checkpoint.slabs import specs_of
+from p2pcodistill.core.checkpoint.staging import Download, Lane
+from p2pcodistill.core.distributed.devices import mark
 from p2pcodistill.core.distributed.shards import full_tensor, is_sharded, to_local
 from p2pcodistill.errors import ConfigError, OtherArchitectureError, OtherColumnsError, SchemaMismatchError
 
@@ -100,6 +103,11 @@ class Schema:
         ):
             raise SchemaMismatchError(f"the tensor {START!r} is not one that tells the start of this model")
         return cls(tensors, aliases, base_tag)
+
+    @property
+    def num_elements(self) -> int:
+        """Of all tensors."""
+        return sum(math.prod(shape) for _, shape in self.tensors.values())
 
     @property
     def hash(self) -> bytes:
@@ -189,8 +197,8 @@ class Snapshot:
     `tensors` are contiguous copies, on the CPU unless asked otherwise, in the order of the model's state dict. `aliases`
     maps the name of a tied tensor to the name under which its values travel. `buffers` are the names in `tensors` that are
     not parameters. `tolerances` has the rms error that students' copies of a parameter may have, where that is limited.
-    `copied` are the events that end copying from GPUs, which goes on in the background: see `wait`. `base_tag` travels in
-    the tensor `START`, if that is added.
+    `copied` are the events that end copying from GPUs, which goes on in the background: see `wait`. Frames are made on the
+    `gpu` that has the weights, if any. `base_tag` travels in the tensor `START`, if that is added.
     If it `fits_links`, its frame is made as coarse as slow links need. If it `is_draft`, it has learnt next to nothing,
     so its tolerances only say how exact later frames have to be: its keyframe may have `DRAFT_ROUNDING`.
     """
@@ -205,6 +213,7 @@ class Snapshot:
     fits_links: bool = True
     is_draft: bool = False
     is_last: bool = False
+    gpu: torch.device | None = None
 
     def wait(self) -> None:
         """Wait until the tensors have their values."""
@@ -351,33 +360,48 @@ def take_snapshot(model: nn.Module, step: int, *, on_device: bool = False) -> Sn
 
 
 def copy_state(
-    state: Snapshot, *, on_device: bool = False, made: Mapping[str, Tensor] | None = None
+    state: Snapshot,
+    *,
+    on_device: bool = False,
+    made: Mapping[str, Tensor] | None = None,
+    lane: Lane | None = None,
+    wholes: Iterable[Tensor] | None = None,
 ) -> Snapshot:
     """A snapshot with copies of the tensors of `state`, which are a model's own. From a GPU, they may still be in progress:
-    `wait` before reading them. Sharded tensors are gathered, in which all ranks have to take part.
+    `wait` before reading them. Training goes on meanwhile if they take the side stream of a `lane`.
 
-    Some whole tensors may have contiguous copies on the host, just `made` on the current stream. These are used as they are,
+    Sharded tensors are gathered one at a time, in which all ranks have to take part; or else `wholes` yields them. Some
+    whole tensors may have contiguous copies on the host, just `made` on the current stream. These are used as they are,
     unless the snapshot is to lie elsewhere.
     """
-    # To the host, only copies into pinned memory go on in the background. Updates that are queued later wait for them.
-    tensors: dict[str, Tensor] = {}
-    gpus: set[torch.device] = set()
-    for name, own in state.tensors.items():
-        tensor = full_tensor(own)  # one at a time: all of them may not fit on one device
-        if made is not None and name in made and (tensor.is_cpu or not on_device):
+    gpus = [*dict.fromkeys(each.device for each in state.tensors.values() if each.is_cuda)]
+    made = {
+        name: each
+        for name, each in (made or {}).items()
+        if not on_device or state.tensors.get(name, each).is_cpu
+    }
+    streamed = {}
+    if lane is not None and not on_device:
+        streamed = {
+            name: each for name, each in state.tensors.items() if each.device == lane.gpu and name not in made
+        }
+    download, tensors = Download(lane, specs_of(streamed)) if lane and streamed else None, {}
+    # Being strict, this also lets `wholes` run to its end, where other ranks may need it.
+    for name, tensor in zip(state.tensors, wholes or map(full_tensor, state.tensors.values()), strict=True):
+        if download is not None and name in streamed:
+            tensors[name] = download.add(name, tensor)
+        elif name in made:
             tensors[name] = made[name]
-        elif not on_device:
-            tensors[name] = copy_to_host(tensor)
-        else:
+        elif on_device:
             tensors[name] = tensor.clone(memory_format=torch.contiguous_format)
-        if tensor.is_cuda:
-            gpus.add(tensor.device)
-    copied = [
-        # Blocking: the thread that waits leaves its core to training.
-        torch.cuda.current_stream(gpu).record_event(torch.cuda.Event(blocking=True))  # type: ignore[no-untyped-call]
-        for gpu in gpus
-    ]
-    return replace(state, tensors=tensors, copied=tuple(copied))
+        else:
+            tensors[name] = copy_to_host(tensor)
+        if tensor.is_cuda and tensor.device not in gpus:  # offloaded shards are gathered there
+            gpus.append(tensor.device)
+    copied = [mark(torch.cuda.current_stream(gpu)) for gpu in gpus]
+    if download is not None:
+        copied.append(download.start())
+    return replace(state, tensors=tensors, copied=tuple(copied), gpu=next(iter(gpus), None))
 
 
 def schema_of(model: nn.Module) -> Schema:

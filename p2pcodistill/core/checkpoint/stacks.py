@@ -5,6 +5,7 @@ For a small tensor, calling an operation costs more than its work, and a mixture
 
 from __future__ import annotations
 
+import contextlib
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Mapping, Sequence
 
@@ -33,11 +34,16 @@ def alike[K](tensors: Mapping[K, Tensor], kind: Callable[[K], Hashable] | None =
     return groups
 
 
+def without_autocast() -> contextlib.AbstractContextManager[object]:
+    """For joining tensors within a script's autocast, which on the host refuses the other of the two 16-bit dtypes."""
+    return (
+        torch.autocast("cpu", enabled=False) if torch.is_autocast_enabled("cpu") else contextlib.nullcontext()
+    )
+
+
 def stacked(tensors: list[Tensor]) -> Tensor:
-    """`torch.stack`, also within a script's autocast, which on the host refuses the other of the two 16-bit dtypes."""
-    if not torch.is_autocast_enabled("cpu"):
-        return torch.stack(tensors)
-    with torch.autocast("cpu", enabled=False):
+    """`torch.stack`, also within autocast."""
+    with without_autocast():
         return torch.stack(tensors)
 
 

@@ -19,9 +19,9 @@ from p2pcodistill.core.checkpoint.codec.decoder import decode_tensor
 from p2pcodistill.core.checkpoint.codec.entries import EXACT, TensorEntry
 from p2pcodistill.core.checkpoint.codec.entropy import MAX_RAW_BYTES, compress_raw
 from p2pcodistill.core.checkpoint.codec.frames import FrameWriter, read_footer, read_header, read_pieces
+from p2pcodistill.core.checkpoint.codec.measure import checksum_each, checksum_tensor
 from p2pcodistill.core.checkpoint.codec.pieces import exact_jobs
 from p2pcodistill.core.checkpoint.codec.reference import combine_checksums, host_bytes
-from p2pcodistill.core.checkpoint.codec.scan import checksum_each, checksum_tensor
 from p2pcodistill.core.checkpoint.initial_weights import telling_last
 from p2pcodistill.core.checkpoint.manifest import MAX_COUNTER
 from p2pcodistill.core.checkpoint.position import Position

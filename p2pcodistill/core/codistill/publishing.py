@@ -14,11 +14,13 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.position import Position
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, copy_state
+from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.core.codistill.ema import MovingAverage
 from p2pcodistill.core.codistill.exchange import Exchange, SeriesExchange
 from p2pcodistill.core.codistill.weight_sample import Sample, Sampler, are_alike
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.diagnostics import note
+from p2pcodistill.core.distributed.devices import gpu_of
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.core.distributed.transfers import Transfers
@@ -60,6 +62,7 @@ class Publisher:
         self._start, self._tells_start = start, tells_start
         self.on_device, self._is_rank_zero = on_device, is_rank_zero
         self._schema = model.schema()
+        self._lane = Lane(gpu_of(model.module))
         self._sampler = Sampler(model.module)
         self._published: Sample = {}
         self._average: MovingAverage | None = None
@@ -106,7 +109,9 @@ class Publisher:
             if part is self._model and not self._fits(state):
                 return
             if self._is_rank_zero:
-                snapshot = copy_state(state, on_device=self.on_device, made=self._usable(copies, part))
+                snapshot = copy_state(
+                    state, on_device=self.on_device, made=self._usable(copies, part), lane=self._lane
+                )
                 self._exchange.publish(self._placed(self._marked(snapshot, is_last=is_last)))
             else:
                 part.help_with_snapshot()
@@ -214,10 +219,9 @@ class FragmentPublisher(Publisher):
         self._spread(layout, rpc)
 
     def _spread(self, layout: TeacherLayout, rpc: RankRpc) -> None:
-        state = self._model.read()
-        device = state.tensors[layout.fragments[0][0]].device if self.on_device else torch.device("cpu")
-        self._layout, self._rpc = layout, rpc
-        self._own = rpc.pair(OwnFragments(layout, rpc.rank, state.buffers, device, self._marked))
+        self._layout, self._rpc, buffers = layout, rpc, self._model.read().buffers
+        own = OwnFragments(layout, rpc.rank, buffers, self._lane.gpu, self._marked, on_device=self.on_device)
+        self._own = rpc.pair(own)
         self._encoder = TeacherEncoder(layout, rpc, self._own)
 
     def publish(
@@ -256,16 +260,20 @@ class FragmentPublisher(Publisher):
         self._hand_over(state, is_last=is_last)
 
     def _copy_own(self, state: Snapshot, made: Mapping[str, Tensor] = _NO_COPIES) -> Snapshot:
-        copies = []
-        for name, owner in self._layout.owners.items():
-            tensor = state.tensors[name]
-            gathered = self._transfers.gather(name, tensor, owner) if self._rpc.world_size > 1 else tensor
-            if owner == self._rpc.rank and gathered is not None:
-                one = replace(state, tensors={name: gathered})
-                copies.append(copy_state(one, on_device=self.on_device, made=made))
-        tensors = {name: tensor for each in copies for name, tensor in each.tensors.items()}
-        return replace(
-            state, tensors=tensors, copied=tuple(event for each in copies for event in each.copied)
+        def wholes() -> Iterator[Tensor]:
+            for name, owner in self._layout.owners.items():
+                tensor = state.tensors[name]
+                gathered = self._transfers.gather(name, tensor, owner) if self._rpc.world_size > 1 else tensor
+                if owner == self._rpc.rank and gathered is not None:
+                    yield gathered
+
+        own = {
+            name: state.tensors[name]
+            for name, owner in self._layout.owners.items()
+            if owner == self._rpc.rank
+        }
+        return copy_state(
+            replace(state, tensors=own), on_device=self.on_device, made=made, lane=self._lane, wholes=wholes()
         )
 
     def _publish_alone(self, num_steps: int, *, is_last: bool) -> None:

@@ -19,7 +19,6 @@ from torch import Tensor, nn
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.weight_sample import Sample, Sampler, are_alike
 from p2pcodistill.core.distributed.shards import to_local
-from p2pcodistill.core.models.copying import on_host
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.telemetry.training_events import Evaluated
 
@@ -77,7 +76,7 @@ class Validations:
             if math.isnan(event.val_loss):
                 event = replace(event, is_undefined=_is_sound(self._context.model))
             self.last = event = self._with_direction(event)
-            self._entries.append(Validation(event, on_host(self._sampler.take())))
+            self._entries.append(Validation(event, self._sampler.take_to_host()))
             self._has_changed = False
             self._report(event)
 
@@ -126,7 +125,7 @@ class Validations:
     def fix_result(self, step: int, *, is_scripts: bool) -> None:
         """The present weights are the result, whatever the module holds later. Unless the choice `is_scripts`, the module
         may get its last weights back."""
-        self._result, self._is_scripts = (step, on_host(self._sampler.take())), is_scripts
+        self._result, self._is_scripts = (step, self._sampler.take_to_host()), is_scripts
 
     def has_outrun_result(self, step: int) -> bool:
         """Whether the script has trained on after the file was written."""
@@ -135,14 +134,14 @@ class Validations:
     def has_left_result(self) -> bool:
         """Whether the module has other weights by now than those of the result."""
         result = self._result and self._result[1]
-        return bool(result and not are_alike(result, on_host(self._sampler.take())))
+        return bool(result and not are_alike(result, self._sampler.take_to_host()))
 
     def has_other_model(self) -> bool:
         """Whether the script has put other validated weights into the module than those of the `last` validation."""
         is_decided = self._collaboration.endings or not self._is_scripts
         if is_decided or self._pid != os.getpid() or self.last is None:
             return False
-        found = self._find(on_host(self._sampler.take()))
+        found = self._find(self._sampler.take_to_host())
         return found is not None and abs(found.event.val_loss - self.last.val_loss) > 0  # which NaN is not
 
     def is_current(self, step: int) -> bool:
@@ -156,7 +155,7 @@ class Validations:
         result = self._result[1] if self._result and self._result[0] == step else None
         if self.last is None or (self._collaboration.endings and not result) or self._pid != os.getpid():
             return self.last
-        sample = on_host(self._sampler.take()) if result is None else result
+        sample = self._sampler.take_to_host() if result is None else result
         if (found := self._find(sample)) is not None:
             return replace(found.event, step=self.last.step if found is self.newest else step)
         if self._collaboration.endings:  # the node sees by itself that the global model has no figure

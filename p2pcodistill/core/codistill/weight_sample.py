@@ -39,6 +39,16 @@ class Sampler:
             for name, each in weights.items()
         }
 
+    def take_to_host(self) -> Sample:
+        """The same on the host, for which it waits once."""
+        sample = self.take()
+        queued = {name: each.to("cpu", non_blocking=each.is_cuda) for name, each in sample.items()}
+        for gpu in {each.device for each in sample.values() if each.is_cuda}:
+            torch.cuda.current_stream(gpu).synchronize()
+        return {
+            name: each.clone() for name, each in queued.items()
+        }  # thousands are kept, so they are not pinned
+
     def _find(self, name: str) -> object:
         """Searching all tensors for the few would take longer than anything else here."""
         with contextlib.suppress(AttributeError):

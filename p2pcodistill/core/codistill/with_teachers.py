@@ -13,6 +13,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.ages import AgeClock
+from p2pcodistill.core.checkpoint.codec.warm_up import warm_up
 from p2pcodistill.core.checkpoint.initial_weights import Start, tells_last
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.position import ONLY_TEACHING
@@ -26,6 +27,7 @@ from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.codistill.publishing import FragmentPublisher, Publisher
 from p2pcodistill.core.codistill.teacher_rounds import TeacherRounds
 from p2pcodistill.core.codistill.waiting import Waiting
+from p2pcodistill.core.distributed.devices import gpu_of
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.core.models.forward import forward_stateless
@@ -166,6 +168,10 @@ class WithTeachers(Collaboration):
                 tells_start=tells_start,
                 is_rank_zero=is_rank_zero,
             )
+        if ranks.world_size > 1 and (gpu := gpu_of(bank.student.module)) is not None:
+            kinds = bank.student.schema(), *(bank.teachers[name].kind.schema for name in bank.kinds)
+            dtypes = {getattr(torch, dtype) for schema in kinds for dtype, _ in schema.tensors.values()}
+            warm_up({*dtypes, torch.float32, torch.uint8}, gpu, on_device=self._snapshots_on_device)
         if rpc.world_size > 1:
             ranks.barrier()  # rank 0 may call the others from now on
 
@@ -505,5 +511,5 @@ def _deal_fragments(
         raise GroupError("a model in fragments needs a process_group of all ranks: leave that argument out")
     rpc = RankRpc.of_all_ranks() if num_ranks > 1 else RankRpc()
     exchange.after_close(rpc.close)
-    exchange.follow_teachers(TeacherFragments(layouts, rpc))
+    exchange.follow_teachers(TeacherFragments(layouts, rpc, gpu_of(bank.student.module)))
     return own, rpc

@@ -7,9 +7,12 @@ import math
 import os
 from collections.abc import Mapping
 
+import torch
+
 from p2pcodistill.core.checkpoint.codec.threads import choose_num_threads
 from p2pcodistill.core.checkpoint.fragments import MAX_FRAGMENTS, max_whole_bytes
 from p2pcodistill.core.checkpoint.manifest import MAX_FRAME_BYTES
+from p2pcodistill.core.checkpoint.slabs import Slabs, pinned_size
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.checkpoint.store import room
 from p2pcodistill.core.config.site import CoreSpec
@@ -18,7 +21,6 @@ from p2pcodistill.core.distributed.devices import gpu_of
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.group.host_memory import (
-    pinned_size,
     require_memory,
     teacher_bytes,
     why_memory_may_run_out,
@@ -39,7 +41,7 @@ _MOVE_BYTES = 4
 _FRAME_BYTES = 2
 """For each weight of the largest frame, while that is on its way."""
 _ARRIVAL_BYTES = 2
-"""For each weight of a checkpoint that is held for averaging, or that is pinned on its way to a GPU."""
+"""For each weight of a checkpoint that is held for averaging, or that a frame replaces at a site with a GPU."""
 
 
 class Capacity:
@@ -197,18 +199,25 @@ class Capacity:
         factor = sum(map(pinned_size, sizes)) / max(1, sum(sizes))
         snapshot_bytes = self._itemsize * factor
         move_bytes = 0 if validates and config.averaging_share == "auto" else _MOVE_BYTES
-        num_published = (
+        num_published = num_encoded = (
             layout.num_owned(local_ranks) if layout.is_cut else sum(layout.sizes) * (0 in local_ranks)
         )
         num_bytes = 0.0
         for size, is_published in self._kept_weights(part, ranks, local_ranks):
             num_bytes += size * (3 * snapshot_bytes - 2 * self._itemsize + move_bytes * (factor - 1))
             num_published -= size * is_published
+        tensors = self._state.tensors
+        fragments = layout.fragments if layout.is_cut else [[*layout.owners]]
+        in_fp16 = [
+            Slabs({name: (tensors[name].shape, torch.float16) for name in names}) for names in fragments
+        ]
+        waste = sum(each.num_pinned_bytes for each in in_fp16) / max(1, 2 * sum(layout.sizes)) - 1
+        num_decoded = layout.num_owned(local_ranks) if layout.is_cut else len(local_ranks) * sum(sizes)
+        num_bytes += len(self._others) * num_decoded * _ARRIVAL_BYTES * waste
         if self._spec.frames.device != "model":
-            num_bytes += max(0, num_published) * (snapshot_bytes - self._itemsize)
-        if not layout.is_cut:
-            num_bytes += len(local_ranks) * len(self._others) * sum(sizes) * factor * _ARRIVAL_BYTES
-        return num_bytes
+            num_bytes += (num_encoded * _ARRIVAL_BYTES + max(0, num_published) * self._itemsize) * waste
+        num_replaced = len(local_ranks) * (max(layout.sizes) if layout.is_cut else sum(sizes))
+        return num_bytes + num_replaced * _ARRIVAL_BYTES * (1 + waste)
 
     @property
     def _averages(self) -> bool:

@@ -25,6 +25,8 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Protocol
 
+import torch
+
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.follower import EarlierChain, Follower
 from p2pcodistill.core.checkpoint.log import Index, LogFrame
@@ -396,7 +398,7 @@ class GroupExchange(RankExchange):
     """A real rank's exchange. Rank 0 (`is_rank_zero`) talks to the node; the others only read and decode frames.
 
     With the `schema` of the student, frames of other models are refused before they are decoded; teachers in `schemas` have
-    one of their own. `cuts` are for sharded teachers, and `pin_memory` for those on a GPU (see `FrameReceiver`). Raises
+    one of their own. `cuts` are for sharded teachers, and `gpu` applies their frames (see `FrameReceiver`). Raises
     MachineError if the node does not answer.
     """
 
@@ -409,7 +411,7 @@ class GroupExchange(RankExchange):
         schema: Schema | None = None,
         schemas: Mapping[str, Schema] = MappingProxyType({}),
         cuts: Mapping[str, Cut] = MappingProxyType({}),
-        pin_memory: bool = False,
+        gpu: torch.device | None = None,
     ) -> None:
         self.spec: CoreSpec = node if isinstance(node, LaunchSpec) else node.spec
         """What the node has told the ranks."""
@@ -448,7 +450,7 @@ class GroupExchange(RankExchange):
             schema,
             schemas,
             cuts=cuts,
-            pin_memory=pin_memory,
+            gpu=gpu,
             source=self._frame_broadcast,
             own_source=own_source,
         )

@@ -47,11 +47,6 @@ def teacher_bytes(
     return (itemsize + _REFERENCE_BYTES if publishes else 0) + _REFERENCE_BYTES * num_others * num_copies
 
 
-def pinned_size(size: int) -> int:
-    """The room that so many numbers take in pinned memory: PyTorch's `CachingHostAllocator` rounds up to a power of two."""
-    return 1 << (size - 1).bit_length() if size else 0
-
-
 def require_memory(num_bytes: float, num_parameters: int) -> None:
     """Refuse a run that cannot fit, even if nothing else runs here.
 

@@ -29,6 +29,7 @@ from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, CoreSpec, LaunchS
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.diagnostics import note, warn
 from p2pcodistill.core.distributed import preemption
+from p2pcodistill.core.distributed.devices import gpu_of
 from p2pcodistill.core.distributed.meeting import awaiting_rank_zero
 from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
 from p2pcodistill.core.files.atomic import write_whole
@@ -287,7 +288,7 @@ def connect(
         schema=schema,
         schemas=schemas,
         cuts=part.cuts(),
-        pin_memory=any(parameter.is_cuda for parameter in part.module.parameters()),
+        gpu=gpu_of(part.module),
     )
 
 

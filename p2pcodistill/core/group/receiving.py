@@ -2,8 +2,8 @@
 
 The decoding thread moves a teacher's reference in place, and hands it to the training thread as the result of `prepare`.
 Only when the training thread has loaded or refused that checkpoint (see `codistill.candidates`) does it prepare the
-teacher's next one. So a reference never moves while it is being loaded, and no copies are made, except for a GPU: it copies
-from pinned memory while training goes on.
+teacher's next one. So a reference never moves while it is being loaded, and no copies are made. With a GPU, each frame
+gives new tensors in pinned memory instead, which the device reads while training goes on.
 
 A teacher in fragments is also decoded *ahead*, while its frames arrive, once the training thread has released its last
 reference. That only saves `prepare` some work: the teacher in use is a copy, which changes as a whole or not at all.
@@ -23,12 +23,15 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import BinaryIO, Protocol
 
+import torch
+
 from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.follower import ChainFollower, Follower
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import Schema
+from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.distributed.shards import Cut
@@ -118,15 +121,15 @@ class FrameReceiver:
     """The decoding thread of one rank. `send` passes a message to the node; it is None on ranks other than 0.
 
     With the `schema` of the student, frames of any other model are refused before they are decoded. Teachers in `schemas`
-    have one of their own. With `pin_memory`, references are copies in pinned memory, which no frame moves. Frames come
+    have one of their own. Frames are applied on the `gpu`, if there is one. They come
     from `source`, by default from the node's store.
 
-    `cuts` are this rank's shards of a sharded student. Of teachers like the student, it only decodes, keeps and pins these.
-    Rank 0 pins no more, but keeps whole references: it checks their checksums for all ranks, and shortens their chains. So
+    `cuts` are this rank's shards of a sharded student. Of teachers like the student, it only decodes and keeps these.
+    Rank 0 keeps whole references: it checks their checksums for all ranks, and shortens their chains. So
     whatever any rank refuses, all have to `forget`.
 
     All that is for whole frames. Of a teacher in fragments, only rank 0 reads frames, from `own_source` if the other ranks
-    take part in `source`. Each rank keeps the fragments that it owns, and nothing is pinned.
+    take part in `source`. Each rank keeps the fragments that it owns.
     """
 
     def __init__(
@@ -138,13 +141,14 @@ class FrameReceiver:
         schemas: Mapping[str, Schema] = MappingProxyType({}),
         *,
         cuts: Mapping[str, Cut] = MappingProxyType({}),
-        pin_memory: bool = False,
+        gpu: torch.device | None = None,
         source: FrameSource | None = None,
         own_source: FrameSource | None = None,
         machine: Machine = THIS_MACHINE,
     ) -> None:
         self._outbox, self._max_frame_bytes, self._send = outbox, max_frame_bytes, send
-        self._schema, self._schemas, self._pin_memory = schema, schemas, pin_memory
+        self._schema, self._schemas = schema, schemas
+        self._lane = None if gpu is None else Lane(gpu, 0 if schema is None else schema.num_elements)
         self._source, self._machine = source or StoredFrames(max_frame_bytes), machine
         self._cuts = cuts
         self._make_follower: Callable[..., Follower] | None = None
@@ -170,7 +174,6 @@ class FrameReceiver:
         """See `MemberExchange`."""
         self._make_follower = make_follower
         self._source = self._own_source
-        self._pin_memory = False
         self.shortens_chains = False
 
     def prepare(self, offer: Offer) -> Future[Reference]:
@@ -270,18 +273,13 @@ class FrameReceiver:
             schema = self._schemas.get(offer.teacher, self._schema)
             own_cuts = cuts if self._send is None else None
             make_follower = self._make_follower or functools.partial(
-                ChainFollower, schema=schema, cuts=own_cuts
+                ChainFollower, schema=schema, cuts=own_cuts, lane=self._lane
             )
             follower = self._followers[offer.teacher] = make_follower(max_bytes=self._max_frame_bytes)
         reference = self._follow(follower, offer, self._source)
         if self._send is not None and self.shortens_chains and self._is_long(follower, offer):
             self._thread.put(lambda: self._replace_chain(offer.teacher))
-        if not self._pin_memory:
-            return reference
-        own = reference.cut(cuts)
-        return replace(
-            own, tensors={name: each.contiguous().pin_memory() for name, each in own.tensors.items()}
-        )
+        return reference
 
     def _advance_series(self, offer: Offer, fragments: TeacherFragments) -> Reference:
         follower = self._series_follower(offer.teacher, fragments)

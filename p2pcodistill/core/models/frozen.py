@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.base_tag import BaseTag
-from p2pcodistill.core.checkpoint.codec.scan import checksum_tensor
+from p2pcodistill.core.checkpoint.codec.measure import checksum_tensor
 from p2pcodistill.core.checkpoint.snapshot import own_names
 from p2pcodistill.core.distributed.shards import full_tensor, to_local
 from p2pcodistill.errors import ConfigError

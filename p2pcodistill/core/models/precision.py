@@ -40,9 +40,14 @@ class PackedTensor:
         self.copy_(weight.detach())
 
     @property
+    def tensors(self) -> tuple[Tensor, Tensor]:
+        """Its memory."""
+        return self._rows, self._scale
+
+    @property
     def num_bytes(self) -> int:
         """Memory used."""
-        return self._rows.nbytes + self._scale.nbytes
+        return sum(tensor.nbytes for tensor in self.tensors)
 
     @property
     def device(self) -> torch.device:

@@ -22,10 +22,10 @@ from p2pcodistill.core.checkpoint.chain import MAX_SERIES_CHAIN_FRAMES
 from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncoder, encode_reference_keyframe
 from p2pcodistill.core.checkpoint.codec.frames import FrameHeader, read_header
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.codec.threads import Threads
 from p2pcodistill.core.checkpoint.follower import EarlierChain, Follower
 from p2pcodistill.core.checkpoint.manifest import Part, Version, codec_words
 from p2pcodistill.core.checkpoint.snapshot import START, Snapshot
+from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.calls import remote
@@ -320,8 +320,8 @@ class SeriesChain:
 class DecodedFragments:
     """At one rank: what the frames of one origin's fragments have decoded to. A subclass decodes them."""
 
-    def __init__(self, threads: Threads | None = None) -> None:
-        self._threads = threads
+    def __init__(self, lane: Lane | None = None) -> None:
+        self._lane = lane
         self._references: dict[int, Reference] = {}
 
     def reference(self, index: int) -> Reference:
@@ -331,7 +331,7 @@ class DecodedFragments:
     def copy(self, index: int, step: int) -> Encoded:
         """A keyframe of a fragment, with this `step`."""
         copied = replace(self._references[index], step=step)
-        return into_bytes(functools.partial(encode_reference_keyframe, copied, threads=self._threads))
+        return into_bytes(functools.partial(encode_reference_keyframe, copied, lane=self._lane))
 
     def checksums(self) -> dict[int, int]:
         """By fragment."""

@@ -20,19 +20,15 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
-from p2pcodistill.core.checkpoint.codec.encoder import (
-    FrameEncoder,
-    SideStream,
-    encode_reference_keyframe,
-    require_finite,
-)
+from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder, encode_reference_keyframe
 from p2pcodistill.core.checkpoint.codec.frames import FrameHeader, read_header
-from p2pcodistill.core.checkpoint.codec.quantize import Quantizers
+from p2pcodistill.core.checkpoint.codec.measure import require_finite
 from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
-from p2pcodistill.core.checkpoint.codec.threads import Threads
 from p2pcodistill.core.checkpoint.fragments import cut_teacher, is_always_cut, owners_of
 from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.checkpoint.slabs import HOST
 from p2pcodistill.core.checkpoint.snapshot import METADATA, Schema, Snapshot, dtype_name
+from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.calls import remote
@@ -91,10 +87,6 @@ class TeacherLayout:
         """The numbers in the fragments of these `ranks`."""
         return sum(size for size, owner in zip(self.sizes, self.rank_of, strict=True) if owner in ranks)
 
-    def threads_of(self, rank: int) -> Threads:
-        """For the work on any fragment of this `rank`: as many as its whole share is worth."""
-        return Threads(self.num_owned(range(rank, rank + 1)))
-
     def schema_of(self, index: int) -> Schema:
         """The schema of one fragment's frames. A tied name travels with the tensor that holds its values."""
         tensors = {name: self.schema.tensors[name] for name in self.fragments[index]}
@@ -108,8 +100,8 @@ class TeacherLayout:
 class OwnFragments:
     """At one `rank`: its part of the site's snapshots, and an encoder for each of its fragments.
 
-    Snapshots lie on `device`, and have these `buffers`. `limit_error` gives a snapshot its tolerances, unless the
-    snapshots come with theirs.
+    Snapshots have these `buffers`. They come from the `gpu`, if any, and with `on_device`, they lie there. `limit_error`
+    gives a snapshot its tolerances, unless the snapshots come with theirs.
     """
 
     def __init__(
@@ -117,15 +109,18 @@ class OwnFragments:
         layout: TeacherLayout,
         rank: int,
         buffers: frozenset[str],
-        device: torch.device,
+        gpu: torch.device | None,
         limit_error: Callable[[Snapshot], Snapshot] | None = None,
+        *,
+        on_device: bool = False,
     ) -> None:
-        self._layout, self._buffers, self._device, self._limit_error = layout, buffers, device, limit_error
+        self._layout, self._buffers, self._limit_error = layout, buffers, limit_error
+        self._lane = Lane(gpu, layout.num_owned(range(rank, rank + 1)))
+        self._device = gpu if gpu and on_device else HOST
         self._indices = [index for index, owner in enumerate(layout.rank_of) if owner == rank]
         self._snapshots: dict[int, Snapshot] = {}  # by step; the training thread adds and drops them
         self._largest: dict[str, float] = {}  # of the snapshot that was checked last
         self._encoders: dict[int, FrameEncoder] = {}
-        self._stream, self._threads = SideStream(), layout.threads_of(rank)
 
     def keep(self, snapshot: Snapshot) -> None:
         """Take copies of this rank's tensors."""
@@ -134,11 +129,12 @@ class OwnFragments:
     def receive(self, step: int, name: str, start: int, data: bytes) -> None:
         """Instead of `keep`: take the bytes of a tensor from this `start` on."""
         tensors = self._snapshots.setdefault(step, Snapshot(step, {}, {}, self._buffers)).tensors
-        if name not in tensors:
-            shape, dtype = self._layout.schema.tensors[name][1], self._layout.dtypes[name]
-            tensors[name] = torch.empty(shape, dtype=dtype, device=self._device)
-        values = torch.frombuffer(bytearray(data), dtype=torch.uint8)
-        raw_bytes(tensors[name])[start : start + len(values)].copy_(values)
+        with self._lane.entered():  # the rank's training may be waiting for rank 0
+            if name not in tensors:
+                shape, dtype = self._layout.schema.tensors[name][1], self._layout.dtypes[name]
+                tensors[name] = torch.empty(shape, dtype=dtype, device=self._device)
+            values = torch.frombuffer(bytearray(data), dtype=torch.uint8)
+            raw_bytes(tensors[name])[start : start + len(values)].copy_(values)
 
     def drop(self, step: int) -> None:
         """Free the snapshot of this `step`, if there is one."""
@@ -151,16 +147,15 @@ class OwnFragments:
         if self._indices:
             snapshot = self._snapshots[step]
             snapshot.wait()
-            with self._stream.beside_training(snapshot.tensors):
-                self._largest = require_finite(snapshot.tensors, self._threads)
+            self._largest = require_finite(snapshot.tensors, self._lane)
 
     def restart(self, config: FramesConfig) -> None:
         """Begin a new chain. The fragments share the budget of a delta frame."""
-        budget_bytes, sizes, quantizers = config.delta_budget_bytes, self._layout.sizes, Quantizers()
+        budget_bytes, sizes = config.delta_budget_bytes, self._layout.sizes
         for index in self._indices:
             share_bytes = budget_bytes and math.ceil(budget_bytes * sizes[index] / sum(sizes))
             own_config = config.model_copy(update={"delta_budget_bytes": share_bytes})
-            self._encoders[index] = FrameEncoder(own_config, quantizers, self._threads)
+            self._encoders[index] = FrameEncoder(own_config, self._lane)
 
     def encode(self, step: int, index: int, frame_step: int, limit_bytes: int | None) -> Encoded:
         """After `check`: the next frame of a fragment. `limit_bytes` is for all fragments together."""
@@ -171,15 +166,13 @@ class OwnFragments:
         )
         if limit_bytes is not None:
             encoder.limit(math.ceil(limit_bytes * layout.sizes[index] / sum(layout.sizes)))
-        with self._stream.beside_training(snapshot.tensors):
-            return into_bytes(functools.partial(encoder.encode, snapshot, largest=self._largest))
+        return into_bytes(functools.partial(encoder.encode, snapshot, largest=self._largest))
 
     def encode_start(self, step: int, index: int, start: StartFrame | bytes) -> Encoded:
         """Before that: the keyframe of a fragment's `start`. Other ranks than 0 get a `StartFrame.part`."""
         start = StartFrame(start) if isinstance(start, bytes) else start
         encoder, first = self._encoders[index], self._fragment(step, index, index)
-        with self._stream.beside_training(first.tensors):
-            return into_bytes(functools.partial(encoder.encode_start, first, index, start))
+        return into_bytes(functools.partial(encoder.encode_start, first, index, start))
 
     def _fragment(self, step: int, index: int, frame_step: int) -> Snapshot:
         layout, held = self._layout, self._snapshots[step]
@@ -195,9 +188,7 @@ class OwnFragments:
 
     def copy(self, index: int, step: int) -> Encoded:
         """See `copy_of`."""
-        reference = self._encoders[index].reference
-        with self._stream.beside_training({} if reference is None else reference.tensors):
-            return copy_of(self._encoders[index], step)
+        return copy_of(self._encoders[index], step)
 
     def checksums(self) -> dict[int, int]:
         """By fragment."""
@@ -310,12 +301,13 @@ class SnapshotCutter:
 
     def __init__(self, first: Snapshot) -> None:
         self._layout = layout = TeacherLayout(first.schema)
-        self._own = OwnFragments(layout, 0, first.buffers, first.tensors[layout.fragments[0][0]].device)
+        self._own = OwnFragments(layout, 0, first.buffers, first.gpu)
         self._encoder = TeacherEncoder(layout, RankRpc(), self._own)
 
     def series_of(self, snapshot: Snapshot) -> TeacherSeries:
-        """The series that is published in place of `snapshot`, whose tensors have to be complete."""
+        """The series that is published in place of `snapshot`."""
         self._own.keep(snapshot)
+        snapshot.wait()
         record = {
             name: each.cpu() for name, each in snapshot.tensors.items() if name not in self._layout.owners
         }
@@ -341,11 +333,16 @@ class _NotDecodedError(FileNotFoundError):
 class TeacherFragments:
     """At one rank: the teachers with these `layouts`, which may be cut. All ranks of `rpc` create theirs at the same point.
 
-    Rank 0 reads the frames, and has their owners decode them. The other ranks only `expect` the result.
+    Rank 0 reads the frames, and has their owners decode them, on their `gpu` if they have one. The other ranks only
+    `expect` the result.
     """
 
-    def __init__(self, layouts: Mapping[str, TeacherLayout], rpc: RankRpc) -> None:
+    def __init__(
+        self, layouts: Mapping[str, TeacherLayout], rpc: RankRpc, gpu: torch.device | None = None
+    ) -> None:
         self.layouts, self.rpc = layouts, rpc
+        own = range(rpc.rank, rpc.rank + 1)
+        self.lane = Lane(gpu, max((layout.num_owned(own) for layout in layouts.values()), default=0))
         self._lock = threading.Lock()
         self._futures: dict[tuple[str, int], Future[Reference]] = {}  # by teacher and number of the offer
         self._num_expected, self._num_settled = Counter[str](), Counter[str]()
@@ -382,10 +379,10 @@ class TeacherFragments:
 
 @remote
 class _Decoders(DecodedFragments):
-    """At one rank: its fragments of one teacher. Each frame moves its fragment in place."""
+    """At one rank: its fragments of one teacher."""
 
     def __init__(self, teachers: TeacherFragments, teacher: str, max_bytes: int) -> None:
-        super().__init__(teachers.layouts[teacher].threads_of(teachers.rpc.rank))
+        super().__init__(teachers.lane)
         self._layout, self._max_bytes = teachers.layouts[teacher], max_bytes
         self._is_spread = teachers.rpc.world_size > 1
 
@@ -395,7 +392,7 @@ class _Decoders(DecodedFragments):
             self._references.pop(index, None)
         base, schema = self._references.pop(index, None), self._layout.schema_of(index)
         self._references[index] = decode_frame(
-            frame, base, max_bytes=self._max_bytes, schema=schema, threads=self._threads
+            frame, base, max_bytes=self._max_bytes, schema=schema, lane=self._lane
         )
 
     def assemble(self, record_frame: bytes, wire_dtypes: Mapping[str, str]) -> Reference:

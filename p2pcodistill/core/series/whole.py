@@ -7,13 +7,12 @@ from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import BinaryIO
 
-from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncoder, SideStream
+from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.follower import EarlierChain
 from p2pcodistill.core.checkpoint.fragments import max_whole_bytes
 from p2pcodistill.core.checkpoint.manifest import codec_words
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
-from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.series.base import ChainEncoder, PendingFrame, Series
 from p2pcodistill.core.series.teachers import SnapshotCutter
@@ -44,7 +43,6 @@ class SnapshotEncoder(ChainEncoder[WholeSeries]):
         self.cuts_oversized = False
         """Whether snapshots travel in fragments from the first one on whose keyframe would exceed `max_whole_bytes`."""
         self._encoder = FrameEncoder(config)
-        self._stream = SideStream()
         self._cutter: SnapshotCutter | None = None
 
     @property
@@ -62,12 +60,10 @@ class SnapshotEncoder(ChainEncoder[WholeSeries]):
         if not (self.cuts_oversized and isinstance(series, WholeSeries)):
             return series
         snapshot = series.snapshot
-        with self._stream.beside_training(snapshot.tensors):
-            snapshot.wait()
-            if self._cutter is None and self._encoder.keyframe_bytes(snapshot) > max_whole_bytes():
-                self.restart()
-                self._cutter = SnapshotCutter(snapshot)
-            return series if self._cutter is None else self._cutter.series_of(snapshot)
+        if self._cutter is None and self._encoder.keyframe_bytes(snapshot) > max_whole_bytes():
+            self.restart()
+            self._cutter = SnapshotCutter(snapshot)
+        return series if self._cutter is None else self._cutter.series_of(snapshot)
 
     def frames(
         self, series: WholeSeries, config: FramesConfig, limit_bytes: int | None
@@ -76,8 +72,10 @@ class SnapshotEncoder(ChainEncoder[WholeSeries]):
         if limit_bytes is not None:
             self._encoder.limit(limit_bytes if series.snapshot.fits_links else None)
         if self.start is not None:
-            yield PendingFrame(0, functools.partial(self._write_start, self.start, series.snapshot))
-        yield PendingFrame(series.step, functools.partial(self._write_snapshot, series.snapshot))
+            yield PendingFrame(
+                0, functools.partial(self._encoder.encode_start, series.snapshot, 0, self.start)
+            )
+        yield PendingFrame(series.step, functools.partial(self._encoder.encode, series.snapshot))
 
     def restart(self) -> None:
         """See `ChainEncoder`."""
@@ -113,18 +111,8 @@ class SnapshotEncoder(ChainEncoder[WholeSeries]):
             self.restart()
         return None
 
-    def _write_start(self, start: StartFrame, first: Snapshot, sink: BinaryIO) -> EncodedFrame:
-        with self._stream.beside_training(first.tensors):
-            return self._encoder.encode_start(first, 0, start, sink)
-
-    def _write_snapshot(self, snapshot: Snapshot, sink: BinaryIO) -> EncodedFrame:
-        with self._stream.beside_training(snapshot.tensors):
-            return self._encoder.encode(snapshot, sink)
-
     def _write_keyframe(self, sink: BinaryIO, step: int | None = None) -> EncodedFrame:
-        assert self.reference is not None
-        with self._stream.beside_training(self.reference.tensors):
-            frame = self._encoder.encode_keyframe_of_reference(sink, step)
+        frame = self._encoder.encode_keyframe_of_reference(sink, step)
         assert frame is not None
         return frame
 

@@ -24,6 +24,8 @@ from torch.nn.modules.loss import _Loss
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import START, Schema
+from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.distributed.devices import gpu_of, mark
 from p2pcodistill.core.distributed.meeting import have_all_met
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import full_tensor
@@ -74,7 +76,7 @@ class Teacher:
     `version` is None until a checkpoint has been loaded. `start` is the tensor of that name in it, if any.
     """
 
-    part: ModelPart
+    _part: ModelPart
     kind: Kind = field(repr=False)
     packed: Mapping[str, PackedTensor] = field(repr=False)
     version: Version | None = None
@@ -91,8 +93,32 @@ class Teacher:
     held: HeldCheckpoint | None = field(default=None, repr=False)
     is_shown: bool = False
     """Whether the script has been given the model, which then has to stay."""
-    halves: Halves = field(default_factory=Halves, repr=False)
-    """The matrices that rest in float16. The `part` has them as they are at present, and the `module` widened."""
+    _halves: Halves = field(default_factory=Halves, repr=False)
+    arrival: tuple[torch.device, torch.cuda.Event] | None = field(default=None, repr=False)
+    """Ends the copying of its checkpoint to a GPU, which goes on beside training."""
+
+    @property
+    def part(self) -> ModelPart:
+        """What is queued for it from now on finds its checkpoint there."""
+        self.await_arrival()
+        return self._part
+
+    @property
+    def halves(self) -> Halves:
+        """The matrices that rest in float16. The `part` has them as they are at present, and the `module` widened."""
+        self.await_arrival()
+        return self._halves
+
+    @property
+    def is_wide(self) -> bool:
+        """Whether they are widened at present."""
+        return self._halves.is_wide
+
+    def await_arrival(self) -> None:
+        """Let the current stream wait for the checkpoint. The host goes on."""
+        if self.arrival is not None:
+            (gpu, event), self.arrival = self.arrival, None
+            torch.cuda.current_stream(gpu).wait_event(event)
 
     @property
     def is_allocated(self) -> bool:
@@ -142,6 +168,7 @@ class TeacherBank:
         self.student = student = ModelPart.of(student)
         self.device = device_of(student.module)
         """The device of the teachers: that of the student when the bank was created."""
+        self._lane = Lane(gpu_of(student.module))
         self._kind = Kind.of(student) if names else None
         self._compiled = CompiledCalls()
         self._autocasts: dict[
@@ -159,7 +186,7 @@ class TeacherBank:
             )
             kind = Kind.of(models[name]) if name in models else self._kind
             assert kind is not None, "there is a teacher"
-            self.teachers[name] = Teacher(part, kind, packed, halves=Halves(part if may_halve else None))
+            self.teachers[name] = Teacher(part, kind, packed, _halves=Halves(part if may_halve else None))
             compile_parts_like(models.get(name, student).module, part.module)
         self._slots = dict(self.teachers)
         if tries_means and names:
@@ -179,13 +206,15 @@ class TeacherBank:
 
     def follow_local(self) -> None:
         """After each update: give all copies the student's local tensors."""
+        for teacher in self.teachers.values():
+            teacher.await_arrival()
         for lent in self._lent:
             lent.renew()
 
     def rest(self) -> None:
         """Before each update: give back the memory of teachers that have been widened."""
         for teacher in self.teachers.values():
-            if teacher.halves.is_wide:
+            if teacher.is_wide:
                 teacher.rest()
 
     @property
@@ -277,8 +306,24 @@ class TeacherBank:
             teacher.held = HeldCheckpoint(parts, spread, teacher.held)
             parts = iter(teacher.held.tensors.items())
         if teacher.is_allocated and not (teacher.is_on_host and spread):
-            self._fill(teacher, parts)
+            # Collectives belong on training's stream, and so does a model that the script may run or that may be freed.
+            is_aside = not owners and teacher.hollow is None and not teacher.is_shown
+            with self._beside_training(teacher) if is_aside else contextlib.nullcontext():
+                self._fill(teacher, parts)
         teacher.version, teacher.start = version, None if start is None else start.clone()
+
+    @contextlib.contextmanager
+    def _beside_training(self, teacher: Teacher) -> Iterator[None]:
+        """On a GPU, training only waits for what is written into `teacher` here when it next needs that teacher."""
+        if self._lane.gpu is None:
+            yield
+            return
+        packed = (tensor for each in teacher.packed.values() for tensor in each.tensors)
+        with self._lane.after_training(chain(teacher.part.state().values(), packed)):
+            try:
+                yield
+            finally:
+                teacher.arrival = self._lane.gpu, mark(self._lane.stream)
 
     def _is_shown(self, teacher: Teacher) -> bool:
         return self._ranks.min_max(teacher.is_shown)[1] > 0

@@ -17,7 +17,6 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.frames import FrameHeader
-from p2pcodistill.core.checkpoint.codec.quantize import Quantizers
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.follower import EarlierChain
 from p2pcodistill.core.checkpoint.snapshot import METADATA
@@ -182,8 +181,8 @@ class _FragmentEncoders:
     """At one rank: an encoder for each of its fragments."""
 
     def __init__(self, held: Layout, owners: Owners, config: FramesConfig) -> None:
-        self._held, self._places, quantizers = held, owners.places, Quantizers()
-        self._encoders = {index: FrameEncoder(config, quantizers) for index in owners.places}
+        self._held, self._places = held, owners.places
+        self._encoders = {index: FrameEncoder(config) for index in owners.places}
         self._encoded: dict[int, Joined] = {}  # by fragment: the amounts from which its last frame was made
 
     def resume(self, decoded: DecodedFragments, but: Collection[int]) -> None:

@@ -8,7 +8,7 @@ from dataclasses import replace
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.core.checkpoint.codec.scan import checksum_tensor
+from p2pcodistill.core.checkpoint.codec.measure import checksum_tensor
 from p2pcodistill.core.checkpoint.snapshot import own_names, own_tensors
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import is_sharded, to_local

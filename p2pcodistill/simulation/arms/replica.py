@@ -14,8 +14,10 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from p2pcodistill.core.checkpoint.codec.codes import Codes, segments_of
 from p2pcodistill.core.checkpoint.codec.entropy import compress_symbols
-from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS, SEGMENT_ELEMENTS, Quantizer
+from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS
+from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.simulation.arms.weights import num_bytes, put, rounded
 from p2pcodistill.simulation.scenario.arms import Precision
 
@@ -67,11 +69,9 @@ def _move_by_codes(held: Tensor, target: Tensor) -> int:
     if not math.isfinite(rms):  # training has diverged, and averaging will spread that
         held.copy_(target)
         return target.numel() // 2
-    quantizer, size = Quantizer(held.device), 0
-    for part, missing in zip(
-        torch.split(held, SEGMENT_ELEMENTS), torch.split(target, SEGMENT_ELEMENTS), strict=True
-    ):
-        scales, symbols = quantizer.encode(missing, part, _ALPHABET, _STEP * rms)
-        size += len(compress_symbols(symbols.cpu().numpy()))
-        size += len(compress_symbols(scales.cpu().view(torch.int16).numpy().view(np.uint16)))
+    codes, size = Codes(segments := segments_of([held]), _ALPHABET, Lane()), 0
+    codes.make(segments_of([target]), [_STEP * rms] * len(segments))
+    for scales, symbols in codes.of_segments:
+        size += len(compress_symbols(symbols.view(-1).numpy()))
+        size += len(compress_symbols(scales.view(torch.int16).numpy().view(np.uint16)))
     return size

@@ -15,10 +15,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from torch import Tensor
 
+from p2pcodistill.core.checkpoint.blocks import BLOCK_ELEMENTS
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame, read_codes
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder, encode_reference_keyframe
 from p2pcodistill.core.checkpoint.codec.entropy import MAX_RAW_BYTES, compress_raw, compress_symbols
-from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS, BLOCK_ELEMENTS
+from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS
 from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.core.checkpoint.snapshot import Schema, Snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig

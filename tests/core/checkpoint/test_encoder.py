@@ -8,12 +8,9 @@ import pytest
 import torch
 from torch import nn
 
-from p2pcodistill.core.checkpoint.codec import encoder as encoder_module
-from p2pcodistill.core.checkpoint.codec import quantize
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder, encode_reference_keyframe
 from p2pcodistill.core.checkpoint.codec.frames import read_header
-from p2pcodistill.core.checkpoint.codec.quantize import Quantizer
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
@@ -419,37 +416,6 @@ def test_weights_that_were_once_huge_can_shrink_again(delta, keyframe, where, si
         entry.encoding for entry in read_header(memoryview(sink.getvalue()), max_bytes=MAX_BYTES).entries
     ]
     assert kinds != ["exact"], "small numbers travel as codes again"
-
-
-def test_one_quantizer_a_device_codes_all_tensors_of_all_frames(model, monkeypatch):
-    """Its buffers take megabytes. A bundle may hold tensors of several devices: each is encoded where it is."""
-    devices = []
-
-    def make(device):
-        devices.append(device)
-        return Quantizer(device)
-
-    monkeypatch.setattr(quantize, "Quantizer", make)
-    encoder = FrameEncoder(FramesConfig(delta="ternary"))
-    for step in range(4):
-        encode(encoder, model, step)
-        train_a_bit(model)
-    assert devices == [torch.device("cpu")]
-
-
-def test_keyframes_of_8_bits_are_not_cast_to_fp16_first(model, monkeypatch):
-    scanned = []
-    scan_each = encoder_module.scan_each
-
-    def scan(copies, threads):
-        scanned.extend(tuple(tensor.shape) for tensor, _ in copies)
-        return scan_each(copies, threads)
-
-    monkeypatch.setattr(encoder_module, "scan_each", scan)
-    _, data = encode(FrameEncoder(FramesConfig(keyframe="int8")), model, 0)
-    entries = read_header(memoryview(data), max_bytes=MAX_BYTES).entries
-    assert {entry.encoding for entry in entries} == {"exact", "int8"}
-    assert scanned == [entry.shape for entry in entries if entry.encoding == "exact"]
 
 
 @pytest.mark.parametrize("bad", [float("nan"), float("inf")])

@@ -5,30 +5,44 @@ import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from p2pcodistill.core.checkpoint.blocks import BLOCK_ELEMENTS, num_blocks
+from p2pcodistill.core.checkpoint.codec.codes import Codes
 from p2pcodistill.core.checkpoint.codec.quantize import (
     ALPHABETS,
-    BLOCK_ELEMENTS,
-    CHUNK_ELEMENTS,
-    Quantizer,
+    apply_codes,
     decode_int8,
     decode_lossless,
+    encode_codes,
     encode_int8,
     encode_lossless,
-    num_blocks,
 )
-from p2pcodistill.errors import MalformedError
+from p2pcodistill.core.checkpoint.staging import HOST_PIECE_BYTES, Lane
 
-CPU = torch.device("cpu")
+PIECE_ELEMENTS = HOST_PIECE_BYTES // 4
 SIZES = [
     1,
     7,
     BLOCK_ELEMENTS - 1,
     BLOCK_ELEMENTS,
     5000,
-    CHUNK_ELEMENTS,
-    CHUNK_ELEMENTS + 1,
-    3 * CHUNK_ELEMENTS - 5,
+    PIECE_ELEMENTS,
+    PIECE_ELEMENTS + 1,
+    3 * PIECE_ELEMENTS - 5,
 ]
+
+
+def encode(weights, reference, alphabet, step):
+    """Moves the flat `reference`, and returns the scales and the flat symbols."""
+    codes = Codes([[reference]], alphabet, Lane())
+    codes.make([[weights]], [step])
+    return codes.of_segments[0].scales, codes.of_segments[0].symbols.view(-1)
+
+
+def decode(symbols, scales, reference, alphabet):
+    codes = Codes([[reference]], alphabet, Lane())
+    codes.of_segments[0].scales.copy_(scales)
+    codes.of_segments[0].symbols.view(-1).copy_(symbols)
+    codes.apply([[reference]])
 
 
 def make_pair(num_elements, dtype=torch.float16, seed=0):
@@ -44,11 +58,11 @@ def make_pair(num_elements, dtype=torch.float16, seed=0):
 def test_both_sides_move_the_reference_alike(num_elements, name, dtype):
     weights, sender = make_pair(num_elements, dtype)
     receiver, before = sender.clone(), sender.clone()
-    scales, symbols = Quantizer(CPU).encode(weights, sender, ALPHABETS[name], 0.1)
+    scales, symbols = encode(weights, sender, ALPHABETS[name], 0.1)
     assert scales.dtype == torch.bfloat16
     assert len(scales) == num_blocks(num_elements)
     assert int(symbols.max()) < ALPHABETS[name].num_symbols
-    Quantizer(CPU).decode(symbols, scales, receiver, ALPHABETS[name])
+    decode(symbols, scales, receiver, ALPHABETS[name])
     assert torch.equal(sender.view(torch.uint8), receiver.view(torch.uint8))
     assert torch.dist(sender.float(), weights) <= torch.dist(before.float(), weights)
 
@@ -59,7 +73,7 @@ def test_the_arithmetic_is_one_rounding_of_an_exact_product(name):
     weights, reference = make_pair(5000)
     alphabet = ALPHABETS[name]
     before = reference.double()
-    scales, symbols = Quantizer(CPU).encode(weights, reference, alphabet, 0.05)
+    scales, symbols = encode(weights, reference, alphabet, 0.05)
     digits = [symbols.long() // alphabet.base**i % alphabet.base for i in range(alphabet.num_digits)]
     codes = torch.stack(digits, dim=1).flatten()[:5000] - alphabet.num_levels
     step = scales.double().repeat_interleave(BLOCK_ELEMENTS)[:5000]
@@ -69,10 +83,9 @@ def test_the_arithmetic_is_one_rounding_of_an_exact_product(name):
 def test_what_the_dead_zone_keeps_back_comes_with_the_next_frames():
     """Closed loop: while the weights stay the same, the reference reaches them frame by frame."""
     weights, reference = make_pair(20_000)
-    quantizer = Quantizer(CPU)
     for _ in range(12):
         left = weights - reference.float()
-        quantizer.encode(weights, reference, ALPHABETS["ternary"], 1.5 * float(left.square().mean().sqrt()))
+        encode(weights, reference, ALPHABETS["ternary"], 1.5 * float(left.square().mean().sqrt()))
     first = weights - make_pair(20_000)[1].float()
     assert torch.linalg.norm(weights - reference.float()) < 0.15 * torch.linalg.norm(first)
 
@@ -81,7 +94,7 @@ def test_ternary_codes_are_what_is_beyond_the_threshold_and_its_mean():
     reference = torch.zeros(BLOCK_ELEMENTS, dtype=torch.float16)
     weights = torch.zeros(BLOCK_ELEMENTS)
     weights[:4] = torch.tensor([1.0, -3.0, 0.4, -0.5])
-    scales, symbols = Quantizer(CPU).encode(weights, reference, ALPHABETS["ternary"], 0.5)
+    scales, symbols = encode(weights, reference, ALPHABETS["ternary"], 0.5)
     assert scales.tolist() == [2.0]
     assert reference[:5].tolist() == [2.0, -2.0, 0.0, 0.0, 0.0]
     # Digits 2, 0, 1, 1, lowest first; then nothing but zeros.
@@ -92,15 +105,13 @@ def test_ternary_codes_are_what_is_beyond_the_threshold_and_its_mean():
 @pytest.mark.parametrize("name", ALPHABETS)
 @pytest.mark.parametrize("scale", [1e-6, 1.0, 1e3])
 def test_what_is_only_rounded_away_has_not_moved(scale, name, dtype):
-    """This holds whether the weights are rounded first, or the dead zone is as wide as the rounding error of the largest
-    one."""
     weights = scale * make_pair(3 * BLOCK_ELEMENTS + 7)[0]
     reference = weights.to(dtype)
     largest = float(weights.abs().max())
     widest = float((weights - reference.float()).abs().max())
     for step in (widest / 3, widest, 2 * widest, largest):
         moved = reference.clone()
-        _, symbols = Quantizer(CPU).encode(weights, moved, ALPHABETS[name], step, largest=largest)
+        _, symbols = encode(weights, moved, ALPHABETS[name], step)
         assert (symbols == ALPHABETS[name].zero_symbol).all()
         assert torch.equal(moved, reference)
 
@@ -109,7 +120,7 @@ def test_blocks_in_which_nothing_moves_have_no_scale():
     weights, reference = make_pair(4 * BLOCK_ELEMENTS)
     weights[BLOCK_ELEMENTS : 3 * BLOCK_ELEMENTS] = reference[BLOCK_ELEMENTS : 3 * BLOCK_ELEMENTS].float()
     for alphabet in ALPHABETS.values():
-        scales, symbols = Quantizer(CPU).encode(weights, reference.clone(), alphabet, 0.05)
+        scales, symbols = encode(weights, reference.clone(), alphabet, 0.05)
         assert (scales != 0).tolist() == [True, False, False, True]
         quiet = symbols.view(4, -1)[1:3]
         assert (quiet == alphabet.zero_symbol).all()
@@ -120,11 +131,11 @@ def test_a_reference_never_leaves_the_range_of_its_dtype():
     receiver = reference.clone()
     weights = torch.full((BLOCK_ELEMENTS,), 65_504.0)
     weights[0] = 1e6
-    scales, symbols = Quantizer(CPU).encode(weights, reference, ALPHABETS["ternary"], 1.0)
-    Quantizer(CPU).decode(symbols, scales, receiver, ALPHABETS["ternary"])
+    scales, symbols = encode(weights, reference, ALPHABETS["ternary"], 1.0)
+    decode(symbols, scales, receiver, ALPHABETS["ternary"])
     assert torch.isfinite(reference).all()
     assert torch.equal(reference, receiver)
-    Quantizer(CPU).decode(symbols, torch.full_like(scales, 3e38), receiver, ALPHABETS["ternary"])
+    decode(symbols, torch.full_like(scales, 3e38), receiver, ALPHABETS["ternary"])
     assert torch.isfinite(receiver).all()
 
 
@@ -136,9 +147,8 @@ def test_a_scripts_default_dtype_changes_nothing(name, default):
         sent, received = torch.zeros(3000), torch.zeros(3000)
         torch.set_default_dtype(dtype)
         try:
-            quantizer = Quantizer(torch.device("cpu"))
-            scales, symbols = quantizer.encode(weights, sent, ALPHABETS[name], 0.5)
-            quantizer.decode(symbols, scales, received, ALPHABETS[name])
+            scales, symbols = encode(weights, sent, ALPHABETS[name], 0.5)
+            decode(symbols, scales, received, ALPHABETS[name])
         finally:
             torch.set_default_dtype(torch.float32)
         assert torch.equal(sent, received)
@@ -146,11 +156,22 @@ def test_a_scripts_default_dtype_changes_nothing(name, default):
     assert torch.equal(*outcomes)
 
 
-def test_a_symbol_beyond_the_alphabet_is_refused():
-    _, reference = make_pair(BLOCK_ELEMENTS)
-    symbols = torch.full((ALPHABETS["ternary"].block_symbols,), 81, dtype=torch.uint8)
-    with pytest.raises(MalformedError, match="alphabet"):
-        Quantizer(CPU).decode(symbols, torch.ones(1, dtype=torch.bfloat16), reference, ALPHABETS["ternary"])
+@pytest.mark.parametrize("name", ALPHABETS)
+def test_every_symbol_stands_for_its_digits_and_no_argument_changes(name):
+    alphabet = ALPHABETS[name]
+    symbols = (torch.arange(alphabet.block_symbols) % alphabet.num_symbols).to(torch.uint8)[None]
+    digits = [symbols.long() // alphabet.base**i % alphabet.base for i in range(alphabet.num_digits)]
+    codes = (torch.stack(digits, 2).flatten(1) - alphabet.num_levels).float()
+    given = [
+        symbols,
+        codes,
+        zeros := torch.zeros_like(codes),
+        step := torch.ones(1) - (name == "ternary") / 2,
+    ]
+    before = [each.clone() for each in given]
+    assert torch.equal(apply_codes(alphabet, zeros, torch.ones(1).bfloat16(), symbols)[0], codes)
+    assert torch.equal(encode_codes(alphabet, codes, zeros, step)[2], symbols)
+    assert all(map(torch.equal, given, before, strict=True))
 
 
 @pytest.mark.parametrize("num_elements", [1, 1000, 5000])
@@ -158,8 +179,7 @@ def test_int8_is_within_half_a_step_of_the_block_maximum(num_elements):
     weights, _ = make_pair(num_elements)
     weights[: num_elements // 2] *= 100
     codes, scales = encode_int8(weights)
-    decoded = torch.empty(num_elements)
-    decode_int8(codes, scales, decoded)
+    decoded = decode_int8(codes, scales, torch.float32)
     step = scales.float().repeat_interleave(BLOCK_ELEMENTS)[:num_elements]
     assert ((decoded - weights).abs() <= step * 1.01).all()
     assert (
@@ -169,8 +189,7 @@ def test_int8_is_within_half_a_step_of_the_block_maximum(num_elements):
 
 def test_int8_of_nothing_but_zeros():
     codes, scales = encode_int8(torch.zeros(3))
-    decoded = torch.ones(3, dtype=torch.float16)
-    decode_int8(codes, scales, decoded)
+    decoded = decode_int8(codes, scales, torch.float16)
     assert decoded.tolist() == [0.0, 0.0, 0.0]
 
 
@@ -184,8 +203,7 @@ def test_int8_of_nothing_but_zeros():
 def test_lossless_is_lossless_for_all_numbers(pairs, dtype):
     target, reference = (torch.tensor(numbers).to(dtype) for numbers in zip(*pairs, strict=True))
     zigzag = encode_lossless(target, reference)
-    decode_lossless(zigzag, reference)
-    assert torch.equal(reference.view(torch.uint8), target.view(torch.uint8))
+    assert torch.equal(decode_lossless(zigzag, reference).view(torch.uint8), target.view(torch.uint8))
 
 
 def test_lossless_differences_of_neighbours_are_small():
@@ -198,17 +216,21 @@ def test_lossless_differences_of_neighbours_are_small():
 @pytest.mark.parametrize("name", ALPHABETS)
 def test_joined_tensors_get_the_codes_that_each_would_get_alone(name: str) -> None:
     torch.manual_seed(0)
-    steps = {7: 1e-2, 2 * BLOCK_ELEMENTS: 1e-6, CHUNK_ELEMENTS - 5: 3e-3, 5000: 0.0}  # some need rounding
+    steps = {
+        7: 1e-2,
+        2 * BLOCK_ELEMENTS: 1e-6,
+        PIECE_ELEMENTS - 5: 3e-3,
+        5000: 0.0,
+    }  # some need rounding
     held = [torch.randn(size).half() for size in steps]
-    runs = [
-        (each + step * torch.randn(len(each)), each, step, 5.0)
-        for each, step in zip(held, steps.values(), strict=True)
-    ]
-    alone, quantizer = [each.clone() for each in held], Quantizer(CPU)
+    weights = [each + step * torch.randn(len(each)) for each, step in zip(held, steps.values(), strict=True)]
+    alone = [each.clone() for each in held]
     coded = [
-        quantizer.encode(weights, each, ALPHABETS[name], step, largest=largest)
-        for (weights, _, step, largest), each in zip(runs, alone, strict=True)
+        encode(*pair, ALPHABETS[name], step)
+        for *pair, step in zip(weights, alone, steps.values(), strict=True)
     ]
+    codes = Codes([held], ALPHABETS[name], Lane())
+    codes.make([weights], [*steps.values()])
     expected = [*map(torch.cat, zip(*coded, strict=True)), *alone]
-    found = [*quantizer.encode_joined(runs, ALPHABETS[name]), *held]
+    found = [*map(torch.flatten, codes.of_segments[0]), *held]
     assert all(torch.equal(one, other) for one, other in zip(found, expected, strict=True))

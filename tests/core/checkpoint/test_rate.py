@@ -5,8 +5,9 @@ import io
 import pytest
 import torch
 
+from p2pcodistill.core.checkpoint.codec.codes import Codes
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
-from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS, Quantizer
+from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS
 from p2pcodistill.core.checkpoint.codec.rate import (
     MAX_LEFT_SHARE,
     LinkBudget,
@@ -15,6 +16,7 @@ from p2pcodistill.core.checkpoint.codec.rate import (
     sample_differences,
 )
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.core.config.codistillation import FramesConfig
 
 NUM_ELEMENTS = 300_000
@@ -39,7 +41,7 @@ def test_the_sample_tells_what_will_be_left(name):
     weights, reference = make_pair(0.2)
     sample = sample_difference(weights, reference, 1 << 15)
     plan = RateControl(FramesConfig(delta=name, target_error=0.1)).plan([sample], 0)
-    Quantizer(torch.device("cpu")).encode(weights, reference, plan.alphabet, plan.step * sample.rms)
+    Codes([[reference]], plan.alphabet, Lane()).make([[weights]], [plan.step * sample.rms])
     error = torch.dist(weights, reference.float()) / torch.linalg.norm(weights)
     assert float(error) == pytest.approx(plan.error, rel=0.03)
 
@@ -106,7 +108,7 @@ def test_the_only_element_that_moves_is_followed():
     weights[7] = 1.0
     sample = sample_difference(weights, reference, 1 << 15)
     plan = RateControl(FramesConfig()).plan([sample], 0)
-    Quantizer(torch.device("cpu")).encode(weights, reference, plan.alphabet, plan.step * sample.rms)
+    Codes([[reference]], plan.alphabet, Lane()).make([[weights]], [plan.step * sample.rms])
     assert reference[7] == pytest.approx(1.0, rel=MAX_LEFT_SHARE)
 
 

@@ -10,6 +10,7 @@ import pytest
 import torch
 from torch import nn
 
+from p2pcodistill.core.checkpoint.blocks import num_blocks
 from p2pcodistill.core.checkpoint.codec import decoder
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame, decode_shards, worth_cutting
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
@@ -51,20 +52,23 @@ def test_shards_are_those_of_the_whole_reference(config: dict[str, str]) -> None
             own = decode_shards(
                 frame, shards[index], {"weight": cut}, max_bytes=MAX_BYTES, schema=schema_of(model)
             )
-            shards[index], expected = own, whole.cut({"weight": cut})
-            assert own.schema == expected.schema == whole.schema and own.checksum == whole.checksum
-            torch.testing.assert_close(own.tensors, expected.tensors, rtol=0, atol=0)
-            assert own.tensors["weight"].untyped_storage().nbytes() == expected.tensors["weight"].nbytes
+            shards[index], expected = own, whole.tensors | {"weight": whole.tensors["weight"][cut]}
+            assert own.schema == whole.schema and own.checksum == whole.checksum
+            torch.testing.assert_close(own.tensors, expected, rtol=0, atol=0)
+            assert own.tensors["weight"].untyped_storage().nbytes() == expected["weight"].nbytes
 
 
 def test_segments_outside_of_a_shard_are_not_decoded(monkeypatch: pytest.MonkeyPatch) -> None:
     torch.manual_seed(0)
     border = SEGMENT_ELEMENTS // WIDTH  # this row lies in both segments
-    model, decoded, move = nn.Linear(WIDTH, border + 40, bias=False), [], decoder._move_by_codes
+    model, decoded, read = nn.Linear(WIDTH, border + 40, bias=False), [], decoder._read_codes
     key, delta, _ = frames_of(model, delta="ternary")
     whole = decode_frame(delta, decode_frame(key, None, max_bytes=MAX_BYTES), max_bytes=MAX_BYTES)
-    monkeypatch.setattr(decoder, "_move_by_codes", lambda *given: (decoded.append(given[3]), move(*given)))
-    for first, segments in ((border, [0, 1]), (border + 1, [1])):
+    monkeypatch.setattr(
+        decoder, "_read_codes", lambda *given: (decoded.append(len(given[3].scales)), read(*given))
+    )
+    sizes = [num_blocks(model.weight.numel() - SEGMENT_ELEMENTS), num_blocks(SEGMENT_ELEMENTS)]
+    for first, segments in ((border, sizes), (border + 1, sizes[:1])):
         cut, own = (slice(first, border + 40), ALL), None
         decoded.clear()
         for frame in (key, delta):

@@ -10,8 +10,8 @@ import pytest
 import torch
 from helpers.patience import GENEROUS_S
 
-from p2pcodistill.core.checkpoint import cores, manifest
-from p2pcodistill.core.checkpoint.codec import scan, threads
+from p2pcodistill.core.checkpoint import cores, manifest, staging
+from p2pcodistill.core.checkpoint.codec import threads
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.frames import read_header
@@ -75,10 +75,10 @@ def send(config, chain):
     ],
     ids=lambda config: config.delta,
 )
-def test_the_bytes_depend_neither_on_the_threads_nor_on_the_parts_of_a_scan(config, use_threads, monkeypatch):
+def test_the_bytes_depend_neither_on_the_threads_nor_on_the_size_of_pieces(config, use_threads, monkeypatch):
     alone = send(config, snapshots())
     use_threads(4)
-    monkeypatch.setattr(scan, "_PART_BYTES", 1 << 17)
+    monkeypatch.setattr(staging, "HOST_PIECE_BYTES", 3 << 12)
     with (
         torch.inference_mode()
     ):  # in which a helper could not move the reference unless it is in that mode too
@@ -107,7 +107,7 @@ def test_version_4_is_only_written_for_codes_and_unless_a_site_asks_for_3():
 @pytest.mark.parametrize("step", [0, 1])
 def test_nan_in_a_late_part_is_found_before_anything_is_written(step, use_threads, monkeypatch):
     use_threads(3)
-    monkeypatch.setattr(scan, "_PART_BYTES", 1 << 17)
+    monkeypatch.setattr(staging, "HOST_PIECE_BYTES", 3 << 12)
     chain, encoder = list(snapshots()), FrameEncoder(FramesConfig())
     chain[step].tensors["large"][200_000] = torch.nan
     if step:
@@ -131,7 +131,7 @@ def test_jobs_run_at_once_and_the_first_error_in_their_order_is_raised(use_threa
 
     before = threading.enumerate()
     with pytest.raises(KeyError):
-        Threads().run_groups([[(1, late), (1, early)]])
+        Threads().run([(1, late), (1, early)])
     assert set(threading.enumerate()) <= set(before)
 
 
@@ -151,7 +151,7 @@ def test_the_caller_does_it_all_if_no_thread_can_be_started(use_threads, monkeyp
 
     use_threads(4)
     monkeypatch.setattr(threading.Thread, "start", refuse)
-    assert Threads().run_groups([[(1, partial(abs, -index)) for index in range(9)], []]) == [[*range(9)], []]
+    assert Threads().run((1, partial(abs, -index)) for index in range(9)) == [*range(9)]
 
 
 @pytest.mark.skipif(not torch.backends.openmp.is_available(), reason="PyTorch has no OpenMP")
@@ -166,7 +166,7 @@ def test_jobs_do_not_multiply_the_threads_of_training_which_keeps_them(use_threa
     before = torch.get_num_threads()
     torch.set_num_threads(3)
     try:
-        assert Threads().run_groups([[(1, count), (1, count)]]) == [[1, 1]]
+        assert Threads().run([(1, count), (1, count)]) == [1, 1]
         thread = threading.Thread(target=lambda: later.append(torch.get_num_threads()))
         thread.start()
         thread.join()

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 from helpers.patience import GENEROUS_S
-from torch import Tensor, nn
+from torch import nn
 
 from p2pcodistill.core.checkpoint import follower
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
@@ -112,7 +112,9 @@ def decoded(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     """The steps of all frames decoded so far."""
     steps: list[int] = []
 
-    def decode(data: bytes, base: Reference | None, *, max_bytes: int, schema: Schema | None) -> Reference:
+    def decode(
+        data: bytes, base: Reference | None, *, max_bytes: int, schema: Schema | None, lane: None
+    ) -> Reference:
         reference = decode_frame(data, base, max_bytes=max_bytes, schema=schema)
         steps.append(reference.step)
         return reference
@@ -156,29 +158,14 @@ def test_a_follower_of_the_caller_needs_neither_other_ranks_nor_the_students_sch
     of_all_ranks.stop()
     sources = {"source": of_all_ranks, "own_source": StoredFrames(MAX_FRAME_BYTES)}
     schema = schema_of(nn.Linear(2, 2))
-    receiver = FrameReceiver(tmp_path, MAX_FRAME_BYTES, said, schema, pin_memory=True, **sources)
+    receiver = FrameReceiver(tmp_path, MAX_FRAME_BYTES, said, schema, gpu=torch.device("cuda", 0), **sources)
     receiver.follow_with(follower.ChainFollower)
     with contextlib.closing(receiver):
         tokyo.learn(50)
         first = prepare(receiver, tokyo.offer())
         tokyo.learn(100)
-        assert prepare(receiver, tokyo.offer()) is first, "no pinned copy"
+        assert prepare(receiver, tokyo.offer()) is first
     assert_same(first, tokyo.reference)
-
-
-def test_what_a_gpu_copies_in_the_background_is_not_moved_by_the_next_frame(
-    tokyo: Tokyo, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(Tensor, "pin_memory", Tensor.clone)  # which needs a GPU
-    with contextlib.closing(FrameReceiver(tmp_path, MAX_FRAME_BYTES, None, pin_memory=True)) as receiver:
-        tokyo.learn(50)
-        first = prepare(receiver, tokyo.offer())
-        held = first.tensors["weight"].clone()
-        tokyo.learn(100)
-        assert_same(prepare(receiver, tokyo.offer()), tokyo.reference)
-    assert torch.equal(first.tensors["weight"], held) and not torch.equal(
-        held, tokyo.reference.tensors["weight"]
-    )
 
 
 def test_a_chain_without_the_version_held_starts_from_its_keyframe(
@@ -436,17 +423,17 @@ def test_a_reference_that_a_full_disk_does_not_take_is_tried_again_later(
 
 
 @pytest.mark.parametrize("is_rank_zero", [False, True])
-def test_a_rank_of_a_sharded_student_only_gets_its_shard(
-    is_rank_zero: bool, tokyo: Tokyo, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_a_rank_of_a_sharded_student_only_decodes_its_shard(
+    is_rank_zero: bool, tokyo: Tokyo, tmp_path: Path
 ) -> None:
-    """Rank 0 pins as little, but notices for all ranks what only the checksum of whole tensors shows."""
-    monkeypatch.setattr(Tensor, "pin_memory", Tensor.clone)
+    """Rank 0 notices for all ranks what only the checksum of whole tensors shows."""
     tokyo.learn(1)
     send, cut = Said() if is_rank_zero else None, (slice(8, 24), slice(0, 64))
     schema = schema_of(nn.Linear(64, 64))
-    receiver = FrameReceiver(tmp_path, MAX_FRAME_BYTES, send, schema, cuts={"weight": cut}, pin_memory=True)
+    receiver = FrameReceiver(tmp_path, MAX_FRAME_BYTES, send, schema, cuts={"weight": cut})
     with contextlib.closing(receiver):
-        own = prepare(receiver, tokyo.offer())
-        held = receiver._followers["tokyo"].reference
-    assert own.schema == schema and torch.equal(own.tensors["weight"], tokyo.reference.tensors["weight"][cut])
-    assert len(held.tensors["weight"]) == (64 if is_rank_zero else 16)
+        held = prepare(receiver, tokyo.offer())
+    whole = tokyo.reference.tensors["weight"]
+    assert held.schema == schema and torch.equal(
+        held.tensors["weight"], whole if is_rank_zero else whole[cut]
+    )

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-import contextlib
-import math
+from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 
@@ -11,6 +10,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from p2pcodistill.core.checkpoint.blocks import BLOCK_ELEMENTS, flat, num_blocks
+from p2pcodistill.core.checkpoint.codec.codes import Codes, Segment, SegmentCodes, segments_of
 from p2pcodistill.core.checkpoint.codec.entries import (
     CODE_PIECES,
     EXACT,
@@ -29,40 +30,26 @@ from p2pcodistill.core.checkpoint.codec.entropy import (
     decompress_symbols,
 )
 from p2pcodistill.core.checkpoint.codec.frames import RAW_CODES_VERSION, FrameHeader, read_header, read_pieces
+from p2pcodistill.core.checkpoint.codec.measure import require_finite
+from p2pcodistill.core.checkpoint.codec.pieces import join_flat
 from p2pcodistill.core.checkpoint.codec.quantize import (
     ALPHABETS,
     SEGMENT_ELEMENTS,
-    Quantizers,
     decode_int8,
     decode_lossless,
-    joined_in_blocks,
-    num_blocks,
 )
-from p2pcodistill.core.checkpoint.codec.reference import (
-    Reference,
-    checksum_tensors,
-    combine_checksums,
-    flat,
-    host_bytes,
-)
-from p2pcodistill.core.checkpoint.codec.scan import (
-    check_finite,
-    checksum_each,
-    empty_tensor,
-    find_largest,
-    largest_magnitude,
-    largest_of_each,
-    scan_tensor,
-)
-from p2pcodistill.core.checkpoint.codec.threads import Job, Threads
+from p2pcodistill.core.checkpoint.codec.reference import Reference, checksum_tensors, host_bytes
+from p2pcodistill.core.checkpoint.codec.threads import Job
+from p2pcodistill.core.checkpoint.slabs import empty_tensor
 from p2pcodistill.core.checkpoint.snapshot import Schema
-from p2pcodistill.core.checkpoint.stacks import SMALL_NUMBERS, copy_each
+from p2pcodistill.core.checkpoint.stacks import copy_each
+from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.core.distributed.shards import Cut
 from p2pcodistill.errors import ChecksumError, MalformedError, NonFiniteError
 
 _BF16_EXPONENT = 0x7F80
 """All of these bits are set in NaN and infinity."""
-_QUANTIZERS = Quantizers()
+_ALL = range(2**63)
 
 
 def decode_frame(
@@ -71,9 +58,12 @@ def decode_frame(
     *,
     max_bytes: int,
     schema: Schema | None = None,
-    threads: Threads | None = None,
+    lane: Lane | None = None,
 ) -> Reference:
-    """The reference that `frame` leads to: a new one for a keyframe, or `base` itself, moved in place, for a delta frame.
+    """The reference that `frame` leads to: a new one for a keyframe, or `base` itself for a delta frame.
+
+    Its tensors move in place, except on a `lane` with a GPU. There, each frame gives new tensors in pinned memory, so the
+    last ones may be kept, or be on their way to the device.
 
     `max_bytes` caps the total size of the decoded tensors. With a `schema`, a keyframe of another model is refused by its
     header, because decoding tens of thousands of tiny tensors takes seconds. Raises MalformedError, OversizedError,
@@ -82,21 +72,13 @@ def decode_frame(
     """
     view = memoryview(frame).cast("B")
     header = read_header(view, max_bytes=max_bytes)
-    threads = threads or Threads(sum(entry.num_elements for entry in header.entries))
-    if header.base is None:
-        if schema is not None:
-            schema.check(header.schema, is_header=True)
-        reference = _decode_keyframe(view, header, threads)
-        if schema is not None and schema.base_tag is not None:
-            schema.check(reference.schema)
-    else:
-        reference = _check_base(header, base)
-        bundles = read_pieces(view, header)
-        threads.run_groups([[job for each in bundles for job in _delta_jobs(*each, header, reference)]])
-        reference.step, reference.checksum = (
-            header.step,
-            checksum_tensors(reference.tensors.values(), threads),
-        )
+    lane = lane or Lane(None, sum(entry.num_elements for entry in header.entries))
+    if header.base is None and schema is not None:
+        schema.check(header.schema, is_header=True)
+    reference = _decode(view, header, base, {}, lane)
+    if header.base is None and schema is not None and schema.base_tag is not None:
+        schema.check(reference.schema)
+    reference.checksum = checksum_tensors(reference.tensors.values(), lane)
     if reference.checksum != header.checksum:
         raise ChecksumError("a frame's tensors do not match its checksum")
     return reference
@@ -109,39 +91,21 @@ def decode_shards(
     *,
     max_bytes: int,
     schema: Schema,
+    lane: Lane | None = None,
 ) -> Reference:
     """Like `decode_frame`, but of the tensors in `cuts`, only these shards are decoded and kept.
 
-    The checksum is that of whole tensors, and is taken on trust. So is that a delta frame leaves the shards finite. One rank
+    The checksum is that of whole tensors, and is taken on trust. So is that the shards are finite. One rank
     has to call `decode_frame` with the same frames, and the others must not use what that rank refuses. `cuts` have to fit
     the `schema`, and to be `worth_cutting`.
     """
     view = memoryview(frame).cast("B")
     header = read_header(view, max_bytes=max_bytes)
-    threads = Threads(sum(entry.num_elements for entry in header.entries))
     if header.base is None:
         schema.check(header.schema, is_header=True)
-        reference = Reference(
-            header.step,
-            {entry.name: torch.empty(0, device="cpu") for entry in header.entries},
-            {entry.name: entry.dtype for entry in header.entries},
-            header.aliases,
-            header.checksum,
-            whole_shapes={entry.name: entry.shape for entry in header.entries if entry.name in cuts},
-        )
-    else:
-        reference = _check_base(header, base)
-    for bundle, pieces in read_pieces(view, header):
-        entry = bundle.members[0]
-        if entry.name in cuts:
-            _decode_shard(bundle, pieces, header, reference, cuts[entry.name], threads)
-        elif header.base is None:
-            reference.tensors[entry.name] = empty_tensor(entry.shape, entry.wire_dtype)
-            threads.run_groups([list(_filling_jobs(entry, pieces, reference.tensors[entry.name]))])
-        else:
-            threads.run_groups([list(_delta_jobs(bundle, pieces, header, reference))])
-    reference.step, reference.checksum = header.step, header.checksum
-    return reference
+    return _decode(
+        view, header, base, cuts, lane or Lane(None, sum(entry.num_elements for entry in header.entries))
+    )
 
 
 def worth_cutting(tensor: Tensor) -> bool:
@@ -149,42 +113,109 @@ def worth_cutting(tensor: Tensor) -> bool:
     return tensor.is_floating_point() and tensor.numel() >= SMALL_SIZE
 
 
+def _decode(
+    view: memoryview, header: FrameHeader, base: Reference | None, cuts: Mapping[str, Cut], lane: Lane
+) -> Reference:
+    """With the header's checksum. Exact tensors are always replaced, not overwritten: others may keep them."""
+    if header.base is None:
+        dtypes = {entry.name: entry.dtype for entry in header.entries}
+        shapes = {entry.name: entry.shape for entry in header.entries if entry.name in cuts}
+        reference = Reference(header.step, {}, dtypes, header.aliases, header.checksum, whole_shapes=shapes)
+    else:
+        reference = _check_base(header, base)
+    old = reference.tensors
+    specs = {
+        name: ([axis.stop - axis.start for axis in cuts[name]] if name in cuts else shape, wire_dtype)
+        for name, _, wire_dtype, shape, encoding, _ in header.entries
+        if encoding in KEYFRAME_ENCODINGS or lane.gpu is not None
+    }
+    new, work = old | lane.empty(specs), _Work(header.version, lane)
+    for bundle, pieces in read_pieces(view, header):
+        names = [entry.name for entry in bundle.members]
+        before, after = [old.get(name, new[name]) for name in names], [new[name] for name in names]
+        if names[0] in cuts and bundle.encoding != SAME:
+            _decode_shard(bundle, pieces, before[0], after[0], cuts[names[0]], _Work(header.version, lane))
+        else:
+            work.add(bundle, pieces, before, after)
+    work.do()
+    # Codes keep their results within the range of the dtype.
+    unchecked = (entry.name for entry in header.entries if entry.encoding in (EXACT, LOSSLESS))
+    require_finite({name: new[name] for name in unchecked if name not in cuts}, lane)
+    reference.step, reference.tensors, reference.checksum = header.step, new, header.checksum
+    return reference
+
+
+class _Work:
+    """What some bundles of a frame with this format `version` ask for. The host decompresses and checks their pieces, and
+    the `lane` applies their codes."""
+
+    def __init__(self, version: int, lane: Lane) -> None:
+        self._version, self._lane = version, lane
+        self._jobs: list[Job[object]] = []
+        self._coded: dict[str, list[tuple[TensorEntry, Sequence[memoryview], Segment, Segment]]] = (
+            defaultdict(list)
+        )
+
+    def add(
+        self,
+        bundle: Bundle,
+        pieces: Sequence[memoryview],
+        old: Sequence[Tensor],
+        new: Sequence[Tensor],
+        within: range = _ALL,
+    ) -> None:
+        """The `old` tensors of the bundle become the `new` ones, which may be the same. Pieces without any of the elements
+        `within` are left out."""
+        whole = bundle.whole
+        if whole.encoding == SAME:
+            if new[0] is not old[0]:
+                new[0].copy_(old[0])
+        elif whole.encoding in KEYFRAME_ENCODINGS and len(new) > 1:
+            self._jobs.append((whole.num_elements, partial(_fill_joined, whole, pieces[0], new)))
+        elif whole.encoding in KEYFRAME_ENCODINGS:
+            self._jobs += _filling_jobs(whole, pieces, new[0], within)
+        else:
+            befores = segments_of(old)
+            afters = befores if new[0] is old[0] else segments_of(new)
+            for index in _reaching(within, SEGMENT_ELEMENTS, len(befores)):
+                before, after = befores[index], afters[index]
+                if whole.encoding == LOSSLESS:
+                    size = sum(map(torch.numel, before))
+                    self._jobs.append((size, partial(_move_lossless, pieces[index], before, after)))
+                else:
+                    own = pieces[CODE_PIECES * index : CODE_PIECES * (index + 1)]
+                    self._coded[whole.encoding].append((whole, own, before, after))
+
+    def do(self) -> None:
+        """Raises RefusedError."""
+        moves = []
+        for encoding, segments in self._coded.items():
+            codes = Codes([before for _, _, before, _ in segments], ALPHABETS[encoding], self._lane)
+            moves.append(partial(codes.apply, [after for _, _, _, after in segments]))
+            for (entry, pieces, _, _), into in zip(segments, codes.of_segments, strict=True):
+                size = len(into.scales) * BLOCK_ELEMENTS
+                self._jobs.append((size, partial(_read_codes, entry, pieces, self._version, into)))
+        self._lane.threads.run(self._jobs)
+        for move in moves:
+            move()
+
+
+def _reaching(within: range, size: int, count: int) -> range:
+    """Those of `count` parts of this `size` that have elements `within`."""
+    return range(within.start // size, min(count, -(-within.stop // size)))
+
+
 def _decode_shard(
-    bundle: Bundle,
-    pieces: Sequence[memoryview],
-    header: FrameHeader,
-    reference: Reference,
-    cut: Cut,
-    threads: Threads,
+    bundle: Bundle, pieces: Sequence[memoryview], old: Tensor, new: Tensor, cut: Cut, work: _Work
 ) -> None:
     """Decode the pieces that reach into the shard's rows. They go into a whole tensor, whose other pages stay untouched."""
-    (entry,) = bundle.members
-    if entry.encoding == SAME:
-        return
-    scratch = empty_tensor(entry.shape, entry.wire_dtype)
-    numbers, row_size = scratch.view(-1), scratch[0].numel()
-    first, last = cut[0].start * row_size, cut[0].stop * row_size
-    jobs: list[Job[object]] = []
-    if entry.encoding in KEYFRAME_ENCODINGS:
-        start = 0
-        for size, fill in _filling_jobs(entry, pieces, scratch):
-            if start < last and start + size > first:
-                jobs.append((size, fill))
-            start += size
-        threads.run_groups([jobs])
-        reference.tensors[entry.name] = empty_tensor(scratch[cut].shape, entry.wire_dtype).copy_(scratch[cut])
-        return
-    for index in range(first // SEGMENT_ELEMENTS, -(-last // SEGMENT_ELEMENTS)):
-        segment = numbers[index * SEGMENT_ELEMENTS : (index + 1) * SEGMENT_ELEMENTS].zero_()
-        if entry.encoding == LOSSLESS:
-            jobs.append((len(segment), partial(_add_lossless, pieces[index], segment)))
-        else:
-            jobs.append(
-                (len(segment), partial(_move_by_codes, entry, pieces, header.version, index, [segment]))
-            )
-    scratch[cut] = reference.tensors[entry.name]  # each number moves by itself, whatever its neighbours are
-    threads.run_groups([jobs])
-    reference.tensors[entry.name].copy_(scratch[cut])
+    scratch = empty_tensor(bundle.whole.shape, bundle.whole.wire_dtype)
+    row_size = scratch[0].numel()
+    if bundle.encoding not in KEYFRAME_ENCODINGS:
+        scratch[cut] = old  # each number moves by itself, whatever its neighbours are
+    work.add(bundle, pieces, [scratch], [scratch], range(cut[0].start * row_size, cut[0].stop * row_size))
+    work.do()
+    new.copy_(scratch[cut])
 
 
 def read_codes(frame: bytes | memoryview, *, max_bytes: int) -> Iterator[tuple[TensorEntry, Tensor, Tensor]]:
@@ -193,69 +224,59 @@ def read_codes(frame: bytes | memoryview, *, max_bytes: int) -> Iterator[tuple[T
     header = read_header(view, max_bytes=max_bytes)
     for bundle, pieces in read_pieces(view, header):
         if bundle.encoding in ALPHABETS and pieces:
-            alphabet = ALPHABETS[bundle.encoding]
-            parts = [
-                _read_codes(bundle.whole, pieces, header.version, index) for index in _segments(bundle.whole)
-            ]
-            scales = torch.cat([scales for scales, _ in parts])
-            symbols = torch.cat([symbols for _, symbols in parts])
-            for entry, blocks in _split_blocks(bundle):
-                rows = symbols.view(-1, alphabet.block_symbols)[blocks]
-                yield entry, rows.view(-1), scales[blocks]
-
-
-def _decode_keyframe(view: memoryview, header: FrameHeader, threads: Threads) -> Reference:
-    tensors = {entry.name: empty_tensor(entry.shape, entry.wire_dtype) for entry in header.entries}
-    jobs: dict[str, list[Job[int]]] = {}
-    small: dict[str, Tensor] = {}
-    for bundle, pieces in read_pieces(view, header):
-        entry, tensor = bundle.members[0], tensors[bundle.members[0].name]
-        if entry.encoding == EXACT and 0 < tensor.numel() <= SMALL_NUMBERS:  # these are checked together
-            _read_exact(entry, pieces[0], tensor)
-            small[entry.name] = tensor
-        else:
-            jobs[entry.name] = list(_filling_jobs(entry, pieces, tensor))
-    for name, largest in zip(small, largest_of_each(small.values(), threads), strict=True):
-        check_finite(name, largest)
-    checksums = dict(zip(small, checksum_each(small.values()), strict=True))
-    checksums.update(zip(jobs, map(sum, threads.run_groups([*jobs.values()])), strict=True))
-    checksum = combine_checksums(checksums[name] for name in tensors)
-    dtypes = {entry.name: entry.dtype for entry in header.entries}
-    return Reference(header.step, tensors, dtypes, header.aliases, checksum)
+            counts = [num_blocks(entry.num_elements) for entry in bundle.members]
+            scales = empty_tensor([sum(counts)], torch.bfloat16)
+            symbols = empty_tensor([sum(counts), ALPHABETS[bundle.encoding].block_symbols], torch.uint8)
+            size = SEGMENT_ELEMENTS // BLOCK_ELEMENTS
+            for index, start in enumerate(range(0, sum(counts), size)):
+                into = SegmentCodes(scales[start : start + size], symbols[start : start + size])
+                own = pieces[CODE_PIECES * index : CODE_PIECES * (index + 1)]
+                _read_codes(bundle.whole, own, header.version, into)
+            of_members = map(torch.flatten, symbols.split_with_sizes(counts))
+            yield from zip(bundle.members, of_members, scales.split_with_sizes(counts), strict=True)
 
 
 def decode_tensor(entry: TensorEntry, pieces: Sequence[memoryview]) -> Tensor:
-    """One tensor of a keyframe, without the frame's checksum. Raises RefusedError."""
+    """One tensor of a keyframe, which may hold any values. Raises MalformedError."""
     tensor = empty_tensor(entry.shape, entry.wire_dtype)
     for _, fill in _filling_jobs(entry, pieces, tensor):
         fill()
     return tensor
 
 
-def _filling_jobs(entry: TensorEntry, pieces: Sequence[memoryview], tensor: Tensor) -> Iterator[Job[int]]:
-    """The jobs that fill a new tensor and check it. Their results add up to its checksum."""
+def _filling_jobs(
+    entry: TensorEntry, pieces: Sequence[memoryview], tensor: Tensor, within: range = _ALL
+) -> Iterator[Job[None]]:
+    """The jobs that fill a new tensor."""
     num_pieces, size = (
         (2, SEGMENT_ELEMENTS) if entry.encoding == INT8 else (1, MAX_RAW_BYTES // tensor.itemsize)
     )
-    for index in range(len(pieces) // num_pieces):
-        part = tensor.view(-1)
+    for index in _reaching(within, size, len(pieces) // num_pieces):
+        part = flat(tensor)
         if len(pieces) > num_pieces:
             part = part[index * size : (index + 1) * size]
-        own = pieces[index * num_pieces : (index + 1) * num_pieces]
-        yield part.numel(), partial(_fill, entry, own, part, index * size * tensor.itemsize)
+        yield part.numel(), partial(_fill, entry, pieces[index * num_pieces : (index + 1) * num_pieces], part)
 
 
-def _fill(entry: TensorEntry, pieces: Sequence[memoryview], part: Tensor, first_byte: int) -> int:
+def _fill(entry: TensorEntry, pieces: Sequence[memoryview], part: Tensor) -> None:
     if entry.encoding == INT8:
-        scales = _read_scales(entry, pieces[0], num_blocks(len(part)))
-        codes = np.empty(len(part), np.uint8)
+        scales, codes = empty_tensor([num_blocks(len(part))], torch.bfloat16), np.empty(len(part), np.uint8)
+        _read_scales(entry, pieces[0], scales)
         decompress_raw(pieces[1], codes, 1)
-        decode_int8(torch.from_numpy(codes.view(np.int8)), scales, part)
+        part.copy_(decode_int8(torch.from_numpy(codes.view(np.int8)), scales, part.dtype))
     else:
-        _read_exact(entry, pieces[0], part)
-    scan = scan_tensor(part, first_byte=first_byte)
-    check_finite(entry.name, scan.largest)
-    return scan.checksum
+        raw = host_bytes(part)
+        decompress_raw(pieces[0], raw, entry.wire_dtype.itemsize)
+        if entry.wire_dtype == torch.bool and raw.max() > 1:
+            raise MalformedError(f"a frame's boolean tensor {entry.name!r} holds other values")
+
+
+def _fill_joined(whole: TensorEntry, piece: memoryview, tensors: Sequence[Tensor]) -> None:
+    _split_into(decode_tensor(whole, [piece]), [*map(flat, tensors)])
+
+
+def _split_into(joined: Tensor, parts: Segment) -> None:
+    copy_each(parts, joined.split_with_sizes([*map(torch.numel, parts)]))
 
 
 def _check_base(header: FrameHeader, base: Reference | None) -> Reference:
@@ -275,103 +296,25 @@ def _check_base(header: FrameHeader, base: Reference | None) -> Reference:
     return base
 
 
-def _delta_jobs(
-    bundle: Bundle, pieces: Sequence[memoryview], header: FrameHeader, reference: Reference
-) -> Iterator[Job[object]]:
-    """The jobs that move a bundle of `reference`. Exact tensors are replaced, not overwritten: others may keep them."""
-    whole = bundle.whole
-    held = [reference.tensors[entry.name] for entry in bundle.members]
-    if bundle.encoding == EXACT and len(held) > 1:
-        yield whole.num_elements, partial(_replace_joined, bundle, pieces[0], reference)
-    elif bundle.encoding == EXACT:
-        reference.tensors[whole.name] = empty_tensor(whole.shape, whole.wire_dtype)
-        yield from _filling_jobs(whole, pieces, reference.tensors[whole.name])
-    elif bundle.encoding != SAME:
-        for index in _segments(whole):
-            parts = [*map(flat, held)]
-            if len(parts) == 1:
-                parts = [parts[0][index * SEGMENT_ELEMENTS : (index + 1) * SEGMENT_ELEMENTS]]
-            num_elements = sum(map(torch.numel, parts))
-            if bundle.encoding == LOSSLESS:
-                yield num_elements, partial(_move_lossless, bundle, pieces[index], parts)
-            else:
-                yield num_elements, partial(_move_by_codes, whole, pieces, header.version, index, parts)
-
-
-def _segments(entry: TensorEntry) -> range:
-    return range(-(-entry.num_elements // SEGMENT_ELEMENTS))
-
-
-def _replace_joined(bundle: Bundle, piece: memoryview, reference: Reference) -> None:
-    whole = empty_tensor(bundle.whole.shape, bundle.whole.wire_dtype)
-    _read_exact(bundle.whole, piece, whole)
-    parts = whole.split_with_sizes([entry.num_elements for entry in bundle.members])
-    for entry, part in zip(bundle.members, parts, strict=True):
-        reference.tensors[entry.name] = part.clone().view(entry.shape)
-    if not math.isfinite(find_largest(whole)):
-        for entry, part in zip(bundle.members, parts, strict=True):
-            largest_magnitude(entry.name, part)
-
-
-def _move_lossless(bundle: Bundle, piece: memoryview, held: Sequence[Tensor]) -> None:
-    """Move a segment of one tensor, or joined ones."""
-    whole = held[0] if len(held) == 1 else torch.cat(list(held))
-    _add_lossless(piece, whole)
-    if len(held) > 1:
-        copy_each(held, whole.split_with_sizes([*map(torch.numel, held)]))
-    if not math.isfinite(find_largest(whole)):
-        for entry, tensor in zip(bundle.members, held, strict=True):
-            largest_magnitude(entry.name, tensor)
-
-
-def _add_lossless(piece: memoryview, held: Tensor) -> None:
-    is_short = held.element_size() == 2
-    zigzag = np.empty(len(held), np.uint16 if is_short else np.uint32)
+def _move_lossless(piece: memoryview, old: Segment, new: Segment) -> None:
+    held = join_flat(old)
+    zigzag = np.empty(len(held), f"u{held.itemsize}")
     decompress_symbols(piece, zigzag)
-    decode_lossless(torch.from_numpy(zigzag.view(np.int16 if is_short else np.int32)), held)
+    _split_into(decode_lossless(torch.from_numpy(zigzag.view(f"i{held.itemsize}")), held), new)
 
 
-def _move_by_codes(
-    entry: TensorEntry, pieces: Sequence[memoryview], version: int, index: int, held: Sequence[Tensor]
-) -> None:
-    """Move a segment of one tensor, or joined ones."""
-    scales, symbols = _read_codes(entry, pieces, version, index)
-    with joined_in_blocks(held) if len(held) > 1 else contextlib.nullcontext(held[0]) as moved:
-        _QUANTIZERS.on(moved.device).decode(symbols, scales, moved, ALPHABETS[entry.encoding])
-
-
-def _split_blocks(bundle: Bundle) -> Iterator[tuple[TensorEntry, slice]]:
-    """Each tensor of a bundle of codes, with its blocks of the whole."""
-    start = 0
-    for entry in bundle.members:
-        blocks = slice(start, start + num_blocks(entry.num_elements))
-        yield entry, blocks
-        start = blocks.stop
-
-
-def _read_exact(entry: TensorEntry, piece: memoryview, part: Tensor) -> None:
-    raw = host_bytes(part)
-    decompress_raw(piece, raw, entry.wire_dtype.itemsize)
-    if entry.wire_dtype == torch.bool and raw.max() > 1:
-        raise MalformedError(f"a frame's boolean tensor {entry.name!r} holds other values")
-
-
-def _read_codes(
-    entry: TensorEntry, pieces: Sequence[memoryview], version: int, index: int
-) -> tuple[Tensor, Tensor]:
-    """The bf16 scales and the symbols of one segment."""
-    alphabet = ALPHABETS[entry.encoding]
-    num_elements = min(SEGMENT_ELEMENTS, entry.num_elements - index * SEGMENT_ELEMENTS)
-    scales_piece, mask, others = pieces[CODE_PIECES * index : CODE_PIECES * (index + 1)]
-    scales = _read_scales(entry, scales_piece, num_blocks(num_elements))
-    symbols = np.empty(len(scales) * alphabet.block_symbols, np.uint8)
+def _read_codes(entry: TensorEntry, pieces: Sequence[memoryview], version: int, into: SegmentCodes) -> None:
+    """Those of the segment with these `pieces`."""
+    alphabet, symbols = ALPHABETS[entry.encoding], into.symbols.view(-1).numpy()
+    scales, mask, others = pieces
+    _read_scales(entry, scales, into.scales)
     decompress_codes(mask, others, alphabet.zero_symbol, symbols, may_be_raw=version >= RAW_CODES_VERSION)
-    return scales, torch.from_numpy(symbols)
+    if symbols.max() >= alphabet.num_symbols:
+        raise MalformedError("a frame holds a code that its alphabet does not have")
 
 
-def _read_scales(entry: TensorEntry, piece: memoryview, num_scales: int) -> Tensor:
-    bits = np.empty(num_scales, np.uint16)
+def _read_scales(entry: TensorEntry, piece: memoryview, into: Tensor) -> None:
+    bits = into.view(torch.int16).numpy().view(np.uint16)
     decompress_symbols(piece, bits)
     if (bits & _BF16_EXPONENT == _BF16_EXPONENT).any():
         raise NonFiniteError(f"a frame's tensor {entry.name!r} has scales that are NaN or infinite")
-    return torch.from_numpy(bits.view(np.int16)).view(torch.bfloat16)

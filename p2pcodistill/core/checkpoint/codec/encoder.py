@@ -9,17 +9,19 @@ joined.
 
 from __future__ import annotations
 
-import contextlib
 import itertools
 import math
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from typing import BinaryIO, Protocol
 
 import torch
 from torch import Tensor
 
+from p2pcodistill.core.checkpoint.blocks import BLOCK_ELEMENTS
 from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES
+from p2pcodistill.core.checkpoint.codec.codes import Codes, Segment, segments_of
 from p2pcodistill.core.checkpoint.codec.entries import (
     CODABLE_DTYPES,
     EXACT,
@@ -32,9 +34,10 @@ from p2pcodistill.core.checkpoint.codec.entries import (
     join_entries,
 )
 from p2pcodistill.core.checkpoint.codec.frames import FORMAT_VERSION, RAW_CODES_VERSION, FrameWriter
+from p2pcodistill.core.checkpoint.codec.measure import largest_of_each, require_finite
 from p2pcodistill.core.checkpoint.codec.pieces import (
     PieceJob,
-    code_jobs,
+    code_job,
     copying_jobs,
     exact_jobs,
     int8_jobs,
@@ -42,7 +45,7 @@ from p2pcodistill.core.checkpoint.codec.pieces import (
     lossless_jobs,
     write_entries,
 )
-from p2pcodistill.core.checkpoint.codec.quantize import BLOCK_ELEMENTS, SEGMENT_ELEMENTS, Quantizers
+from p2pcodistill.core.checkpoint.codec.quantize import SEGMENT_ELEMENTS
 from p2pcodistill.core.checkpoint.codec.rate import (
     MIN_SAMPLES,
     NUM_SAMPLES,
@@ -53,25 +56,12 @@ from p2pcodistill.core.checkpoint.codec.rate import (
     sample_places,
     sample_rows,
 )
-from p2pcodistill.core.checkpoint.codec.reference import (
-    Reference,
-    checksum_tensors,
-    combine_checksums,
-    raw_bytes,
-)
-from p2pcodistill.core.checkpoint.codec.scan import (
-    check_finite,
-    checksum_each,
-    empty_tensor,
-    largest_magnitude,
-    largest_of_each,
-    scan_each,
-)
-from p2pcodistill.core.checkpoint.codec.threads import Threads
+from p2pcodistill.core.checkpoint.codec.reference import Reference, checksum_tensors, raw_bytes
+from p2pcodistill.core.checkpoint.slabs import empty_tensor
 from p2pcodistill.core.checkpoint.snapshot import DRAFT_ROUNDING, Snapshot
-from p2pcodistill.core.checkpoint.stacks import alike, rows
+from p2pcodistill.core.checkpoint.stacks import alike, copy_each, rows
+from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.core.config.codistillation import FramesConfig
-from p2pcodistill.core.distributed.devices import on_stream
 
 _KEYFRAME_DTYPES = {
     "fp16": torch.float16,
@@ -104,20 +94,17 @@ class InitialWeights(Protocol):
 
 
 class FrameEncoder:
-    """One chain of frames, with the reference that its receivers hold, on the snapshots' device.
+    """One chain of frames, with the reference that its receivers hold, where the snapshots lie.
 
-    Snapshots on an accelerator are quantised there, and only codes cross the bus; all snapshots must be on the same device
-    as the first. If an error occurs after something has been written for a frame, the chain starts again with a keyframe.
+    Snapshots that come from a GPU are measured and quantised there; all must lie on the same device as the first. If an
+    error occurs after something has been written for a frame, the chain starts again with a keyframe.
     """
 
-    def __init__(
-        self, config: FramesConfig, quantizers: Quantizers | None = None, threads: Threads | None = None
-    ) -> None:
-        """Encoders that take turns may share their `quantizers` and `threads`."""
-        self._config, self._threads = config, threads
+    def __init__(self, config: FramesConfig, lane: Lane | None = None) -> None:
+        """Encoders that take turns may share a `lane`."""
+        self._config, self._lane, self._own_lane = config, lane or Lane(), lane is None
         self._reference: Reference | None = None
         self._rate = RateControl(config) if config.delta not in ("lossless", "off") else None
-        self._quantizers = quantizers or Quantizers()
         self._num_keyframe_bytes = 0
         self._num_delta_bytes = 0
         self._described: EncodedFrame | None = None  # an earlier frame of this chain
@@ -158,21 +145,34 @@ class FrameEncoder:
     def resume(self, reference: Reference, *, num_deltas: int = 0, num_delta_bytes: int = 0) -> None:
         """Go on with another encoder's chain, whose delta frames have decoded to `reference`. That is copied, and stays on
         its device."""
-        copies = {
-            name: empty_tensor(tensor.shape, tensor.dtype, tensor.device).copy_(tensor)
-            for name, tensor in reference.tensors.items()
-        }
+        self._choose_lane(reference.tensors, None)
+        copies = self._copies(reference.tensors)
         self._reference, self._described = replace(reference, tensors=copies), None
         self.num_deltas, self._num_delta_bytes = num_deltas, num_delta_bytes
 
     def keyframe_bytes(self, snapshot: Snapshot) -> int:
         """The size of the reference that `snapshot` would begin, without compression; 0 if it would make a delta frame. No
         frame of that chain is larger, unless weights leave the range of their dtype."""
-        snapshot.wait()
-        if self._base_for(snapshot) is not None:
-            return 0
-        dtypes = self._wire_dtypes(snapshot, dict.fromkeys(snapshot.tensors, 0.0))
+        with self._reading(snapshot):
+            if self._base_for(snapshot) is not None:
+                return 0
+            dtypes = self._wire_dtypes(snapshot, dict.fromkeys(snapshot.tensors, 0.0))
         return sum(tensor.numel() * dtypes[name].itemsize for name, tensor in snapshot.tensors.items())
+
+    def _reading(self, snapshot: Snapshot) -> AbstractContextManager[None]:
+        snapshot.wait()
+        self._choose_lane(snapshot.tensors, snapshot.gpu)
+        return self._lane.entered()
+
+    def _choose_lane(self, tensors: Mapping[str, Tensor], gpu: torch.device | None) -> None:
+        """Unless one has been given. One with a GPU stays: PyTorch keeps memory for each stream that has been used."""
+        if self._own_lane and (gpu is None or gpu != self._lane.gpu):
+            self._lane = Lane(gpu, sum(map(torch.numel, tensors.values())))
+
+    def _copies(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+        copies = self._lane.empty_like(tensors)
+        copy_each([*copies.values()], [*tensors.values()])
+        return copies
 
     def _base_for(self, snapshot: Snapshot) -> Reference | None:
         """The reference, if a delta frame can lead from it to `snapshot`."""
@@ -190,47 +190,60 @@ class FrameEncoder:
         Raises NonFiniteError, naming the tensor, if a value is NaN or infinite; MalformedError or OversizedError if a frame
         cannot hold the snapshot (its dtypes, or the number or names of its tensors); OSError of the sink.
         """
-        snapshot.wait()
-        if (reference := self._base_for(snapshot)) is None:
-            self._reference = None  # frees its memory before there is a new one
-            frame, self._reference = self._encode_keyframe(snapshot, sink)
-            self._begin_chain(frame)
-        else:
+        with self._reading(snapshot):
             # Values that are not finite are found here, before anything has changed.
-            threads = _threads_for(snapshot.tensors, self._threads)
-            largest = largest or require_finite(snapshot.tensors, threads)
-            self._reference = None
-            frame = self._encode_delta(snapshot, largest, reference, sink, threads)
-            self._reference = reference
-            self._num_delta_bytes += frame.num_bytes
-            self.num_deltas += 1
+            largest = largest or require_finite(snapshot.tensors, self._lane)
+            reference, self._reference = (
+                self._base_for(snapshot),
+                None,
+            )  # frees its memory before there is a new one
+            if reference is None:
+                frame, reference = self._encode_keyframe(snapshot, largest, sink)
+                self._begin_chain(frame)
+            else:
+                frame = self._encode_delta(snapshot, largest, reference, sink)
+                self._num_delta_bytes += frame.num_bytes
+                self.num_deltas += 1
+        self._reference = reference
         return frame
 
     def encode_start(self, first: Snapshot, step: int, start: InitialWeights, sink: BinaryIO) -> EncodedFrame:
         """Begin a chain with what each tensor of its `first` snapshot was before training, in the precision that this
         snapshot needs. Raises like `encode`."""
-        first.wait()
-        self._reference, tensors, written = None, {}, {}
-        require_finite(first.tensors, self._threads)
-        usual = self._wire_dtypes(first, dict.fromkeys(first.tensors, 0.0))
-        for name, tensor in first.tensors.items():
-            before, pieces = start.before(name, tensor)
-            dtype = usual[name]
-            if (largest := largest_magnitude(name, before)) > _LARGEST.get(dtype, math.inf):
-                dtype = self._wire_dtypes(first, {name: largest})[name]
-            may_draft = self._may_draft(first, name, dtype) and largest <= _LARGEST[torch.float16]
-            is_draft = may_draft and _gains_by_draft(before, tensor)
-            if pieces and dtype == before.dtype and not is_draft:
-                tensors[name], written[name] = before.to(tensor.device), pieces
-            else:
-                rounded = before.half() if is_draft else before.to(dtype)
-                tensors[name] = empty_tensor(tensor.shape, dtype, tensor.device).copy_(rounded)
-        dtypes = {name: tensor.dtype for name, tensor in first.tensors.items()}
-        reference = Reference(step, tensors, dtypes, first.aliases, checksum_tensors(tensors.values()))
-        frame = encode_reference_keyframe(reference, sink, start_pieces=written, threads=self._threads)
+        with self._reading(first):
+            self._reference = None
+            require_finite(first.tensors, self._lane)
+            tensors, written = self._wire_start(first, start)
+            if self._lane.gpu is not None:
+                tensors = self._copies(tensors)
+            dtypes = {name: tensor.dtype for name, tensor in first.tensors.items()}
+            checksum = checksum_tensors(tensors.values(), self._lane)
+            reference = Reference(step, tensors, dtypes, first.aliases, checksum)
+            frame = encode_reference_keyframe(reference, sink, start_pieces=written, lane=self._lane)
         self._reference = reference
         self._begin_chain(frame)
         return frame
+
+    def _wire_start(
+        self, first: Snapshot, start: InitialWeights
+    ) -> tuple[dict[str, Tensor], dict[str, Sequence[memoryview]]]:
+        """The tensors of the `start` as they travel, and the pieces of those that are compressed already."""
+        tensors, written = {}, {}
+        usual = self._wire_dtypes(first, dict.fromkeys(first.tensors, 0.0))
+        for names in alike(first.tensors):
+            befores = {name: start.before(name, first.tensors[name]) for name in names}
+            for name, largest in require_finite({name: each for name, (each, _) in befores.items()}).items():
+                (before, pieces), tensor, dtype = befores[name], first.tensors[name], usual[name]
+                if largest > _LARGEST.get(dtype, math.inf):
+                    dtype = self._wire_dtypes(first, {name: largest})[name]
+                may_draft = self._may_draft(first, name, dtype, largest)
+                is_draft = may_draft and _gains_by_draft(before, tensor)
+                if pieces and dtype == before.dtype and not is_draft:
+                    tensors[name], written[name] = before.to(tensor.device), pieces
+                else:
+                    rounded = before.half() if is_draft else before.to(dtype)
+                    tensors[name] = empty_tensor(tensor.shape, dtype, tensor.device).copy_(rounded)
+        return {name: tensors[name] for name in first.tensors}, written
 
     def encode_keyframe_of_reference(self, sink: BinaryIO, step: int | None = None) -> EncodedFrame | None:
         """Write what the receivers hold as a keyframe, for students without the frames before it. None before the first
@@ -239,7 +252,7 @@ class FrameEncoder:
             return None
         if step is not None:
             self._reference.step = step
-        frame = encode_reference_keyframe(self._reference, sink, threads=self._threads)
+        frame = encode_reference_keyframe(self._reference, sink, lane=self._lane)
         self._begin_chain(frame)
         return frame
 
@@ -247,46 +260,35 @@ class FrameEncoder:
         self._num_keyframe_bytes, self._num_delta_bytes, self.num_deltas = keyframe.num_bytes, 0, 0
         self._described = keyframe
 
-    def _encode_keyframe(self, snapshot: Snapshot, sink: BinaryIO) -> tuple[EncodedFrame, Reference]:
-        threads, sources = _threads_for(snapshot.tensors, self._threads), snapshot.tensors
-        # Cast all before writing anything, as one may not be finite.
-        tensors = {
-            name: empty_tensor(sources[name].shape, dtype, sources[name].device)
-            for name, dtype in self._wire_dtypes(snapshot, dict.fromkeys(sources, 0.0)).items()
-        }
-        coded = self._find_int8(snapshot, tensors, threads)
-        drafted = {name: tensors[name] for name in self._find_drafts(snapshot, tensors, threads)}
-        for name, wire in drafted.items():
-            wire.copy_(sources[name].half())
-        plain = [name for name in tensors if name not in coded and name not in drafted]
-        checksums = self._cast(snapshot, tensors, plain, threads)
-        dtypes = {name: source.dtype for name, source in sources.items()}
-        entries = [
-            _entry(name, dtypes[name], tensors[name], INT8 if name in coded else EXACT) for name in dtypes
-        ]
-        jobs = [
-            int8_jobs(sources[name], wire) if name in coded else exact_jobs(wire)
-            for name, wire in tensors.items()
-        ]
+    def _encode_keyframe(
+        self, snapshot: Snapshot, largest: Mapping[str, float], sink: BinaryIO
+    ) -> tuple[EncodedFrame, Reference]:
+        sources = snapshot.tensors
+        wire_dtypes = self._wire_dtypes(snapshot, {name: largest[name] for name in sources})
+        wires, entries = self._lane.empty_like(sources, wire_dtypes), []
+        jobs: list[Iterable[PieceJob]] = []
+        for name, source in sources.items():
+            wire = wires[name]
+            is_int8 = self._config.keyframe == "int8" and wire.dtype == torch.float16
+            is_int8 = is_int8 and is_codable(snapshot, name) and wire.numel() > 0
+            entries.append(_entry(name, source.dtype, wire, INT8 if is_int8 else EXACT))
+            if self._may_draft(snapshot, name, wire.dtype, largest[name]):
+                jobs.append(exact_jobs(wire.copy_(source.half())))
+            else:
+                jobs.append((int8_jobs if is_int8 else exact_jobs)(source, wire))
         writer = FrameWriter(sink)
-        write_entries(writer, entries, jobs, threads)
-        rounded = coded | drafted
-        checksums |= zip(rounded, checksum_each(rounded.values(), threads), strict=True)
-        checksum = combine_checksums(checksums[name] for name in tensors)
-        reference = Reference(snapshot.step, tensors, dtypes, snapshot.aliases, checksum)
+        write_entries(writer, entries, jobs, self._lane.threads)
+        dtypes = {name: source.dtype for name, source in sources.items()}
+        checksum = checksum_tensors(wires.values(), self._lane)
+        reference = Reference(snapshot.step, wires, dtypes, snapshot.aliases, checksum)
         writer.finish(reference.step, None, reference.checksum, reference.aliases)
         return _describe(writer, reference, None, f"{self._config.keyframe}+blosc2"), reference
 
     def _encode_delta(
-        self,
-        snapshot: Snapshot,
-        largest: Mapping[str, float],
-        reference: Reference,
-        sink: BinaryIO,
-        threads: Threads,
+        self, snapshot: Snapshot, largest: Mapping[str, float], reference: Reference, sink: BinaryIO
     ) -> EncodedFrame:
         base = reference.step, reference.checksum
-        coded = _find_coded(snapshot, reference, largest, threads)
+        coded = _find_coded(snapshot, reference, largest, self._lane)
         kinds = self._choose_whole(
             snapshot, reference, {name: largest[name] for name in snapshot.tensors.keys() - coded}
         )
@@ -301,16 +303,17 @@ class FrameEncoder:
             for name, tensor in snapshot.tensors.items()
         ]
         bundles = {bundle.members[-1].name: bundle for bundle in join_entries(entries, is_joining=True)}
+        made = {} if plan is None else self._code_jobs(bundles.values(), snapshot, reference, plan, rms)
         jobs = [
-            self._jobs(bundles[name], snapshot, largest, reference, plan, rms) if name in bundles else ()
+            made.get(name) or self._jobs(bundles[name], snapshot, reference) if name in bundles else ()
             for name in snapshot.tensors
         ]
         writer = FrameWriter(sink, self._codes_version if plan else FORMAT_VERSION)
-        sizes_bytes = zip(entries, write_entries(writer, entries, jobs, threads), strict=True)
+        sizes_bytes = zip(entries, write_entries(writer, entries, jobs, self._lane.threads), strict=True)
         if plan is not None and self._rate is not None:
             self._rate.learn(plan, sum(size for entry, size in sizes_bytes if entry.encoding == encoding))
         reference.step = snapshot.step
-        reference.checksum = checksum_tensors(reference.tensors.values(), threads)
+        reference.checksum = checksum_tensors(reference.tensors.values(), self._lane)
         writer.finish(reference.step, base, reference.checksum, reference.aliases)
         codec = f"{plan.alphabet.name}+pco" if plan else "lossless+pco"
         self._described = self._described or _describe(writer, reference, base[0], codec)
@@ -354,82 +357,59 @@ class FrameEncoder:
             kinds[name] = SAME if name in unchanged else LOSSLESS if is_moved else EXACT, dtype
         return kinds
 
-    def _jobs(
+    def _code_jobs(
         self,
-        bundle: Bundle,
+        bundles: Iterable[Bundle],
         snapshot: Snapshot,
-        largest: Mapping[str, float],
         reference: Reference,
-        plan: Plan | None,
-        rms: dict[str, float],
-    ) -> Iterable[PieceJob]:
-        """The jobs that make the pieces of one tensor, or of joined ones, and update the reference."""
+        plan: Plan,
+        rms: Mapping[str, float],
+    ) -> dict[str, list[PieceJob]]:
+        """Move the reference by codes. Returns the jobs that make their pieces, by the last tensor of each bundle."""
+        weights: list[Segment] = []
+        held: list[Segment] = []
+        steps: list[float] = []
+        lasts: list[str] = []
+        for bundle in (each for each in bundles if each.encoding == plan.alphabet.name):
+            names = [entry.name for entry in bundle.members]
+            segments = segments_of([snapshot.tensors[name] for name in names])
+            weights += segments
+            held += segments_of([reference.tensors[name] for name in names])
+            steps += [plan.step * rms[name] for name in names] * len(segments)
+            lasts += names[-1:] * len(segments)
+        codes, jobs = Codes(held, plan.alphabet, self._lane), dict[str, list[PieceJob]]()
+        codes.make(weights, steps)
+        may_be_raw = self._codes_version >= RAW_CODES_VERSION
+        for last, of_segment in zip(lasts, codes.of_segments, strict=True):
+            jobs.setdefault(last, []).append(code_job(of_segment, plan.alphabet, may_be_raw=may_be_raw))
+        return jobs
+
+    def _jobs(self, bundle: Bundle, snapshot: Snapshot, reference: Reference) -> Iterable[PieceJob]:
+        """The jobs that make the pieces of one tensor without codes, or of joined ones, and update the reference."""
         names = [entry.name for entry in bundle.members]
         if bundle.encoding == SAME:
             return ()
         tensors = [snapshot.tensors[name] for name in names]
         for name, tensor in zip(names, tensors, strict=True):
             if reference.tensors[name].dtype != bundle.whole.wire_dtype:  # only an exact tensor can change it
-                reference.tensors[name] = empty_tensor(tensor.shape, bundle.whole.wire_dtype, tensor.device)
+                reference.tensors |= self._lane.empty_like({name: tensor}, {name: bundle.whole.wire_dtype})
         held = [reference.tensors[name] for name in names]
         if bundle.encoding == LOSSLESS:
             return lossless_jobs(tensors, held)
-        if bundle.encoding == EXACT:
-            if len(names) == 1:
-                return exact_jobs(tensors[0], held[0])
-            return exact_jobs(join_flat([*map(Tensor.copy_, held, tensors, strict=True)]))
-        assert plan is not None, "codes have a plan"
-        differences = [
-            (weights.view(-1), moved.view(-1), plan.step * rms[name], largest[name])
-            for name, weights, moved in zip(names, tensors, held, strict=True)
-        ]
-        may_be_raw = self._codes_version >= RAW_CODES_VERSION
-        return code_jobs(differences, plan.alphabet, self._quantizers, may_be_raw=may_be_raw)
+        if len(names) == 1:
+            return exact_jobs(tensors[0], held[0])
+        return exact_jobs(join_flat([*map(Tensor.copy_, held, tensors, strict=True)]))
 
-    def _find_int8(self, snapshot: Snapshot, wires: dict[str, Tensor], threads: Threads) -> dict[str, Tensor]:
-        """Those of a keyframe's `wires` that travel as 8-bit codes. Raises NonFiniteError if such a tensor is not finite."""
-        if self._config.keyframe != "int8":
-            return {}
-        narrow = {
-            name: snapshot.tensors[name]
-            for name, wire in wires.items()
-            if is_codable(snapshot, name) and wire.numel() and wire.dtype == torch.float16
-        }
-        dtypes = self._wire_dtypes(snapshot, require_finite(narrow, threads))
-        return {name: wires[name] for name, dtype in dtypes.items() if dtype == torch.float16}
-
-    def _may_draft(self, snapshot: Snapshot, name: str, wire_dtype: torch.dtype) -> bool:
-        """Whether this tensor of a draft is only fp32 for the sake of later frames. It may then get its values in fp16 if
-        they fit, whose spare bits compress to nothing."""
+    def _may_draft(self, snapshot: Snapshot, name: str, wire_dtype: torch.dtype, largest: float) -> bool:
+        """Whether this tensor of a draft is only fp32 for the sake of later frames, and fits fp16. It may then get its
+        values in that, whose spare bits compress to nothing."""
         is_widened = wire_dtype == torch.float32 and self._config.keyframe != "fp32"
-        return snapshot.is_draft and is_widened and is_codable(snapshot, name)
-
-    def _find_drafts(self, snapshot: Snapshot, wires: Mapping[str, Tensor], threads: Threads) -> list[str]:
-        """Those of a keyframe's `wires` that get such values. Raises NonFiniteError."""
-        names = [name for name, wire in wires.items() if self._may_draft(snapshot, name, wire.dtype)]
-        largest = require_finite({name: snapshot.tensors[name] for name in names}, threads)
-        return [name for name in names if largest[name] <= _LARGEST[torch.float16]]
-
-    def _cast(
-        self, snapshot: Snapshot, wires: dict[str, Tensor], names: list[str], threads: Threads
-    ) -> dict[str, int]:
-        """Fill these of a keyframe's `wires`, or wider ones in their place, and return their checksums. Raises
-        NonFiniteError.
-
-        Values are compared with the dtype's range only if the result reaches its edge, as only then can any have exceeded
-        it.
-        """
-        checksums = {}
-        scans = scan_each([(wires[name], snapshot.tensors[name]) for name in names], threads)
-        for name, scan in zip(names, scans, strict=True):
-            tensor, dtype = snapshot.tensors[name], wires[name].dtype
-            if not scan.largest < _LARGEST.get(dtype, math.inf):
-                wider = self._wire_dtypes(snapshot, {name: largest_magnitude(name, tensor)})[name]
-                if wider != dtype:
-                    wires[name] = empty_tensor(tensor.shape, wider, tensor.device)
-                    (scan,) = scan_each([(wires[name], tensor)], threads)
-            checksums[name] = scan.checksum
-        return checksums
+        return (
+            snapshot.is_draft
+            and is_widened
+            and is_codable(snapshot, name)
+            and largest <= _LARGEST[torch.float16]
+        )
 
     def _wire_dtypes(self, snapshot: Snapshot, largest: Mapping[str, float]) -> dict[str, torch.dtype]:
         """In which the tensors travel that have these `largest` values."""
@@ -445,46 +425,12 @@ class FrameEncoder:
         return dtypes
 
 
-class SideStream:
-    """On a GPU, an encoding thread uses a stream of its own: on the common one, each result would wait for all queued
-    training. An encoder ends by reading a result, so this stream is done with a snapshot when that is released."""
-
-    def __init__(self) -> None:
-        self._stream: torch.cuda.Stream | None = None
-
-    @contextlib.contextmanager
-    def beside_training(self, tensors: Mapping[str, Tensor]) -> Iterator[None]:
-        """Use the stream if the `tensors` are on a GPU."""
-        device = next((tensor.device for tensor in tensors.values()), torch.device("cpu"))
-        if device.type != "cuda":
-            yield
-            return
-        self._stream = self._stream or torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
-        with on_stream(self._stream):
-            yield
-
-
-def require_finite(tensors: Mapping[str, Tensor], threads: Threads | None = None) -> dict[str, float]:
-    """The largest magnitude of each. Raises NonFiniteError, naming the tensor, if a value is NaN or infinite."""
-    found = _largest_by_name(tensors, _threads_for(tensors, threads))
-    return {name: check_finite(name, largest) for name, largest in found.items()}
-
-
-def _threads_for(tensors: Mapping[str, Tensor], shared: Threads | None) -> Threads:
-    threads = shared or Threads(sum(map(torch.numel, tensors.values())))
-    return threads.on({tensor.device for tensor in tensors.values()})
-
-
-def _largest_by_name(tensors: Mapping[str, Tensor], threads: Threads) -> dict[str, float]:
-    return dict(zip(tensors, largest_of_each(tensors.values(), threads), strict=True))
-
-
 def _entry(name: str, dtype: torch.dtype, wire: Tensor, encoding: str) -> TensorEntry:
     return TensorEntry(name, dtype, wire.dtype, tuple(wire.shape), encoding, ())
 
 
 def _find_coded(
-    snapshot: Snapshot, reference: Reference, largest: Mapping[str, float], threads: Threads
+    snapshot: Snapshot, reference: Reference, largest: Mapping[str, float], lane: Lane
 ) -> list[str]:
     """The tensors that a delta frame moves by codes, or by lossless differences if it has no codes."""
     held = {
@@ -497,7 +443,7 @@ def _find_coded(
     }
     # Nor can the difference be measured if the reference holds numbers that are too large to be squared.
     wide = {name: tensor for name, tensor in held.items() if _LARGEST[tensor.dtype] > _LARGEST_CODED}
-    largest_held = _largest_by_name(wide, threads)
+    largest_held = dict(zip(wide, largest_of_each(wide.values(), lane), strict=True))
     return [name for name in held if largest_held.get(name, 0.0) <= _LARGEST_CODED]
 
 
@@ -529,7 +475,7 @@ def encode_reference_keyframe(
     sink: BinaryIO,
     *,
     start_pieces: Mapping[str, Sequence[memoryview]] | None = None,
-    threads: Threads | None = None,
+    lane: Lane | None = None,
 ) -> EncodedFrame:
     """Write a reference as a keyframe, bit for bit. If it is a start, `start_pieces` has what is compressed already."""
     writer, written = FrameWriter(sink), start_pieces or {}
@@ -538,7 +484,9 @@ def encode_reference_keyframe(
         copying_jobs(written[name]) if name in written else exact_jobs(wire)
         for name, wire in reference.tensors.items()
     ]
-    write_entries(writer, entries, jobs, _threads_for(reference.tensors, threads))
+    lane = lane or Lane(None, sum(entry.num_elements for entry in entries))
+    with lane.entered():
+        write_entries(writer, entries, jobs, lane.threads)
     num_body_bytes = writer.num_bytes
     writer.finish(reference.step, None, reference.checksum, reference.aliases)
     word = f" start={writer.num_bytes - num_body_bytes}" if start_pieces is not None else ""

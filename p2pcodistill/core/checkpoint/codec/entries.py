@@ -15,13 +15,9 @@ from typing import NamedTuple
 
 import torch
 
+from p2pcodistill.core.checkpoint.blocks import BLOCK_ELEMENTS, num_blocks
 from p2pcodistill.core.checkpoint.codec.entropy import MAX_RAW_BYTES
-from p2pcodistill.core.checkpoint.codec.quantize import (
-    ALPHABETS,
-    BLOCK_ELEMENTS,
-    SEGMENT_ELEMENTS,
-    num_blocks,
-)
+from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS, SEGMENT_ELEMENTS
 
 EXACT = "exact"
 """All bytes of the tensor in its wire dtype."""

@@ -1,5 +1,5 @@
-"""The jobs that turn tensors into the pieces of a frame, one function for each encoding. Those that send differences also
-update the reference."""
+"""The jobs that turn tensors into the pieces of a frame, one function for each encoding. All but those for
+few-bit codes also update the reference."""
 
 from __future__ import annotations
 
@@ -12,6 +12,8 @@ import numpy as np
 import torch
 from torch import Tensor
 
+from p2pcodistill.core.checkpoint.blocks import BLOCK_ELEMENTS, flat
+from p2pcodistill.core.checkpoint.codec.codes import SegmentCodes
 from p2pcodistill.core.checkpoint.codec.entries import TensorEntry
 from p2pcodistill.core.checkpoint.codec.entropy import (
     MAX_RAW_BYTES,
@@ -23,18 +25,15 @@ from p2pcodistill.core.checkpoint.codec.frames import FrameWriter
 from p2pcodistill.core.checkpoint.codec.quantize import (
     SEGMENT_ELEMENTS,
     Alphabet,
-    Quantizers,
     decode_int8,
     encode_int8,
     encode_lossless,
 )
-from p2pcodistill.core.checkpoint.codec.reference import flat, host_bytes
+from p2pcodistill.core.checkpoint.codec.reference import host_bytes
 from p2pcodistill.core.checkpoint.codec.threads import Job, Threads
 
 PieceJob: TypeAlias = Job[list[bytes]]
 """Its result is the next pieces of the frame."""
-Difference: TypeAlias = tuple[Tensor, Tensor, float, float]
-"""Flat weights, their reference, the step of the codes, and the largest magnitude of the weights."""
 
 
 def write_entries(
@@ -54,12 +53,12 @@ def write_entries(
 
 def exact_jobs(tensor: Tensor, wire: Tensor | None = None) -> Iterator[PieceJob]:
     """For the bytes of a tensor as they are; or as they are in `wire` (same shape), which is filled with it."""
-    filled = tensor if wire is None else wire
-    if wire is None and 0 < tensor.nbytes <= MAX_RAW_BYTES:
-        yield tensor.numel(), partial(_encode_exact, tensor, None)
+    filled, source = (tensor, None) if wire is None else (wire, tensor)
+    if 0 < filled.nbytes <= MAX_RAW_BYTES:
+        yield filled.numel(), partial(_encode_exact, filled, source)
         return
-    for source, part in _parts(MAX_RAW_BYTES // filled.element_size(), tensor, filled):
-        yield part.numel(), partial(_encode_exact, part, None if wire is None else source)
+    for values, part in _parts(MAX_RAW_BYTES // filled.element_size(), tensor, filled):
+        yield part.numel(), partial(_encode_exact, part, None if source is None else values)
 
 
 def _encode_exact(wire: Tensor, source: Tensor | None) -> list[bytes]:
@@ -81,7 +80,7 @@ def int8_jobs(tensor: Tensor, wire: Tensor) -> Iterator[PieceJob]:
 
 def _encode_int8(weights: Tensor, decoded: Tensor) -> list[bytes]:
     codes, scales = encode_int8(weights)
-    decode_int8(codes, scales, decoded)
+    decoded.copy_(decode_int8(codes, scales, decoded.dtype))
     return [compress_symbols(_unsigned(scales)), compress_raw(codes.cpu().numpy().view(np.uint8), 1)]
 
 
@@ -111,37 +110,15 @@ def _encode_lossless_joined(tensors: Sequence[Tensor], references: Sequence[Tens
     return pieces
 
 
-def code_jobs(
-    differences: Sequence[Difference], alphabet: Alphabet, quantizers: Quantizers, *, may_be_raw: bool
-) -> Iterator[PieceJob]:
-    """For few-bit codes, computed on the device of each tensor. A single tensor is split into segments; joined ones make up
-    one segment. For `may_be_raw`, see `compress_codes`."""
-    segments = [differences]
-    if len(differences) == 1:
-        ((tensor, reference, step, largest),) = differences
-        segments = [
-            [(weights, held, step, largest)] for weights, held in _parts(SEGMENT_ELEMENTS, tensor, reference)
-        ]
-    for parts in segments:
-        yield (
-            sum(part[0].numel() for part in parts),
-            partial(_encode_codes, parts, alphabet, quantizers, may_be_raw),
-        )
+def code_job(codes: SegmentCodes, alphabet: Alphabet, *, may_be_raw: bool) -> PieceJob:
+    """For the few-bit `codes` of a segment. For `may_be_raw`, see `compress_codes`."""
 
+    def compress() -> list[bytes]:
+        symbols = codes.symbols.view(-1).numpy()
+        mask, others = compress_codes(symbols, alphabet.zero_symbol, may_be_raw=may_be_raw)
+        return [compress_symbols(_unsigned(codes.scales)), mask, others]
 
-def _encode_codes(
-    parts: Sequence[Difference], alphabet: Alphabet, quantizers: Quantizers, may_be_raw: bool
-) -> list[bytes]:
-    if len(parts) > 1 and all(weights.device.type == "cpu" for weights, _, _, _ in parts):
-        coded = [quantizers.on(parts[0][0].device).encode_joined(parts, alphabet)]
-    else:
-        coded = [
-            quantizers.on(weights.device).encode(weights, held, alphabet, step, largest=largest)
-            for weights, held, step, largest in parts
-        ]
-    scales, symbols = (join_flat(arrays) for arrays in zip(*coded, strict=True))
-    mask, others = compress_codes(symbols.cpu().numpy(), alphabet.zero_symbol, may_be_raw=may_be_raw)
-    return [compress_symbols(_unsigned(scales)), mask, others]
+    return len(codes.scales) * BLOCK_ELEMENTS, compress
 
 
 def join_flat(tensors: Sequence[Tensor]) -> Tensor:

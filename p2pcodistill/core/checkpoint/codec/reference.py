@@ -6,8 +6,8 @@ reference in place, and its checksum tells whether both sides have done the same
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from collections.abc import Iterable
+from dataclasses import dataclass, field
 
 import numpy as np
 import torch
@@ -15,10 +15,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.base_tag import BaseTag
-from p2pcodistill.core.checkpoint.codec.scan import MIX, checksum_each
-from p2pcodistill.core.checkpoint.codec.threads import Threads
+from p2pcodistill.core.checkpoint.codec.measure import MIX, checksum_each
 from p2pcodistill.core.checkpoint.snapshot import START, Schema, dtype_name, num_fp16_bytes
-from p2pcodistill.core.distributed.shards import Cut
+from p2pcodistill.core.checkpoint.staging import Lane
 
 
 @dataclass(slots=True)
@@ -41,15 +40,6 @@ class Reference:
         """The shape of a tensor at the origin."""
         return self.whole_shapes.get(name) or tuple(self.tensors[name].shape)
 
-    def cut(self, cuts: Mapping[str, Cut]) -> Reference:
-        """The same with views of these shards in place of their tensors."""
-        names = cuts.keys() - self.whole_shapes.keys()
-        return replace(
-            self,
-            tensors=self.tensors | {name: self.tensors[name][cuts[name]] for name in names},
-            whole_shapes={name: self.shape_of(name) for name in cuts},
-        )
-
     @property
     def schema(self) -> Schema:
         """The schema of the origin's snapshot."""
@@ -70,7 +60,7 @@ class Reference:
         return sum(num_fp16_bytes(tensor) for tensor in self.tensors.values())
 
 
-def checksum_tensors(tensors: Iterable[Tensor], threads: Threads | None = None) -> int:
+def checksum_tensors(tensors: Iterable[Tensor], lane: Lane | None = None) -> int:
     """A 64-bit checksum of the tensors' bytes, in order. It detects accidents, not malice, which is what signatures are for.
 
     A tensor's bytes, padded with zeros, are rows of 128 little-endian 64-bit words w. Let m = w + (w >> 32) (an arithmetic
@@ -78,7 +68,7 @@ def checksum_tensors(tensors: Iterable[Tensor], threads: Threads | None = None) 
     sum is s = sum (2i + 1) r_i + 0x9E3779B97F4A7C15 * sum (2j + 1) c_j, and over the tensors c = c * 0x9E3779B97F4A7C15 + s,
     all modulo 2^64. It uses only integers, so it is the same on every device.
     """
-    return combine_checksums(checksum_each(tensors, threads))
+    return combine_checksums(checksum_each(tensors, lane))
 
 
 def combine_checksums(checksums: Iterable[int]) -> int:
@@ -99,8 +89,3 @@ def host_bytes(tensor: Tensor) -> NDArray[np.uint8]:
     if tensor.is_cpu and tensor.dtype in (torch.float16, torch.float32) and not tensor.requires_grad:
         return tensor.numpy().reshape(-1).view(np.uint8)
     return raw_bytes(tensor).cpu().numpy()
-
-
-def flat(tensor: Tensor) -> Tensor:
-    """A flat view of a contiguous tensor."""
-    return tensor if tensor.ndim == 1 else tensor.view(-1)

@@ -7,14 +7,12 @@ the same whatever the number of threads. Jobs spend their time in PyTorch, NumPy
 from __future__ import annotations
 
 import contextlib
-import copy
 import ctypes
-import itertools
 import math
 import os
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator
 
 import torch
 
@@ -68,23 +66,16 @@ class Pace:
 
 class Threads:
     """Does jobs on the calling thread and on helpers, which last for one call. `num_elements` are those of a whole frame,
-    or of all fragments that a rank owns."""
+    or of all fragments that a rank owns. Helpers use the caller's stream on the `gpu`."""
 
-    def __init__(self, num_elements: int = 0) -> None:
-        self._num_threads = choose_num_threads(num_elements)
-        self._devices: Iterable[torch.device] = ()
+    def __init__(self, num_elements: int = 0, gpu: torch.device | None = None) -> None:
+        self._num_threads, self._gpu = choose_num_threads(num_elements), gpu
         self._pace = Pace(self._num_threads)
 
-    def on(self, devices: Iterable[torch.device]) -> Threads:
-        """The same, at the same pace, but helpers use the caller's stream on the GPUs among `devices`."""
-        threads = copy.copy(self)
-        threads._devices = devices
-        return threads
-
-    def run_groups[T](self, groups: Sequence[Sequence[Job[T]]]) -> list[list[T]]:
-        """The results of each group of jobs, such as those of one tensor; see `in_order`."""
-        with self.in_order(itertools.chain.from_iterable(groups)) as results:
-            return [[next(results) for _ in group] for group in groups]
+    def run[T](self, jobs: Iterable[Job[T]]) -> list[T]:
+        """Their results; see `in_order`."""
+        with self.in_order(jobs) as results:
+            return [*results]
 
     @contextlib.contextmanager
     def in_order[T](self, jobs: Iterable[Job[T]]) -> Iterator[Iterator[T]]:
@@ -94,10 +85,9 @@ class Threads:
             yield (call() for _, call in jobs)
             return
         work = _Work(_batches(jobs), self._pace)
-        streams = [torch.cuda.current_stream(gpu) for gpu in {*self._devices} if gpu.type == "cuda"]
         like_caller = (
             thread_initializer(),
-            streams,
+            None if self._gpu is None else torch.cuda.current_stream(self._gpu),
             torch.is_inference_mode_enabled(),
             torch.is_grad_enabled(),
         )
@@ -136,16 +126,18 @@ def _batches[T](jobs: Iterable[Job[T]]) -> list[list[Callable[[], T]]]:
 def _help(
     work: Callable[[], None],
     initialize: Callable[[], None],
-    streams: list[torch.cuda.Stream],
+    stream: torch.cuda.Stream | None,
     is_inference: bool,
     has_grad: bool,
 ) -> None:
     initialize()
-    with contextlib.ExitStack() as stack:
-        for stream in streams:
-            stack.enter_context(on_stream(stream))
-        with torch.inference_mode(is_inference), torch.set_grad_enabled(has_grad), _without_openmp():
-            work()
+    with (
+        contextlib.nullcontext() if stream is None else on_stream(stream),
+        torch.inference_mode(is_inference),
+        torch.set_grad_enabled(has_grad),
+        _without_openmp(),
+    ):
+        work()
 
 
 @contextlib.contextmanager

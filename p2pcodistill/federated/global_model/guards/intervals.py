@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.codec.scan import find_largest
+from p2pcodistill.core.checkpoint.codec.measure import find_largest
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.guards.soundness import MAX_UNVETTED_RATIO, progress_limit

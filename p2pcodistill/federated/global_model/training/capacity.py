@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from p2pcodistill.core.checkpoint.fragments import fragment_sizes, owned_weights
+from p2pcodistill.core.checkpoint.slabs import pinned_size
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.config.site import CoreSpec
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.group.capacity import Capacity
-from p2pcodistill.core.group.host_memory import member_bytes, pinned_size
+from p2pcodistill.core.group.host_memory import member_bytes
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig

@@ -1,0 +1,108 @@
+"""What has to be known of a tensor before it travels: its largest magnitude, and its checksum.
+
+Both are computed for each block, on a `Lane`. The host only adds up the blocks of each tensor.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+
+import numpy as np
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.blocks import BLOCK_ELEMENTS, flat, num_blocks
+from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.errors import NonFiniteError
+
+MIX = 0x9E3779B97F4A7C15
+_INTEGERS = {2: torch.int16, 4: torch.int32, 8: torch.int64}
+_ROW_WORDS = 128
+_ROW_BYTES = 8 * _ROW_WORDS
+
+
+def largest_of_each(tensors: Iterable[Tensor], lane: Lane | None = None) -> list[float]:
+    """The largest magnitude of each contiguous tensor: 0 for integers and empty ones, NaN or infinite if any value is."""
+    lane = lane or Lane()
+    reals = [torch.view_as_real(each) if each.is_complex() else each for each in tensors]
+    found = [0.0] * len(reals)
+    for indices, group, counts in _by_dtype(reals):
+        if group[0].is_floating_point():
+            largest_B = lane.table(sum(counts), dtype=torch.float64)
+            lane.run(_largest_of_blocks, [group], [largest_B])
+            largest_T = np.maximum.reduceat(largest_B.numpy(), np.cumsum([0, *counts[:-1]]))
+            for index, largest in zip(indices, largest_T.tolist(), strict=True):
+                found[index] = largest
+    return found
+
+
+def _largest_of_blocks(values_BE: Tensor) -> tuple[Tensor]:
+    """Without their signs, the bits of numbers are in the order of their magnitudes, with infinity and NaN beyond them. The
+    maximum of integers is faster than that of floats, which has to look for NaN."""
+    wide_BE = values_BE.float() if values_BE.itemsize == 1 else values_BE
+    words = _INTEGERS[wide_BE.itemsize]
+    return ((wide_BE.view(words) & torch.iinfo(words).max).amax(1).view(wide_BE.dtype).double(),)
+
+
+def find_largest(tensor: Tensor) -> float:
+    """The same for one tensor."""
+    return largest_of_each([tensor])[0]
+
+
+def require_finite(tensors: Mapping[str, Tensor], lane: Lane | None = None) -> dict[str, float]:
+    """The largest magnitude of each. Raises NonFiniteError, naming the tensor, if a value is NaN or infinite."""
+    found = dict(zip(tensors, largest_of_each(tensors.values(), lane), strict=True))
+    for name, largest in found.items():
+        if not math.isfinite(largest):
+            raise NonFiniteError(f"the tensor {name!r} holds NaN or infinite values")
+    return found
+
+
+def checksum_each(tensors: Iterable[Tensor], lane: Lane | None = None, first_byte: int = 0) -> list[int]:
+    """The sum s of `reference.checksum_tensors` for each contiguous tensor.
+
+    They may be the parts of larger ones that begin at `first_byte`, a multiple of 1024: the sums of all parts add up to
+    that of the whole.
+    """
+    lane, tensors = lane or Lane(), [*tensors]
+    found = [0] * len(tensors)
+    for indices, group, counts in _by_dtype(tensors):
+        block_rows = BLOCK_ELEMENTS * group[0].itemsize // _ROW_BYTES
+        rows_BK, columns_B = (
+            lane.table(sum(counts), block_rows, dtype=torch.int64),
+            lane.table(sum(counts), dtype=torch.int64),
+        )
+        lane.run(_sums_of_blocks, [group], [rows_BK, columns_B])
+        firsts_T = np.cumsum([0, *counts[:-1]])
+        blocks_B = np.arange(len(columns_B)) - firsts_T.repeat(counts)
+        numbers_BK = block_rows * blocks_B[:, None] + np.arange(block_rows) + first_byte // _ROW_BYTES
+        by_row_B = (rows_BK.numpy() * (2 * numbers_BK + 1)).sum(1)
+        added_B = by_row_B.view(np.uint64) + columns_B.numpy().view(np.uint64) * np.uint64(MIX)
+        for index, checksum in zip(indices, np.add.reduceat(added_B, firsts_T).tolist(), strict=True):
+            found[index] = checksum
+    return found
+
+
+def _sums_of_blocks(values_BE: Tensor) -> tuple[Tensor, Tensor]:
+    """The sum of the mixed words in each row of each block; and over a block, with each column's odd number as a factor."""
+    words_BKW = values_BE.view(torch.int64).view(values_BE.shape[0], -1, _ROW_WORDS)
+    mixed_BKW = (words_BKW >> 32).add_(words_BKW)
+    odd_W = torch.arange(1, 2 * _ROW_WORDS, 2, device=values_BE.device)
+    return mixed_BKW.sum(2), mixed_BKW.sum(1).mul_(odd_W).sum(1)
+
+
+def checksum_tensor(tensor: Tensor, first_byte: int = 0) -> int:
+    """The same for one tensor."""
+    return checksum_each([tensor], first_byte=first_byte)[0]
+
+
+def _by_dtype(tensors: Iterable[Tensor]) -> Iterator[tuple[list[int], list[Tensor], list[int]]]:
+    """For each dtype: the indices of the tensors that have elements, flat views of these, and the blocks of each."""
+    groups: dict[torch.dtype, dict[int, Tensor]] = defaultdict(dict)
+    for index, tensor in enumerate(tensors):
+        if tensor.numel():
+            groups[tensor.dtype][index] = flat(tensor)
+    for group in groups.values():
+        yield [*group], [*group.values()], [*map(num_blocks, map(torch.numel, group.values()))]
