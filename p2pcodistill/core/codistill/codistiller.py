@@ -532,7 +532,8 @@ class CoreCodistiller:
         """
         if has_changed:
             self.validations.note_change()
-        self._publish(has_changed)
+        with self._in_call():
+            self._publish(has_changed)
 
     def _publish(self, has_changed: bool) -> None:
         if not (self._has_ended or self.stop_requested):

@@ -15,7 +15,7 @@ from torch import Tensor
 
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.models.batch import KeptBatch
-from p2pcodistill.core.models.compilation import compiler_stance
+from p2pcodistill.core.models.compilation import eagerly
 from p2pcodistill.core.models.copying import same_random_numbers, sample_of
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.validation.predictions import ROUNDING
@@ -78,6 +78,6 @@ class ReplayCheck:
 
     def _some_logits(self, batch: KeptBatch, *, follows: bool) -> Tensor:
         # Compiled code could overwrite the logits that the script has just shown, and rounds otherwise.
-        with batch.opened() as (inputs, _, _), compiler_stance("force_eager"):
-            logits = self._bank.dry_run(inputs, self._name, follows=follows)
+        with batch.opened() as (inputs, _, _):
+            logits = eagerly(lambda: self._bank.dry_run(inputs, self._name, follows=follows))
         return sample_of(full_tensor(getattr(logits, "hidden", logits))).nan_to_num(0, 0, 0)

@@ -7,6 +7,7 @@ Until `replay` has shown that a later run gives the same, the models also run at
 from __future__ import annotations
 
 import contextlib
+import functools
 import math
 from collections.abc import Collection, Iterator
 from typing import Any
@@ -20,7 +21,7 @@ from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.losses.masks import MASKED_LOGIT, are_masked
 from p2pcodistill.core.losses.mixture import MAX_KEPT_BYTES
 from p2pcodistill.core.models.batch import Batch, KeptBatch
-from p2pcodistill.core.models.compilation import compiler_stance
+from p2pcodistill.core.models.compilation import eagerly
 from p2pcodistill.core.models.copying import leaving_no_trace, same_random_numbers
 from p2pcodistill.core.models.forward import Forward, State, own_containers
 from p2pcodistill.core.models.routes import through
@@ -109,12 +110,8 @@ class ShownBatches:
                 self.check.note(batch)
             if self.at_once is not None:
                 # Compiled code could overwrite the logits that the script has just shown.
-                with (
-                    same_random_numbers(self._bank.device),
-                    self._as_teacher(),
-                    compiler_stance("force_eager"),
-                ):
-                    self._run(batch, *self.at_once, self._states)
+                with same_random_numbers(self._bank.device), self._as_teacher():
+                    eagerly(functools.partial(self._run, batch, *self.at_once, self._states))
 
     def note_training(self) -> None:
         """A training batch has come, so that the loop's variables are no longer those of this validation."""
