@@ -17,6 +17,8 @@ class Habit:
     flags: tuple[str, ...] = ()
     second_flags: tuple[str, ...] = ()
     """Those that only the second node has."""
+    max_rise: float = 0.1
+    """Of the test loss, against the script alone."""
 
 
 _TRAINER = ("transformers", "accelerate")
@@ -45,7 +47,7 @@ HABITS = {
     "moved-late": Habit("placement.MovedAfterJoin", "taught"),
     "quiet": Habit("loops.Deterministic", "untaught"),
     "autocast-cache": Habit("loops.OneAutocastBlock", "average"),
-    "weight-norm": Habit("models.NormalisedWeights", "taught"),
+    "weight-norm": Habit("models.NormalisedWeights", "taught", max_rise=0.2),  # runs differ by 15%
     "sparse": Habit("models.SparseGradients", "global"),
 }
 """The slowest come first, so that all end soon when they run side by side."""

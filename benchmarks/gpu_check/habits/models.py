@@ -40,7 +40,14 @@ class Recurrent(Plain):
 class NormalisedWeights(Plain):
     """Both generations of weight and spectral norm. The older keeps a computed tensor, which `to` does not move."""
 
-    learning_rate = 7e-4
+    learning_rate = 6e-3
+
+    def update(self, inputs: Tensor, labels: Tensor) -> None:
+        """The rate decays, or the loss would still jump by a tenth in the last steps."""
+        self.optimizer.param_groups[0]["lr"] = self.learning_rate * (
+            1 - self.codistiller.num_steps / self.num_steps
+        )
+        super().update(inputs, labels)
 
     def make_model(self) -> nn.Module:
         width = 96

@@ -95,8 +95,9 @@ def _outcome_of(nodes: Nodes, name: str) -> Outcome:
 def judge(habit: Habit, first: Outcome, second: Outcome, alone: Outcome) -> Iterator[Finding]:
     """The script `alone` has had the data and the seeds of the `first` site."""
     losses = {"untrained": first.first_loss, "alone": alone.saved_loss, "joined": first.saved_loss}
-    is_sound = first.saved_loss <= min(1.1 * alone.saved_loss, 0.9 * first.first_loss)
-    yield Finding("test loss", losses, "a tenth below untrained, and at most a tenth above alone", is_sound)
+    is_sound = first.saved_loss <= min((1 + habit.max_rise) * alone.saved_loss, 0.9 * first.first_loss)
+    expected = f"10% below untrained, and at most {habit.max_rise:.0%} above alone"
+    yield Finding("test loss", losses, expected, is_sound)
     pairs = [[site.saved_loss, site.loss] for site in (first, second)]
     is_saved = all(math.isclose(*pair, rel_tol=0.01) for pair in pairs)
     yield Finding("losses of the saved and the trained model", pairs, "equal to 1%", is_saved)
