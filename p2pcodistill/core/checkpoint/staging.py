@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import math
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import torch
@@ -34,6 +36,8 @@ _WORK_BYTES = 24
 """The most that the work on a piece takes, for each element."""
 _SPARE_SHARE = 0.5
 """So much may be taken of the memory that training leaves spare."""
+_SPARE_HOLDS_S = 1.0
+"""Asking for that memory holds the GIL for as long as many launches do."""
 
 
 class Lane:
@@ -44,6 +48,8 @@ class Lane:
         self.gpu = gpu
         self.threads = Threads(num_elements, gpu)
         """For the part of the work that only the host can do."""
+        self._spare_bytes: int | None = None
+        self._asked_s = -math.inf
         self._piece_elements = min(
             max(num_elements // _NUM_PIECES, MIN_GPU_PIECE_ELEMENTS), MAX_GPU_PIECE_ELEMENTS
         )
@@ -125,7 +131,9 @@ class Lane:
         """Of a piece on the GPU; 0 if there is none, or no room on it."""
         if self.gpu is None:
             return 0
-        if (spare := spare_bytes(self.gpu)) is None:
+        if (now_s := time.monotonic()) > self._asked_s + _SPARE_HOLDS_S:
+            self._spare_bytes, self._asked_s = spare_bytes(self.gpu), now_s
+        if (spare := self._spare_bytes) is None:
             return self._piece_elements
         num_elements = int(_SPARE_SHARE * spare) // _WORK_BYTES
         return min(num_elements, self._piece_elements) if num_elements >= MIN_GPU_PIECE_ELEMENTS else 0

@@ -232,8 +232,8 @@ class FramesConfig(StrictModel):
     target_error: Annotated[float, Field(gt=0, lt=1)] = 0.11
     """Constant quality: the rms error of the weights that students decode, relative to the rms of the weights."""
     device: Literal["cpu", "model"] = "cpu"
-    """Where the sender keeps its snapshot and reference. `model`: beside the model on the GPU, which takes 1.5 times the
-    memory of the weights; then only codes cross the bus."""
+    """Where the sender keeps its snapshot and reference. A GPU makes the frames either way. `model`: beside the model on the
+    GPU, which takes 1.5 times the memory of the weights; then only codes cross the bus."""
     delta_budget_bytes: PositiveInt | None = None
     """Constant rate instead of constant quality: make each delta frame as exact as this many bytes allow."""
     format_version: Literal["auto", 3, 4] = "auto"

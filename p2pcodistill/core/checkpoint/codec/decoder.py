@@ -237,10 +237,11 @@ def read_codes(frame: bytes | memoryview, *, max_bytes: int) -> Iterator[tuple[T
 
 
 def decode_tensor(entry: TensorEntry, pieces: Sequence[memoryview]) -> Tensor:
-    """One tensor of a keyframe, which may hold any values. Raises MalformedError."""
+    """One tensor of a keyframe, without the frame's checksum. Raises RefusedError."""
     tensor = empty_tensor(entry.shape, entry.wire_dtype)
     for _, fill in _filling_jobs(entry, pieces, tensor):
         fill()
+    require_finite({entry.name: tensor})
     return tensor
 
 
@@ -272,7 +273,8 @@ def _fill(entry: TensorEntry, pieces: Sequence[memoryview], part: Tensor) -> Non
 
 
 def _fill_joined(whole: TensorEntry, piece: memoryview, tensors: Sequence[Tensor]) -> None:
-    _split_into(decode_tensor(whole, [piece]), [*map(flat, tensors)])
+    _fill(whole, [piece], joined := empty_tensor(whole.shape, whole.wire_dtype))
+    _split_into(joined, [*map(flat, tensors)])
 
 
 def _split_into(joined: Tensor, parts: Segment) -> None:
