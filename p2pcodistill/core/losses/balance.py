@@ -22,7 +22,7 @@ from torch import Tensor
 
 from p2pcodistill.core.losses.criterion import have_labels
 from p2pcodistill.core.losses.distillation import by_position, in_parts
-from p2pcodistill.core.losses.fusion import fused, pays
+from p2pcodistill.core.losses.fusion import can_fuse, fused
 from p2pcodistill.core.losses.head_logits import HeadLogits, as_head_logits, chunks_of, computed
 from p2pcodistill.core.losses.outputs import Outputs
 from p2pcodistill.core.models.gradient_hooks import watch_gradient
@@ -204,7 +204,7 @@ def _with(gradients: _Gradients, index: int, gradient: Tensor) -> _Gradients:
 
 def _add_scaled(own: Tensor, ours: Tensor, scale: Tensor) -> None:
     """Add to `own` in place."""
-    are_rows = pays(own) and own.ndim > 1 and own.is_contiguous() and ours.is_contiguous()
+    are_rows = can_fuse(_add_to, own) and own.ndim > 1 and own.is_contiguous() and ours.is_contiguous()
     if not are_rows or fused(_add_to, own.flatten(0, -2), ours.flatten(0, -2), scale) is None:
         _add_to(own, ours, scale)
 

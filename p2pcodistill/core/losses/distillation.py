@@ -22,6 +22,7 @@ from torch.utils import _pytree as pytree
 
 from p2pcodistill.core.config.losses import LOSSES, DistillationLoss
 from p2pcodistill.core.losses.fusion import can_fuse, fused
+from p2pcodistill.core.losses.kept_logits import keep
 from p2pcodistill.core.losses.soft_targets import Aggregation as Aggregation
 from p2pcodistill.core.losses.soft_targets import (
     Rule,
@@ -30,7 +31,7 @@ from p2pcodistill.core.losses.soft_targets import (
     losses_and_totals,
     pull,
     weighted_sum,
-    write_gradient,
+    write_pull,
 )
 from p2pcodistill.core.losses.soft_targets import Weight as Weight
 
@@ -215,9 +216,6 @@ class _CrossEntropy(torch.autograd.Function):
     Compiled, it costs less to keep the logits, and to write the gradient once, when its factor is known.
     """
 
-    copies_logits = False
-    """Whether this process has been seen to overwrite logits between the two passes."""
-
     @staticmethod
     def forward(ctx: Any, logits_C: Tensor, compared: _Compared) -> Tensor:
         own_PC, teachers, rule, counts_P1 = compared
@@ -239,7 +237,7 @@ class _CrossEntropy(torch.autograd.Function):
         # Not a scalar, which would be rounded to the precision of the logits. Another order would round differently, and
         # runs would no longer repeat those of earlier releases to the bit.
         temperature = ctx.rule.temperature
-        factors_P1 = of_psi.view(1, 1) * temperature**2 / ctx.num_positions / (ctx.scale * temperature)
+        factors_P1 = of_psi.view(1, 1) * temperature**2 / ctx.num_positions / (-ctx.scale * temperature)
         factors_P1 = factors_P1 if ctx.counts_P1 is None else factors_P1 * ctx.counts_P1
         result_C = of_psi.new_empty(ctx.shape, dtype=ctx.dtype)
         result_PC = result_C.flatten(0, -2)
@@ -254,18 +252,18 @@ def _keeping_gradient(ctx: Any, own_PC: Tensor, teachers: Teachers) -> Tensor:
     is_narrow = ctx.rule.dtype != torch.float32  # which a GPU's autocast would undo
     with torch.autocast(own_PC.device.type, enabled=False) if is_narrow else contextlib.nullcontext():
         for part_PC, theirs in _parts_of(own_PC, teachers):
-            losses_P1, own, target = compare(part_PC, None, theirs, ctx.rule)
-            losses.append(losses_P1)
+            found = compare(part_PC, None, theirs, ctx.rule)
+            losses.append(found.losses_P1)
             if ctx.needs_input_grad[0]:
-                pull_PC = pull(own, target)
+                pull_PC = pull(found.odds_PC, found.ratios_P1, found.target_PC)
                 pulls.append((pull_PC if ctx.scale == 1 else pull_PC.mul_(ctx.scale)).to(own_PC.dtype))
-            del own, target
+            del found
     ctx.save_for_backward(*pulls)
     return losses[0] if len(losses) == 1 else torch.cat(losses)
 
 
 def _from_gradient(ctx: Any, factors_P1: Tensor, into_PC: Tensor) -> int:
-    start, factors_P1 = 0, -factors_P1
+    start = 0
     for pull_PC in ctx.saved_tensors:
         part = slice(start, start := start + len(pull_PC))
         torch.mul(pull_PC, factors_P1 if ctx.counts_P1 is None else factors_P1[part], out=into_PC[part])
@@ -274,22 +272,15 @@ def _from_gradient(ctx: Any, factors_P1: Tensor, into_PC: Tensor) -> int:
 
 def _keeping_logits(ctx: Any, own_PC: Tensor, teachers: Teachers) -> Tensor:
     top_P1, ctx.scale = tops_of(own_PC), 1.0
-    losses_P1, *totals_P1 = by_position(losses_and_totals, own_PC, top_P1, teachers, ctx.rule)
-    own_PC = own_PC.clone() if _CrossEntropy.copies_logits else own_PC
-    # Autograd would end the training if the loop wrote to its logits. So it gets an alias that counts no writes, and they
-    # are read from one that holds no memory.
-    ctx.writes, ctx.num_writes = own_PC.detach(), own_PC._version
-    ctx.writes.data = own_PC.new_empty(0)
-    kept, ctx.structure = pytree.tree_flatten((own_PC.data, top_P1, teachers, totals_P1))
+    losses_P1, ratios_P1, totals_P1 = by_position(losses_and_totals, own_PC, top_P1, teachers, ctx.rule)
+    own_PC, ctx.watch = keep(own_PC)
+    kept, ctx.structure = pytree.tree_flatten((own_PC, top_P1, teachers, ratios_P1, totals_P1))
     ctx.save_for_backward(*kept)
     return losses_P1
 
 
 def _from_logits(ctx: Any, factors_P1: Tensor, into_PC: Tensor) -> int:
-    if ctx.writes._version != ctx.num_writes:
-        _CrossEntropy.copies_logits = True
-        return 0  # this one batch teaches nothing
-    own_PC, top_P1, teachers, totals_P1 = pytree.tree_unflatten(ctx.saved_tensors, ctx.structure)
-    factors_P1, into_PC = factors_P1.expand_as(top_P1).contiguous(), into_PC[: len(own_PC)]
-    by_position(write_gradient, own_PC, top_P1, teachers, ctx.rule, totals_P1, factors_P1, into_PC)
+    own_PC, top_P1, teachers, ratios_P1, totals_P1 = pytree.tree_unflatten(ctx.saved_tensors, ctx.structure)
+    factors_P1, into_PC = factors_P1 * ctx.watch.is_intact(own_PC) / totals_P1, into_PC[: len(own_PC)]
+    by_position(write_pull, own_PC, top_P1, teachers, ctx.rule, ratios_P1, factors_P1, into_PC)
     return len(own_PC)

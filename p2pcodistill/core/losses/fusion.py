@@ -7,9 +7,11 @@ script's, and never become CUDA graphs.
 
 from __future__ import annotations
 
+import contextlib
 import functools
+import math
 import types
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 import torch
@@ -32,37 +34,32 @@ _uncompiled: set[Callable[..., Any]] = set()
 """The functions that the compiler has failed on."""
 
 
-def pays(logits: object) -> bool:
-    """Whether functions of these logits should be compiled."""
-    if type(logits) is not Tensor or is_capturing():
-        return False
-    least = _MIN_NUMBERS.get(logits.device.type)
-    # The compiler does not run under a mode that wants to see each operator, such as a counter of FLOPs.
-    return least is not None and logits.numel() >= least and not torch._C._len_torch_dispatch_stack()
-
-
 def can_fuse(function: Callable[..., Any], logits: object) -> bool:
-    """Whether `fused` will try to compile."""
-    return function not in _uncompiled and pays(logits)
+    """Whether `fused` will try to compile: that pays, the compiler is not switched off, and it has not failed."""
+    if type(logits) is not Tensor or logits.numel() < _MIN_NUMBERS.get(logits.device.type, math.inf):
+        return False
+    # The compiler does not run under a mode that wants to see each operator, such as a counter of FLOPs.
+    if is_capturing() or torch._C._len_torch_dispatch_stack() or _uncompiled & {function, _is_on}:
+        return False
+    return bool(_run(_is_on, logits.device, torch.empty((), device="cpu", dtype=torch.bool)))
 
 
 def fused[T](function: Callable[..., T], logits_PC: Tensor, *others: Any) -> T | None:
-    """What the compiled `function` returns for these arguments. None if it has not run, because that does not pay, the
-    logits need a gradient, the script has switched the compiler off, or there is none that works."""
-    if not can_fuse(function, logits_PC) or (logits_PC.requires_grad and torch.is_grad_enabled()):
+    """What the compiled `function` returns for these arguments; None if it has not run, also because the logits need a
+    gradient."""
+    if (logits_PC.requires_grad and torch.is_grad_enabled()) or not can_fuse(function, logits_PC):
         return None
+    return _run(function, logits_PC.device, logits_PC, *others)
+
+
+def _run[T](function: Callable[..., T], device: torch.device, *arguments: Any) -> T | None:
     try:
-        # Each of these settings would otherwise take graphs of its own.
         with (
-            torch.inference_mode(False),
-            torch.no_grad(),
-            torch.autocast(logits_PC.device.type, enabled=False),
-            without_reseeding_cudnn(),  # the compiler restores the generators
-        ):
+            _without_the_scripts_modes(device),
+            without_reseeding_cudnn(),
+        ):  # the compiler sets the generators
             compiled = _compiled(function)
-            if not _compiled(_is_on)(logits_PC.new_empty(0, device="cpu", dtype=torch.bool)):
-                return None
-            result: T = compiled(*pytree.tree_map_only(Tensor, _of_any_length, (logits_PC, *others)))
+            result: T = compiled(*pytree.tree_map_only(Tensor, _of_any_length, arguments))
     except torch.OutOfMemoryError:
         raise
     except Exception as error:  # if the arguments are at fault, the function raises without the compiler, too
@@ -74,6 +71,16 @@ def fused[T](function: Callable[..., T], logits_PC: Tensor, *others: Any) -> T |
         )
         return None
     return result
+
+
+@contextlib.contextmanager
+def _without_the_scripts_modes(device: torch.device) -> Iterator[None]:
+    """Each of them would take graphs of its own."""
+    with contextlib.ExitStack() as stack:
+        while torch._C._len_torch_function_stack():  # such as a default device
+            stack.enter_context(torch.overrides._pop_mode_temporarily())
+        with torch.inference_mode(False), torch.no_grad(), torch.autocast(device.type, enabled=False):
+            yield
 
 
 def _of_any_length(tensor: Tensor) -> Tensor:

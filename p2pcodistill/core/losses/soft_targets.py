@@ -43,62 +43,60 @@ class Teachers(NamedTuple):
     tops_NP1: Sequence[Tensor] | None = None
 
 
-class Softmax(NamedTuple):
-    """Its probabilities are `odds / total`."""
+class Comparison(NamedTuple):
+    """The student's odds, and the target's. `ratios_P1` are the totals of the target's over those of the student's."""
 
+    losses_P1: Tensor
     odds_PC: Tensor
-    total_P1: Tensor
+    ratios_P1: Tensor
+    target_PC: Tensor
+    totals_P1: Tensor
 
 
-def compare(
-    own_PC: Tensor, top_P1: Tensor | None, teachers: Teachers, rule: Rule
-) -> tuple[Tensor, Softmax, Softmax]:
-    """The loss at each position, the student's prediction, and the target."""
+def compare(own_PC: Tensor, top_P1: Tensor | None, teachers: Teachers, rule: Rule) -> Comparison:
+    """The loss at each position, and what its gradient follows from."""
     target_PC, entropy_P1 = _target(teachers, rule)
-    target = Softmax(target_PC, _total(target_PC))
-    logits_PC = _scores(own_PC, top_P1, rule)
+    totals_P1, logits_PC = _total(target_PC), _scores(own_PC, top_P1, rule)
     scores_PC = logits_PC.log_softmax(-1) if top_P1 is None else logits_PC
-    losses_P1 = -_sum(target_PC * scores_PC) / target.total_P1
+    losses_P1 = -_sum(target_PC * scores_PC) / totals_P1
     if entropy_P1 is not None:  # by position, because a small difference of two long sums would be imprecise
         losses_P1 -= entropy_P1
-    if rule.dtype != torch.float32:  # logarithms are too coarse in it
-        odds_PC = logits_PC.softmax(-1)
-        return losses_P1, Softmax(odds_PC, _sum(odds_PC)), target
-    odds_PC = scores_PC.exp_()
-    if top_P1 is None:
-        return losses_P1, Softmax(odds_PC, odds_PC.new_ones(())), target
-    own = Softmax(odds_PC, _sum(odds_PC))
-    return losses_P1 + own.total_P1.log(), own, target
+    is_narrow = rule.dtype != torch.float32
+    odds_PC = logits_PC.softmax(-1) if is_narrow else scores_PC.exp_()  # narrow logarithms are too coarse
+    if top_P1 is None and not is_narrow:
+        return Comparison(losses_P1, odds_PC, totals_P1, target_PC, totals_P1)
+    own_P1 = _sum(odds_PC)
+    losses_P1 = losses_P1 if top_P1 is None else losses_P1 + own_P1.log()
+    return Comparison(losses_P1, odds_PC, totals_P1 / own_P1, target_PC, totals_P1)
 
 
-def pull(own: Softmax, target: Softmax) -> Tensor:
+def pull(odds_PC: Tensor, ratios_P1: Tensor, target_PC: Tensor) -> Tensor:
     """Minus the gradient of each position's loss at the scaled logits, times the target's total. It takes the place of the
     student's odds."""
-    odds_PC, ratio_P1 = own.odds_PC, target.total_P1 / own.total_P1
     if odds_PC.dtype == torch.float32:
-        return odds_PC.mul_(-ratio_P1).add_(target.odds_PC)
-    return torch.addcmul(target.odds_PC, odds_PC, -ratio_P1, out=odds_PC)  # only the difference is rounded
+        return odds_PC.mul_(-ratios_P1).add_(target_PC)
+    return torch.addcmul(target_PC, odds_PC, -ratios_P1, out=odds_PC)  # only the difference is rounded
 
 
 def losses_and_totals(own_PC: Tensor, top_P1: Tensor, teachers: Teachers, rule: Rule) -> tuple[Tensor, ...]:
-    """The loss at each position, and the totals of the student and of the target."""
-    losses_P1, own, target = compare(own_PC, top_P1, teachers, rule)
-    return losses_P1, own.total_P1, target.total_P1
+    """The losses, ratios and totals of a `Comparison`."""
+    found = compare(own_PC, top_P1, teachers, rule)
+    return found.losses_P1, found.ratios_P1, found.totals_P1
 
 
-def write_gradient(
+def write_pull(
     own_PC: Tensor,
     top_P1: Tensor,
     teachers: Teachers,
     rule: Rule,
-    totals_P1: Sequence[Tensor],
+    ratios_P1: Tensor,
     factors_P1: Tensor,
     into_PC: Tensor,
 ) -> tuple[Tensor, ...]:
-    """The gradient of each position's loss times its factor, given the totals that `losses_and_totals` has returned."""
-    own = Softmax(_scores(own_PC, top_P1, rule).exp(), totals_P1[0])
-    target = Softmax(_target(teachers, rule)[0], totals_P1[1])
-    into_PC.copy_(pull(own, target) * (-factors_P1 / target.total_P1))
+    """The `pull` times these factors, from odds that are computed again."""
+    odds_PC = _scores(own_PC, top_P1, rule).clamp_max(0).exp()  # finite even if the logits were overwritten
+    target_PC, _ = _target(teachers, rule)
+    into_PC.copy_(pull(odds_PC, ratios_P1, target_PC) * factors_P1)
     return ()
 
 

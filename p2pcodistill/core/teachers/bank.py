@@ -171,9 +171,8 @@ class TeacherBank:
         self._lane = Lane(gpu_of(student.module))
         self._kind = Kind.of(student) if names else None
         self._compiled = CompiledCalls()
-        self._autocasts: dict[
-            int, Autocast
-        ] = {}  # by the id of a kind: under which its halves have been tried
+        self._autocasts: dict[int, Autocast] = {}
+        """By the id of a kind: under which its halves have been tried."""
         may_halve = bool(names) and precision == "float32" and not tries_means
         self._spare_bytes = spare_beside(student) if may_halve else None
         self.teachers: dict[str, Teacher] = {}

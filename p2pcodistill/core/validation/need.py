@@ -37,6 +37,8 @@ _RECENT_SHARE = 1 / 8
 """Of the steps so far."""
 _MAX_STRIDE_STEPS = 7
 """It is prime, because kinds of batches may take turns."""
+_MIN_THINNED_LOGITS, _MIN_THINNED_POSITIONS, _THINNING = 1 << 28, 2048, 7
+"""A pass over so many logits takes a noticeable part of a step. If enough positions are left, only one in seven counts."""
 
 
 class Need:
@@ -69,6 +71,14 @@ class Need:
 
     def note_batch(self, outputs: Outputs, logits: Tensor, labels: Tensor, step: int) -> None:
         """Add a batch to that sample. This does not wait for the device."""
+        is_large = outputs.are_classes and outputs.class_axis == -1 and logits.numel() >= _MIN_THINNED_LOGITS
+        if (
+            is_large
+            and (num_positions := outputs.positions(logits).numel()) >= _THINNING * _MIN_THINNED_POSITIONS
+        ):
+            taken = torch.arange(step % _THINNING, num_positions, _THINNING, device=logits.device)
+            last = logits.ndim - 2
+            logits, labels = logits.detach().flatten(0, last)[taken], labels.flatten(0, last)[taken]
         self._recent.append((step, LabelLoss.sums(outputs, logits, labels)))
 
     def note_validation(self, label_loss: float, step: int) -> None:

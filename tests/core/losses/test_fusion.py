@@ -11,11 +11,12 @@ import pytest
 import torch
 from core.validation.test_fit import Site, model
 from torch import Tensor
+from torch.multiprocessing.reductions import StorageWeakRef
 from torch.nn import functional as F
 
 from p2pcodistill import HeadLogits
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.core.losses import distillation, fusion
+from p2pcodistill.core.losses import distillation, fusion, kept_logits
 from p2pcodistill.core.losses.balance import plain_norm
 from p2pcodistill.core.losses.criterion import label_losses
 from p2pcodistill.core.losses.distillation import distillation_loss
@@ -39,7 +40,7 @@ class Compiler:
         monkeypatch.setattr(fusion, "_uncompiled", set())
         monkeypatch.setattr(fusion, "_compiled", functools.cache(fusion._compiled.__wrapped__))
         monkeypatch.setattr(fusion, "warn", lambda why, topic: self.warnings.append(why))
-        monkeypatch.setattr(distillation._CrossEntropy, "copies_logits", False)
+        monkeypatch.setattr(kept_logits, "_loop", kept_logits._Loop())
 
     def _counting(self, function: Any, *, options: Any = None, **settings: Any) -> Any:
         return self._compile(function, **settings | ({"backend": self._backend} if options else {}))
@@ -126,7 +127,8 @@ def test_changing_shapes_weights_and_modes_are_not_compiled_again(compiler: Comp
     for length in range(2, 12):
         own, theirs = draw(3, 1 + length % 3, length, 7)
         mask = None if length % 2 else torch.rand(own.shape[:-1]) < 0.5
-        with torch.autocast("cpu", enabled=length > 6):
+        default_device = torch.device("cpu") if length % 4 else contextlib.nullcontext()
+        with torch.autocast("cpu", enabled=length > 6), default_device:
             weights = [1 / length, 1 - 1 / length]
             distillation_loss(own.requires_grad_(), theirs, weights, mask=mask).backward()
     assert (compiler.num_graphs, compiler.num_runs) == (3, 50)
@@ -161,10 +163,13 @@ def test_head_logits_are_compiled_by_the_chunk(compiler: Compiler) -> None:
 
 
 @pytest.mark.usefixtures("any_confidence")
-def test_a_site_with_fitted_weights_learns_the_same_compiled(compiler: Compiler) -> None:
+@pytest.mark.parametrize("has_function", [False, True])
+def test_a_site_with_fitted_weights_learns_the_same_compiled(compiler: Compiler, has_function: bool) -> None:
+    held_out, labels = Site(model(1), {}).draw(1024)
+    options = {"validate": lambda each: F.cross_entropy(each(held_out), labels)} if has_function else {}
+
     def gradient() -> Tensor:
-        torch.manual_seed(0)
-        site = Site(model(1), {"b": model(1.5)}).train(12)
+        site = Site(model(1), {"b": model(1.5)}, **options).train(12, validates=not has_function)
         inputs, targets = site.draw(64)
         logits = site.student(inputs)
         term = site.codistiller.loss(logits, inputs, targets)
@@ -214,6 +219,7 @@ def test_nothing_is_compiled_for_few_logits_or_against_the_scripts_will(
 ) -> None:
     own, theirs = draw(2, 4, 3, 7)
     with torch.compiler.set_stance("force_eager"):
+        assert not distillation.is_fused(own)
         term(own, theirs)
     monkeypatch.setattr(fusion, "_MIN_NUMBERS", {"cpu": own.numel() + 1})
     term(own, theirs)
@@ -228,12 +234,31 @@ def test_compiling_draws_no_random_numbers_and_marks_no_tensor_of_the_script(com
     assert not vars(own) and not vars(theirs[0])
 
 
-def test_a_loop_that_overwrites_its_logits_afterwards_loses_one_batch(compiler: Compiler) -> None:
+@pytest.mark.parametrize(
+    "overwrite",
+    [lambda logits: logits.detach()[:, 3].zero_(), lambda logits: logits.data.zero_()],
+    ids=["one class", "by a kernel that autograd does not see"],
+)
+def test_a_loop_that_overwrites_its_logits_afterwards_loses_one_batch(
+    compiler: Compiler, overwrite: Callable[[Tensor], Any]
+) -> None:
     own, theirs = draw(2, 6, 7)
-    gradients = []
+    own, gradients = (own - 100).requires_grad_(), []
     for _ in range(2):
-        logits = own.requires_grad_().clone()
+        logits = own.clone()
         psi = distillation_loss(logits, theirs, [1.0])
-        logits.detach().zero_()
+        overwrite(logits)
         gradients += torch.autograd.grad(psi, own)
     torch.testing.assert_close(gradients, [torch.zeros_like(own), term(own.detach(), theirs)[1]])
+
+
+def test_logits_are_not_copied_for_other_loops_nor_kept_after_the_backward_pass(compiler: Compiler) -> None:
+    own, theirs = draw(2, 6, 7)
+    own[0] = torch.nan  # as when float16 overflows
+    for _ in range(2):
+        logits = own.requires_grad_().clone()
+        psi, memory = distillation_loss(logits, theirs, [1.0]), StorageWeakRef(logits.untyped_storage())
+        del logits
+        assert not memory.expired()
+        psi.backward()
+        assert memory.expired()

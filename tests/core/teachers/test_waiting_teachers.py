@@ -13,10 +13,13 @@ from torch.nn import functional as F
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.losses.outputs import Outputs
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.state.ending import _unlearnt, has_declined_all
 from p2pcodistill.core.telemetry.training_events import TrainingEnded, WorkerWarned
+from p2pcodistill.core.validation import need
 from p2pcodistill.report.site_result import figure_lines
 from p2pcodistill.simulation.board import MemoryBoard
 
@@ -217,3 +220,18 @@ def test_the_node_says_why_nobody_had_to_teach_and_calls_it_no_fault(
     assert not state.learning.num_taught_steps(state.learning.of("b")) and _unlearnt(state, "b") is None
     (line,) = (line for line in figure_lines(state, "FILE") if "as if alone" in line)
     assert why in line and "--average" in line and "--global-model" in line
+
+
+@pytest.mark.parametrize("is_soft", [False, True])
+def test_the_training_loss_of_very_many_logits_is_that_of_a_seventh(
+    is_soft: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    logits, labels = torch.randn(8, 2048, 3), torch.randint(3, (8, 2048))
+    losses = torch.nn.functional.cross_entropy(logits.flatten(0, 1), labels.flatten(), reduction="none")
+    labels = torch.eye(3)[labels] if is_soft else labels
+    for least, expected in ((logits.numel() + 1, losses), (logits.numel(), losses[2::7])):
+        monkeypatch.setattr(need, "_MIN_THINNED_LOGITS", least)
+        watching = need.Need(None, Ranks(), applies=True)
+        watching.note_batch(Outputs("classes"), logits, labels, 9)
+        ((_, sums),) = watching.state_dict()["recent"]
+        assert sums == pytest.approx([float(expected.sum()), len(expected)], rel=1e-4)
