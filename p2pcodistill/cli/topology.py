@@ -388,6 +388,8 @@ def _job_rows(planned: dict[str, Any], job: Job, step_s: float) -> dict[str, str
         for way, site in sites.items():
             held = {key.removesuffix("_bytes"): _bytes(num_bytes) for key, num_bytes in memory[way].items()}
             more = "nothing for averaging" if job.averages else f"{held['device_teachers']} for {teachers}"
+            if way == "ddp" and not (job.averages or job.has_global_model):
+                more += ", or down to half of that under autocast"
             rows[f"{site}: each device"] = f"{held['device_training']} with Adam, and {more}"
             rows[f"{site}: host"] = _on_host(memory[way], num_ranks)
         if any(each["density"] for each in planned.get("pretraining", ())):

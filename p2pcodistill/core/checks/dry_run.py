@@ -16,7 +16,6 @@ from p2pcodistill.core.checks.inference import WHERE
 from p2pcodistill.core.config.losses import LOSSES
 from p2pcodistill.core.losses.head_logits import HeadLogits, gather_like
 from p2pcodistill.core.losses.outputs import Outputs, are_probabilities
-from p2pcodistill.core.models.compilation import eagerly
 from p2pcodistill.core.models.device_memory import NoRoomError
 from p2pcodistill.core.models.forward import all_tensors
 from p2pcodistill.core.models.trial_runs import functions_behind, in_one_line, may_pass
@@ -198,7 +197,7 @@ def _foreign_weights(bank: TeacherBank, name: str, inputs: Any) -> set[int]:
     """The ids of the parameters into which a gradient would flow from a teacher's logits. Its own need none."""
     try:
         with torch.enable_grad():
-            logits = eagerly(lambda: bank.dry_run(inputs, name))
+            logits = bank.dry_run(inputs, name)
     except Exception as error:  # it did run without gradients, as teachers do
         if bank.student.is_sharded and may_pass(error):  # the other ranks may go on gathering the teacher
             raise

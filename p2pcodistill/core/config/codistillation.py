@@ -87,7 +87,8 @@ class CodistillationConfig(StrictModel):
     """Steps between the ranks' votes on taking up new teachers and on stopping; steps of more than two seconds are each
     followed by a vote."""
     teacher_precision: Literal["float32", "float16", "bfloat16", "int8"] = "float32"
-    """How the teachers' parameters are kept in memory, however they were sent. `float32`: in the student's own dtypes."""
+    """How the teachers' parameters are kept in memory, however they were sent. `float32`: as exactly as in the student's
+    own dtypes, which takes two bytes for the matrices that autocast casts."""
     teacher_batch_share: Annotated[float, Field(gt=0, le=1)] = 1.0
     """Teachers only run on this share of each batch, its first rows. With 0.5, they add about two thirds as much time
     to a step, and the student learns almost as much from them."""

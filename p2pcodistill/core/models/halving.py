@@ -1,8 +1,8 @@
 """Keeps in two bytes those matrices of a teacher that autocast would cast anyway.
 
-They rest in float16, in which they have travelled, so nothing is lost: autocast makes the same numbers of them as of their
-copies in float32, whether it computes in float16 or bfloat16. And whoever needs the model in any other way, such as for a
-start or for a validation without autocast, gets it widened to exactly the weights that it would have had.
+They rest in the dtype in which they have travelled, usually float16, so nothing is lost: autocast makes the same numbers of
+them as of their copies in float32. And whoever needs the model in any other way, such as for a start or for a validation
+without autocast, gets it widened to exactly the weights that it would have had.
 
 All matrices that may qualify begin halved, so that they never take their full size beside a step. The first batch shows
 which of them can stay so.
@@ -10,6 +10,7 @@ which of them can stay so.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Callable, Collection, Iterable, KeysView, Mapping
 from typing import Any, TypeAlias
 
@@ -19,6 +20,7 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree as pytree
 
+from p2pcodistill.core.models.compilation import eagerly
 from p2pcodistill.core.models.copying import merged_by_eval
 from p2pcodistill.core.models.part import ModelPart
 
@@ -73,12 +75,13 @@ class Halves:
     def __init__(self, part: ModelPart | None = None) -> None:
         # Merging adapters computes with the weights, outside of any pass.
         self._matrices = {} if part is None or merged_by_eval(part.module) else may_be_halved(part)
+        self._dtypes: dict[str, torch.dtype] = {}  # in which they have last travelled
         self.is_wide = True
         self.narrow()
 
     @property
     def names(self) -> KeysView[str]:
-        """Of the matrices that rest in float16."""
+        """Of the halved matrices."""
         return self._matrices.keys()
 
     def saved_bytes(self, names: Collection[str]) -> int:
@@ -88,50 +91,61 @@ class Halves:
     def narrow(self) -> None:
         """Let them rest."""
         if self.is_wide:
-            self._convert(self._matrices.values(), torch.float16)
+            for name, each in self._matrices.items():
+                _convert([each], self._dtypes.get(name, torch.float16))
         self.is_wide = False
 
     def widen(self) -> None:
         """Give them the student's dtype, until `narrow`."""
         if not self.is_wide:
-            self._convert(self._matrices.values(), torch.float32)
+            _convert(self._matrices.values(), torch.float32)
         self.is_wide = True
 
-    def release(self, names: Collection[str]) -> None:
-        """Widen these for good."""
-        released = {id(each): each for name, each in self._matrices.items() if name in names}
-        self._convert(released.values(), torch.float32)
-        self._matrices = {name: each for name, each in self._matrices.items() if id(each) not in released}
+    def keep_only(self, names: Collection[str]) -> None:
+        """Widen all others for good. A tied matrix needs all its names."""
+        others = {id(each): each for name, each in self._matrices.items() if name not in names}
+        _convert(others.values(), torch.float32)
+        self._matrices = {name: each for name, each in self._matrices.items() if id(each) not in others}
 
-    def admit(self, tensors: Mapping[str, Tensor]) -> None:
-        """Call this before these `tensors` of a checkpoint are loaded. Some may have travelled in a wider dtype."""
-        self.release({name for name in self.names & tensors.keys() if tensors[name].dtype != torch.float16})
+    def admit(self, tensors: Mapping[str, Tensor]) -> set[str]:
+        """Call this before these `tensors` of a checkpoint are loaded. Returns the names that can stay halved for them."""
+        dtypes = {id(each): tensors[name].dtype for name, each in self._matrices.items() if name in tensors}
+        fitting = set()
+        for name, each in self._matrices.items():
+            if (dtype := dtypes.get(id(each), torch.float16)).itemsize == 2:
+                fitting.add(name)
+                self._dtypes[name] = dtype
+                if not self.is_wide and each.dtype != dtype:
+                    _convert([each], dtype)
+        return fitting
 
-    def try_out[T](self, run: Callable[[], T]) -> tuple[T, set[str]]:
-        """The logits that a pass of the model gives, and the names of those matrices that can stay halved for it."""
-        if not self._matrices:
-            return run(), set()
+    def try_out(self, run: Callable[[], Tensor]) -> tuple[Tensor | None, set[str]]:
+        """The logits of a pass of the model, and the names of those matrices that can stay halved for it.
+
+        Compiled code cannot be watched, so this runs without the compiler. If that fails, as for attention that then needs
+        too much memory, there are neither."""
+        if self._matrices:
+            with contextlib.suppress(Exception):
+                return eagerly(lambda: self._try_out(run))
+        return None, set()
+
+    def _try_out(self, run: Callable[[], Tensor]) -> tuple[Tensor, set[str]]:
         self.narrow()
         with _AsIfWide(self._matrices.values()) as uses:
             logits = run()
-        cast = {name for name, each in self._matrices.items() if id(each) in uses.cast - uses.other}
-        if not cast:
-            return logits, cast
+        halved = uses.cast - uses.other
+        if not halved:
+            return logits, set()
         # Some layers take another way if nobody watches, such as attention with a fused kernel.
-        self._convert([each for name, each in self._matrices.items() if name not in cast], torch.float32)
-        try:
-            is_same = torch.equal(_numbers(run()), _numbers(logits))
-        except torch.OutOfMemoryError:
-            raise
-        except RuntimeError:
-            is_same = False
-        return logits, cast if is_same else set()
+        _convert([each for each in self._matrices.values() if id(each) not in halved], torch.float32)
+        is_same = torch.equal(_numbers(run()), _numbers(logits))
+        return logits, {name for name, each in self._matrices.items() if is_same and id(each) in halved}
 
-    @staticmethod
-    def _convert(matrices: Collection[Tensor], dtype: torch.dtype) -> None:
-        with torch.inference_mode(False):  # the next version has to overwrite them
-            for each in matrices:
-                each.data = each.data.to(dtype)
+
+def _convert(matrices: Iterable[Tensor], dtype: torch.dtype) -> None:
+    with torch.inference_mode(False):  # the next version has to overwrite them
+        for each in matrices:
+            each.data = each.data.to(dtype)
 
 
 def _numbers(logits: Any) -> Any:

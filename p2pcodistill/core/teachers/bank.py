@@ -31,7 +31,7 @@ from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.distributed.transfers import Transfers
 from p2pcodistill.core.models.changed_tensors import describe_change
-from p2pcodistill.core.models.compilation import CompiledCalls, allow_more_graphs, compile_parts_like, eagerly
+from p2pcodistill.core.models.compilation import CompiledCalls, allow_more_graphs, compile_parts_like
 from p2pcodistill.core.models.copying import buffers_of, device_of, in_training_mode, same_random_numbers
 from p2pcodistill.core.models.device_memory import has_room, require_room, spare_beside, teacher_bytes
 from p2pcodistill.core.models.forward import Forward, State, map_tensors, own_containers
@@ -105,7 +105,7 @@ class Teacher:
 
     @property
     def halves(self) -> Halves:
-        """The matrices that rest in float16. The `part` has them as they are at present, and the `module` widened."""
+        """The matrices that rest in two bytes. The `part` has them as they are at present, and the `module` widened."""
         self.await_arrival()
         return self._halves
 
@@ -133,7 +133,7 @@ class Teacher:
         return module
 
     def rest(self) -> nn.Module:
-        """The model with its `halves` in float16."""
+        """The model with its `halves` at rest."""
         module = self.part.module
         self.halves.narrow()
         return module
@@ -187,6 +187,13 @@ class TeacherBank:
             assert kind is not None, "there is a teacher"
             self.teachers[name] = Teacher(part, kind, packed, _halves=Halves(part if may_halve else None))
             compile_parts_like(models.get(name, student).module, part.module)
+        self._needed_bytes = (
+            0
+            if self._spare_bytes is None
+            else sum(
+                teacher_bytes(each.part, precision) for each in self.teachers.values() if each.is_allocated
+            )
+        )
         self._slots = dict(self.teachers)
         if tries_means and names:
             self._slots[MEAN] = self._hollow_slot()
@@ -285,7 +292,7 @@ class TeacherBank:
         """On every rank: load a checked reference into the teacher `name`, in the teachers' precision. Its carried state
         stays. The reference may then change, unless it is in pinned memory: that is kept, or copied in the background."""
         teacher, start = self.teachers[name], reference.tensors.get(START)
-        teacher.halves.admit(reference.tensors)
+        self._keep_halved([teacher], teacher.halves.admit(reference.tensors))
         owners = reference.owners if isinstance(reference, SpreadTeacher) else {}
         if teacher.hollow is not None and not (
             teacher.teaches or teacher.is_on_host or self._is_shown(teacher)
@@ -399,7 +406,7 @@ class TeacherBank:
         for name in (names := [*names]):
             teacher = self.teachers[name]
             teacher.is_shown, held = True, teacher.held
-            teacher.halves.release(teacher.halves.names)
+            teacher.halves.keep_only(())
             if held is not None and held.spread:
                 if not have_all_met(self._ranks, self.device):
                     raise ConfigError(
@@ -469,7 +476,7 @@ class TeacherBank:
 
     def prepare(self, inputs: Any, name: str) -> Tensor:
         """The first `dry_run` for the kind of this teacher, on a training batch and without gradients. It shows which
-        matrices can stay halved, and compiles what the student has compiled. Raises ConfigError if the others do not fit."""
+        matrices can stay halved, and compiles what the student has compiled. Raises NoRoomError if the others do not fit."""
         teacher, student = self.teachers[name], self.student.module
         alike = [each for each in self._slots.values() if each.kind is teacher.kind]
         allow_more_graphs()
@@ -478,21 +485,26 @@ class TeacherBank:
             with same_random_numbers(self.device):
                 return self._from_no_state(teacher, teacher.rest(), inputs)
 
-        logits, halved = eagerly(lambda: teacher.halves.try_out(run))
+        logits, halved = teacher.halves.try_out(run)
         self._autocasts[id(teacher.kind)] = autocast_of(self.device)
-        if teacher.kind is self._kind and teacher.halves.names - halved:
-            saved = teacher.halves.saved_bytes(halved)
-            require_room(self.student, len(alike) * (self._copy_bytes - saved), self._spare_bytes)
+        self._keep_halved(alike, halved)
         is_compiled = self._compiled.follow(student)
-        for each in alike:
-            module = each.part.module
-            each.halves.release(each.halves.names - halved)
-            if each.kind is self._kind:  # the script may have compiled blocks since `join`
-                is_compiled |= compile_parts_like(student, module)
+        for each in (
+            alike if teacher.kind is self._kind else ()
+        ):  # the script may have compiled blocks since `join`
+            is_compiled |= compile_parts_like(student, each.part.module)
         if is_compiled and teacher.is_allocated:
             del logits
             return self._compiled.run(teacher.part.module, run)
-        return logits
+        return run() if logits is None else logits
+
+    def _keep_halved(self, teachers: Collection[Teacher], names: Collection[str]) -> None:
+        """Widen all other matrices of these `teachers` for good. Raises NoRoomError if `join` has seen no room for that."""
+        if more_bytes := sum(each.halves.saved_bytes(each.halves.names - {*names}) for each in teachers):
+            self._needed_bytes += more_bytes
+            require_room(self.student, self._needed_bytes, self._spare_bytes)
+        for teacher in teachers:
+            teacher.halves.keep_only(names)
 
     def dry_run(self, inputs: Any, name: str, *, follows: bool = True) -> Tensor:
         """The logits of a teacher, whatever its weights are, starting without a state. Its own carried state stays.

@@ -102,12 +102,27 @@ def test_starts_and_the_scripts_models_are_exact() -> None:
     assert halved(bank, "a")
 
 
-def test_a_matrix_that_has_travelled_in_float32_is_kept_so() -> None:
+@pytest.mark.parametrize(("dtype", "itemsize"), [(torch.float32, 4), (torch.bfloat16, 2)])
+def test_a_matrix_is_kept_as_it_has_travelled(dtype: torch.dtype, itemsize: int) -> None:
     bank, peer = taught(Habits, torch.bfloat16)
-    reference = reference_of(peer)
-    reference.tensors["plain.weight"] = exact = 1e6 * torch.randn(8, 8)
+    reference, teacher = reference_of(peer), bank.teachers["a"]
+    reference.tensors["plain.weight"] = sent = (1e6 * torch.randn(8, 8)).to(dtype)
     bank.load("a", reference, Version(0, 2))
-    assert halved(bank) == {"kernel.weight"} and torch.equal(bank.teachers["a"].module.plain.weight, exact)
+    for _ in range(2):
+        assert torch.equal(teacher.module.plain.weight, sent.float())
+        assert teacher.rest().plain.weight.itemsize == itemsize and halved(bank) == {"kernel.weight"}
+
+
+def test_a_model_that_only_runs_compiled_keeps_its_dtype() -> None:
+    class Hungry(nn.Linear):
+        is_compiled = staticmethod(torch.compile(lambda _: torch.compiler.is_compiling(), backend="eager"))
+
+        def forward(self, tokens: Tensor) -> Tensor:
+            if not self.is_compiled(tokens):
+                raise torch.OutOfMemoryError
+            return super().forward(tokens.float())
+
+    assert not halved(taught(lambda: Hungry(5, 3), torch.bfloat16)[0])
 
 
 def test_the_students_frozen_weights_and_teachers_that_are_averaged_stay() -> None:

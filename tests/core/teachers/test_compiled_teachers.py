@@ -132,12 +132,16 @@ def runs_in_two_steps(pupil: Pupil, model: nn.Module, backend: Backend) -> int:
 
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("is_late", [False, True], ids=["before join", "after join"])
-def test_a_teacher_is_compiled_once_and_runs_its_own_weights(way: str, is_late: bool) -> None:
+def test_a_teacher_is_compiled_at_the_first_batch_and_runs_its_own_weights(way: str, is_late: bool) -> None:
     (compile_, num_calls), backend, model = WAYS[way], Backend(), Net()
     pupil = Pupil(model) if is_late else None
     model = compile_(model, backend=backend)
-    assert runs_in_two_steps(pupil or Pupil(model), model, backend) == 2 * num_calls
-    assert backend.num_graphs == 1
+    pupil, inputs = pupil or Pupil(model), torch.randn(16, 8)
+    with torch.autocast("cpu", torch.bfloat16):
+        pupil.codistiller.loss(model(inputs), inputs, torch.randint(4, (16,)))
+    num_graphs = backend.num_graphs
+    assert runs_in_two_steps(pupil, model, backend) == 2 * num_calls
+    assert backend.num_graphs == num_graphs
 
 
 @pytest.mark.parametrize("way", ["wrapped", "blocks in place"])

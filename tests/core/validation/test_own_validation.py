@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.models import halving
 from p2pcodistill.core.telemetry.training_events import Evaluated, TeacherGated, TeachersWeighed, WorkerWarned
 from p2pcodistill.errors import ConfigError
 
@@ -319,7 +320,8 @@ def test_what_a_model_compiles_stays_compiled_and_what_it_replicates_is_its_own(
     class Wrapper(nn.Sequential):
         def forward(self, inputs: Tensor) -> Tensor:
             replica = self[0]._replicate_for_data_parallel()
-            if not self[0]._forward_hooks:  # which make it guess, once
+            is_tried = isinstance(torch.overrides._get_current_function_mode(), halving._AsIfWide)
+            if not (self[0]._forward_hooks or is_tried):  # which make it guess, once
                 seen.add((bool(mark(torch.zeros(()))), getattr(replica.forward, "__self__", None) is replica))
             return self[0](inputs)
 
