@@ -24,9 +24,12 @@ from benchmarks.precision import half_precision
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.assembly.config.training import TrainingConfig
+from p2pcodistill.core.checkpoint.blocks import BLOCK_ELEMENTS
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.core.checkpoint.codec.entries import CODABLE_DTYPES
 from p2pcodistill.core.checkpoint.codec.measure import checksum_tensor, find_largest
+from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS, Alphabet, apply_codes
 from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, copy_state, take_snapshot
@@ -82,6 +85,24 @@ def frames(scale: Scale) -> Iterator[Finding]:
         name for name, tensor in _awkward_tensors(scale) if _measure(tensor) != _measure(tensor.cpu())
     ]
     yield Finding("checksums and largest magnitudes that differ", differing, "none", not differing)
+
+    for name, alphabet in ALPHABETS.items():
+        wrong = [str(dtype) for dtype in CODABLE_DTYPES if not _moves_alike(alphabet, dtype, scale.device)]
+        yield Finding(f"{name} codes at the edges: dtypes that differ", wrong, "none", not wrong)
+
+
+def _moves_alike(alphabet: Alphabet, dtype: torch.dtype, device: torch.device) -> bool:
+    """For zeros of both signs, subnormal numbers and scales, and moves beyond the range of `dtype`."""
+    limits = torch.finfo(dtype)
+    edges = torch.tensor([0.0, limits.tiny * limits.eps, limits.tiny, 1.0, min(limits.max, 1e15)])
+    scales = torch.tensor([0.0, 1e-40, 1e-38, 2**-25, 2**-11, 1.0, 1e5]).bfloat16()
+    reference = (
+        torch.cat([edges, -edges]).repeat_interleave(103)[:BLOCK_ELEMENTS].repeat(len(scales), 1).to(dtype)
+    )
+    symbols = (torch.arange(alphabet.block_symbols) * 7 % alphabet.num_symbols).byte().repeat(len(scales), 1)
+    (on_host,) = apply_codes(alphabet, reference, scales, symbols)
+    (there,) = apply_codes(alphabet, *(each.to(device) for each in (reference, scales, symbols)))
+    return torch.equal(raw_bytes(on_host), raw_bytes(there.cpu()))
 
 
 def _measure(tensor: Tensor) -> tuple[str, int]:

@@ -14,9 +14,9 @@ from gpu.hardware import Machine
 from torch import nn
 
 from p2pcodistill import CodistillationConfig, Codistiller
-from p2pcodistill.core.checkpoint import staging
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.config.codistillation import FramesConfig
+from p2pcodistill.core.distributed.gpu_memory import SidePool
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.group import capacity
 from p2pcodistill.core.models import device_memory
@@ -38,7 +38,7 @@ from p2pcodistill.simulation.board import MemoryBoard
 @pytest.fixture(autouse=True)
 def nothing_is_borrowed(monkeypatch: pytest.MonkeyPatch) -> None:
     """An exchange takes spare memory for a moment, which would hide what a site needs."""
-    monkeypatch.setattr(staging, "spare_bytes", lambda _: 0)
+    monkeypatch.setattr(SidePool, "claim", lambda *_: False)
 
 
 class Ring:

@@ -19,9 +19,12 @@ from p2pcodistill.core.checkpoint.codec.decoder import decode_frame, decode_shar
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.core.checkpoint.codec.warm_up import warm_up
+from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, copy_state
 from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
+from p2pcodistill.core.distributed.gpu_memory import SidePool
+from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import NonFiniteError
 from p2pcodistill.federated.codistiller import Codistiller
@@ -89,7 +92,9 @@ def test_all_devices_get_the_same_bits(
     monkeypatch.setattr(threads, "_BATCH_ELEMENTS", 1)
     monkeypatch.setattr(threads, "choose_num_threads", lambda _: 3)
     frames, sent = send(config, states(), on_device=on_device)
-    assert frames == send(config, states("cpu"))[0]
+    assert frames == send(config, states("cpu"))[0], (
+        "the kernels are the CPU's; a GPU may choose other scales"
+    )
     assert sent.tensors["large"].is_cuda if on_device else sent.tensors["large"].is_pinned()
     assert (
         bits(receive(frames, Lane(GPU)).tensors) == bits(receive(frames, None).tensors) == bits(sent.tensors)
@@ -105,6 +110,24 @@ def test_a_shard_is_decoded_on_the_device(gpu: Machine) -> None:
             frame, own, {"large": cut}, max_bytes=MAX_BYTES, schema=chain[0].schema, lane=lane
         )
     assert own.tensors["large"].is_pinned() and torch.equal(own.tensors["large"], sent.tensors["large"][cut])
+
+
+def test_rank_zero_gets_its_shard_in_dense_pinned_memory(gpu: Machine, tmp_path: Path) -> None:
+    (frame,), sent = send(FramesConfig(), chain := states()[:1])
+    (tmp_path / "frame").write_bytes(frame)
+    cuts, offer = (
+        {"large": (slice(0, 513), slice(0, 260))},
+        Offer("b", 1, 0, str(tmp_path), (ChainFile(1, 0, "frame"),)),
+    )
+    with contextlib.closing(
+        FrameReceiver(tmp_path, MAX_BYTES, print, chain[0].schema, cuts=cuts, gpu=GPU)
+    ) as receiver:
+        shard = receiver.prepare(offer).result().tensors["large"]
+    assert (
+        shard.is_pinned()
+        and shard.is_contiguous()
+        and torch.equal(shard, sent.tensors["large"][cuts["large"]])
+    )
 
 
 def test_what_a_gpu_copies_in_the_background_is_not_moved_by_the_next_frame(gpu: Machine) -> None:
@@ -139,7 +162,7 @@ def test_the_host_does_the_work_for_which_the_device_has_no_room(
         return encode(alphabet, weights, *others)
 
     monkeypatch.setattr(codes, "encode_codes", encode)
-    monkeypatch.setattr(staging, "spare_bytes", lambda _: 0 if is_foreseen else 1 << 40)
+    monkeypatch.setattr(SidePool, "claim", lambda *_: not is_foreseen)
     gpu.reset_peaks()
     assert send(FramesConfig(), chain)[0] == expected
     if is_foreseen:
@@ -148,11 +171,11 @@ def test_the_host_does_the_work_for_which_the_device_has_no_room(
         assert devices[:4] == ["cuda", "cuda", "cpu", "cuda"]
 
 
-@pytest.mark.parametrize("spare_bytes", [0, 1 << 40])
+@pytest.mark.parametrize("has_room", [False, True])
 def test_a_script_may_write_to_its_weights_at_once(
-    gpu: Machine, spare_bytes: int, monkeypatch: pytest.MonkeyPatch
+    gpu: Machine, has_room: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(staging, "spare_bytes", lambda _: spare_bytes)
+    monkeypatch.setattr(SidePool, "claim", lambda *_: has_room)
     (state, *_), lane = states(), Lane(GPU)
     expected, snapshots = bits(state.tensors), []
     gpu.waits.clear()
@@ -161,7 +184,7 @@ def test_a_script_may_write_to_its_weights_at_once(
         snapshots.append(copy_state(state, lane=lane))
         for tensor in state.tensors.values():
             tensor.zero_()
-    assert not gpu.waits and bool(gpu.num_default_stream_bytes) == (not spare_bytes)
+    assert not gpu.waits and bool(gpu.num_default_stream_bytes) == (not has_room)
     snapshots[0].wait()
     assert bits(snapshots[0].tensors) == expected
 

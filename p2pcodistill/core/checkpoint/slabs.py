@@ -68,9 +68,9 @@ class Slabs:
             left -= size
 
     @property
-    def num_pinned_bytes(self) -> int:
-        """What they take of pinned memory."""
-        return sum(map(pinned_size, self.sizes_bytes))
+    def num_wasted_bytes(self) -> int:
+        """What the rounding of pinned memory adds to them."""
+        return sum(pinned_size(size) - size for size in self.sizes_bytes)
 
     def allocate(self, device: torch.device = HOST) -> list[Tensor]:
         """The slabs, as bytes. On the host, they are pinned."""

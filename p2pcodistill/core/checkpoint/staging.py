@@ -9,8 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import functools
-import math
-import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import torch
@@ -20,7 +18,7 @@ from p2pcodistill.core.checkpoint.blocks import Piece, cut_into_pieces, num_bloc
 from p2pcodistill.core.checkpoint.codec.threads import Threads
 from p2pcodistill.core.checkpoint.slabs import HOST, Slabs, Spec, empty_tensor
 from p2pcodistill.core.distributed.devices import mark, on_stream
-from p2pcodistill.core.distributed.gpu_memory import spare_bytes
+from p2pcodistill.core.distributed.gpu_memory import SidePool
 
 type Operand = Sequence[Tensor] | Tensor
 """Flat tensors with elements, which are padded to whole blocks; or a table with a row for each of these blocks."""
@@ -34,10 +32,6 @@ MIN_GPU_PIECE_ELEMENTS, MAX_GPU_PIECE_ELEMENTS = 1 << 20, 1 << 24
 _NUM_PIECES = 16
 _WORK_BYTES = 24
 """The most that the work on a piece takes, for each element."""
-_SPARE_SHARE = 0.5
-"""So much may be taken of the memory that training leaves spare."""
-_SPARE_HOLDS_S = 1.0
-"""Asking for that memory holds the GIL for as long as many launches do."""
 
 
 class Lane:
@@ -48,8 +42,6 @@ class Lane:
         self.gpu = gpu
         self.threads = Threads(num_elements, gpu)
         """For the part of the work that only the host can do."""
-        self._spare_bytes: int | None = None
-        self._asked_s = -math.inf
         self._piece_elements = min(
             max(num_elements // _NUM_PIECES, MIN_GPU_PIECE_ELEMENTS), MAX_GPU_PIECE_ELEMENTS
         )
@@ -58,6 +50,11 @@ class Lane:
     def stream(self) -> torch.cuda.Stream:
         """With priority, its short kernels do not queue behind those of training."""
         return torch.cuda.Stream(self.gpu, priority=-1)  # type: ignore[no-untyped-call]
+
+    @functools.cached_property
+    def pool(self) -> SidePool:
+        """The memory of that stream."""
+        return SidePool(self.stream)
 
     @contextlib.contextmanager
     def entered(self) -> Iterator[None]:
@@ -131,12 +128,10 @@ class Lane:
         """Of a piece on the GPU; 0 if there is none, or no room on it."""
         if self.gpu is None:
             return 0
-        if (now_s := time.monotonic()) > self._asked_s + _SPARE_HOLDS_S:
-            self._spare_bytes, self._asked_s = spare_bytes(self.gpu), now_s
-        if (spare := self._spare_bytes) is None:
-            return self._piece_elements
-        num_elements = int(_SPARE_SHARE * spare) // _WORK_BYTES
-        return min(num_elements, self._piece_elements) if num_elements >= MIN_GPU_PIECE_ELEMENTS else 0
+        num_elements = self._piece_elements
+        while num_elements >= MIN_GPU_PIECE_ELEMENTS and not self.pool.claim(_WORK_BYTES * num_elements):
+            num_elements //= 2
+        return num_elements if num_elements >= MIN_GPU_PIECE_ELEMENTS else 0
 
     @contextlib.contextmanager
     def after_training(self, used: Iterable[Tensor]) -> Iterator[None]:
@@ -161,9 +156,9 @@ class Download:
     def __init__(self, lane: Lane, specs: Mapping[str, Spec]) -> None:
         assert lane.gpu is not None
         self._side, self._training = lane.stream, torch.cuda.current_stream(lane.gpu)
-        slabs, spare = Slabs(specs), spare_bytes(lane.gpu)
+        slabs = Slabs(specs)
         self._pinned, self._staged = slabs.allocate(), list[Tensor]()
-        if spare is None or sum(slabs.sizes_bytes) <= _SPARE_SHARE * spare:
+        if lane.pool.claim(sum(slabs.sizes_bytes)):
             # As the side stream's, this memory serves nothing else before that stream is done with it.
             with contextlib.suppress(torch.OutOfMemoryError), on_stream(self._side):
                 self._staged = slabs.allocate(lane.gpu)

@@ -3,8 +3,11 @@ and memory."""
 
 from __future__ import annotations
 
+import functools
 import math
+import operator
 import os
+from collections import Counter
 from collections.abc import Mapping
 
 import torch
@@ -12,7 +15,7 @@ import torch
 from p2pcodistill.core.checkpoint.codec.threads import choose_num_threads
 from p2pcodistill.core.checkpoint.fragments import MAX_FRAGMENTS, max_whole_bytes
 from p2pcodistill.core.checkpoint.manifest import MAX_FRAME_BYTES
-from p2pcodistill.core.checkpoint.slabs import Slabs, pinned_size
+from p2pcodistill.core.checkpoint.slabs import Slabs, pinned_size, specs_of
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.checkpoint.store import room
 from p2pcodistill.core.config.site import CoreSpec
@@ -41,7 +44,9 @@ _MOVE_BYTES = 4
 _FRAME_BYTES = 2
 """For each weight of the largest frame, while that is on its way."""
 _ARRIVAL_BYTES = 2
-"""For each weight of a checkpoint that is held for averaging, or that a frame replaces at a site with a GPU."""
+"""For each weight of a checkpoint that is held for averaging."""
+_CODES_SHARE = 0.25
+"""Codes of 4 bits, against their reference."""
 
 
 class Capacity:
@@ -199,25 +204,35 @@ class Capacity:
         factor = sum(map(pinned_size, sizes)) / max(1, sum(sizes))
         snapshot_bytes = self._itemsize * factor
         move_bytes = 0 if validates and config.averaging_share == "auto" else _MOVE_BYTES
-        num_published = num_encoded = (
-            layout.num_owned(local_ranks) if layout.is_cut else sum(layout.sizes) * (0 in local_ranks)
+        kept = self._kept_weights(part, ranks, local_ranks)
+        num_bytes = sum(
+            size * (3 * snapshot_bytes - 2 * self._itemsize + move_bytes * (factor - 1)) for size, _ in kept
         )
-        num_bytes = 0.0
-        for size, is_published in self._kept_weights(part, ranks, local_ranks):
-            num_bytes += size * (3 * snapshot_bytes - 2 * self._itemsize + move_bytes * (factor - 1))
-            num_published -= size * is_published
-        tensors = self._state.tensors
-        fragments = layout.fragments if layout.is_cut else [[*layout.owners]]
+        for index, rank in enumerate(local_ranks):
+            owned = zip(layout.fragments, layout.rank_of, strict=True)
+            fragments = (
+                [names for names, owner in owned if owner == rank] if layout.is_cut else [[*layout.owners]]
+            )
+            encodes = (layout.is_cut or not rank) and self._spec.frames.device != "model"
+            num_bytes += self._slab_bytes(
+                fragments, encodes=encodes, has_snapshot=encodes and not (kept and kept[index][1])
+            )
+        return num_bytes
+
+    def _slab_bytes(self, fragments: list[list[str]], *, encodes: bool, has_snapshot: bool) -> float:
+        """What it adds that a rank pins these `fragments`: the rounding of its references and of its own snapshot, the
+        slabs that frames replace, and their codes."""
+        specs = [specs_of({name: self._state.tensors[name] for name in names}) for names in fragments]
         in_fp16 = [
-            Slabs({name: (tensors[name].shape, torch.float16) for name in names}) for names in fragments
+            Slabs({name: (shape, torch.float16) for name, (shape, _) in each.items()}) for each in specs
         ]
-        waste = sum(each.num_pinned_bytes for each in in_fp16) / max(1, 2 * sum(layout.sizes)) - 1
-        num_decoded = layout.num_owned(local_ranks) if layout.is_cut else len(local_ranks) * sum(sizes)
-        num_bytes += len(self._others) * num_decoded * _ARRIVAL_BYTES * waste
-        if self._spec.frames.device != "model":
-            num_bytes += (num_encoded * _ARRIVAL_BYTES + max(0, num_published) * self._itemsize) * waste
-        num_replaced = len(local_ranks) * (max(layout.sizes) if layout.is_cut else sum(sizes))
-        return num_bytes + num_replaced * _ARRIVAL_BYTES * (1 + waste)
+        snapshot = Slabs({name: spec for each in specs for name, spec in each.items()})
+        replaced = functools.reduce(
+            operator.or_, (Counter(map(pinned_size, each.sizes_bytes)) for each in in_fp16), Counter()
+        )
+        num_bytes = (len(self._others) + encodes) * sum(each.num_wasted_bytes for each in in_fp16)
+        num_bytes += sum(replaced.elements()) + has_snapshot * snapshot.num_wasted_bytes
+        return num_bytes + (1 + encodes) * _CODES_SHARE * sum(replaced)
 
     @property
     def _averages(self) -> bool:

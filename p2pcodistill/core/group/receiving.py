@@ -279,7 +279,12 @@ class FrameReceiver:
         reference = self._follow(follower, offer, self._source)
         if self._send is not None and self.shortens_chains and self._is_long(follower, offer):
             self._thread.put(lambda: self._replace_chain(offer.teacher))
-        return reference
+        if self._lane is None or not cuts:
+            return reference
+        own = reference.cut(cuts)  # a GPU only reads dense shards in the background
+        return replace(
+            own, tensors={name: each.contiguous().pin_memory() for name, each in own.tensors.items()}
+        )
 
     def _advance_series(self, offer: Offer, fragments: TeacherFragments) -> Reference:
         follower = self._series_follower(offer.teacher, fragments)

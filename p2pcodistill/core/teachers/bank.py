@@ -47,6 +47,8 @@ from p2pcodistill.core.telemetry.training_events import TeacherGated, TeacherRea
 from p2pcodistill.errors import ConfigError, MalformedError
 
 ADVICE_ON_ROOM = "lower the size of a batch, shard the model over more GPUs, or train adapters"
+_PACKING_COPIES = 6
+"""Packing a tensor takes up to so many times its size in fp16."""
 
 
 @dataclass(frozen=True)
@@ -314,14 +316,17 @@ class TeacherBank:
         if teacher.is_allocated and not (teacher.is_on_host and spread):
             # Collectives belong on training's stream, and so does a model that the script may run or that may be freed.
             is_aside = not owners and teacher.hollow is None and not teacher.is_shown
-            with self._beside_training(teacher) if is_aside else contextlib.nullcontext():
+            with self._beside_training(teacher, reference) if is_aside else contextlib.nullcontext():
                 self._fill(teacher, parts)
         teacher.version, teacher.start = version, None if start is None else start.clone()
 
     @contextlib.contextmanager
-    def _beside_training(self, teacher: Teacher) -> Iterator[None]:
-        """On a GPU, training only waits for what is written into `teacher` here when it next needs that teacher."""
-        if self._lane.gpu is None:
+    def _beside_training(self, teacher: Teacher, reference: Reference) -> Iterator[None]:
+        """On a GPU with room, the `reference` goes into the `teacher` on a side stream. Training only waits for that when it
+        needs the teacher, or after its next update."""
+        largest_bytes = max((each.nbytes for each in reference.tensors.values()), default=0)
+        num_bytes = largest_bytes * (_PACKING_COPIES if teacher.packed else 1)
+        if self._lane.gpu is None or not self._lane.pool.claim(num_bytes):
             yield
             return
         packed = (tensor for each in teacher.packed.values() for tensor in each.tensors)

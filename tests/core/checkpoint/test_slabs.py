@@ -38,4 +38,4 @@ def test_slabs_lose_little_to_the_rounding_of_pinned_memory() -> None:
     specs = {str(index): (shape, torch.float32) for index, shape in enumerate(shapes)}
     sizes_bytes = [4 * torch.Size(shape).numel() for shape in shapes]
     assert sum(map(pinned_size, sizes_bytes)) > 1.5 * sum(sizes_bytes)
-    assert Slabs(specs).num_pinned_bytes < 1.05 * sum(sizes_bytes)
+    assert Slabs(specs).num_wasted_bytes < 0.05 * sum(sizes_bytes)

@@ -1,12 +1,13 @@
 """The room on a GPU, from the figures that its driver and PyTorch give."""
 
+import contextlib
 from types import SimpleNamespace
 
 import pytest
 import torch
 
 from p2pcodistill.core.distributed import gpu_memory
-from p2pcodistill.core.distributed.gpu_memory import note_update, spare_bytes
+from p2pcodistill.core.distributed.gpu_memory import SidePool, note_update, spare_bytes
 
 GPU = torch.device("cuda", 0)
 
@@ -53,3 +54,25 @@ def test_a_small_peak_after_a_reset_in_each_step_is_not_taken_for_that_of_the_st
 def test_only_the_share_that_the_script_allows_itself_is_spare(memory):
     memory.peak, memory.reserved, memory.fraction = 30, 35, 0.5
     assert spare_bytes(GPU) == 40 - 33
+
+
+def test_a_side_stream_only_takes_what_the_driver_has_left_and_keeps_it_until_the_cache_is_emptied(
+    memory, monkeypatch
+):
+    def reserve(num_bytes, **_):
+        memory.reserved += num_bytes
+
+    stats = {"num_device_free": 0}
+    monkeypatch.setattr(torch.cuda, "memory_stats_as_nested_dict", lambda _: stats)
+    monkeypatch.setattr(gpu_memory, "on_stream", contextlib.nullcontext)
+    monkeypatch.setattr(torch, "empty", reserve)
+    memory.peak, pool = 30, SidePool(SimpleNamespace(device=GPU))
+    assert spare_bytes(GPU) == 44 and not pool.claim(4) and memory.reserved == 70
+    assert pool.claim(3) and memory.reserved == 73
+    memory.reserved = 77  # the cache of training has grown
+    assert pool.claim(3) and memory.reserved == 77
+    stats["num_device_free"] += 1
+    assert not pool.claim(3)
+    memory.peak = memory.held = 75
+    memory.reserved = 20  # the driver's memory is that of the next step
+    assert not pool.claim(3)

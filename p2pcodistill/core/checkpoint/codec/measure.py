@@ -30,20 +30,25 @@ def largest_of_each(tensors: Iterable[Tensor], lane: Lane | None = None) -> list
     found = [0.0] * len(reals)
     for indices, group, counts in _by_dtype(reals):
         if group[0].is_floating_point():
-            largest_B = lane.table(sum(counts), dtype=torch.float64)
+            largest_B = lane.table(sum(counts), dtype=_comparable(group[0].dtype))
             lane.run(_largest_of_blocks, [group], [largest_B])
-            largest_T = np.maximum.reduceat(largest_B.numpy(), np.cumsum([0, *counts[:-1]]))
+            largest_T = np.maximum.reduceat(largest_B.double().numpy(), np.cumsum([0, *counts[:-1]]))
             for index, largest in zip(indices, largest_T.tolist(), strict=True):
                 found[index] = largest
     return found
 
 
+def _comparable(dtype: torch.dtype) -> torch.dtype:
+    """Some dtypes of 8 bits have NaN in the place of -0."""
+    return torch.float32 if dtype.itemsize == 1 else dtype
+
+
 def _largest_of_blocks(values_BE: Tensor) -> tuple[Tensor]:
     """Without their signs, the bits of numbers are in the order of their magnitudes, with infinity and NaN beyond them. The
     maximum of integers is faster than that of floats, which has to look for NaN."""
-    wide_BE = values_BE.float() if values_BE.itemsize == 1 else values_BE
+    wide_BE = values_BE.to(_comparable(values_BE.dtype))
     words = _INTEGERS[wide_BE.itemsize]
-    return ((wide_BE.view(words) & torch.iinfo(words).max).amax(1).view(wide_BE.dtype).double(),)
+    return ((wide_BE.view(words) & torch.iinfo(words).max).amax(1).view(wide_BE.dtype),)
 
 
 def find_largest(tensor: Tensor) -> float:

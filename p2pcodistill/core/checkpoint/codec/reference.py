@@ -6,8 +6,8 @@ reference in place, and its checksum tells whether both sides have done the same
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
 
 import numpy as np
 import torch
@@ -18,6 +18,7 @@ from p2pcodistill.core.checkpoint.base_tag import BaseTag
 from p2pcodistill.core.checkpoint.codec.measure import MIX, checksum_each
 from p2pcodistill.core.checkpoint.snapshot import START, Schema, dtype_name, num_fp16_bytes
 from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.distributed.shards import Cut
 
 
 @dataclass(slots=True)
@@ -39,6 +40,15 @@ class Reference:
     def shape_of(self, name: str) -> tuple[int, ...]:
         """The shape of a tensor at the origin."""
         return self.whole_shapes.get(name) or tuple(self.tensors[name].shape)
+
+    def cut(self, cuts: Mapping[str, Cut]) -> Reference:
+        """The same with views of these shards in place of their tensors."""
+        names = cuts.keys() - self.whole_shapes.keys()
+        return replace(
+            self,
+            tensors=self.tensors | {name: self.tensors[name][cuts[name]] for name in names},
+            whole_shapes={name: self.shape_of(name) for name in cuts},
+        )
 
     @property
     def schema(self) -> Schema:
