@@ -192,7 +192,7 @@ class OversizedError(RefusedError):
 
 
 class NoRoomError(RefusedError):
-    """The disk has no room for a peer's checkpoint."""
+    """The disk or the GPU has no room for a peer's checkpoint."""
 
     reason = "no-room"
 

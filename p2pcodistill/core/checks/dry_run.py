@@ -16,7 +16,7 @@ from p2pcodistill.core.checks.inference import WHERE
 from p2pcodistill.core.config.losses import LOSSES
 from p2pcodistill.core.losses.head_logits import HeadLogits, gather_like
 from p2pcodistill.core.losses.outputs import Outputs, are_probabilities
-from p2pcodistill.core.models.device_memory import NoRoomError
+from p2pcodistill.core.models.device_memory import TeachersTooLargeError
 from p2pcodistill.core.models.forward import all_tensors
 from p2pcodistill.core.models.trial_runs import functions_behind, in_one_line, may_pass
 from p2pcodistill.core.strategies.base import Batch, Context
@@ -24,7 +24,6 @@ from p2pcodistill.core.strategies.distillation import Distillation
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.errors import ConfigError
 
-_MIN_GRAPHS = 32
 _REARRANGING = ("Alias", "View", "Squeeze", "Select", "Slice", "Permute", "MaskedFill", "ToCopy")
 
 
@@ -109,7 +108,7 @@ def _run_teacher(context: Context, name: str, logits: Tensor, inputs: Any, own: 
         elif theirs.shape != logits.shape:
             raise ValueError(f"it returns the shape {tuple(theirs.shape)}, the student {tuple(logits.shape)}")
     except Exception as error:  # whatever it is, the message quotes it
-        if may_pass(error) or isinstance(error, NoRoomError):
+        if may_pass(error) or isinstance(error, TeachersTooLargeError):
             raise
         if not bank.is_like_student(name):
             raise ConfigError(

@@ -31,6 +31,7 @@ from p2pcodistill.core.distributed.devices import gpu_of
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.core.models.forward import forward_stateless
+from p2pcodistill.core.models.halving import are_worth_halving
 from p2pcodistill.core.models.part import ModelPart, Published
 from p2pcodistill.core.series.teachers import TeacherFragments, TeacherLayout
 from p2pcodistill.core.strategies.base import Context, Strategy
@@ -97,6 +98,7 @@ class WithTeachers(Collaboration):
             forward_stateless if has_stand_in else context.forward,
             precision=config.teacher_precision,
             tries_means=tries_means,
+            halves=are_worth_halving(config, averages=tries_means),
             models=self._models,
             on_host=self._on_host,
             ranks=context.ranks,

@@ -29,6 +29,7 @@ from p2pcodistill.core.group.host_memory import (
     why_memory_may_run_out,
 )
 from p2pcodistill.core.models import device_memory
+from p2pcodistill.core.models.halving import are_worth_halving
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.series.teachers import TeacherLayout
 from p2pcodistill.core.strategies.averaging.owners import Owners
@@ -273,7 +274,7 @@ class Capacity:
     def _require_device_memory(self, part: ModelPart) -> None:
         precision = self._spec.codistillation.teacher_precision
         num_teachers = self.num_given_models if self._holds_neighbours else len(self._others)
-        halves = precision == "float32" and not self._averages
+        halves = are_worth_halving(self._spec.codistillation, averages=self._averages)
         device_memory.require_device_memory(
             part, precision, num_teachers, averages=self._averages, halves=halves
         )

@@ -13,7 +13,7 @@ _MATRIX_BYTES = {"float32": 8, "float16": 2, "bfloat16": 2, "int8": 1}
 """The most that a teacher keeps for a number of a matrix; `float32` keeps the student's own dtype."""
 
 
-class NoRoomError(ConfigError):
+class TeachersTooLargeError(ConfigError):
     """Teachers do not fit beside the student."""
 
 
@@ -45,7 +45,7 @@ def require_room(part: ModelPart, needed_bytes: int, spare: int | None, *, avera
             if averages
             else "lower codistillation.teacher_precision"
         )
-        raise NoRoomError(
+        raise TeachersTooLargeError(
             f"teachers need {needed_bytes / 1e9:.3g} GB on {device_of(part.module)}, which has {spare / 1e9:.3g} GB beside "
             f"the training: {first}, shard the model over more GPUs, or train adapters"
         )

@@ -5,13 +5,13 @@ them as of their copies in float32. And whoever needs the model in any other way
 without autocast, gets it widened to exactly the weights that it would have had.
 
 All matrices that may qualify begin halved, so that they never take their full size beside a step. The first batch shows
-which of them can stay so.
+which of them can stay so. A later pass may take another way through the model; if it fails, all are widened for good.
 """
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Collection, Iterable, KeysView, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import Any, TypeAlias
 
 import torch
@@ -20,6 +20,7 @@ from torch.nn import functional
 from torch.overrides import TorchFunctionMode
 from torch.utils import _pytree as pytree
 
+from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.models.compilation import eagerly
 from p2pcodistill.core.models.copying import merged_by_eval
 from p2pcodistill.core.models.part import ModelPart
@@ -41,6 +42,11 @@ def autocast_of(device: torch.device) -> Autocast:
     """The dtype in which autocast computes there at present; None if it is off."""
     is_on = torch.amp.is_autocast_available(device.type) and torch.is_autocast_enabled(device.type)
     return torch.get_autocast_dtype(device.type) if is_on else None
+
+
+def are_worth_halving(config: CodistillationConfig, *, averages: bool) -> bool:
+    """Whether the teachers of such a site are halved. To be averaged or to write text, they have to be wide."""
+    return config.teacher_precision == "float32" and not averages and not config.written_text_weight
 
 
 def may_be_halved(part: ModelPart) -> dict[str, Tensor]:
@@ -79,14 +85,9 @@ class Halves:
         self.is_wide = True
         self.narrow()
 
-    @property
-    def names(self) -> KeysView[str]:
-        """Of the halved matrices."""
-        return self._matrices.keys()
-
-    def saved_bytes(self, names: Collection[str]) -> int:
-        """By those with these `names`."""
-        return saved_bytes(each for name, each in self._matrices.items() if name in names)
+    def saved_bytes(self, *, but: Collection[str] = ()) -> int:
+        """By all of them, `but` for those with these names."""
+        return saved_bytes(each for name, each in self._matrices.items() if name not in but)
 
     def narrow(self) -> None:
         """Let them rest."""
@@ -107,17 +108,33 @@ class Halves:
         _convert(others.values(), torch.float32)
         self._matrices = {name: each for name, each in self._matrices.items() if id(each) not in others}
 
-    def admit(self, tensors: Mapping[str, Tensor]) -> set[str]:
-        """Call this before these `tensors` of a checkpoint are loaded. Returns the names that can stay halved for them."""
+    def fitting(self, tensors: Mapping[str, Tensor]) -> dict[str, torch.dtype]:
+        """Those that can stay halved for these `tensors` of a checkpoint, with the dtypes that they then need."""
         dtypes = {id(each): tensors[name].dtype for name, each in self._matrices.items() if name in tensors}
-        fitting = set()
+        needed = {name: dtypes.get(id(each), torch.float16) for name, each in self._matrices.items()}
+        return {name: dtype for name, dtype in needed.items() if dtype.itemsize == 2}
+
+    def admit(self, tensors: Mapping[str, Tensor]) -> None:
+        """Call this before these `tensors` of a checkpoint are loaded. All but the `fitting` are widened for good."""
+        self._dtypes = self.fitting(tensors)
+        self.keep_only(self._dtypes)
         for name, each in self._matrices.items():
-            if (dtype := dtypes.get(id(each), torch.float16)).itemsize == 2:
-                fitting.add(name)
-                self._dtypes[name] = dtype
-                if not self.is_wide and each.dtype != dtype:
-                    _convert([each], dtype)
-        return fitting
+            if not self.is_wide and each.dtype != self._dtypes[name]:
+                _convert([each], self._dtypes[name])
+
+    def run[T](self, run: Callable[[], T]) -> T:
+        """What a pass of the model returns. If it only works with wide matrices, they stay so."""
+        if self.is_wide or not self._matrices:
+            return run()
+        try:
+            return run()
+        except torch.OutOfMemoryError:
+            raise
+        except Exception:  # kernels refuse a dtype in many ways; any other fault shows again
+            self.widen()
+        result = run()
+        self.keep_only(())
+        return result
 
     def try_out(self, run: Callable[[], Tensor]) -> tuple[Tensor | None, set[str]]:
         """The logits of a pass of the model, and the names of those matrices that can stay halved for it.

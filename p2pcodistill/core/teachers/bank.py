@@ -44,9 +44,10 @@ from p2pcodistill.core.series.teachers import SpreadTeacher
 from p2pcodistill.core.teachers.gate import MEAN, Verdict
 from p2pcodistill.core.teachers.held import HeldCheckpoint
 from p2pcodistill.core.telemetry.training_events import TeacherGated, TeacherReadmitted
-from p2pcodistill.errors import ConfigError, MalformedError
+from p2pcodistill.errors import ConfigError, MalformedError, NoRoomError
 
 ADVICE_ON_ROOM = "lower the size of a batch, shard the model over more GPUs, or train adapters"
+_UNLIMITED_BYTES = 1 << 52
 _PACKING_COPIES = 6
 """Packing a tensor takes up to so many times its size in fp16."""
 
@@ -146,7 +147,8 @@ class TeacherBank:
 
     `precision` is how teachers' weights are stored; `float32` means in the student's own dtypes. Those in `models` have a
     definition of their own, of which this is an instance. The others begin `on_host` if that is set. With `tries_means`,
-    there is one more hollow copy of the student, for a mean of weights on trial.
+    there is one more hollow copy of the student, for a mean of weights on trial. If `halves`, they are halved (see
+    `are_worth_halving`). All `ranks` create their banks at the same point.
     """
 
     def __init__(
@@ -157,6 +159,7 @@ class TeacherBank:
         *,
         precision: Precision = "float32",
         tries_means: bool = False,
+        halves: bool = True,
         models: Mapping[str, ModelPart] = MappingProxyType({}),
         on_host: bool = False,
         ranks: Ranks | None = None,
@@ -175,8 +178,13 @@ class TeacherBank:
         self._compiled = CompiledCalls()
         self._autocasts: dict[int, Autocast] = {}
         """By the id of a kind: under which its halves have been tried."""
-        may_halve = bool(names) and precision == "float32" and not tries_means
-        self._spare_bytes = spare_beside(student) if may_halve else None
+        may_halve = halves and bool(names) and precision == "float32" and not tries_means
+        spare = spare_beside(student) if may_halve else None
+        self._spare_bytes = _UNLIMITED_BYTES if spare is None else spare
+        if may_halve:  # so that all ranks come to the same verdicts
+            self._spare_bytes = self._ranks.min_max(self._spare_bytes)[0]
+        self._claimed_bytes: dict[str, int] = {}
+        """By teacher: what the checkpoint that has last passed `check` will add once it is loaded."""
         self.teachers: dict[str, Teacher] = {}
         for name in names:
             if on_host and name not in models:
@@ -189,12 +197,10 @@ class TeacherBank:
             assert kind is not None, "there is a teacher"
             self.teachers[name] = Teacher(part, kind, packed, _halves=Halves(part if may_halve else None))
             compile_parts_like(models.get(name, student).module, part.module)
-        self._needed_bytes = (
-            0
-            if self._spare_bytes is None
-            else sum(
-                teacher_bytes(each.part, precision) for each in self.teachers.values() if each.is_allocated
-            )
+        self._wide_bytes = sum(
+            teacher_bytes(each.part, precision) + each.halves.saved_bytes()
+            for each in self.teachers.values()
+            if may_halve and each.is_allocated
         )
         self._slots = dict(self.teachers)
         if tries_means and names:
@@ -258,9 +264,14 @@ class TeacherBank:
 
     def check(self, name: str, reference: Reference) -> None:
         """Raise SchemaMismatchError unless names, shapes, dtypes and ties match those of the teacher `name`. Raise
-        MalformedError for integers beyond those that the student, or a model of the teacher's own kind, has always had."""
+        MalformedError for integers beyond those that the student, or a model of the teacher's own kind, has always had.
+        Raise NoRoomError for matrices that have travelled too wide to be halved, if the teachers only fit halved."""
         kind = self.teachers[name].kind
         kind.schema.check(reference.schema)
+        self._require_indices(kind, reference)
+        self._claim_room(name, reference)
+
+    def _require_indices(self, kind: Kind, reference: Reference) -> None:
         state = self.student.integers() if kind.indices and kind is self._kind else kind.indices
         for name, before in kind.indices.items():
             theirs = reference.tensors.get(name, before).long()  # tied ones travel once
@@ -272,6 +283,21 @@ class TeacherBank:
                     f"the buffer {name!r} has values that it cannot have, judging by this site's: if it holds something "
                     "about a site's own data, such as counts, register it with persistent=False at all sites"
                 )
+
+    def _claim_room(self, name: str, reference: Reference) -> None:
+        halves = self.teachers[name]._halves  # no numbers are read, so nothing waits for an arrival
+        self._claimed_bytes.pop(name, None)
+        if more_bytes := halves.saved_bytes(but=halves.fitting(reference.tensors)):
+            if self._needed_bytes() + sum(self._claimed_bytes.values()) + more_bytes > self._spare_bytes:
+                raise NoRoomError(
+                    f"its matrices in float32 take {more_bytes / 1e9:.3g} GB more, for which {self.device} has no room: let "
+                    "that site send them in 16 bits, or lower codistillation.teacher_precision here"
+                )
+            self._claimed_bytes[name] = more_bytes
+
+    def _needed_bytes(self) -> int:
+        """By the teachers at rest, if they may be halved."""
+        return self._wide_bytes - sum(each._halves.saved_bytes() for each in self.teachers.values())
 
     def counters(self) -> list[str]:
         """The integer buffers that training changes, as far as it shows: `check` accepts any values for them."""
@@ -294,7 +320,8 @@ class TeacherBank:
         """On every rank: load a checked reference into the teacher `name`, in the teachers' precision. Its carried state
         stays. The reference may then change, unless it is in pinned memory: that is kept, or copied in the background."""
         teacher, start = self.teachers[name], reference.tensors.get(START)
-        self._keep_halved([teacher], teacher.halves.admit(reference.tensors))
+        teacher.halves.admit(reference.tensors)
+        self._claimed_bytes.pop(name, None)
         owners = reference.owners if isinstance(reference, SpreadTeacher) else {}
         if teacher.hollow is not None and not (
             teacher.teaches or teacher.is_on_host or self._is_shown(teacher)
@@ -481,18 +508,24 @@ class TeacherBank:
 
     def prepare(self, inputs: Any, name: str) -> Tensor:
         """The first `dry_run` for the kind of this teacher, on a training batch and without gradients. It shows which
-        matrices can stay halved, and compiles what the student has compiled. Raises NoRoomError if the others do not fit."""
+        matrices can stay halved, and compiles what the student has compiled. Raises TeachersTooLargeError if the others do
+        not fit."""
         teacher, student = self.teachers[name], self.student.module
         alike = [each for each in self._slots.values() if each.kind is teacher.kind]
         allow_more_graphs()
 
-        def run() -> Tensor:
+        def run(*, goes_on: bool = False) -> Tensor:
             with same_random_numbers(self.device):
-                return self._from_no_state(teacher, teacher.rest(), inputs)
+                logits, state = self._from_no_state(teacher, teacher.part.module, inputs)
+                if goes_on and state is not None:  # some matrices are only used on a state
+                    with contextlib.suppress(Exception):  # the batch need not be able to follow itself
+                        self._forward(teacher.part.module, own_containers(inputs), state)
+            return logits
 
-        logits, halved = teacher.halves.try_out(run)
+        logits, halved = teacher.halves.try_out(lambda: run(goes_on=True))
         self._autocasts[id(teacher.kind)] = autocast_of(self.device)
         self._keep_halved(alike, halved)
+        teacher.rest()
         is_compiled = self._compiled.follow(student)
         for each in (
             alike if teacher.kind is self._kind else ()
@@ -500,14 +533,13 @@ class TeacherBank:
             is_compiled |= compile_parts_like(student, each.part.module)
         if is_compiled and teacher.is_allocated:
             del logits
-            return self._compiled.run(teacher.part.module, run)
+            return teacher.halves.run(lambda: self._compiled.run(teacher.part.module, run))
         return run() if logits is None else logits
 
     def _keep_halved(self, teachers: Collection[Teacher], names: Collection[str]) -> None:
-        """Widen all other matrices of these `teachers` for good. Raises NoRoomError if `join` has seen no room for that."""
-        if more_bytes := sum(each.halves.saved_bytes(each.halves.names - {*names}) for each in teachers):
-            self._needed_bytes += more_bytes
-            require_room(self.student, self._needed_bytes, self._spare_bytes)
+        """Widen all other matrices of these `teachers` for good, unless `join` has seen no room for that."""
+        if more_bytes := sum(each.halves.saved_bytes(but=names) for each in teachers):
+            require_room(self.student, self._needed_bytes() + more_bytes, self._spare_bytes)
         for teacher in teachers:
             teacher.halves.keep_only(names)
 
@@ -515,15 +547,16 @@ class TeacherBank:
         """The logits of a teacher, whatever its weights are, starting without a state. Its own carried state stays.
         `follows` is for `HollowCopy.runnable`."""
         teacher = self.teachers[name]
-        return self._from_no_state(teacher, self._runnable(teacher), inputs, follows=follows)
+        module = self._runnable(teacher)
+        return teacher.halves.run(lambda: self._from_no_state(teacher, module, inputs, follows=follows))[0]
 
     def _from_no_state(
         self, teacher: Teacher, module: nn.Module, inputs: Any, *, follows: bool = True
-    ) -> Tensor:
+    ) -> tuple[Tensor, State]:
         with contextlib.nullcontext() if teacher.hollow is None else teacher.hollow.runnable(follows=follows):
             logits, state = self._forward(module, own_containers(inputs), None)
         self.carries_state |= state is not None
-        return full_tensor(logits)
+        return full_tensor(logits), state
 
     def _runnable(self, teacher: Teacher) -> nn.Module:
         """Its model for the script's `forward`, under the present autocast."""
@@ -547,9 +580,11 @@ class TeacherBank:
     @torch.no_grad()
     def _advance(self, teacher: Teacher, inputs: Any) -> Tensor:
         module = self._runnable(teacher)
-        logits, teacher.state = self._compiled.run(
-            module, lambda: self._forward(module, own_containers(inputs), teacher.state)
-        )
+
+        def run() -> tuple[Tensor, State]:
+            return self._forward(module, own_containers(inputs), teacher.state)
+
+        logits, teacher.state = teacher.halves.run(lambda: self._compiled.run(module, run))
         return full_tensor(logits)
 
     def event_of(self, verdict: Verdict, step: int) -> TeacherGated | TeacherReadmitted:

@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
+import torch.distributed as dist
 from core.teachers.test_bank import reference_of
+from helpers.ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
 from torch.nn import functional as F
 
 from p2pcodistill import CodistillationConfig
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models import device_memory
 from p2pcodistill.core.models.forward import forward_stateless
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.teachers.bank import TeacherBank
-from p2pcodistill.errors import ConfigError
+from p2pcodistill.errors import ConfigError, NoRoomError
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 
@@ -172,3 +177,78 @@ def test_a_teacher_that_only_fits_halved_is_refused_once_there_is_no_autocast(
     )
     with autocast(dtype), refusal:
         bank.prepare(torch.ones(2, 100), "a")
+
+
+@pytest.mark.parametrize("is_dry", [False, True])
+@torch.no_grad()
+def test_a_pass_that_takes_another_way_than_the_first_widens_for_good(is_dry: bool) -> None:
+    class Moody(nn.Linear):
+        def forward(self, tokens: Tensor) -> Tensor:
+            with torch.autocast("cpu", enabled=len(tokens) > 1):
+                return super().forward(tokens.float())
+
+    bank, peer = taught(lambda: Moody(5, 3), None)
+
+    def run(tokens: Tensor) -> Tensor:
+        return bank.dry_run(tokens, "a") if is_dry else bank.predict(tokens, ["a"])["a"]
+
+    with pytest.raises(RuntimeError, match="shapes"):
+        run(TOKENS.mT)
+    bank.rest()
+    assert halved(bank) == {"weight"}, "another fault changes nothing"
+    assert torch.equal(run(TOKENS[:1]), peer(TOKENS[:1]))
+    bank.rest()
+    assert not halved(bank)
+
+
+@torch.no_grad()
+def test_a_matrix_that_is_used_otherwise_on_a_state_is_found_at_the_first_batch() -> None:
+    def forward(model: Any, inputs: Tensor, state: Tensor | None) -> tuple[Tensor, Tensor]:
+        hidden = model[0](inputs) * (1 if state is None else model[0].weight.norm())
+        return model[1](hidden), hidden
+
+    bank = TeacherBank(nn.Sequential(nn.Linear(5, 5), nn.Linear(5, 3)), ["a"], forward)
+    with autocast(torch.bfloat16):
+        bank.prepare(TOKENS.float(), "a")
+    assert halved(bank) == {"1.weight"}
+
+
+def test_a_wider_checkpoint_is_refused_if_there_is_no_room_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(device_memory, "spare_bytes", lambda _: 70_000)
+    model = nn.Linear(100, 100, bias=False)
+    bank, wide = TeacherBank(model, ["a", "b"], forward_stateless), reference_of(model)
+    wide.tensors["weight"] = torch.randn(100, 100)
+    for _ in range(2):  # while the first is a candidate, and once it is a teacher
+        bank.check("a", wide)
+        with pytest.raises(NoRoomError, match="teacher_precision"):
+            bank.check("b", wide)
+        bank.check("b", reference_of(model))
+        bank.load("a", wide, Version(0, 1))
+
+
+def test_teachers_that_write_text_are_not_halved() -> None:
+    codistiller = Codistiller(
+        Habits(),
+        CodistillationConfig(written_text_weight=1.0),
+        exchange=MemoryBoard().exchange("site", ["a"]),
+        teachers=[{"a": 1.0}],
+        num_students=0,
+    )
+    assert not halved(codistiller.context.teachers)
+
+
+def test_ranks_refuse_alike_if_one_has_no_room(tmp_path: Path) -> None:
+    run_ranks(__file__, tmp_path)
+
+
+def _rank_main(rank: int, folder: Path) -> None:
+    dist.init_process_group("gloo", init_method=(folder / "store").as_uri(), rank=rank, world_size=2)
+    with mock.patch.object(device_memory, "spare_bytes", return_value=(30_000, 90_000)[rank]):
+        bank = TeacherBank(nn.Linear(100, 100), ["a"], forward_stateless, ranks=Ranks(dist.group.WORLD))
+    with pytest.raises(ConfigError, match="teachers need"), torch.no_grad():
+        bank.prepare(torch.ones(2, 100), "a")
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    fork_ranks(_rank_main)
