@@ -155,7 +155,8 @@ class Meeting:
             self._gain = self._gain * _norm(ours) / _norm(before)
         if ours is None or ours.itemsize > 2:
             return None
-        self._sent = ours.new_zeros(()).expand_as(ours)
+        # With `create_graph`, the zeros carry the graph of what they stand for.
+        self._sent = ours - ours.detach() if ours.requires_grad else ours.new_zeros(()).expand_as(ours)
         return _with(passed_on, index, self._sent)
 
     def _meet(self, is_last: bool, is_put_off: bool, whole: Tensor | None) -> None:
@@ -168,7 +169,11 @@ class Meeting:
             if is_last:
                 self._ours = self._sent = self._balance.scale = self._balance.lowering = None
             whole.data = ours.data
-        elif is_put_off:
+            return
+        if sent is not ours and sent.requires_grad:
+            whole.sub_(sent)  # takes that graph out again
+            self._sent = sent.detach()
+        if is_put_off:
             self._has_company = True
             if sent is not ours:
                 self._put_off = whole.clone()

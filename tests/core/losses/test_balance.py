@@ -153,6 +153,21 @@ def test_autograd_grad_finds_the_teachers_at_the_logits_in_16_bits(place: str, h
     assert gradient_in(torch.float32) < 1e-5 and gradient_in(torch.bfloat16) < 0.01
 
 
+@pytest.mark.parametrize("has_own", [True, False])
+def test_a_term_in_16_bits_can_be_differentiated_twice(has_own: bool) -> None:
+    def second_gradient(dtype: torch.dtype) -> Tensor:
+        torch.manual_seed(0)
+        leaf, targets = torch.randn(32, 4, requires_grad=True), torch.randint(4, (32,))
+        logits = (2 * leaf).to(dtype)
+        term = balanced(Outputs("classes"), logits, targets, lambda each: each.square().mean())
+        loss = term + F.cross_entropy(logits.float(), targets) / 8 if has_own else term
+        (first,) = torch.autograd.grad(loss, leaf, create_graph=True)
+        return torch.autograd.grad(first.square().sum(), leaf)[0]
+
+    expected = second_gradient(torch.float32)
+    assert (second_gradient(torch.bfloat16) - expected).norm() < 0.02 * expected.norm()
+
+
 def test_a_leaf_that_outlasts_its_batch_keeps_no_hook() -> None:
     leaf, targets = torch.randn(8, 4).requires_grad_(), torch.randint(4, (8,))
     term = balanced(Outputs("classes"), leaf, targets, lambda given: given.square().mean())
