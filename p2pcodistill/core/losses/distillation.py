@@ -6,13 +6,11 @@ Axes of tensors, in order:
     C     classes, always last
     N     teachers, always first
 
-Everything is computed in float32, regardless of autocast and of the logits' precision. Only where many logits in bfloat16
-are not compiled, their probabilities are stored in that dtype between two operations.
+Everything is computed in float32, regardless of autocast and of the logits' precision.
 """
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
@@ -27,9 +25,8 @@ from p2pcodistill.core.losses.soft_targets import Aggregation as Aggregation
 from p2pcodistill.core.losses.soft_targets import (
     Rule,
     Teachers,
-    compare,
+    loss_and_pull,
     losses_and_totals,
-    pull,
     weighted_sum,
     write_pull,
 )
@@ -39,8 +36,8 @@ _PART_NUMBERS = (1 << 25, 1 << 18)
 """The number of logits processed at a time: on a GPU, more could fill its memory; on a CPU, these fit into its cache."""
 _GRADIENT_SCALE = 2.0**15
 """In float16, the gradient is kept this many times larger: most of it would be too small, even for a `GradScaler`."""
-_MIN_NARROW_NUMBERS = 1 << 16
-"""With fewer logits, the time goes into launching operations, and odds in bfloat16 would save nothing."""
+_MIN_ONE_PASS_NUMBERS = 1 << 16
+"""From so many logits in bfloat16 on, the gradient takes one pass. Other runs repeat earlier releases to the bit."""
 
 
 def in_parts(logits_PC: Tensor, *others_P: Tensor) -> Iterable[tuple[Tensor, ...]]:
@@ -152,8 +149,6 @@ def distillation_loss(
     rule = Rule(aggregation, temperature, row.minus_entropy)
     if tops_N is not None or is_fused(own_PC):
         teachers = _for_compiler(teachers, tops_N)
-    elif _can_be_narrow(own_PC, teachers, rule):
-        rule = rule._replace(dtype=torch.bfloat16)
     counts_P1 = None if mask is None else mask.bool().reshape(-1, 1)
     psi: Tensor = _CrossEntropy.apply(logits_C, _Compared(own_PC, teachers, rule, counts_P1))
     return psi
@@ -165,18 +160,13 @@ def _for_compiler(teachers: Teachers, tops_N: Sequence[Tensor] | None) -> Teache
     weights_N = [
         each if isinstance(each, Tensor) else tops_NP1[0].new_full((), each) for each in teachers.weights_N
     ]
-    return Teachers(teachers.logits_NPC, weights_N, tops_NP1)
+    saved: Teachers = pytree.tree_map(_fit_to_save, Teachers(teachers.logits_NPC, weights_N, tops_NP1))
+    return saved
 
 
-def _can_be_narrow(own_PC: Tensor, teachers: Teachers, rule: Rule) -> bool:
-    """Whether the odds may be in bfloat16, which halves what the operations move. A mean of teachers or a quotient of logits
-    would be rounded once more, and a divergence may be smaller than the rounding of its two terms."""
-    return (
-        own_PC.numel() >= _MIN_NARROW_NUMBERS
-        and [each_PC.dtype for each_PC in (own_PC, *teachers.logits_NPC)] == [torch.bfloat16] * 2
-        and rule.temperature == 1
-        and not rule.minus_entropy
-    )
+def _fit_to_save(tensor: Tensor) -> Tensor:
+    """Autograd saves no tensor that has been made in inference mode, as by a script's `forward`."""
+    return tensor.clone() if tensor.is_inference() and torch.is_grad_enabled() else tensor
 
 
 def require_shape(teachers_NC: Iterable[Any], shape: tuple[int, ...]) -> None:
@@ -219,11 +209,10 @@ class _CrossEntropy(torch.autograd.Function):
     @staticmethod
     def forward(ctx: Any, logits_C: Tensor, compared: _Compared) -> Tensor:
         own_PC, teachers, rule, counts_P1 = compared
-        ctx.shape, ctx.dtype, ctx.rule, ctx.counts_P1 = logits_C.shape, logits_C.dtype, rule, counts_P1
+        ctx.shape, ctx.dtype, ctx.rule = logits_C.shape, logits_C.dtype, rule
         ctx.num_positions = max(1, len(own_PC)) if counts_P1 is None else counts_P1.sum().clamp_min(1).float()
         ctx.is_fused = teachers.tops_NP1 is not None
-        losses_P1 = (_keeping_logits if ctx.is_fused else _keeping_gradient)(ctx, own_PC, teachers)
-        total = (losses_P1 if counts_P1 is None else losses_P1 * counts_P1).sum()
+        total = (_keeping_logits if ctx.is_fused else _keeping_gradient)(ctx, own_PC, teachers, counts_P1)
         psi: Tensor = total * (rule.temperature**2 / ctx.num_positions)
         return psi
 
@@ -237,50 +226,48 @@ class _CrossEntropy(torch.autograd.Function):
         # Not a scalar, which would be rounded to the precision of the logits. Another order would round differently, and
         # runs would no longer repeat those of earlier releases to the bit.
         temperature = ctx.rule.temperature
-        factors_P1 = of_psi.view(1, 1) * temperature**2 / ctx.num_positions / (-ctx.scale * temperature)
-        factors_P1 = factors_P1 if ctx.counts_P1 is None else factors_P1 * ctx.counts_P1
+        factor_11 = of_psi.view(1, 1) * temperature**2 / ctx.num_positions / (-ctx.scale * temperature)
         result_C = of_psi.new_empty(ctx.shape, dtype=ctx.dtype)
         result_PC = result_C.flatten(0, -2)
-        num_written = (_from_logits if ctx.is_fused else _from_gradient)(ctx, factors_P1, result_PC)
+        num_written = (_from_logits if ctx.is_fused else _from_gradient)(ctx, factor_11, result_PC)
         result_PC[num_written:].zero_()
         return result_C, None
 
 
-def _keeping_gradient(ctx: Any, own_PC: Tensor, teachers: Teachers) -> Tensor:
+def _keeping_gradient(ctx: Any, own_PC: Tensor, teachers: Teachers, counts_P1: Tensor | None) -> Tensor:
     ctx.scale = _GRADIENT_SCALE if own_PC.dtype == torch.float16 else 1.0
+    in_one_pass = own_PC.dtype == torch.bfloat16 and own_PC.numel() >= _MIN_ONE_PASS_NUMBERS
     losses, pulls = [], []
-    is_narrow = ctx.rule.dtype != torch.float32  # which a GPU's autocast would undo
-    with torch.autocast(own_PC.device.type, enabled=False) if is_narrow else contextlib.nullcontext():
-        for part_PC, theirs in _parts_of(own_PC, teachers):
-            found = compare(part_PC, None, theirs, ctx.rule)
-            losses.append(found.losses_P1)
-            if ctx.needs_input_grad[0]:
-                pull_PC = pull(found.odds_PC, found.ratios_P1, found.target_PC)
-                pulls.append((pull_PC if ctx.scale == 1 else pull_PC.mul_(ctx.scale)).to(own_PC.dtype))
-            del found
+    for part_PC, theirs, counting_P1 in _parts_of(own_PC, teachers, counts_P1):
+        loss, pull_PC = loss_and_pull(part_PC, theirs, ctx.rule, counting_P1, in_one_pass=in_one_pass)
+        losses.append(loss)
+        if ctx.needs_input_grad[0]:
+            pulls.append((pull_PC if ctx.scale == 1 else pull_PC.mul_(ctx.scale)).to(own_PC.dtype))
+        del pull_PC
     ctx.save_for_backward(*pulls)
-    return losses[0] if len(losses) == 1 else torch.cat(losses)
+    return sum(losses[1:], losses[0])
 
 
-def _from_gradient(ctx: Any, factors_P1: Tensor, into_PC: Tensor) -> int:
+def _from_gradient(ctx: Any, factor_11: Tensor, into_PC: Tensor) -> int:
     start = 0
     for pull_PC in ctx.saved_tensors:
-        part = slice(start, start := start + len(pull_PC))
-        torch.mul(pull_PC, factors_P1 if ctx.counts_P1 is None else factors_P1[part], out=into_PC[part])
+        torch.mul(pull_PC, factor_11, out=into_PC[start : (start := start + len(pull_PC))])
     return start
 
 
-def _keeping_logits(ctx: Any, own_PC: Tensor, teachers: Teachers) -> Tensor:
+def _keeping_logits(ctx: Any, own_PC: Tensor, teachers: Teachers, counts_P1: Tensor | None) -> Tensor:
     top_P1, ctx.scale = tops_of(own_PC), 1.0
     losses_P1, ratios_P1, totals_P1 = by_position(losses_and_totals, own_PC, top_P1, teachers, ctx.rule)
     own_PC, ctx.watch = keep(own_PC)
     kept, ctx.structure = pytree.tree_flatten((own_PC, top_P1, teachers, ratios_P1, totals_P1))
     ctx.save_for_backward(*kept)
-    return losses_P1
+    ctx.counts_P1 = counts_P1
+    return (losses_P1 if counts_P1 is None else losses_P1 * counts_P1).sum()
 
 
-def _from_logits(ctx: Any, factors_P1: Tensor, into_PC: Tensor) -> int:
+def _from_logits(ctx: Any, factor_11: Tensor, into_PC: Tensor) -> int:
     own_PC, top_P1, teachers, ratios_P1, totals_P1 = pytree.tree_unflatten(ctx.saved_tensors, ctx.structure)
+    factors_P1 = factor_11 if ctx.counts_P1 is None else factor_11 * ctx.counts_P1
     factors_P1, into_PC = factors_P1 * ctx.watch.is_intact(own_PC) / totals_P1, into_PC[: len(own_PC)]
     by_position(write_pull, own_PC, top_P1, teachers, ctx.rule, ratios_P1, factors_P1, into_PC)
     return len(own_PC)

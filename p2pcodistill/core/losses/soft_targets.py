@@ -31,8 +31,6 @@ class Rule(NamedTuple):
     aggregation: Aggregation
     temperature: float
     minus_entropy: bool
-    dtype: torch.dtype = torch.float32
-    """Of the odds. Their sums are in float32, so rounding them to bfloat16 is like moving each logit by at most 1/256."""
 
 
 class Teachers(NamedTuple):
@@ -43,45 +41,41 @@ class Teachers(NamedTuple):
     tops_NP1: Sequence[Tensor] | None = None
 
 
-class Comparison(NamedTuple):
-    """The student's odds, and the target's. `ratios_P1` are the totals of the target's over those of the student's."""
+def loss_and_pull(
+    own_PC: Tensor, teachers: Teachers, rule: Rule, counts_P1: Tensor | None, *, in_one_pass: bool
+) -> tuple[Tensor, Tensor]:
+    """Without tops: the sum of the losses at the positions that count, and minus its gradient at the scaled logits.
 
-    losses_P1: Tensor
-    odds_PC: Tensor
-    ratios_P1: Tensor
-    target_PC: Tensor
-    totals_P1: Tensor
-
-
-def compare(own_PC: Tensor, top_P1: Tensor | None, teachers: Teachers, rule: Rule) -> Comparison:
-    """The loss at each position, and what its gradient follows from."""
+    To get that `in_one_pass` moves less memory. It is as exact, but rounds differently."""
     target_PC, entropy_P1 = _target(teachers, rule)
-    totals_P1, logits_PC = _total(target_PC), _scores(own_PC, top_P1, rule)
-    scores_PC = logits_PC.log_softmax(-1) if top_P1 is None else logits_PC
-    losses_P1 = -_sum(target_PC * scores_PC) / totals_P1
-    if entropy_P1 is not None:  # by position, because a small difference of two long sums would be imprecise
-        losses_P1 -= entropy_P1
-    is_narrow = rule.dtype != torch.float32
-    odds_PC = logits_PC.softmax(-1) if is_narrow else scores_PC.exp_()  # narrow logarithms are too coarse
-    if top_P1 is None and not is_narrow:
-        return Comparison(losses_P1, odds_PC, totals_P1, target_PC, totals_P1)
-    own_P1 = _sum(odds_PC)
-    losses_P1 = losses_P1 if top_P1 is None else losses_P1 + own_P1.log()
-    return Comparison(losses_P1, odds_PC, totals_P1 / own_P1, target_PC, totals_P1)
-
-
-def pull(odds_PC: Tensor, ratios_P1: Tensor, target_PC: Tensor) -> Tensor:
-    """Minus the gradient of each position's loss at the scaled logits, times the target's total. It takes the place of the
-    student's odds."""
-    if odds_PC.dtype == torch.float32:
-        return odds_PC.mul_(-ratios_P1).add_(target_PC)
-    return torch.addcmul(target_PC, odds_PC, -ratios_P1, out=odds_PC)  # only the difference is rounded
+    if counts_P1 is not None:
+        target_PC *= counts_P1  # loss and gradient are linear in it
+    scores_PC = _scores(own_PC, None, rule).log_softmax(-1)
+    if entropy_P1 is None:
+        loss = -torch.dot(target_PC.flatten(), scores_PC.flatten())
+    else:  # by position, because a small difference of two long sums would be imprecise
+        entropy_P1 = entropy_P1 if counts_P1 is None else entropy_P1 * counts_P1
+        loss = -_sum(target_PC * scores_PC).add_(entropy_P1).sum()
+    if in_one_pass:
+        return loss, torch._log_softmax_backward_data(target_PC, scores_PC, -1, torch.float32)
+    return loss, _pull(scores_PC.exp_(), _sum(target_PC), target_PC)
 
 
 def losses_and_totals(own_PC: Tensor, top_P1: Tensor, teachers: Teachers, rule: Rule) -> tuple[Tensor, ...]:
-    """The losses, ratios and totals of a `Comparison`."""
-    found = compare(own_PC, top_P1, teachers, rule)
-    return found.losses_P1, found.ratios_P1, found.totals_P1
+    """At each position: the loss, the total of the target's odds over that of the student's, and the target's total."""
+    target_PC, entropy_P1 = _target(teachers, rule)
+    totals_P1, scores_PC = _total(target_PC), _scores(own_PC, top_P1, rule)
+    losses_P1 = -_sum(target_PC * scores_PC) / totals_P1
+    if entropy_P1 is not None:
+        losses_P1 -= entropy_P1
+    own_P1 = _sum(scores_PC.exp_())
+    return losses_P1 + own_P1.log(), totals_P1 / own_P1, totals_P1
+
+
+def _pull(odds_PC: Tensor, ratios_P1: Tensor, target_PC: Tensor) -> Tensor:
+    """Minus the gradient of each position's loss at the scaled logits, times the target's total. It takes the place of the
+    student's odds."""
+    return odds_PC.mul_(-ratios_P1).add_(target_PC)
 
 
 def write_pull(
@@ -93,15 +87,15 @@ def write_pull(
     factors_P1: Tensor,
     into_PC: Tensor,
 ) -> tuple[Tensor, ...]:
-    """The `pull` times these factors, from odds that are computed again."""
+    """The `_pull` times these factors, from odds that are computed again."""
     odds_PC = _scores(own_PC, top_P1, rule).clamp_max(0).exp()  # finite even if the logits were overwritten
     target_PC, _ = _target(teachers, rule)
-    into_PC.copy_(pull(odds_PC, ratios_P1, target_PC) * factors_P1)
+    into_PC.copy_(_pull(odds_PC, ratios_P1, target_PC) * factors_P1)
     return ()
 
 
 def _sum(values_PC: Tensor) -> Tensor:
-    return values_PC.sum(-1, keepdim=True, dtype=torch.float32)
+    return values_PC.sum(-1, keepdim=True)
 
 
 def _total(target_PC: Tensor) -> Tensor:
@@ -111,7 +105,7 @@ def _total(target_PC: Tensor) -> Tensor:
 
 def _scaled(logits: Tensor, rule: Rule) -> Tensor:
     """Divided by the temperature. May return the `logits` themselves."""
-    logits = logits.to(rule.dtype)
+    logits = logits.float()
     return logits if rule.temperature == 1 else logits / rule.temperature
 
 
@@ -120,7 +114,7 @@ def _scores(own_PC: Tensor, top_P1: Tensor | None, rule: Rule) -> Tensor:
 
     Masked classes may have a logit of minus infinity, which would become NaN with a probability of 0."""
     # A tensor, not a number: so the comparison also changes the dtype, in the same pass.
-    lowest = own_PC.new_full((1,), _LOWEST_LOGIT, dtype=rule.dtype)
+    lowest = own_PC.new_full((1,), _LOWEST_LOGIT, dtype=torch.float32)
     scores_PC = torch.maximum(own_PC, lowest)
     return _scaled(scores_PC if top_P1 is None else scores_PC - torch.maximum(top_P1, lowest), rule)
 
@@ -151,8 +145,7 @@ def _target(teachers: Teachers, rule: Rule) -> tuple[Tensor, Tensor | None]:
 
 
 def _entropy(target_PC: Tensor) -> Tensor:
-    """Rounded probabilities do not add up to 1, and the cross-entropy is divided by their total, too."""
-    return -_sum(torch.special.xlogy(target_PC, target_PC)) / _total(target_PC)
+    return -_sum(torch.special.xlogy(target_PC, target_PC))
 
 
 def weighted_sum(tensors_N: Sequence[Tensor], weights_N: Sequence[Weight]) -> Tensor:

@@ -319,21 +319,19 @@ def test_names_the_shapes_that_differ() -> None:
         distillation_loss(torch.zeros(2, 5), [torch.zeros(2, 4)], [1.0])
 
 
-@pytest.mark.parametrize("lead", [0.0, 17.0], ids=["unsure", "sure"])
-def test_many_logits_in_bfloat16_lose_less_than_their_own_rounding(lead: float) -> None:
-    """Where both models are sure, probabilities of nearly 1 in bfloat16 have no digits left for their difference."""
+@pytest.mark.parametrize("gap", [0.3, 0.03])
+@pytest.mark.parametrize("lead", [0.0, 10.0], ids=["unsure", "sure"])
+def test_the_gradient_of_many_logits_in_bfloat16_is_only_rounded_at_the_end(lead: float, gap: float) -> None:
+    """Probabilities in bfloat16 would have few digits left for the difference between models that agree."""
     torch.manual_seed(0)
-    exact = 2 * torch.randn(64, 2048).index_fill_(1, torch.tensor(0), lead / 2)
-    unrounded = exact, exact + 0.3 * torch.randn_like(exact)
-    rounded = [each.bfloat16() for each in unrounded]
-
-    def figures(student: Tensor, teacher: Tensor) -> tuple[float, Tensor]:
-        psi = distillation_loss(student.requires_grad_(), [teacher], [1.0])
-        return psi.item(), torch.autograd.grad(psi, student)[0].float()
-
-    with Operations() as operations:
-        psi, gradient = figures(*rounded)
-    expected_psi, expected = figures(*(each.detach().float() for each in rounded))
-    assert psi == pytest.approx(expected_psi, abs=2e-3, rel=2e-3)
-    assert (gradient - expected).norm() < 0.25 * (figures(*unrounded)[1] - expected).norm()
-    assert operations.names.count("aten::_to_copy") == 1  # that of `figures`
+    logits = 2 * torch.randn(64, 2048).index_fill_(1, torch.tensor(0), lead / 2)
+    student, teacher = (
+        logits.bfloat16().requires_grad_(),
+        (logits + gap * torch.randn_like(logits)).bfloat16(),
+    )
+    psi = distillation_loss(student, [teacher], [1.0])
+    exact = student.double()
+    expected_psi = torch.nn.functional.cross_entropy(exact, teacher.double().softmax(-1))
+    (gradient,), (expected,) = torch.autograd.grad(psi, student), torch.autograd.grad(expected_psi, exact)
+    assert psi.item() == pytest.approx(expected_psi.item(), rel=1e-3)
+    assert (gradient - expected).norm() < 2**-8 * expected.norm()
