@@ -20,6 +20,7 @@ from torch.utils import _pytree as pytree
 
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.devices import is_capturing
+from p2pcodistill.core.models.compilation import without_cuda_graphs
 from p2pcodistill.core.models.recurrent_dropout import without_reseeding_cudnn
 from p2pcodistill.core.models.trial_runs import in_one_line
 
@@ -99,5 +100,5 @@ def _compiled(function: Callable[..., Any]) -> Callable[..., Any]:
     """Dynamo keeps its graphs with the code. With a copy, a script that compiles a call of `loss` has others."""
     own = types.FunctionType(function.__code__.replace(), function.__globals__)
     if function is _is_on:
-        return torch.compile(own, backend="eager")
-    return torch.compile(own, fullgraph=True, options=dict(_OPTIONS))
+        return without_cuda_graphs(torch.compile(own, backend="eager"))
+    return without_cuda_graphs(torch.compile(own, fullgraph=True, options=dict(_OPTIONS)))

@@ -11,7 +11,7 @@ import functools
 import gc
 import inspect
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, TypeAlias
 
 import torch
@@ -25,6 +25,8 @@ Compile: TypeAlias = Callable[[Any], Any]
 """`torch.compile` with some settings."""
 
 _MIN_GRAPHS = 32
+_suspended: list[tuple[Any, Any]] = []
+"""For each `only_ours_compiled` that is in force: its stance, and the one that it has replaced."""
 
 
 def compiler_stance(name: str) -> contextlib.AbstractContextManager[object]:
@@ -33,6 +35,40 @@ def compiler_stance(name: str) -> contextlib.AbstractContextManager[object]:
         return contextlib.nullcontext()
     stance: contextlib.AbstractContextManager[object] = torch.compiler.set_stance(name)
     return stance
+
+
+@contextlib.contextmanager
+def only_ours_compiled() -> Iterator[None]:
+    """The script's compiled code runs eagerly. What is `without_cuda_graphs` goes on as before."""
+    frames = sys.modules.get("torch._dynamo.eval_frame")
+    if frames is None or (_suspended and frames._stance is _suspended[-1][0]):
+        yield
+        return
+    before = frames._stance
+    with compiler_stance("force_eager"):
+        _suspended.append((frames._stance, before))
+        try:
+            yield
+        finally:
+            _suspended.pop()
+
+
+def without_cuda_graphs(compiled: Callable[..., Any]) -> Callable[..., Any]:
+    """Exempts a `compiled` function of ours from `only_ours_compiled`, but from no other stance."""
+
+    @functools.wraps(compiled)
+    def call(*args: Any, **kwargs: Any) -> Any:
+        if torch.compiler.is_compiling() or not _suspended:
+            return compiled(*args, **kwargs)
+        ours, before = _suspended[-1]
+        if sys.modules["torch._dynamo.eval_frame"]._stance is not ours:
+            return compiled(*args, **kwargs)
+        with torch.compiler.set_stance(
+            before.stance, skip_guard_eval_unsafe=before.skip_guard_eval_unsafe, force_backend=before.backend
+        ):
+            return compiled(*args, **kwargs)
+
+    return call
 
 
 def eagerly[T](run: Callable[[], T]) -> T:
@@ -71,11 +107,11 @@ def compile_parts_like(original: nn.Module, copied: nn.Module) -> bool:
             has_any = True
             if _is_wrapper(part):
                 if name == "forward":
-                    vars(part)[name] = compile_(part._orig_mod).forward
+                    vars(part)[name] = without_cuda_graphs(compile_(part._orig_mod).forward)
             elif name == "_compiled_call_impl":
-                part._compiled_call_impl = compile_(part._call_impl)
+                part._compiled_call_impl = without_cuda_graphs(compile_(part._call_impl))
             elif inspect.ismethod(method := getattr(part, name, None)):
-                vars(part)[name] = compile_(method)
+                vars(part)[name] = without_cuda_graphs(compile_(method))
     return has_any
 
 
@@ -105,7 +141,7 @@ class CompiledCalls:
     def follow(self, student: nn.Module) -> bool:
         """Call this once the unwrapped `student` has run. Returns whether it is compiled as a whole."""
         if self._call is None and (compile_ := compiler_of_whole(student)) is not None:
-            self._call = compile_(_call)
+            self._call = without_cuda_graphs(compile_(_call))
         return self._call is not None
 
     def run[T](self, model: nn.Module, run: Callable[[], T]) -> T:

@@ -11,11 +11,11 @@ import sys
 
 import torch
 
-from p2pcodistill.core.models.compilation import compiler_stance
+from p2pcodistill.core.models.compilation import only_ours_compiled
 
 
 def sparing_outputs(device: torch.device) -> contextlib.AbstractContextManager[object]:
-    """A context in which compiled code runs eagerly if it might end the life of outputs on `device`."""
+    """A context in which the script's compiled code runs eagerly if it might end the life of outputs on `device`."""
     trees = sys.modules.get("torch._inductor.cudagraph_trees")
     if trees is None or device.type != "cuda" or torch.compiler.is_compiling():
         return contextlib.nullcontext()
@@ -25,4 +25,4 @@ def sparing_outputs(device: torch.device) -> contextlib.AbstractContextManager[o
         manager = None
     if manager is None or manager.running_forwards_with_pending_backwards:
         return contextlib.nullcontext()
-    return compiler_stance("force_eager")
+    return only_ours_compiled()

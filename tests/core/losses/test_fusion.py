@@ -22,6 +22,7 @@ from p2pcodistill.core.losses.criterion import label_losses
 from p2pcodistill.core.losses.distillation import distillation_loss
 from p2pcodistill.core.losses.mixture import mix
 from p2pcodistill.core.losses.outputs import Outputs
+from p2pcodistill.core.models.compilation import only_ours_compiled
 from p2pcodistill.core.teachers.gate import Gate
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of modules that the compiler imports
@@ -83,6 +84,30 @@ def term(own: Tensor, theirs: list[Tensor], factor: float = 1.0, **options: Any)
 def draw(num_models: int, *shape: int, dtype: torch.dtype = torch.float32) -> tuple[Tensor, list[Tensor]]:
     own, *theirs = ((3 * torch.randn(shape)).to(dtype) for _ in range(num_models))
     return own, theirs
+
+
+def test_the_term_stays_compiled_beside_cuda_graphs_unless_the_script_says_otherwise(
+    compiler: Compiler,
+) -> None:
+    is_compiled = torch.compile(lambda _: torch.compiler.is_compiling(), backend="eager")
+    own, theirs = draw(2, 4, 7)
+    with torch.compiler.set_stance("force_eager"), only_ours_compiled():
+        term(own, theirs)
+    with only_ours_compiled(), torch.compiler.set_stance("force_eager"):
+        term(own, theirs)
+    assert not compiler.num_runs
+    with only_ours_compiled(), only_ours_compiled():
+        term(own, theirs)
+        assert compiler.num_runs and not is_compiled(own)
+    assert is_compiled(own)
+
+
+def test_teachers_may_have_run_in_inference_mode(compiler: Compiler) -> None:
+    own, theirs = draw(2, 4, 7)
+    with torch.inference_mode():
+        inferred = [theirs[0].clone()]
+    torch.testing.assert_close(term(own, inferred), term(own, theirs))
+    assert compiler.num_runs and not compiler.warnings
 
 
 @pytest.mark.parametrize(

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from p2pcodistill import CodistillationConfig
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.models import compilation
+from p2pcodistill.core.models.compilation import only_ours_compiled
 from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 
@@ -142,6 +143,18 @@ def test_a_teacher_is_compiled_at_the_first_batch_and_runs_its_own_weights(way: 
     num_graphs = backend.num_graphs
     assert runs_in_two_steps(pupil, model, backend) == 2 * num_calls
     assert backend.num_graphs == num_graphs
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_teachers_stay_compiled_beside_the_scripts_cuda_graphs(
+    way: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        "p2pcodistill.core.codistill.codistiller.sparing_outputs", lambda _: only_ours_compiled()
+    )
+    (compile_, num_calls), backend = WAYS[way], Backend()
+    model = compile_(Net(), backend=backend)
+    assert runs_in_two_steps(Pupil(model), model, backend) == 2 * num_calls
 
 
 @pytest.mark.parametrize("way", ["wrapped", "blocks in place"])
