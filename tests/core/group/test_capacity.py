@@ -164,6 +164,8 @@ def test_teachers_that_the_device_cannot_hold_are_refused(
 ) -> None:
     monkeypatch.setattr(device_memory, "spare_bytes", lambda _: 30_000)
     paired()
+    join(nn.Linear(100, 100)).close()  # it may fit halved
+    paired(codistillation=CodistillationConfig(written_text_weight=1.0))
     with pytest.raises(ConfigError, match="teacher_precision"):
         join(nn.Linear(100, 100))
     paired(codistillation=CodistillationConfig(teacher_precision="bfloat16"))
