@@ -15,23 +15,33 @@ from gpu import hardware, pretended
 from torch import Tensor
 
 
+class _OfThread(threading.local):
+    is_left_out = False
+    only_allocates = False
+    """Whether the latest call of PyTorch leaves its result unwritten."""
+
+
 class BusCounter:
     """While `counting`, it adds to the machine's own counts. The thread that makes it is the training thread."""
 
     def __init__(self, machine: hardware.Machine) -> None:
         self._machine, self._training = machine, threading.current_thread()
         self._counts: Counter[str] = Counter()
-        self._lock, self._of_thread = threading.Lock(), threading.local()
+        self.host_writes: Counter[str] = Counter()
+        """The numbers written on the host, by line."""
+        self._lock, self._of_thread = threading.Lock(), _OfThread()
 
     def totals(self) -> Counter[str]:
         """All counts so far."""
         machine = self._machine
         with self._lock:
             totals = self._counts.copy()
+        num_of_validation = sum("core/validation/" in wait for wait in machine.waits)
         totals.update(
             blocking=machine.num_blocking_bytes,
             in_line=machine.num_default_stream_bytes,
-            waits=len(machine.waits),
+            waits=len(machine.waits) - num_of_validation,
+            validation_waits=num_of_validation,
             launches=machine.num_launches.total() - machine.num_launches[self._training.name],
             other_ns=time.process_time_ns(),
         )
@@ -69,7 +79,7 @@ class BusCounter:
     @contextlib.contextmanager
     def left_out(self) -> Iterator[None]:
         """This thread's processor time in the block is not part of `other_ns`."""
-        is_outermost, start_ns = not getattr(self._of_thread, "is_left_out", False), time.thread_time_ns()
+        is_outermost, start_ns = not self._of_thread.is_left_out, time.thread_time_ns()
         self._of_thread.is_left_out = True
         try:
             yield
@@ -80,9 +90,11 @@ class BusCounter:
 
     def _timed(self, handle: Callable[..., Any]) -> Callable[..., Any]:
         def timed(mode: Any, function: Any, types: Any, arguments: Any = (), options: Any = None) -> Any:
+            name = getattr(function, "__name__", "")
+            self._of_thread.only_allocates = "empty" in name
             with self.left_out():
                 result = handle(mode, function, types, arguments, options)
-            if getattr(function, "__name__", "") in ("numpy", "__array__"):
+            if name in ("numpy", "__array__"):
                 self._add("numpy", result.nbytes)
             return result
 
@@ -94,8 +106,10 @@ class BusCounter:
                 self._add(name, end.nbytes)
 
     def _note_write(self, tensor: Tensor) -> None:
-        if hardware.device_of(tensor) == hardware.HOST:
+        if hardware.device_of(tensor) == hardware.HOST and not self._of_thread.only_allocates:
             self._add("host", tensor.numel())
+            with self._lock:
+                self.host_writes[hardware._caller()] += tensor.numel()
 
     def _note_wait(self, *_: Any) -> None:
         is_start = sys._getframe(3).f_code.co_name == "start"  # a new thread only says that it runs

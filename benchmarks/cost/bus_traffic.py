@@ -5,7 +5,7 @@
 Two real nodes train on the pretended GPU of tests/gpu. Nearly all weights are ballast, which takes a random step in each
 interval. After each update, both sites pause until all their processes are idle, as if a GPU were at work. The figures are
 the first site's, for one exchange: the mean of three, after two that allocate memory.
-They are counts, and only signs of time.
+They are counts, and only signs of time. `host_at` and `waits_at` name the lines that cause most.
 
 For each weight: the figure itself is the numbers that PyTorch's operators write on the host. `numpy` is the bytes of tensors
 that are handed to NumPy, and `other_ns` the rank's processor time outside of PyTorch, so that of NumPy, entropy coding and
@@ -13,8 +13,9 @@ hashes. `down` and `up` are the bytes on the bus. Of these, the training thread 
 `in_line` are queued on training's own stream, where they hold up the next update. `gpu` and `pinned` are peaks of memory,
 beyond that of the script.
 
-In all: how often the training thread `waits` for the device, and at which lines; its `thread_waits` for other threads;
-and the `launches` of kernels and copies, by the other threads and by the codistiller's `step`.
+In all: how often the training thread `waits` for the device, and its `thread_waits` for other threads; the `launches` of
+kernels and copies by those, and the `step_launches` of the codistiller's `step`. The `validation_waits` count apart: they
+follow a budget of time, which the pauses make large.
 """
 
 from __future__ import annotations

@@ -64,6 +64,7 @@ def _train(
         if step == COUNTED_STEPS.start:
             machine.reset_peaks()
             machine.waits.clear()
+            counter.host_writes.clear()
             before, num_step_launches = counter.totals(), 0
         with counter.left_out():
             inputs = torch.randn(16, NUM_INPUTS, device=_GPU)
@@ -84,10 +85,14 @@ def _train(
         **{name: round(counts[name] / NUM_COUNTED / num_weights, 2) for name in _FOR_EACH_WEIGHT},
         **{
             name: round(counts[name] / NUM_COUNTED, 1)
-            for name in ("waits", "thread_waits", "launches", "step_launches")
+            for name in ("waits", "validation_waits", "thread_waits", "launches", "step_launches")
         },
         "gpu": round((machine.peak_bytes[_GPU] - own_bytes) / num_weights, 1),
         "pinned": round(machine.peak_bytes[hardware.PINNED] / num_weights, 1),
+        "host_at": {
+            line: round(count / NUM_COUNTED / num_weights, 2)
+            for line, count in counter.host_writes.most_common(5)
+        },
         "waits_at": dict(Counter(wait.rpartition("at ")[2] for wait in machine.waits).most_common(5)),
     }
 

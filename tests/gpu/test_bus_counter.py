@@ -17,6 +17,7 @@ def test_copies_writes_numpy_and_waits_are_counted(gpu):
             pinned.copy_(weights * 2, non_blocking=True)
             stream.synchronize()
         pinned[:100].numpy()
+        torch.empty(500)
 
     with counter.counting():
         before = counter.totals()
