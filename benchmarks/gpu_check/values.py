@@ -82,7 +82,9 @@ def frames(scale: Scale) -> Iterator[Finding]:
         expected = "the sender's bits, and at most 0.5 from the weights (rms, relative)"
         yield Finding(name, error, expected, error <= 0.5)
     differing = [
-        name for name, tensor in _awkward_tensors(scale) if _measure(tensor) != _measure(tensor.cpu())
+        name
+        for name, tensor in _awkward_tensors(scale)
+        if _measure(tensor) != _measure(tensor.to("cpu", copy=True))
     ]
     yield Finding("checksums and largest magnitudes that differ", differing, "none", not differing)
 

@@ -60,8 +60,8 @@ def damaged(*arguments: Any, **options: Any) -> Reference:
     return reference
 
 
-def not_copied(model: nn.Module, step: int, *, on_device: bool) -> Snapshot:
-    return Snapshot(step, dict(model.state_dict()), {})
+def not_copied(state: Snapshot, **_: Any) -> Snapshot:
+    return state
 
 
 def partly_frozen(model: Any, mesh: DeviceMesh) -> nn.Module:
@@ -73,8 +73,8 @@ def partly_frozen(model: Any, mesh: DeviceMesh) -> nn.Module:
     ("name", "owner", "attribute", "broken"),
     [
         ("frames", values, "decode_frame", damaged),
-        ("frames", values, "scan_tensor", lambda tensor: tensor.data_ptr() % 8),
-        ("snapshots", values, "take_snapshot", not_copied),
+        ("frames", values, "checksum_tensor", lambda tensor: tensor.data_ptr() % 8),
+        ("snapshots", values, "copy_state", not_copied),
         ("teachers", TeacherBank, "load", lambda *_: None),
         (
             "losses",

@@ -9,12 +9,20 @@ from gpu.hardware import Machine
 from gpu.pretended import pretended_cuda
 from gpu.sites import Sites
 
+from p2pcodistill.core.distributed.gpu_memory import SidePool
+
 
 @pytest.fixture
 def gpu() -> Iterator[Machine]:
     """A machine with two pretended GPUs, for the whole test."""
     with pretended_cuda() as machine:
         yield machine
+
+
+@pytest.fixture
+def nothing_borrowed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """An exchange takes free memory of the device for a moment, which would hide what a site needs."""
+    monkeypatch.setattr(SidePool, "claim", lambda *_: False)
 
 
 @pytest.fixture

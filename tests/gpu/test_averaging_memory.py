@@ -16,7 +16,6 @@ from torch import nn
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.config.codistillation import FramesConfig
-from p2pcodistill.core.distributed.gpu_memory import SidePool
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.group import capacity
 from p2pcodistill.core.models import device_memory
@@ -34,11 +33,7 @@ from p2pcodistill.core.telemetry.training_events import (
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.board import MemoryBoard
 
-
-@pytest.fixture(autouse=True)
-def nothing_is_borrowed(monkeypatch: pytest.MonkeyPatch) -> None:
-    """An exchange takes spare memory for a moment, which would hide what a site needs."""
-    monkeypatch.setattr(SidePool, "claim", lambda *_: False)
+pytestmark = pytest.mark.usefixtures("nothing_borrowed")
 
 
 class Ring:
@@ -194,14 +189,14 @@ def test_join_counts_teachers_on_the_device_and_a_snapshot_for_each_rank_that_sh
     part, asked = ModelPart.of(nn.Linear(1000, 1000, bias=False)), list[float]()
     monkeypatch.setenv("LOCAL_WORLD_SIZE", "8")
     monkeypatch.setattr(capacity, "require_memory", lambda num_bytes, _: asked.append(num_bytes))
-    monkeypatch.setattr(device_memory, "spare_bytes", lambda _: 7_000_000)
+    monkeypatch.setattr(device_memory, "spare_bytes", lambda _: 3_000_000)
 
     def check(**keys: Any) -> None:
         config = CodistillationConfig(**keys)
         spec = SimpleNamespace(teachers=[{"b": 1.0, "c": 1.0}], frames=FramesConfig(), codistillation=config)
         capacity.Capacity(part.read(), spec).require_memory(part, Ranks())
 
-    with pytest.raises(ConfigError, match=r"0\.008 GB.*teacher_precision"):
+    with pytest.raises(ConfigError, match=r"0\.004 GB.*teacher_precision"):
         check()
     check(averaging_share="auto")
     with pytest.raises(ConfigError, match=r"0\.008 GB.*fewer neighbours"):

@@ -19,7 +19,9 @@ def build() -> nn.Module:
     return nn.Sequential(*layers, nn.BatchNorm2d(16)).to(memory_format=torch.channels_last).to("cuda")
 
 
-def test_the_result_is_written_tested_and_loaded(gpu: Machine, tmp_path: Path) -> None:
+def test_the_result_is_written_tested_and_loaded(
+    gpu: Machine, tmp_path: Path, nothing_borrowed: None
+) -> None:
     def ruin(model: nn.Module) -> tuple[dict[str, float], int]:
         model[1].weight.data.zero_()
         return {"size": 1.0}, 1

@@ -11,7 +11,6 @@ from torch.nn import functional as F
 
 import p2pcodistill
 from p2pcodistill.core.checkpoint import staging
-from p2pcodistill.core.distributed.gpu_memory import SidePool
 
 WIDTH, NUM_LAYERS = 128, 8
 NUM_PARAMETERS = NUM_LAYERS * WIDTH**2
@@ -101,8 +100,7 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_memory_is_what_the_manual_says(name, sites, gpu, monkeypatch):
-    monkeypatch.setattr(SidePool, "claim", lambda *_: False)
+def test_memory_is_what_the_manual_says(name, sites, gpu, nothing_borrowed):
     case, kept_bytes, peak_bytes, num_layers = CASES[name]
     kept, peak, pinned = measure(sites, gpu, **case)
     assert kept == pytest.approx(kept_bytes, abs=0.1)
