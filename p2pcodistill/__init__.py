@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from p2pcodistill.notebook.site import run_site as run_site
     from p2pcodistill.training.tasks.table.saved import load_table_model as load_table_model
 
-__version__ = "0.12.0"
+__version__ = "0.13.0"
 
 _HOMES = {
     "CodistillationConfig": "p2pcodistill.core.config.codistillation",
