@@ -17,8 +17,6 @@ from torch import Tensor
 
 class _OfThread(threading.local):
     is_left_out = False
-    only_allocates = False
-    """Whether the latest call of PyTorch leaves its result unwritten."""
 
 
 class BusCounter:
@@ -91,7 +89,6 @@ class BusCounter:
     def _timed(self, handle: Callable[..., Any]) -> Callable[..., Any]:
         def timed(mode: Any, function: Any, types: Any, arguments: Any = (), options: Any = None) -> Any:
             name = getattr(function, "__name__", "")
-            self._of_thread.only_allocates = "empty" in name
             with self.left_out():
                 result = handle(mode, function, types, arguments, options)
             if name in ("numpy", "__array__"):
@@ -106,7 +103,7 @@ class BusCounter:
                 self._add(name, end.nbytes)
 
     def _note_write(self, tensor: Tensor) -> None:
-        if hardware.device_of(tensor) == hardware.HOST and not self._of_thread.only_allocates:
+        if hardware.device_of(tensor) == hardware.HOST:
             self._add("host", tensor.numel())
             with self._lock:
                 self.host_writes[hardware._caller()] += tensor.numel()

@@ -125,7 +125,8 @@ class _Operators(TorchDispatchMode):
             for index, tensor in enumerate(_tensors_in([result])):
                 if not shares_memory(tensor, inputs):
                     self._machine.place(tensor, device_of(inputs[index]) if "_foreach" in name else device)
-                    self._machine.write(tensor)
+                    if "empty" not in name:
+                        self._machine.write(tensor)
             return result
 
 
