@@ -3,9 +3,7 @@ and memory."""
 
 from __future__ import annotations
 
-import functools
 import math
-import operator
 import os
 from collections import Counter
 from collections.abc import Mapping
@@ -228,9 +226,9 @@ class Capacity:
             Slabs({name: (shape, torch.float16) for name, (shape, _) in each.items()}) for each in specs
         ]
         snapshot = Slabs({name: spec for each in specs for name, spec in each.items()})
-        replaced = functools.reduce(
-            operator.or_, (Counter(map(pinned_size, each.sizes_bytes)) for each in in_fp16), Counter()
-        )
+        replaced = Counter[int]()  # of each size, as many slabs as any fragment has
+        for slabs in in_fp16:
+            replaced |= Counter(map(pinned_size, slabs.sizes_bytes))
         num_bytes = (len(self._others) + encodes) * sum(each.num_wasted_bytes for each in in_fp16)
         num_bytes += sum(replaced.elements()) + has_snapshot * snapshot.num_wasted_bytes
         return num_bytes + (1 + encodes) * _CODES_SHARE * sum(replaced)
