@@ -3,14 +3,10 @@
 from __future__ import annotations
 
 import contextlib
-import ctypes
 from collections.abc import Callable, Iterator
 
 import torch
 from torch import nn
-
-_THREAD_LOCAL = 1
-"""CU_STREAM_CAPTURE_MODE_THREAD_LOCAL"""
 
 
 def gpu_of(model: nn.Module) -> torch.device | None:
@@ -43,25 +39,14 @@ def thread_initializer() -> Callable[[], None]:
     CUDA's current device is a setting of each thread. Left at GPU 0, it would cost every rank a context there. And
     denormals are kept even if the script flushes them, since all sites must compute the same bits.
     """
-    gpu = torch.cuda.current_device() if torch.cuda.is_initialized() else None  # type: ignore[no-untyped-call]
+    gpu = torch.cuda.current_device() if torch.cuda.is_initialized() else 0  # type: ignore[no-untyped-call]
 
     def initialize() -> None:
         torch.set_flush_denormal(False)
         if gpu:
             torch.cuda.set_device(gpu)
-        if gpu is not None:
-            _ignore_captures()
 
     return initialize
-
-
-def _ignore_captures() -> None:
-    """While a script captures a CUDA graph, the driver forbids all threads to allocate and to wait, and the first that
-    tries spoils the graph. A thread that leaves the captured stream alone may opt out, for which PyTorch has no call."""
-    with contextlib.suppress(OSError):  # ROCm
-        ctypes.CDLL("libcuda.so.1").cuThreadExchangeStreamCaptureMode(
-            ctypes.byref(ctypes.c_int(_THREAD_LOCAL))
-        )
 
 
 def is_capturing() -> bool:
