@@ -136,20 +136,23 @@ class Halves:
         self.keep_only(())
         return result
 
-    def try_out(self, run: Callable[[], Tensor]) -> tuple[Tensor | None, set[str]]:
-        """The logits of a pass of the model, and the names of those matrices that can stay halved for it.
+    def try_out(self, run: Callable[[], Tensor], go_on: Callable[[], None]) -> tuple[Tensor | None, set[str]]:
+        """The logits of a pass of the model, and the names of those matrices that can stay halved for it, and for
+        the pass with which the model would `go_on`.
 
         Compiled code cannot be watched, so this runs without the compiler. If that fails, as for attention that then needs
         too much memory, there are neither."""
         if self._matrices:
             with contextlib.suppress(Exception):
-                return eagerly(lambda: self._try_out(run))
+                return eagerly(lambda: self._try_out(run, go_on))
         return None, set()
 
-    def _try_out(self, run: Callable[[], Tensor]) -> tuple[Tensor, set[str]]:
+    def _try_out(self, run: Callable[[], Tensor], go_on: Callable[[], None]) -> tuple[Tensor, set[str]]:
         self.narrow()
         with _AsIfWide(self._matrices.values()) as uses:
             logits = run()
+            if uses.cast:
+                go_on()
         halved = uses.cast - uses.other
         if not halved:
             return logits, set()

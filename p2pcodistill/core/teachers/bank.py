@@ -513,16 +513,21 @@ class TeacherBank:
         teacher, student = self.teachers[name], self.student.module
         alike = [each for each in self._slots.values() if each.kind is teacher.kind]
         allow_more_graphs()
+        state: State = None
 
-        def run(*, goes_on: bool = False) -> Tensor:
+        def run() -> Tensor:
+            nonlocal state
             with same_random_numbers(self.device):
                 logits, state = self._from_no_state(teacher, teacher.part.module, inputs)
-                if goes_on and state is not None:  # some matrices are only used on a state
-                    with contextlib.suppress(Exception):  # the batch need not be able to follow itself
-                        self._forward(teacher.part.module, own_containers(inputs), state)
             return logits
 
-        logits, halved = teacher.halves.try_out(lambda: run(goes_on=True))
+        def go_on() -> None:
+            """Some matrices are only used on a state. The batch need not be able to follow itself."""
+            if state is not None:
+                with same_random_numbers(self.device), contextlib.suppress(Exception):
+                    self._forward(teacher.part.module, own_containers(inputs), state)
+
+        logits, halved = teacher.halves.try_out(run, go_on)
         self._autocasts[id(teacher.kind)] = autocast_of(self.device)
         self._keep_halved(alike, halved)
         teacher.rest()
