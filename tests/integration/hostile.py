@@ -147,5 +147,5 @@ def encode(snapshot: Snapshot) -> bytes:
 def encode_ruined(snapshot: Snapshot) -> bytes:
     """A frame with NaN in it, as only somebody with other code than ours would send it."""
     snapshot.tensors["readout.weight"][0, 0] = float("nan")
-    with mock.patch.object(encoder, "largest_magnitude", lambda *_: 0.0):
+    with mock.patch.object(encoder, "require_finite", lambda tensors, _: dict.fromkeys(tensors, 0.0)):
         return encode(snapshot)
