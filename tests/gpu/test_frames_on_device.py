@@ -155,11 +155,13 @@ def test_the_host_does_the_work_for_which_the_device_has_no_room(
 ) -> None:
     expected, chain, devices = send(FramesConfig(), states("cpu"))[0], states(), []
 
-    def encode(alphabet: object, weights: Tensor, *others: Tensor, encode=codes.encode_codes) -> object:
+    def encode(
+        alphabet: object, weights: Tensor, *others: Tensor, encode=codes.encode_codes, **options: bool
+    ) -> object:
         devices.append(weights.device.type)
         if len(devices) == 2 and not is_foreseen:
             raise torch.OutOfMemoryError
-        return encode(alphabet, weights, *others)
+        return encode(alphabet, weights, *others, **options)
 
     monkeypatch.setattr(codes, "encode_codes", encode)
     monkeypatch.setattr(SidePool, "claim", lambda *_: not is_foreseen)

@@ -15,6 +15,7 @@ from p2pcodistill.core.checkpoint.codec.quantize import (
     encode_codes,
     encode_int8,
     encode_lossless,
+    hides_rounding,
 )
 from p2pcodistill.core.checkpoint.staging import HOST_PIECE_BYTES, Lane
 
@@ -31,10 +32,10 @@ SIZES = [
 ]
 
 
-def encode(weights, reference, alphabet, step):
+def encode(weights, reference, alphabet, step, **options):
     """Moves the flat `reference`, and returns the scales and the flat symbols."""
     codes = Codes([[reference]], alphabet, Lane())
-    codes.make([[weights]], [step])
+    codes.make([[weights]], [step], **options)
     return codes.of_segments[0].scales, codes.of_segments[0].symbols.view(-1)
 
 
@@ -111,7 +112,8 @@ def test_what_is_only_rounded_away_has_not_moved(scale, name, dtype):
     widest = float((weights - reference.float()).abs().max())
     for step in (widest / 3, widest, 2 * widest, largest):
         moved = reference.clone()
-        _, symbols = encode(weights, moved, ALPHABETS[name], step)
+        is_hidden = hides_rounding(ALPHABETS[name], step, dtype, largest)
+        _, symbols = encode(weights, moved, ALPHABETS[name], step, rounds_first=not is_hidden)
         assert (symbols == ALPHABETS[name].zero_symbol).all()
         assert torch.equal(moved, reference)
 

@@ -55,14 +55,14 @@ class Codes:
         self.of_segments = [*map(SegmentCodes, scales, symbols, strict=True)]
         """In the order of the segments."""
 
-    def make(self, weights: Sequence[Segment], steps: Sequence[float]) -> None:
+    def make(self, weights: Sequence[Segment], steps: Sequence[float], *, rounds_first: bool = True) -> None:
         """Encode the difference to these `weights`, and move the reference in place. `steps` has one for each tensor of
-        each segment: see `encode_codes`."""
+        each segment. For these and `rounds_first`, see `encode_codes`."""
         counts_T = torch.tensor([num_blocks(part.numel()) for part in self._reference], device=HOST)
         steps_B = self._lane.table(len(self._scales_B), dtype=torch.float32)
         steps_B.copy_(torch.tensor(steps, dtype=torch.float32, device=HOST).repeat_interleave(counts_T))
         self._lane.run(
-            functools.partial(encode_codes, self._alphabet),
+            functools.partial(encode_codes, self._alphabet, rounds_first=rounds_first),
             [[*chain.from_iterable(weights)], self._reference, steps_B],
             [self._reference, self._scales_B, self._symbols_BS],
         )

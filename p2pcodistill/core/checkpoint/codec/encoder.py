@@ -45,7 +45,7 @@ from p2pcodistill.core.checkpoint.codec.pieces import (
     lossless_jobs,
     write_entries,
 )
-from p2pcodistill.core.checkpoint.codec.quantize import SEGMENT_ELEMENTS
+from p2pcodistill.core.checkpoint.codec.quantize import SEGMENT_ELEMENTS, hides_rounding
 from p2pcodistill.core.checkpoint.codec.rate import (
     MIN_SAMPLES,
     NUM_SAMPLES,
@@ -303,7 +303,9 @@ class FrameEncoder:
             for name, tensor in snapshot.tensors.items()
         ]
         bundles = {bundle.members[-1].name: bundle for bundle in join_entries(entries, is_joining=True)}
-        made = {} if plan is None else self._code_jobs(bundles.values(), snapshot, reference, plan, rms)
+        made = (
+            {} if plan is None else self._code_jobs(bundles.values(), snapshot, reference, plan, rms, largest)
+        )
         jobs = [
             made.get(name) or self._jobs(bundles[name], snapshot, reference) if name in bundles else ()
             for name in snapshot.tensors
@@ -364,6 +366,7 @@ class FrameEncoder:
         reference: Reference,
         plan: Plan,
         rms: Mapping[str, float],
+        largest: Mapping[str, float],
     ) -> dict[str, list[PieceJob]]:
         """Move the reference by codes. Returns the jobs that make their pieces, by the last tensor of each bundle."""
         weights: list[Segment] = []
@@ -378,7 +381,12 @@ class FrameEncoder:
             steps += [plan.step * rms[name] for name in names] * len(segments)
             lasts += names[-1:] * len(segments)
         codes, jobs = Codes(held, plan.alphabet, self._lane), dict[str, list[PieceJob]]()
-        codes.make(weights, steps)
+        rounds_first = any(
+            (dtype := reference.tensors[name].dtype) != snapshot.tensors[name].dtype
+            and not hides_rounding(plan.alphabet, plan.step * each, dtype, largest[name])
+            for name, each in rms.items()
+        )
+        codes.make(weights, steps, rounds_first=rounds_first)
         may_be_raw = self._codes_version >= RAW_CODES_VERSION
         for last, of_segment in zip(lasts, codes.of_segments, strict=True):
             jobs.setdefault(last, []).append(code_job(of_segment, plan.alphabet, may_be_raw=may_be_raw))

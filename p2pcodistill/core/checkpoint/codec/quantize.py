@@ -9,8 +9,8 @@ once, and the result is the same on CPU and GPU, fused or not. Nothing here is e
 encoded against what receivers hold. The threshold is the same for a whole tensor, so that bits go where the change is.
 Ternary codes have one scale per block.
 
-The functions change no argument, return only tensors, and run where their arguments are. In names, B counts blocks, E the
-elements of a block, and S its symbols.
+The functions of tensors change no argument, return only tensors, and run where their arguments are. In names, B counts
+blocks, E the elements of a block, and S its symbols.
 """
 
 from __future__ import annotations
@@ -73,16 +73,28 @@ ALPHABETS = {
 }
 
 
+def hides_rounding(alphabet: Alphabet, step: float, dtype: torch.dtype, largest: float) -> bool:
+    """Whether the dead zone is wider than the error from rounding weights of at most this magnitude to `dtype`."""
+    limits, threshold = torch.finfo(dtype), step if alphabet.num_levels == 1 else step / 2
+    return threshold >= max(largest, limits.smallest_normal) * limits.eps / 2
+
+
 def encode_codes(
-    alphabet: Alphabet, weights_BE: Tensor, reference_BE: Tensor, steps_B: Tensor
+    alphabet: Alphabet,
+    weights_BE: Tensor,
+    reference_BE: Tensor,
+    steps_B: Tensor,
+    *,
+    rounds_first: bool = True,
 ) -> tuple[Tensor, Tensor, Tensor]:
     """Encode `weights` - `reference`. Returns the reference as the codes move it, the bf16 scales and the uint8 symbols.
 
     A block's step is the threshold of the dead zone for ternary codes, and otherwise the distance between two levels. A
-    weight that differs from the reference only because that is rounded to its dtype has not moved.
+    weight that differs from the reference only because that is rounded to its dtype has not moved. So unless the
+    dead zone `hides_rounding`, the caller `rounds_first`.
     """
     base_BE = reference_BE.float()
-    delta_BE = weights_BE.to(reference_BE.dtype).to(torch.float32, copy=True).sub_(base_BE)
+    delta_BE = (weights_BE.to(reference_BE.dtype) if rounds_first else weights_BE).float() - base_BE
     quantize = _quantize_ternary if alphabet.num_levels == 1 else _quantize_uniform
     codes_BE, scales_B = quantize(alphabet, delta_BE, steps_B)
     del delta_BE
