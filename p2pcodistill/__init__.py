@@ -25,27 +25,27 @@ if TYPE_CHECKING:
     from p2pcodistill.assembly.evaluating import evaluate_teachers as evaluate_teachers
     from p2pcodistill.assembly.joining import join as join
     from p2pcodistill.assembly.this_site import site as site
+    from p2pcodistill.codistiller import Codistiller as Codistiller
     from p2pcodistill.core.config.codistillation import CodistillationConfig as CodistillationConfig
     from p2pcodistill.core.losses.head_logits import HeadLogits as HeadLogits
     from p2pcodistill.core.strategies.base import Strategy as Strategy
     from p2pcodistill.core.strategies.base import TeacherLoss as TeacherLoss
     from p2pcodistill.core.strategies.shared_examples.predictions import Shared as Shared
-    from p2pcodistill.federated.codistiller import Codistiller as Codistiller
-    from p2pcodistill.federated.own_model.own_model import OwnModel as OwnModel
     from p2pcodistill.federated.privacy.training import PrivateTraining as PrivateTraining
-    from p2pcodistill.federated.results.loading import load_weights as load_weights
     from p2pcodistill.notebook.comparison import compare as compare
     from p2pcodistill.notebook.model import load_model as load_model
     from p2pcodistill.notebook.site import run_site as run_site
+    from p2pcodistill.own_model.own_model import OwnModel as OwnModel
+    from p2pcodistill.results.loading import load_weights as load_weights
     from p2pcodistill.training.tasks.table.saved import load_table_model as load_table_model
 
 __version__ = "0.13.0"
 
 _HOMES = {
     "CodistillationConfig": "p2pcodistill.core.config.codistillation",
-    "Codistiller": "p2pcodistill.federated.codistiller",
+    "Codistiller": "p2pcodistill.codistiller",
     "HeadLogits": "p2pcodistill.core.losses.head_logits",
-    "OwnModel": "p2pcodistill.federated.own_model.own_model",
+    "OwnModel": "p2pcodistill.own_model.own_model",
     "PrivateTraining": "p2pcodistill.federated.privacy.training",
     "Shared": "p2pcodistill.core.strategies.shared_examples.predictions",
     "TeacherLoss": "p2pcodistill.core.strategies.base",
@@ -55,7 +55,7 @@ _HOMES = {
     "join": "p2pcodistill.assembly.joining",
     "load_model": "p2pcodistill.notebook.model",
     "load_table_model": "p2pcodistill.training.tasks.table.saved",
-    "load_weights": "p2pcodistill.federated.results.loading",
+    "load_weights": "p2pcodistill.results.loading",
     "run_site": "p2pcodistill.notebook.site",
     "site": "p2pcodistill.assembly.this_site",
 }

@@ -27,6 +27,7 @@ from transformers import AutoModelForSequenceClassification
 import p2pcodistill
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.losses.balance import Meeting
 from p2pcodistill.core.models.part import ModelPart
@@ -34,7 +35,6 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import GroupExited
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.topology.build import build_topology
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.report.site_result import site_warnings
 from p2pcodistill.simulation.board import MemoryBoard

@@ -129,7 +129,7 @@ def test_each_class_lists_its_members_so_that_a_new_one_is_no_promise() -> None:
 def test_guides_and_examples_only_use_listed_members_of_the_codistiller() -> None:
     files = [ROOT / "README.md", *ROOT.glob("examples/*.py"), *ROOT.glob("docs/**/*.md")]
     used = {name for file in files for name in re.findall(r"(?<!/)\bcodistiller\.(\w+)", file.read_text())}
-    suffixes = {"new", "pt"}  # of files that an example saves
+    suffixes = {"new", "pt", "py"}  # of files
     assert used - suffixes <= {*reference_entries()["p2pcodistill.Codistiller"].members}
 
 

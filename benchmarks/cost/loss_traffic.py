@@ -19,8 +19,8 @@ from torch.utils._pytree import tree_leaves
 
 from benchmarks.figure import print_figure
 from p2pcodistill import CodistillationConfig
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 
 NUM_WORDS, NUM_TOKENS, _WIDTH = 4096, 64, 2

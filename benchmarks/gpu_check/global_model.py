@@ -10,9 +10,9 @@ from torch.nn import functional
 
 from benchmarks.gpu_check.finding import Finding
 from benchmarks.gpu_check.student import Scale, find_waits
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.topology.build import build_topology
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.copies import Copies
 

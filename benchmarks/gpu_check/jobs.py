@@ -14,11 +14,11 @@ from benchmarks.gpu_check import ranks
 from benchmarks.gpu_check.finding import Finding
 from benchmarks.gpu_check.student import Scale
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.gpu_memory import note_update, spare_bytes
 from p2pcodistill.core.distributed.shards import full_tensor
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.board import MemoryBoard
 

@@ -30,6 +30,7 @@ from benchmarks.precision import half_precision
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill import HeadLogits
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
@@ -43,7 +44,6 @@ from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.board import MemoryBoard
 

@@ -14,10 +14,10 @@ from torch.nn import functional
 
 from benchmarks.precision import autocast, half_precision, scaled
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.codistill.exchange import Exchange
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.training.tasks.language_model.transformer import TransformerModel
 

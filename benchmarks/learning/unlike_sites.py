@@ -19,8 +19,8 @@ from torch.nn import functional
 
 from benchmarks.figure import print_figure
 from benchmarks.work import Work
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 
 NUM_STEPS = 600

@@ -19,6 +19,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.assembly.config import ExchangeSpec
 from p2pcodistill.assembly.joining import read_group_spec
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.group.job.key import is_in_job
@@ -28,7 +29,6 @@ from p2pcodistill.core.models.part import ModelPart, Published
 from p2pcodistill.core.strategies.shared_examples import Shared, SharedPredictions
 from p2pcodistill.core.telemetry.training_events import EvaluatingStarted, FramesDescribed
 from p2pcodistill.errors import GroupError
-from p2pcodistill.federated.codistiller import Codistiller
 
 POLL_INTERVAL_S = 0.2
 """How often to look for newer checkpoints."""

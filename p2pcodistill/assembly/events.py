@@ -4,8 +4,8 @@ from p2pcodistill.assembly import script_events, simulation_events
 from p2pcodistill.assembly.features import feature, folder_of_event
 from p2pcodistill.core.telemetry import node_events, training_events
 from p2pcodistill.core.telemetry.records import EventTypes
-from p2pcodistill.federated.own_model import events as baseline_events
-from p2pcodistill.federated.results import events as result_events
+from p2pcodistill.own_model import events as baseline_events
+from p2pcodistill.results import events as result_events
 
 EVENTS = EventTypes(
     of_training=[training_events, baseline_events, result_events],

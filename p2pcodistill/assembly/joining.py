@@ -15,6 +15,7 @@ from torch import nn
 from p2pcodistill.assembly.config import ExchangeSpec, FormerMembers, GroupSpec
 from p2pcodistill.assembly.features import feature, used_by
 from p2pcodistill.assembly.this_site import read_simulation
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.config.codistillation import CodistillationConfig
@@ -40,8 +41,7 @@ from p2pcodistill.core.strategies.shared_examples import Shared, predictions_of
 from p2pcodistill.core.teachers.generation import Write
 from p2pcodistill.core.telemetry.training_events import RowsCounted
 from p2pcodistill.core.validation.judge import Validate, check_validate
-from p2pcodistill.federated.codistiller import Codistiller
-from p2pcodistill.federated.results.testing import Test, Testing, check_test
+from p2pcodistill.results.testing import Test, Testing, check_test
 
 if TYPE_CHECKING:
     from p2pcodistill.federated.global_model.config import GlobalModelConfig

@@ -15,6 +15,7 @@ from torch import Tensor
 
 from p2pcodistill.assembly.held_out import HeldOut
 from p2pcodistill.assembly.this_site import Simulation, read_simulation
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.snapshot import own_names
 from p2pcodistill.core.codistill.codistiller import POLL_S
 from p2pcodistill.core.codistill.training_log import Number
@@ -26,8 +27,7 @@ from p2pcodistill.core.losses.head_logits import HeadLogits
 from p2pcodistill.core.models.forward import map_tensors
 from p2pcodistill.core.strategies.base import Evaluate, unmeasured
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.codistiller import Codistiller
-from p2pcodistill.federated.own_model.events import (
+from p2pcodistill.own_model.events import (
     OTHER_MODEL_LOGGED,
     RESTORED_LATE,
     RESTORED_LATE_CODE,
@@ -36,7 +36,7 @@ from p2pcodistill.federated.own_model.events import (
     HeldOutCounted,
     StartFingerprinted,
 )
-from p2pcodistill.federated.results.changes import is_plain
+from p2pcodistill.results.changes import is_plain
 
 _NUM_SAMPLED = 1 << 14
 _MAX_CHOSEN_SEED = 1 << 40

@@ -18,8 +18,8 @@ from p2pcodistill.core.telemetry.records import EventTypes
 from p2pcodistill.core.telemetry.state.saving import adapter_of, read_state_of
 from p2pcodistill.core.telemetry.state.site import Shortfall
 from p2pcodistill.core.telemetry.training_events import TrainingStarted
-from p2pcodistill.federated.own_model.status import ComparisonStatus
-from p2pcodistill.federated.results.status import ResultStatus
+from p2pcodistill.own_model.status import ComparisonStatus
+from p2pcodistill.results.status import ResultStatus
 
 if TYPE_CHECKING:
     from p2pcodistill.federated.cross_site.events import ConsensusSaved

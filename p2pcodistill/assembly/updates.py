@@ -6,8 +6,8 @@ import math
 from collections.abc import Callable, Mapping
 from typing import Any
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.diagnostics import note
-from p2pcodistill.federated.codistiller import Codistiller
 
 
 def describe_site(codistiller: Codistiller, known: Mapping[str, Any], given: Mapping[str, Any]) -> None:

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.words import counted, printable
-from p2pcodistill.federated.own_model.events import ModelsCompared
 from p2pcodistill.metrics.scores import few_rows_caveat, show
+from p2pcodistill.own_model.events import ModelsCompared
 
 _ORDER = ("own", "global", "lone")
 _TINY = 0.0005

@@ -18,9 +18,9 @@ from p2pcodistill.core.gossip.messages import Statement
 from p2pcodistill.core.gossip.statements import Topic
 from p2pcodistill.core.telemetry.state.scores import LOSS, MAX_CURVE_POINTS, figures_of
 from p2pcodistill.errors import MalformedError
-from p2pcodistill.federated.own_model.events import ModelsCompared
-from p2pcodistill.federated.results.events import LONE, MAX_FIGURES, MEMBER
-from p2pcodistill.federated.results.status import Cell
+from p2pcodistill.own_model.events import ModelsCompared
+from p2pcodistill.results.events import LONE, MAX_FIGURES, MEMBER
+from p2pcodistill.results.status import Cell
 
 TOPIC_NAME = "card"
 MAX_CARD_BYTES = 16 << 10

@@ -8,8 +8,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from p2pcodistill.core.words import printable
-from p2pcodistill.federated.results.events import CONSENSUS, GLOBAL, LONE, MAX_FIGURES, MEMBER, OWN
-from p2pcodistill.federated.results.status import Cell, figure_in_words
+from p2pcodistill.results.events import CONSENSUS, GLOBAL, LONE, MAX_FIGURES, MEMBER, OWN
+from p2pcodistill.results.status import Cell, figure_in_words
 
 TABLE_FILE = "cross-site.csv"
 LINE_CHARS = 80

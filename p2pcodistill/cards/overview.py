@@ -16,10 +16,10 @@ from p2pcodistill.core.telemetry.state.ending import tell_endings
 from p2pcodistill.core.telemetry.state.scores import MAIN_METRICS
 from p2pcodistill.core.telemetry.state.waits import wait_in_words
 from p2pcodistill.core.words import printable
-from p2pcodistill.federated.own_model.events import BaselineAdvanced
-from p2pcodistill.federated.results.events import LONE
-from p2pcodistill.federated.results.status import result_news
 from p2pcodistill.metrics.scores import Estimate, few_rows_caveat, proportion, show
+from p2pcodistill.own_model.events import BaselineAdvanced
+from p2pcodistill.results.events import LONE
+from p2pcodistill.results.status import result_news
 
 if TYPE_CHECKING:
     from p2pcodistill.federated.cross_site.events import ConsensusSaved

@@ -27,7 +27,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.state.ending import ending_of, shows_finish
 from p2pcodistill.errors import GroupError, RunFolderError, UserError, escaped
-from p2pcodistill.federated.own_model.events import BaselineAdvanced
+from p2pcodistill.own_model.events import BaselineAdvanced
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.script_result import OLD_FILES, pass_on_late_warning, require_result
 from p2pcodistill.report.site_baseline import (

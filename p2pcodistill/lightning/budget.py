@@ -11,9 +11,9 @@ import sys
 from lightning.pytorch import Trainer
 from lightning.pytorch.utilities.types import LRSchedulerConfig
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.codistill.schedule import advance, check_scheduler
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.lightning.ending import end_training
 
 _UNLIMITED = -1

@@ -19,6 +19,7 @@ from p2pcodistill.assembly.joining import WEIGHT_FOLLOWS, check_options, join, r
 from p2pcodistill.assembly.simulated import check_trial, held_out_of
 from p2pcodistill.assembly.this_site import read_simulation
 from p2pcodistill.assembly.updates import Updates, describe_site
+from p2pcodistill.codistiller import Codistiller, idle_codistiller
 from p2pcodistill.core.checks.replicas import sample_of
 from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE
 from p2pcodistill.core.diagnostics import warn
@@ -26,8 +27,6 @@ from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.models.part import Published
 from p2pcodistill.core.strategies.divergence import may_checkpoint
 from p2pcodistill.errors import ConfigError, GroupError
-from p2pcodistill.federated.codistiller import Codistiller, idle_codistiller
-from p2pcodistill.federated.own_model.events import OTHER_MODEL_TESTED
 from p2pcodistill.lightning.budget import Budget
 from p2pcodistill.lightning.checkpoints import Checkpoints
 from p2pcodistill.lightning.ending import (
@@ -40,6 +39,7 @@ from p2pcodistill.lightning.ending import (
 from p2pcodistill.lightning.length import updates_left
 from p2pcodistill.lightning.other_callbacks import Bracket
 from p2pcodistill.lightning.validation import ValidationLoss, logged_figures
+from p2pcodistill.own_model.events import OTHER_MODEL_TESTED
 
 
 class Codistillation(Callback):  # type: ignore[misc]

@@ -13,10 +13,10 @@ from lightning.pytorch import Callback, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import Tensor, nn
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.codistill.validations import Validation
 from p2pcodistill.core.models.copying import copy_into, on_host
 from p2pcodistill.core.runfolder import KEPT_MODEL_FILE
-from p2pcodistill.federated.codistiller import Codistiller
 
 
 class Checkpoints:

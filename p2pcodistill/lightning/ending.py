@@ -18,12 +18,13 @@ from lightning.pytorch.utilities import CombinedLoader
 from torch import Tensor
 
 from p2pcodistill.assembly.exports import note_export
+from p2pcodistill.codistiller import Codistiller, idle_codistiller
 from p2pcodistill.core.runfolder import RECOMMENDATION_FILE
-from p2pcodistill.federated.codistiller import Codistiller, idle_codistiller
 from p2pcodistill.federated.global_model.description import describe_global_model
-from p2pcodistill.federated.own_model.choice import GLOBAL, OWN
-from p2pcodistill.federated.own_model.own_model import OwnModel
-from p2pcodistill.federated.own_model.own_training import (
+from p2pcodistill.lightning.validation import logged_figures
+from p2pcodistill.own_model.choice import GLOBAL, OWN
+from p2pcodistill.own_model.own_model import OwnModel
+from p2pcodistill.own_model.own_training import (
     Measured,
     make_own_model,
     own_steps,
@@ -31,8 +32,7 @@ from p2pcodistill.federated.own_model.own_training import (
     shift_last_bias,
     student_of,
 )
-from p2pcodistill.federated.own_model.recommendation import forget_unless_for
-from p2pcodistill.lightning.validation import logged_figures
+from p2pcodistill.own_model.recommendation import forget_unless_for
 
 OWN_MODEL_NAME = "own-model"
 _FIGURES = ("callback_metrics", "logged_metrics", "progress_bar_metrics")

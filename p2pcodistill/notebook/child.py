@@ -13,7 +13,7 @@ from p2pcodistill.cli.commands import run
 from p2pcodistill.core.group.orphans import die_with_parent
 from p2pcodistill.core.models.garbage import collect_rarely
 from p2pcodistill.errors import UserError
-from p2pcodistill.federated.own_model.recommendation import forget
+from p2pcodistill.own_model.recommendation import forget
 
 _PATH_OPTIONS = ("file", "folder", "data", "test")
 _AGAIN_S = 0.05

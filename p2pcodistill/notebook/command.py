@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill import errors
-from p2pcodistill.federated.own_model.recommendation import forget
+from p2pcodistill.own_model.recommendation import forget
 from p2pcodistill.report.terminal.plain import WARNING_LABEL
 
 _PREFIX = "p2pcodistill: "

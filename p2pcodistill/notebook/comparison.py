@@ -13,13 +13,13 @@ from pydantic import BaseModel, ValidationError
 
 from p2pcodistill.core.config.strict import StrictModel, load_toml, parse_model
 from p2pcodistill.errors import ConfigError, DataError, RunFolderError
-from p2pcodistill.federated.own_model.recommendation import forget
 from p2pcodistill.metrics.scores import few_rows_caveat
 from p2pcodistill.notebook.command import run_command
 from p2pcodistill.notebook.frames import Data
 from p2pcodistill.notebook.grid import Grid
 from p2pcodistill.notebook.model import Model
 from p2pcodistill.notebook.settings import assignments_of, inline, path_of, pictures_here
+from p2pcodistill.own_model.recommendation import forget
 from p2pcodistill.simulation.comparison.layout import (
     ALL_SITES,
     OF_A_SCENARIO,

@@ -23,12 +23,12 @@ from p2pcodistill.core.runfolder import (
 )
 from p2pcodistill.core.telemetry.state.ending import tell_endings
 from p2pcodistill.errors import ConfigError, FolderInUseError, RunFolderError
-from p2pcodistill.federated.own_model.recommendation import find_recommended, forget
 from p2pcodistill.notebook.command import run_command
 from p2pcodistill.notebook.frames import Data
 from p2pcodistill.notebook.grid import Grid, read_csv
 from p2pcodistill.notebook.model import Model
 from p2pcodistill.notebook.settings import assignments_of, path_of, pictures_here
+from p2pcodistill.own_model.recommendation import find_recommended, forget
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.training.tasks.model_folder import read_json
 

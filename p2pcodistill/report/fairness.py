@@ -7,7 +7,7 @@ from collections.abc import Iterator, Sequence
 
 from p2pcodistill.core.telemetry.state.ending import ending_of
 from p2pcodistill.core.validation.trend import falls
-from p2pcodistill.federated.own_model.events import StartFingerprinted
+from p2pcodistill.own_model.events import StartFingerprinted
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
 

@@ -53,7 +53,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingStarted,
 )
 from p2pcodistill.core.words import printable
-from p2pcodistill.federated.own_model.events import ComparisonSpoilt, HeldOutCounted, StartFingerprinted
+from p2pcodistill.own_model.events import ComparisonSpoilt, HeldOutCounted, StartFingerprinted
 from p2pcodistill.report.peers import PeerHistory, note_peers
 
 Curve: TypeAlias = list[tuple[int, float]]

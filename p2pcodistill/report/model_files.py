@@ -11,8 +11,8 @@ from p2pcodistill.assembly.exports import read_exports
 from p2pcodistill.assembly.state import SiteState, read_state
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE, RunPaths
 from p2pcodistill.core.words import next_run_name, whole
-from p2pcodistill.federated.results.events import EARLIER_MODEL_FILE
 from p2pcodistill.report.sample import lone_advice
+from p2pcodistill.results.events import EARLIER_MODEL_FILE
 
 
 def model_lines(folder: Path, state: SiteState, entry: Mapping[str, Any] | None) -> Iterator[str]:

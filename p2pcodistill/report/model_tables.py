@@ -10,9 +10,9 @@ from typing import TypeAlias
 
 from p2pcodistill.cards.model_table import TABLE_FILE, ModelTable
 from p2pcodistill.core.files.spreadsheets import write_csv
-from p2pcodistill.federated.results.events import LONE
-from p2pcodistill.federated.results.status import Cell
 from p2pcodistill.report.arms import ArmResult
+from p2pcodistill.results.events import LONE
+from p2pcodistill.results.status import Cell
 
 Cells: TypeAlias = Mapping[str, Sequence[Cell]]
 """What each site has tested in one run."""

@@ -12,7 +12,7 @@ from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import GroupError
-from p2pcodistill.federated.own_model.events import (
+from p2pcodistill.own_model.events import (
     RESTORED_LATE,
     RESTORED_LATE_CODE,
     ComparisonSpoilt,

@@ -14,10 +14,10 @@ from p2pcodistill.assembly.state import read_state
 from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE, RunPaths
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.federated.results.events import LONE, ModelTested
 from p2pcodistill.report.against_alone import against_alone, verdict_lines
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.results.events import LONE, ModelTested
 
 _DONE_FILE = "steps-of-the-run"
 _UNCHECKED = (

@@ -34,13 +34,13 @@ from torch import nn
 
 from p2pcodistill.assembly.config import FormerMembers
 from p2pcodistill.assembly.joining import Join, make_codistiller
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.group.link_messages import NodeOrder, StopRequested
 from p2pcodistill.core.topology.flooded import FloodedTopology
 from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.errors import BeginAgainError, GroupError, UserError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.sums.asking import connect_sums
 from p2pcodistill.federated.sums.config import SumsConfig

@@ -15,9 +15,9 @@ from torch import Tensor
 from transformers import DefaultFlowCallback
 from transformers.trainer_utils import has_length
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.codistill.schedule import advance, check_scheduler
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.codistiller import Codistiller
 
 ENDLESS = sys.maxsize
 """The epochs of a loop that something else ends, as in the trainer itself."""

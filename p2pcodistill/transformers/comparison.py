@@ -19,6 +19,7 @@ from typing import Any, NamedTuple, TypeAlias, cast
 import torch
 from torch import Tensor, nn
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.snapshot import unwrap
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.losses.criterion import IGNORED_CLASS
@@ -27,7 +28,6 @@ from p2pcodistill.core.models.copying import in_eval_mode
 from p2pcodistill.core.models.forward import State
 from p2pcodistill.core.models.sharding import has_shards
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.transformers.fused import has_plain_head, teach
 from p2pcodistill.transformers.logits import (
     Call,

@@ -15,15 +15,15 @@ from transformers.trainer_utils import sort_checkpoints
 
 from p2pcodistill.assembly.exports import Export, note_export
 from p2pcodistill.assembly.this_site import read_simulation
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.files.foreign import move_aside
 from p2pcodistill.core.runfolder import RECOMMENDATION_FILE
 from p2pcodistill.core.strategies.divergence import may_checkpoint
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.description import describe_global_model
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
-from p2pcodistill.federated.own_model.choice import OWN
-from p2pcodistill.federated.own_model.own_model import OwnModel
-from p2pcodistill.federated.own_model.own_training import (
+from p2pcodistill.own_model.choice import OWN
+from p2pcodistill.own_model.own_model import OwnModel
+from p2pcodistill.own_model.own_training import (
     Measured,
     make_own_model,
     own_steps,
@@ -31,7 +31,7 @@ from p2pcodistill.federated.own_model.own_training import (
     shift_last_bias,
     student_of,
 )
-from p2pcodistill.federated.own_model.recommendation import forget, forget_unless_for
+from p2pcodistill.own_model.recommendation import forget, forget_unless_for
 from p2pcodistill.transformers.checkpoints import is_of_site, is_replaceable
 from p2pcodistill.transformers.logits import fit_to_copy
 from p2pcodistill.transformers.trials import on_trial, replaced

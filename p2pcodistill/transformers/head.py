@@ -12,9 +12,9 @@ from torch import Tensor
 from transformers import Trainer
 
 from p2pcodistill.assembly.validation_sample import loader_like
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.telemetry.training_events import TaskDescribed
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.sums.head import Rows, fit_head
 from p2pcodistill.federated.sums.last_layer import LastLayer
 

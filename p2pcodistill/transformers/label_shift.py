@@ -18,8 +18,8 @@ from torch.utils.data import BatchSampler, DataLoader
 from transformers import Trainer
 
 from p2pcodistill.assembly.validation_sample import loader_like
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.diagnostics import warn
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.transformers.logits import head_of, inner_model
 
 MAX_LOADED_EXAMPLES = 20_000

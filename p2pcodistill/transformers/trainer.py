@@ -28,6 +28,7 @@ from p2pcodistill.assembly.joining import WEIGHT_FOLLOWS, check_options, find_si
 from p2pcodistill.assembly.simulated import check_trial, held_out_of
 from p2pcodistill.assembly.updates import Updates, describe_site
 from p2pcodistill.assembly.validation_sample import ValidationSample, mean_loss
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.snapshot import unwrap
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed import preemption
@@ -35,9 +36,8 @@ from p2pcodistill.core.losses.criterion import IGNORED_CLASS
 from p2pcodistill.core.models.part import Published
 from p2pcodistill.core.strategies.divergence import may_checkpoint
 from p2pcodistill.errors import ConfigError, GroupError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.description import describe_global_model
-from p2pcodistill.federated.own_model.own_model import OwnModel
+from p2pcodistill.own_model.own_model import OwnModel
 from p2pcodistill.transformers.budget import ENDLESS, Budget, TokenCount
 from p2pcodistill.transformers.checkpoints import (
     STATE_FILE,

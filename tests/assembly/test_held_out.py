@@ -20,7 +20,7 @@ from p2pcodistill.assembly import joining
 from p2pcodistill.assembly.simulated import SimulatedCodistiller
 from p2pcodistill.assembly.this_site import Simulation
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.federated.own_model.events import HeldOutCounted
+from p2pcodistill.own_model.events import HeldOutCounted
 from p2pcodistill.simulation.board import MemoryBoard
 
 DRAWS = torch.Generator().manual_seed(0)

@@ -14,7 +14,7 @@ from p2pcodistill.assembly.this_site import Simulation
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.training_events import Evaluated, WorkerWarned
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.own_model.events import OTHER_MODEL_LOGGED
+from p2pcodistill.own_model.events import OTHER_MODEL_LOGGED
 from p2pcodistill.simulation.board import MemoryBoard
 
 

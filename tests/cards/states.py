@@ -10,8 +10,8 @@ from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingStarted
 from p2pcodistill.federated.cross_site.events import ConsensusSaved
 from p2pcodistill.federated.global_model.events import GlobalModelJoined, MembersAwaited
-from p2pcodistill.federated.own_model.events import ModelsCompared
-from p2pcodistill.federated.results.events import ModelTested
+from p2pcodistill.own_model.events import ModelsCompared
+from p2pcodistill.results.events import ModelTested
 
 
 def training_events(num_rows: int | None = 731) -> list[Event]:

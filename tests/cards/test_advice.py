@@ -15,8 +15,8 @@ from p2pcodistill.cards.page import render_page
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import NodeStopped, NodeStopping
 from p2pcodistill.core.telemetry.training_events import TrainingEnded
-from p2pcodistill.federated.own_model.events import BaselineAdvanced, ModelsCompared, OwnModelAdvanced
 from p2pcodistill.federated.privacy.events import PrivacySpent
+from p2pcodistill.own_model.events import BaselineAdvanced, ModelsCompared, OwnModelAdvanced
 
 COMPARED = ModelsCompared(
     "log loss",

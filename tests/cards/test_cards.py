@@ -40,7 +40,6 @@ from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.state.scores import MAX_CURVE_POINTS
 from p2pcodistill.core.telemetry.training_events import Evaluated, TaskDescribed, TeacherSwapped
 from p2pcodistill.errors import ConfigError, RefusedError
-from p2pcodistill.federated.results.events import ModelTested
 from p2pcodistill.federated.sums.events import SumAwaited, SumTaken
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
@@ -49,6 +48,7 @@ from p2pcodistill.report.table import headline
 from p2pcodistill.report.terminal.plain import PlainView
 from p2pcodistill.report.terminal.progress import describe
 from p2pcodistill.report.terminal.screen import _lay_out, screen
+from p2pcodistill.results.events import ModelTested
 
 ALL = CardsConfig(fields=tuple(FIELDS))
 

@@ -34,7 +34,6 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingStarted,
 )
 from p2pcodistill.federated.cross_site.events import ConsensusSaved
-from p2pcodistill.federated.results.events import ModelNotTested, ModelTested
 from p2pcodistill.report.against_alone import against_alone
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.federation import overview_lines, read_overview
@@ -43,6 +42,7 @@ from p2pcodistill.report.model_tables import tables_of_arms, write_tables
 from p2pcodistill.report.site_baseline import baseline_lines
 from p2pcodistill.report.site_result import site_warnings
 from p2pcodistill.report.terminal.progress import gain_in_words
+from p2pcodistill.results.events import ModelNotTested, ModelTested
 
 ALL = CardsConfig(fields=tuple(FIELDS))
 OWNERS = ("berlin", "tokyo")

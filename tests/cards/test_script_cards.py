@@ -31,9 +31,9 @@ from p2pcodistill.core.node.workers.traceback_type import exception_in
 from p2pcodistill.core.run_state import RunState
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingStarted
 from p2pcodistill.errors import CrashLoopError
-from p2pcodistill.federated.results.events import ModelTested
 from p2pcodistill.report.federation import read_overview
 from p2pcodistill.report.site_run import read_site_run
+from p2pcodistill.results.events import ModelTested
 
 NAMES = ("berlin", "tokyo", "lima")
 FRAMES = 'Traceback (most recent call last):\n  File "t.py", line 1, in <module>\n    f()\n'

@@ -24,11 +24,11 @@ from torch import nn
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.cli.commands import main
 from p2pcodistill.cli.frame import _decode_store
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.gossip.codec import decode_message
 from p2pcodistill.core.gossip.messages import Statement
 from p2pcodistill.core.telemetry.log import EventTail
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import METADATA, Metadata
 from p2pcodistill.training.trainer.loop import Training

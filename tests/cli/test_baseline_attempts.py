@@ -24,7 +24,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingRefused,
     TrainingStarted,
 )
-from p2pcodistill.federated.own_model.events import HeldOutCounted, StartFingerprinted
+from p2pcodistill.own_model.events import HeldOutCounted, StartFingerprinted
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.site_baseline import compare_with_baseline
 

@@ -95,7 +95,16 @@ def test_no_code_of_the_ranks_has_a_channel_of_its_own() -> None:
     channel = re.compile(r"ogger.*\.(warning|error|exception|log)\(|warnings\.warn\(|WorkerWarned\([^)]")
     found = {
         path.relative_to(package).as_posix()
-        for folder in ("core", "federated", "assembly", "training", "transformers", "lightning")
+        for folder in (
+            "core",
+            "results",
+            "own_model",
+            "federated",
+            "assembly",
+            "training",
+            "transformers",
+            "lightning",
+        )
         for path in (package / folder).rglob("*.py")
         if channel.search(path.read_text(encoding="utf-8"))
     }

@@ -13,6 +13,7 @@ from helpers.echo import EchoExchange, take_echo
 from torch import Tensor, nn
 
 from benchmarks.sites.as_if_large import in_fragments
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint import staging
 from p2pcodistill.core.checkpoint.codec import codes, threads
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame, decode_shards
@@ -27,7 +28,6 @@ from p2pcodistill.core.distributed.gpu_memory import SidePool
 from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import NonFiniteError
-from p2pcodistill.federated.codistiller import Codistiller
 
 GPU, MAX_BYTES = torch.device("cuda", 1), 1 << 30
 SHAPES = {"large": (513, 520), "odd": (1025, 3), "whole": (2, 1024), "bias": (5,), "none": (0, 3)}

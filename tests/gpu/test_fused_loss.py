@@ -5,9 +5,9 @@ from gpu.hardware import Machine
 from torch import nn
 
 from p2pcodistill import HeadLogits
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 
 

@@ -8,8 +8,8 @@ from helpers.echo import EchoExchange, take_echo
 from torch import nn
 
 from benchmarks.sites.as_if_large import in_fragments
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
-from p2pcodistill.federated.codistiller import Codistiller
 
 
 @pytest.mark.parametrize("on_device", [False, True], ids=["host", "device"])

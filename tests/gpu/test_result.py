@@ -5,8 +5,8 @@ from __future__ import annotations
 from pathlib import Path
 
 import torch
-from federated.results.test_kept_model import Site
 from gpu.hardware import Machine
+from results.test_kept_model import Site
 from torch import nn
 
 from p2pcodistill import load_weights

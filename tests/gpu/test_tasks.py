@@ -12,8 +12,8 @@ from helpers import tiny_models
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.validation import fit
 from p2pcodistill.federated.global_model.training.frozen_teacher import TRIAL_UPDATE
-from p2pcodistill.federated.own_model.events import ModelsCompared
 from p2pcodistill.federated.privacy.ledger import write_ledger
+from p2pcodistill.own_model.events import ModelsCompared
 from p2pcodistill.training.config import TASKS
 from p2pcodistill.training.tasks.device import choose_device
 from p2pcodistill.training.trainer.home.after_run import finish_at_home

@@ -6,6 +6,7 @@ import threading
 import time
 from pathlib import Path
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.manifest import Part
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.config.codistillation import FramesConfig
@@ -15,7 +16,6 @@ from p2pcodistill.core.group.link_messages import FragmentArrived, FrameOffered,
 from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.group.sending import FrameSender
 from p2pcodistill.core.models.part import ModelPart
-from p2pcodistill.federated.codistiller import Codistiller
 
 _POLL_S, _PATIENCE_S = 0.02, 600.0
 

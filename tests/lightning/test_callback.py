@@ -19,6 +19,7 @@ from torch.utils.data import DataLoader
 from torchmetrics import SumMetric
 
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE
 from p2pcodistill.core.group import joining
@@ -27,7 +28,6 @@ from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.core.telemetry.training_events import Evaluated, FinalMeanTried, StepMeasured, TrainingEnded
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.lightning import callback as integration
 from p2pcodistill.simulation.board import MemoryBoard
 

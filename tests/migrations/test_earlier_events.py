@@ -12,8 +12,8 @@ from p2pcodistill.core.telemetry.log import EventLog, EventTail
 from p2pcodistill.core.telemetry.node_events import GroupExited
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import TeachersWeighed, WorkerWarned
-from p2pcodistill.federated.own_model.events import ComparisonSpoilt
 from p2pcodistill.migrations.events import upgraded
+from p2pcodistill.own_model.events import ComparisonSpoilt
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.terminal.progress import gain_in_words
 

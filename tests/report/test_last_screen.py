@@ -18,8 +18,8 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.cross_site.events import ConsensusSaved
-from p2pcodistill.federated.results.events import MEMBER, OWN, ModelNotSaved, ModelSaved, ModelTested
 from p2pcodistill.report.terminal.last_screen import LastScreen
+from p2pcodistill.results.events import MEMBER, OWN, ModelNotSaved, ModelSaved, ModelTested
 
 SCRIPT = {"group": {"script": "train.py"}}
 

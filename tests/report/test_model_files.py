@@ -13,10 +13,10 @@ from p2pcodistill.core.config.site import RUN_FOLDER_VARIABLE
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.federated.cross_site.events import ConsensusSaved
-from p2pcodistill.federated.results.events import ModelNotSaved, ModelSaved
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.model_files import model_lines, task_model_lines
 from p2pcodistill.report.terminal.status import SiteStatus
+from p2pcodistill.results.events import ModelNotSaved, ModelSaved
 
 
 @pytest.mark.parametrize(

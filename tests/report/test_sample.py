@@ -12,7 +12,7 @@ import pytest
 from p2pcodistill.core.telemetry.node_events import GroupExited, GroupJoined
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated
-from p2pcodistill.federated.own_model.events import HeldOutCounted, StartFingerprinted
+from p2pcodistill.own_model.events import HeldOutCounted, StartFingerprinted
 from p2pcodistill.report.against_alone import against_alone, is_harmed, verdict_lines, verdict_table
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory

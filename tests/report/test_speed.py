@@ -10,10 +10,10 @@ from core.codistill.scripted import EACH_STEP, ScriptedExchange
 from torch import nn
 
 from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.state.diagnosis import waiting_share
 from p2pcodistill.core.telemetry.training_events import StepMeasured
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.report.terminal.progress import describe
 from p2pcodistill.report.terminal.screen import _lay_out
 

@@ -30,7 +30,7 @@ from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated, TeacherSwapped, TeachersWeighed, TimeSpent
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.federated.global_model.events import BudgetSpent, GlobalModelFinished, GlobalModelJoined
-from p2pcodistill.federated.own_model.events import StartFingerprinted
+from p2pcodistill.own_model.events import StartFingerprinted
 from p2pcodistill.report.against_alone import against_alone, best_arms, verdict, verdict_lines
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory

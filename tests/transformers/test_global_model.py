@@ -17,10 +17,10 @@ from torch.utils.data import DataLoader, SubsetRandomSampler
 from transformers import BertForSequenceClassification, Trainer, TrainerCallback
 
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import METADATA, Metadata
 from p2pcodistill.lightning import callback as lightning_integration

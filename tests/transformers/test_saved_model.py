@@ -24,9 +24,9 @@ from transformers import EarlyStoppingCallback, Trainer
 from transformers.trainer_utils import get_last_checkpoint
 
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.codistill.ending import Ending
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.lightning import callback as lightning_integration
 from p2pcodistill.simulation.board import MemoryBoard

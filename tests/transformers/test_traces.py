@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 from torch.utils.data import DataLoader
 from transformers import Trainer, TrainerCallback
 
-from p2pcodistill.federated.codistiller import Codistiller
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.lightning import Codistillation
 from p2pcodistill.transformers import codistil
 from tests.lightning.test_callback import pytestmark as pytestmark

@@ -39,6 +39,7 @@ from transformers import (
 )
 
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.snapshot import START
 from p2pcodistill.core.codistill.exchange import Exchange
@@ -57,7 +58,6 @@ from p2pcodistill.core.telemetry.training_events import (
     WeightsKept,
 )
 from p2pcodistill.errors import ConfigError, GroupError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.transformers import classes
 from p2pcodistill.transformers import trainer as integration

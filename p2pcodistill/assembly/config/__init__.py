@@ -26,7 +26,7 @@ from p2pcodistill.core.config.strict import (
     late,
 )
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.results.events import ResultSpec
+from p2pcodistill.results.events import ResultSpec
 
 
 def _table(folder: str, name: str) -> type:

@@ -30,8 +30,8 @@ from p2pcodistill.core.distributed.whole import Whole
 from p2pcodistill.core.files.private import private
 from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES
 from p2pcodistill.errors import MalformedError, RefusedError
-from p2pcodistill.federated.results import weights
-from p2pcodistill.federated.results.weights import Header
+from p2pcodistill.results import weights
+from p2pcodistill.results.weights import Header
 
 _STEPS_PER_RMS = 16
 """At least. So no weight is rounded by more than 1/32 of the change (rms) of its tensor, and the error (rms) is half of

@@ -18,7 +18,7 @@ from p2pcodistill.core.checkpoint.initial_weights import is_same_start
 from p2pcodistill.core.checkpoint.near_starts import NearStarts
 from p2pcodistill.core.distributed.whole import Whole
 from p2pcodistill.errors import MalformedError, NonFiniteError
-from p2pcodistill.federated.results.weights import Header, WeightsFile, save
+from p2pcodistill.results.weights import Header, WeightsFile, save
 
 
 def plain_mean(tensors: Iterable[Tensor]) -> Tensor:

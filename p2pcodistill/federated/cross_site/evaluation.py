@@ -40,10 +40,10 @@ from p2pcodistill.federated.cross_site.folder import (
     write_note,
 )
 from p2pcodistill.federated.global_model.checkpoints.store import digest_of_file
-from p2pcodistill.federated.results import weights
-from p2pcodistill.federated.results.events import CONSENSUS, GLOBAL, MEMBER
-from p2pcodistill.federated.results.testing import DIVERGED, Tester
-from p2pcodistill.federated.results.weights import Header, WeightsFile
+from p2pcodistill.results import weights
+from p2pcodistill.results.events import CONSENSUS, GLOBAL, MEMBER
+from p2pcodistill.results.testing import DIVERGED, Tester
+from p2pcodistill.results.weights import Header, WeightsFile
 
 _NOT_ARRIVED = (
     "its weights have not come: it lacks --cross-site, has stopped, or is only linked through such members"

@@ -14,7 +14,7 @@ from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.cross_site.evaluation import CrossSite
 from p2pcodistill.federated.cross_site.folder import CrossSiteFolder, CrossSiteSpec
-from p2pcodistill.federated.results.testing import FORM, Tester, Testing
+from p2pcodistill.results.testing import FORM, Tester, Testing
 
 if TYPE_CHECKING:
     from p2pcodistill.assembly.joining import Joining

@@ -14,7 +14,7 @@ from pydantic import Field
 from p2pcodistill.core.config.strict import NonNegativeInt, StrictModel
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.cross_site.folder import FileHash, KeptFile
-from p2pcodistill.federated.results.events import DIGEST_CHARS
+from p2pcodistill.results.events import DIGEST_CHARS
 
 MAX_MEMBERS = 256
 

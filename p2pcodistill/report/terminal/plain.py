@@ -62,13 +62,11 @@ from p2pcodistill.core.telemetry.training_events import (
     WorkerWarned,
 )
 from p2pcodistill.core.words import named, printable
-from p2pcodistill.federated.own_model.events import (
+from p2pcodistill.own_model.events import (
     BaselineAdvanced,
     ModelsCompared,
     OwnModelAdvanced,
 )
-from p2pcodistill.federated.results.events import ModelNotTested, ModelTested
-from p2pcodistill.federated.results.status import result_news
 from p2pcodistill.report.part import estimates_of, parts_of
 from p2pcodistill.report.terminal import troubles
 from p2pcodistill.report.terminal.averaging import (
@@ -90,6 +88,8 @@ from p2pcodistill.report.terminal.progress import (
     stall_in_words,
 )
 from p2pcodistill.report.terminal.run_progress import RunProgress
+from p2pcodistill.results.events import ModelNotTested, ModelTested
+from p2pcodistill.results.status import result_news
 
 MAX_NEWS_CHARACTERS = 4000
 MAX_PROGRESS_CHARACTERS = 120

@@ -9,9 +9,9 @@ from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.state.diagnosis import resting_teachers
 from p2pcodistill.core.telemetry.state.ending import cautions_of
 from p2pcodistill.core.words import named, printable
-from p2pcodistill.federated.results.status import result_news
 from p2pcodistill.report.terminal.averaging import awaited_in_words, wait_in_words
 from p2pcodistill.report.terminal.progress import next_start_in_words, reload_in_words, stall_in_words
+from p2pcodistill.results.status import result_news
 
 KINDS = (
     "publishing",

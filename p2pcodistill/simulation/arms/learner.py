@@ -16,13 +16,13 @@ from torch import Tensor, nn
 
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.codistill.exchange import Inbox
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import TrafficMeasured
 from p2pcodistill.core.telemetry.training_events import Evaluated, StepMeasured, TrainingEnded
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.virtual.step_time import StepTimes
 from p2pcodistill.training.tasks.device import choose_device
 from p2pcodistill.training.trainer.loop import Training

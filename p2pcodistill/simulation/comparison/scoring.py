@@ -24,8 +24,8 @@ from p2pcodistill.cards.overview import metric_in_words
 from p2pcodistill.core.runfolder import OWN_MODEL_FILE, RunPaths
 from p2pcodistill.core.words import aligned_lines
 from p2pcodistill.errors import DataError
-from p2pcodistill.federated.own_model.own_training import own_steps
 from p2pcodistill.metrics.scores import Scores, few_rows_caveat, show
+from p2pcodistill.own_model.own_training import own_steps
 from p2pcodistill.simulation.comparison.layout import ALL_SITES
 from p2pcodistill.simulation.files import NodeFiles, node_files
 from p2pcodistill.simulation.jobs import make_jobs

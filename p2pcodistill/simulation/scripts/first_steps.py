@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from p2pcodistill.assembly.events import from_record
 from p2pcodistill.core.telemetry.records import Record
-from p2pcodistill.federated.own_model.events import UNSEEDED, StartFingerprinted
+from p2pcodistill.own_model.events import UNSEEDED, StartFingerprinted
 from p2pcodistill.report.fairness import unlike_starts
 from p2pcodistill.simulation.jobs import Job
 from p2pcodistill.simulation.scripts.doubts import SAME_BATCHES

@@ -23,7 +23,7 @@ from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.node_events import GroupExited
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.errors import GroupError
-from p2pcodistill.federated.own_model.events import StartFingerprinted
+from p2pcodistill.own_model.events import StartFingerprinted
 from p2pcodistill.report.fairness import of_global_model
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.script_result import OLD_FILES, refusal_in, require_result

@@ -11,7 +11,7 @@ from p2pcodistill.core.node.attempts import Attempts
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.topology.build import build_topology
-from p2pcodistill.federated.own_model.events import ModelsCompared
+from p2pcodistill.own_model.events import ModelsCompared
 from p2pcodistill.simulation.copies import Copies, Student
 from p2pcodistill.simulation.faults import told
 from p2pcodistill.simulation.files import NodeFiles, simulator_events

@@ -64,7 +64,7 @@ def data_of(options: argparse.Namespace) -> list[Path]:
 
 def load_model(options: argparse.Namespace) -> SavedModel:
     """The model that the command names, on its device. Raises ConfigError."""
-    from p2pcodistill.federated.own_model.recommendation import find_recommended
+    from p2pcodistill.own_model.recommendation import find_recommended
     from p2pcodistill.training.tasks.model_folder import find_model
 
     named = options.model

@@ -186,7 +186,7 @@ def _show(spec: GroupSpec, event: Event, *, is_run: bool) -> None:
     from p2pcodistill.core.runfolder import EVENTS_FILE
     from p2pcodistill.core.telemetry.log import EventLog
     from p2pcodistill.core.telemetry.records import to_record
-    from p2pcodistill.federated.own_model.events import ModelsCompared, OwnModelAdvanced
+    from p2pcodistill.own_model.events import ModelsCompared, OwnModelAdvanced
 
     folder = spec.model_path.parent
     if isinstance(event, OwnModelAdvanced) and sys.stderr.isatty():
@@ -207,9 +207,9 @@ def _codistil(
     options: argparse.Namespace, spec: GroupSpec, model: Path, report: Callable[[Event], None]
 ) -> int:
     from p2pcodistill.federated.global_model.config import GlobalModelConfig
-    from p2pcodistill.federated.own_model.choice import GLOBAL, LONE, OWN
-    from p2pcodistill.federated.own_model.own_training import own_steps
-    from p2pcodistill.federated.own_model.recommendation import digest_in
+    from p2pcodistill.own_model.choice import GLOBAL, LONE, OWN
+    from p2pcodistill.own_model.own_training import own_steps
+    from p2pcodistill.own_model.recommendation import digest_in
     from p2pcodistill.training.trainer.home.baseline import finished_baseline
     from p2pcodistill.training.trainer.home.later import codistil_saved, has_open_length, with_its_length
     from p2pcodistill.training.trainer.home.verdict import announce, choose, measure

@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any
 from torch import nn
 
 from p2pcodistill.assembly.config import GroupSpec
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE, PREDICTIONS_FILE
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.description import describe_global_model, describe_summed_model
 from p2pcodistill.federated.global_model.events import GlobalModelFinished, GlobalModelJoined
 from p2pcodistill.federated.global_model.guards import harm

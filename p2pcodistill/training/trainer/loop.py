@@ -22,9 +22,9 @@ from torch.nn.parallel import DistributedDataParallel
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.assembly.joining import Join, join
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.models.forward import map_tensors
 from p2pcodistill.core.telemetry.training_events import StartAwaited, TrainingEnded
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.training.config.custom import CustomTaskConfig
 from p2pcodistill.training.config.sums import takes_head
 from p2pcodistill.training.tasks.fine_tuning.network_model import collect_router_losses

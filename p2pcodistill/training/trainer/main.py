@@ -23,8 +23,8 @@ from p2pcodistill.core.group.orphans import die_with_parent
 from p2pcodistill.core.models.garbage import collect_rarely
 from p2pcodistill.core.runfolder import blame_machine_if_trained
 from p2pcodistill.errors import GroupError, UserError
-from p2pcodistill.federated.results.kept import save_all_deferred
 from p2pcodistill.federated.sums.config import EVALUATE_VARIABLE
+from p2pcodistill.results.kept import save_all_deferred
 from p2pcodistill.training.config.table import DESCRIBE_VARIABLE, TableConfig
 from p2pcodistill.training.tasks.device import choose_device
 from p2pcodistill.training.trainer.home.after_run import finish_at_home

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.codistill.training_log import tokens_per_s
 from p2pcodistill.core.telemetry.training_events import (
     Evaluated,
@@ -14,7 +15,6 @@ from p2pcodistill.core.telemetry.training_events import (
     TaskDescribed,
     TrainingStarted,
 )
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.training.trainer.learner import Learner
 from p2pcodistill.training.trainer.state import TrainingState
 

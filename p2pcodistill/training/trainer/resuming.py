@@ -11,11 +11,11 @@ import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.models.forward import map_tensors
 from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths
 from p2pcodistill.core.telemetry.training_events import TrainingCheckpointed, TrainingRefused
 from p2pcodistill.errors import GroupError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.migrations.training_state import upgraded_loop
 from p2pcodistill.training.data.inventory import Inventory
 from p2pcodistill.training.tasks.device import require_same_device

@@ -24,7 +24,7 @@ from p2pcodistill.consortium.study.runs import Study, StudyRun
 from p2pcodistill.core.telemetry.node_events import GroupExited
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted
-from p2pcodistill.federated.results.events import ModelTested
+from p2pcodistill.results.events import ModelTested
 
 SITES = ("berlin", "tokyo", "lima")
 ENDED = TrainingEnded(9, True, 0, 1)

@@ -11,12 +11,12 @@ import torch
 from core.codistill.scripted import linear, reference_of
 from torch import Tensor, nn
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checks.dry_run import _is_sigmoid_of
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.models.forward import Forward
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.codistiller import Codistiller
 from tests.core.teachers.test_teachers_under_faults import EACH_STEP, Teachers
 
 INPUTS = torch.randn(6, 3)

@@ -13,11 +13,11 @@ from core.teachers.pupils import AVERAGES, BCE, EXPECTED, IMAGES, PIXELS, ROWS, 
 from torch import Tensor, nn
 from torch.nn import functional
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.strategies.shared_examples import Shared, SharedPredictions
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.codistiller import Codistiller
 
 ONE_HOT = torch.eye(4)[[0, 1, 2, 3, 0, 1]]
 

@@ -16,12 +16,12 @@ from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.assembly.config import ExchangeSpec
 from p2pcodistill.assembly.joining import capacity_of, make_codistiller
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.group import host_memory
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.board import MemoryBoard
 

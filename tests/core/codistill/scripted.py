@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import nn
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
@@ -19,7 +20,6 @@ from p2pcodistill.core.codistill.exchange import Inbox
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.federated.codistiller import Codistiller
 
 EACH_STEP = CodistillationConfig(
     burn_in_steps=0, exchange_interval_steps=1, agreement_interval_steps=1, loss="kl"

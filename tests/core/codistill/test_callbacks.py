@@ -11,9 +11,9 @@ from core.codistill.scripted import EACH_STEP
 from torch import nn
 
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.state.teachers import TeacherTracker
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 
 INPUTS = torch.eye(3)

@@ -10,6 +10,7 @@ import torch
 from core.codistill.scripted import EACH_STEP, ScriptedExchange, descend, joined, linear, reference_of
 from torch import Tensor, nn
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.codistill.saved_state import unpack
 from p2pcodistill.core.config.codistillation import CodistillationConfig
@@ -21,7 +22,6 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingEnded,
 )
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 
 # --- the loss ------------------------------------------------------------------------------------------------

@@ -7,11 +7,11 @@ from collections.abc import Callable
 import pytest
 from core.codistill.scripted import EACH_STEP, ScriptedExchange, linear
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import StateKept
 from p2pcodistill.core.validation.time_budget import TIME_SHARE
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.report.history import SiteHistory
 
 

@@ -7,8 +7,8 @@ import sys
 import pytest
 from core.codistill.scripted import EACH_STEP, ScriptedExchange, joined, linear
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.telemetry.training_events import Evaluated, OnlyTeaches
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 
 

@@ -17,7 +17,7 @@ from p2pcodistill.assembly.simulated import SimulatedCodistiller
 from p2pcodistill.assembly.this_site import Simulation
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated
-from p2pcodistill.federated.own_model.events import RESTORED_LATE_CODE
+from p2pcodistill.own_model.events import RESTORED_LATE_CODE
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.fairness import obstacles
 from p2pcodistill.report.history import SiteHistory

@@ -14,7 +14,7 @@ from p2pcodistill import CodistillationConfig, Codistiller, load_weights
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.run_state import RunState
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded
-from p2pcodistill.federated.results.events import ResultSpec
+from p2pcodistill.results.events import ResultSpec
 
 INPUTS, LABELS = torch.ones(2, 3), torch.tensor([0, 1])
 AVERAGING = {"averaging_share": "auto", "weight": 0.0}

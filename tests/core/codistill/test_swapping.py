@@ -19,6 +19,7 @@ from helpers.ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.core.codistill.saved_state import unpack
@@ -29,7 +30,6 @@ from p2pcodistill.core.telemetry.training_events import (
     TeacherSwapped,
 )
 from p2pcodistill.errors import NonFiniteError
-from p2pcodistill.federated.codistiller import Codistiller
 
 # --- swapping ------------------------------------------------------------------------------------------------
 

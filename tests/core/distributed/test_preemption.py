@@ -19,9 +19,9 @@ from torch import nn
 from torch.utils.data import DataLoader
 
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed import preemption
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import METADATA, Metadata
 from p2pcodistill.simulation.board import MemoryBoard

@@ -13,7 +13,7 @@ from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.runfolder import RunFolder
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.errors import RunFolderError
-from p2pcodistill.federated.own_model.recommendation import forget_unless_for
+from p2pcodistill.own_model.recommendation import forget_unless_for
 from p2pcodistill.report.results import require_room_for_report
 from p2pcodistill.training.data.writing import write_table
 from p2pcodistill.training.trainer.model_file import save_model

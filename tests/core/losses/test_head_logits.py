@@ -11,10 +11,10 @@ from torch import Tensor, nn
 
 from benchmarks.cost.fused_loss import copies_of_logits
 from p2pcodistill import HeadLogits
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.losses import head_logits
 from p2pcodistill.core.losses.head_logits import computed
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 
 NUM_WORDS = 50

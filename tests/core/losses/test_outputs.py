@@ -12,11 +12,11 @@ from core.codistill.scripted import EACH_STEP, ScriptedExchange
 from core.teachers.pupils import AVERAGES, BCE, EXPECTED, IMAGES, PIXELS, ROWS, taught
 from torch import Tensor, nn
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.losses.outputs import Baseline, Outputs
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WeightsAveraged, WeightsKept
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.codistiller import Codistiller
 
 
 def one_number() -> nn.Module:

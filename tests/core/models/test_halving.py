@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from p2pcodistill import CodistillationConfig
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.distributed.ranks import Ranks
@@ -25,7 +26,6 @@ from p2pcodistill.core.models.forward import forward_stateless
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.errors import ConfigError, NoRoomError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 
 

@@ -24,6 +24,7 @@ from helpers.ranks import fork_ranks, run_ranks
 from torch import Tensor, nn
 from torch.nn import functional
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
@@ -36,7 +37,6 @@ from p2pcodistill.core.models.part import ModelPart, Published
 from p2pcodistill.core.models.sharding import has_shards
 from p2pcodistill.core.telemetry.training_events import WeightsAveraged, WeightsKept
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.codistiller import Codistiller
 
 WIDTH, NUM_TOKENS, NUM_STEPS = 8, 11, 8  # tokens do not divide evenly
 

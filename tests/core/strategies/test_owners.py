@@ -25,6 +25,7 @@ from torch import Tensor, nn
 from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel as DDP
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint import fragments
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
@@ -38,7 +39,6 @@ from p2pcodistill.core.strategies.averaging import moves, origins, owners, trial
 from p2pcodistill.core.telemetry.training_events import FinalMeanTried, WeightsAveraged
 from p2pcodistill.core.validation import time_budget
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.codistiller import Codistiller
 
 NUM_RANKS, INTERVAL_STEPS = 3, 4
 INPUTS = torch.randn(24, 2, 4, 4, generator=torch.Generator().manual_seed(0))

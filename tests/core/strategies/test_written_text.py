@@ -15,13 +15,13 @@ from torch.nn import functional
 
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.models.forward import forward_stateless
 from p2pcodistill.core.teachers.generation import TEMPERATURE, TextRunner
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.training.tasks.language_model.task import make_model
 

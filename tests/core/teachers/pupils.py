@@ -10,10 +10,10 @@ from core.codistill.scripted import EACH_STEP
 from torch import Tensor, nn
 from torch.nn import functional
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 
 ROWS = torch.randn(6, 3, generator=torch.Generator().manual_seed(0))

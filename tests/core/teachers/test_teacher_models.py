@@ -9,13 +9,13 @@ import torch
 from core.codistill.scripted import EACH_STEP, ScriptedExchange, descend, linear, reference_of
 from torch import Tensor, nn
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.models.forward import forward_stateless
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.shared_examples import Shared, SharedPredictions
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.errors import ConfigError, MalformedError, SchemaMismatchError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.board import MemoryBoard
 
 INPUTS = torch.randn(5, 3, generator=torch.Generator().manual_seed(0))

@@ -18,6 +18,7 @@ from helpers.ranks import fork_ranks, run_ranks
 from torch import nn
 
 from benchmarks.sites.as_if_large import in_fragments
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.codistill import kept_start
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.distributed import transfers
@@ -25,7 +26,6 @@ from p2pcodistill.core.distributed.shards import cut_like, full_tensor, to_local
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.series.teachers import SeriesReader, SpreadTeacher
 from p2pcodistill.errors import MachineError
-from p2pcodistill.federated.codistiller import Codistiller
 
 NUM_RANKS, NUM_STEPS, WIDTH, MAX_WEIGHTS = 3, 3, 40, 2000
 CASES: dict[str, dict[str, Any]] = {

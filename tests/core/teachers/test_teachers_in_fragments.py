@@ -18,6 +18,7 @@ from hypothesis import strategies as st
 from torch import Tensor, nn
 
 from benchmarks.sites.as_if_large import in_fragments
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.codec import threads
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.fragments import cut_teacher, max_whole_bytes
@@ -47,7 +48,6 @@ from p2pcodistill.core.telemetry.training_events import (
 )
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import ChecksumError, MalformedError, OversizedError, SchemaMismatchError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.link_shape import LinkShape
 from p2pcodistill.simulation.scenario.faults import FaultConfig

@@ -13,6 +13,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill import TeacherLoss
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.losses.head_logits import HeadLogits
@@ -27,7 +28,6 @@ from p2pcodistill.core.telemetry.training_events import (
 from p2pcodistill.core.validation.predictions import Predictions
 from p2pcodistill.core.validation.repeats import Repeats
 from p2pcodistill.core.validation.weighing import MAX_WEIGHT
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.migrations import training_state
 from p2pcodistill.simulation.board import MemoryBoard
 

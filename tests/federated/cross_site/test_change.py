@@ -19,7 +19,7 @@ from p2pcodistill.federated.cross_site.change import rebuild, save_with_change
 from p2pcodistill.federated.cross_site.folder import Guess, Offer, read_note
 from p2pcodistill.federated.cross_site.standing import Standing
 from p2pcodistill.federated.global_model.checkpoints.store import digest_of_file
-from p2pcodistill.federated.results.weights import Header
+from p2pcodistill.results.weights import Header
 
 STORED = Path(__file__).parent / "stored/weights.change"
 STORED_START = {"body": torch.arange(4096.0).view(64, 64), "frozen": torch.ones(9), "bias": torch.zeros(2)}

@@ -37,8 +37,8 @@ from p2pcodistill.federated.cross_site.folder import (
     write_note,
 )
 from p2pcodistill.federated.cross_site.joining import CrossSiteTesting
-from p2pcodistill.federated.results import restoring, weights
-from p2pcodistill.federated.results.events import ModelNotTested, ModelTested, ResultSpec
+from p2pcodistill.results import restoring, weights
+from p2pcodistill.results.events import ModelNotTested, ModelTested, ResultSpec
 
 AVERAGING = EACH_STEP.model_copy(update={"averaging_share": "auto", "final_average_wait_s": 0.0})
 ROWS = torch.linspace(-1, 1, 24).reshape(8, 3)

@@ -19,11 +19,11 @@ from torch.nn import functional
 
 from p2pcodistill.assembly.config import FormerMembers, NodeConfig
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, WorkerWarned
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.events import GlobalModelFinished, GlobalModelJoined
 from p2pcodistill.federated.global_model.joining import roster_of

@@ -10,12 +10,12 @@ from federated.global_model.hospitals import INTERVAL_STEPS, NUM_STEPS, Site, St
 
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.assembly.updates import Updates
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.codistill.exchange import NO_VERSION
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ChecksumError, ConfigError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import METADATA, Metadata
 from p2pcodistill.federated.global_model.events import ContributionLeftOut, MembersAwaited

@@ -15,11 +15,11 @@ from torch.nn import functional
 from benchmarks.sites.private_sites import prepare
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.topology.build import build_topology
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.privacy.accounting import noise_multiplier_for
 from p2pcodistill.federated.privacy.config import PrivacyPlan, PrivacySpec

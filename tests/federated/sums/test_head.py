@@ -23,13 +23,13 @@ from torch import nn
 from torch.nn import functional
 
 from p2pcodistill.assembly.config import FormerMembers
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.telemetry.node_events import FramePublished
 from p2pcodistill.core.telemetry.training_events import TaskDescribed, WorkerWarned
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
 from p2pcodistill.federated.sums.config import SumsConfig

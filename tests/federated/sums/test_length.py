@@ -13,6 +13,7 @@ from helpers.tiny_models import write_rows
 from helpers.wording import Naming
 
 from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.telemetry.training_events import (
     Evaluated,
@@ -23,7 +24,6 @@ from p2pcodistill.core.telemetry.training_events import (
 )
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model import launching
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
 from p2pcodistill.federated.sums.events import ConvergenceJudged, LengthChosen, SumAwaited

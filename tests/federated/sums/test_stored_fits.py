@@ -19,8 +19,8 @@ from training.tasks.table.test_exact import LOGISTIC, Sites, assert_pooled, furt
 from p2pcodistill import load_table_model
 from p2pcodistill.assembly.config import FormerMembers
 from p2pcodistill.errors import DataError
-from p2pcodistill.federated.own_model.recommendation import digest_in
 from p2pcodistill.federated.sums.store import FirstSums, FolderSumStore, Kept
+from p2pcodistill.own_model.recommendation import digest_in
 from p2pcodistill.training.regression.codings import id_of
 from p2pcodistill.training.regression.tally import hashed
 from p2pcodistill.training.trainer.exact.history import CODINGS_FILE, open_history

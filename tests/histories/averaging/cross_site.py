@@ -24,7 +24,7 @@ from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.federated.cross_site.folder import CrossSiteFolder, CrossSiteSpec
 from p2pcodistill.federated.cross_site.joining import CrossSiteTesting
 from p2pcodistill.federated.cross_site.service import CrossSiteService
-from p2pcodistill.federated.results.events import ResultSpec
+from p2pcodistill.results.events import ResultSpec
 from p2pcodistill.simulation.virtual import node as virtual
 
 _LINGER_S = 30.0

@@ -13,9 +13,9 @@ from helpers.lone_sites import spec_of
 from helpers.wording import Naming
 
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.training_events import StepMeasured
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.training.trainer.loop import Training
 

@@ -23,14 +23,14 @@ import p2pcodistill
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.events import is_training_record
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.own_model.events import BaselineAdvanced, ModelsCompared, OwnModelAdvanced
-from p2pcodistill.federated.own_model.own_training import Measured
-from p2pcodistill.federated.own_model.recommendation import find_recommended
+from p2pcodistill.own_model.events import BaselineAdvanced, ModelsCompared, OwnModelAdvanced
+from p2pcodistill.own_model.own_training import Measured
+from p2pcodistill.own_model.recommendation import find_recommended
 from p2pcodistill.training.trainer.home import baseline
 from p2pcodistill.training.trainer.home.after_run import finish_at_home
 from p2pcodistill.training.trainer.home.verdict import forget_own_model

@@ -15,13 +15,13 @@ from helpers.lone_sites import spec_of
 from training.trainer.test_annealing import train
 
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.gossip.provenance import Provenance
 from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.errors import GroupError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.results.weights import Header
+from p2pcodistill.results.weights import Header
 from p2pcodistill.training.data.inventory import Inventory
 from p2pcodistill.training.trainer.corrected_data import read_by
 from p2pcodistill.training.trainer.loop import Training

@@ -11,9 +11,9 @@ from p2pcodistill.cards.overview import UNTESTED, verdict_of
 from p2pcodistill.consortium.study.report.results import Replicates, Spread, StudyResults
 from p2pcodistill.core.telemetry.state.scores import MAIN_METRICS
 from p2pcodistill.core.words import counted
-from p2pcodistill.federated.results.status import figure_in_words
 from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.figure_words import ABSENT
+from p2pcodistill.results.status import figure_in_words
 
 MODELS = {"lone_": "lone model", "": "site's model", "consensus_": "consensus model"}
 """By the prefixes of their figures."""

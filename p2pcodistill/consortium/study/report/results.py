@@ -18,8 +18,8 @@ from p2pcodistill.consortium.study.documents import ERRORS
 from p2pcodistill.consortium.study.runs import Study, StudyRun
 from p2pcodistill.core.runfolder import EVENTS_FILE
 from p2pcodistill.core.words import printable
-from p2pcodistill.federated.results.events import CONSENSUS, GLOBAL, LONE, OWN
 from p2pcodistill.report.model_tables import Cells, mean_table
+from p2pcodistill.results.events import CONSENSUS, GLOBAL, LONE, OWN
 
 _PREFIXES = {OWN: "test", GLOBAL: "test", CONSENSUS: "consensus_test", LONE: "lone_test"}
 

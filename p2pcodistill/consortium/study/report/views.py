@@ -20,11 +20,11 @@ from p2pcodistill.consortium.study.runs import StudyRun
 from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.words import counted, printable
 from p2pcodistill.errors import escaped
-from p2pcodistill.federated.results.status import figure_in_words
 from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.figure_words import ABSENT
 from p2pcodistill.report.model_tables import write_tables
 from p2pcodistill.report.results import tell, write_summary
+from p2pcodistill.results.status import figure_in_words
 from p2pcodistill.training.data.writing import write_table
 
 RUNS_FILE = "runs.csv"

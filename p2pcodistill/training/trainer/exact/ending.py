@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING
 from p2pcodistill.core.runfolder import OWN_MODEL_FILE
 from p2pcodistill.core.telemetry.training_events import Evaluated, TaskDescribed
 from p2pcodistill.federated.global_model.description import describe_summed_model
-from p2pcodistill.federated.own_model.choice import GLOBAL, LONE, OWN
-from p2pcodistill.federated.own_model.events import ModelsCompared
 from p2pcodistill.federated.sums.events import RegressionFitted
+from p2pcodistill.own_model.choice import GLOBAL, LONE, OWN
+from p2pcodistill.own_model.events import ModelsCompared
 from p2pcodistill.training.regression.at_home import OtherSites, needs_own_intercept
 from p2pcodistill.training.regression.cohort import Cohort
 from p2pcodistill.training.regression.estimates import cautions_of, coefficients_of

@@ -17,9 +17,9 @@ from safetensors.numpy import save
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.files.private import FOLDER_MODE
 from p2pcodistill.core.runfolder import PREDICTIONS_FILE
-from p2pcodistill.federated.own_model.choice import GLOBAL, LONE, OWN, compare_models
-from p2pcodistill.federated.own_model.events import ModelsCompared
 from p2pcodistill.metrics.survival import estimate_concordance
+from p2pcodistill.own_model.choice import GLOBAL, LONE, OWN, compare_models
+from p2pcodistill.own_model.events import ModelsCompared
 from p2pcodistill.training.regression.at_home import OtherSites, fit_alone
 from p2pcodistill.training.regression.likelihood import Sample, means_of
 from p2pcodistill.training.regression.newton import with_own_intercepts

@@ -10,8 +10,8 @@ import torch
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.errors import ConfigError, DataError
-from p2pcodistill.federated.own_model.choice import GLOBAL, LONE, OWN, compare_models
-from p2pcodistill.federated.own_model.recommendation import digest_in
+from p2pcodistill.own_model.choice import GLOBAL, LONE, OWN, compare_models
+from p2pcodistill.own_model.recommendation import digest_in
 from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.regression.at_home import OtherSites
 from p2pcodistill.training.tasks.table.exact_model import Regression

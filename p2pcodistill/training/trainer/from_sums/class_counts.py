@@ -7,7 +7,7 @@ from typing import cast
 
 import torch
 
-from p2pcodistill.federated.codistiller import Codistiller
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.federated.sums.asking import NO_WAIT, UNTIL_OVERDUE
 from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.federated.sums.head_thresholds import people_by_class, people_of

@@ -15,8 +15,8 @@ from safetensors import SafetensorError
 from safetensors.numpy import load, save
 from torch import nn
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.files.atomic import write_durably
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.global_model.interim import Interim
 from p2pcodistill.federated.sums.asking import BRIEFLY, NO_WAIT
 from p2pcodistill.federated.sums.events import ConvergenceJudged

@@ -15,9 +15,9 @@ from safetensors import SafetensorError
 from safetensors.torch import load, save
 from torch import Tensor, nn
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.models.copying import copy_into, on_host
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.sums.asking import BRIEFLY
 from p2pcodistill.federated.sums.events import StepsJudged
 from p2pcodistill.federated.sums.summing import Steps

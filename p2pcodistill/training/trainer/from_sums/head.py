@@ -12,10 +12,10 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.assembly.config import GroupSpec
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.federated.sums.head import Head, Rows, fit_head
 from p2pcodistill.federated.sums.last_layer import LastLayer
 from p2pcodistill.federated.sums.rules import scope_of

@@ -5,7 +5,7 @@ from __future__ import annotations
 import torch
 
 from p2pcodistill.assembly.config import GroupSpec
-from p2pcodistill.federated.codistiller import Codistiller
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.federated.sums.asking import NO_WAIT, UNTIL_OVERDUE
 from p2pcodistill.federated.sums.events import LengthChosen
 from p2pcodistill.federated.sums.summing import Steps

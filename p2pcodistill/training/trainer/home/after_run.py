@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 
 from p2pcodistill.core.runfolder import OWN_PROGRESS_FOLDER
-from p2pcodistill.federated.own_model.choice import GLOBAL, LONE, OWN
-from p2pcodistill.federated.own_model.own_training import Measured, make_own_model, own_steps
+from p2pcodistill.own_model.choice import GLOBAL, LONE, OWN
+from p2pcodistill.own_model.own_training import Measured, make_own_model, own_steps
 from p2pcodistill.training.trainer.home.baseline import train_baseline
 from p2pcodistill.training.trainer.home.own_loop import OwnLoop
 from p2pcodistill.training.trainer.home.verdict import announce, choose, measure

@@ -16,16 +16,16 @@ from torch import nn
 
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.joining import make_codistiller
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, CONFIG_FILE
-from p2pcodistill.federated.codistiller import Codistiller
-from p2pcodistill.federated.own_model.events import BaselineAdvanced
-from p2pcodistill.federated.own_model.own_training import Measured
-from p2pcodistill.federated.own_model.recommendation import forget
 from p2pcodistill.metrics.paired import RowLosses
 from p2pcodistill.migrations.run_folder import MOVED_FOLDERS
+from p2pcodistill.own_model.events import BaselineAdvanced
+from p2pcodistill.own_model.own_training import Measured
+from p2pcodistill.own_model.recommendation import forget
 from p2pcodistill.training.data.inventory import digest_of_data
 from p2pcodistill.training.tasks.base import pinned
 from p2pcodistill.training.trainer.home.verdict import measure

@@ -6,13 +6,13 @@ from collections.abc import Callable
 from pathlib import Path
 
 from p2pcodistill.assembly.config import GroupSpec
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.runfolder import OWN_PROGRESS_FOLDER
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.federated.codistiller import Codistiller
-from p2pcodistill.federated.own_model.own_training import Measured, make_own_model
-from p2pcodistill.federated.own_model.recommendation import digest_in
 from p2pcodistill.migrations.training_state import upgraded_loop
+from p2pcodistill.own_model.own_training import Measured, make_own_model
+from p2pcodistill.own_model.recommendation import digest_in
 from p2pcodistill.training.config.custom import CustomTaskConfig
 from p2pcodistill.training.config.length import budget_of, of_length
 from p2pcodistill.training.tasks.device import choose_device

@@ -1,4 +1,4 @@
-"""The steps by which the reference loop codistils a site's own model; see `federated/own_model/own_training.py`."""
+"""The steps by which the reference loop codistils a site's own model; see `own_model/own_training.py`."""
 
 from __future__ import annotations
 
@@ -12,14 +12,14 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.assembly.config import GroupSpec
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.files.private import FOLDER_MODE
 from p2pcodistill.core.models.forward import State, map_tensors
 from p2pcodistill.core.runfolder import OWN_MODEL_FILE
-from p2pcodistill.federated.codistiller import Codistiller
-from p2pcodistill.federated.own_model.own_model import OwnModel
-from p2pcodistill.federated.own_model.own_training import Measured, student_of
+from p2pcodistill.own_model.own_model import OwnModel
+from p2pcodistill.own_model.own_training import Measured, student_of
 from p2pcodistill.training.config.sums import takes_head
 from p2pcodistill.training.tasks.fine_tuning.network_model import collect_router_losses
 from p2pcodistill.training.trainer.accumulation import accumulate_gradient

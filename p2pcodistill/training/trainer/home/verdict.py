@@ -17,11 +17,11 @@ from p2pcodistill.core.runfolder import (
     RunPaths,
 )
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.federated.own_model.choice import GLOBAL, LONE, OWN, compare_models
-from p2pcodistill.federated.own_model.events import ModelsCompared
-from p2pcodistill.federated.own_model.own_training import Measured
-from p2pcodistill.federated.own_model.recommendation import forget, forget_unless_for, recommend
 from p2pcodistill.metrics.paired import RowLosses
+from p2pcodistill.own_model.choice import GLOBAL, LONE, OWN, compare_models
+from p2pcodistill.own_model.events import ModelsCompared
+from p2pcodistill.own_model.own_training import Measured
+from p2pcodistill.own_model.recommendation import forget, forget_unless_for, recommend
 from p2pcodistill.training.config.common_keys import HasLabels
 from p2pcodistill.training.data.examples import spread_evenly
 from p2pcodistill.training.trainer.learner import Learner

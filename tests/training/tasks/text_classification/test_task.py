@@ -13,10 +13,10 @@ from helpers import tiny_models
 from torch import Tensor, nn
 
 from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import ConfigError, DataError, SchemaMismatchError
-from p2pcodistill.federated.codistiller import Codistiller
 from p2pcodistill.simulation.virtual.specs import spec_of
 from p2pcodistill.training.data.labelled_texts import read_labelled_texts
 from p2pcodistill.training.tasks.preflight import require_data

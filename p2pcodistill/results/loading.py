@@ -20,10 +20,10 @@ from p2pcodistill.core.models.copying import in_training_mode
 from p2pcodistill.core.models.sharding import reshard
 from p2pcodistill.core.words import some_of
 from p2pcodistill.errors import ConfigError, MalformedError, RunFolderError
-from p2pcodistill.federated.results.changes import is_plain, is_writable, transient_buffers
-from p2pcodistill.federated.results.fingerprints import are_same, fingerprint_of, has_samples, is_packed
-from p2pcodistill.federated.results.opening import open_result
-from p2pcodistill.federated.results.weights import Fingerprint, WeightsFile, digest_of
+from p2pcodistill.results.changes import is_plain, is_writable, transient_buffers
+from p2pcodistill.results.fingerprints import are_same, fingerprint_of, has_samples, is_packed
+from p2pcodistill.results.opening import open_result
+from p2pcodistill.results.weights import Fingerprint, WeightsFile, digest_of
 
 _AS_AT_JOIN = "build the model as it was passed to join"
 

@@ -18,8 +18,8 @@ from torch.nn import functional
 from p2pcodistill.core.checkpoint.snapshot import dtype_name
 from p2pcodistill.core.distributed.shards import values_at
 from p2pcodistill.core.distributed.whole import Whole
-from p2pcodistill.federated.results.changes import is_plain
-from p2pcodistill.federated.results.weights import NUM_SUMS, Fingerprint, digest_of
+from p2pcodistill.results.changes import is_plain
+from p2pcodistill.results.weights import NUM_SUMS, Fingerprint, digest_of
 
 # Stored files depend on these.
 _PIECE, _NUM_SHIFTS, _LANES = 1 << 20, 1 << 16, 64

@@ -19,9 +19,9 @@ from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.distributed import meeting
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.part import ModelPart
-from p2pcodistill.federated.results import restoring, weights
-from p2pcodistill.federated.results.changes import Changes, checksum_of
-from p2pcodistill.federated.results.events import ResultSpec
+from p2pcodistill.results import restoring, weights
+from p2pcodistill.results.changes import Changes, checksum_of
+from p2pcodistill.results.events import ResultSpec
 
 ROWS = torch.linspace(-1, 1, 12).view(4, 3)
 

@@ -21,9 +21,9 @@ from p2pcodistill.core.strategies.averaging.strategy import Averaging
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.strategies.divergence import has_diverged
 from p2pcodistill.core.telemetry.training_events import EvaluatingStarted
-from p2pcodistill.federated.results import events, weights
-from p2pcodistill.federated.results.kept import KeptModel
-from p2pcodistill.federated.results.testing import DIVERGED, Tester, Testing
+from p2pcodistill.results import events, weights
+from p2pcodistill.results.kept import KeptModel
+from p2pcodistill.results.testing import DIVERGED, Tester, Testing
 
 if TYPE_CHECKING:
     from p2pcodistill.federated.global_model.collaboration import GlobalModel

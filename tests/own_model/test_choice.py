@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 from scipy import stats
 
-from p2pcodistill.federated.own_model.choice import compare_models
 from p2pcodistill.metrics.calibration import calibration_curve
 from p2pcodistill.metrics.paired import RowLosses, paired_loss_difference
+from p2pcodistill.own_model.choice import compare_models
 
 
 def test_normal_differences_get_students_interval() -> None:

@@ -17,7 +17,7 @@ from torch.nn.modules.module import register_module_forward_pre_hook
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.models.copying import in_training_mode
 from p2pcodistill.core.models.part import ModelPart
-from p2pcodistill.federated.results.changes import checksum_of, is_plain
+from p2pcodistill.results.changes import checksum_of, is_plain
 
 
 @contextlib.contextmanager

@@ -12,10 +12,10 @@ from collections.abc import Mapping
 
 import numpy as np
 
-from p2pcodistill.federated.own_model.events import ModelsCompared
 from p2pcodistill.metrics.auc import estimate_auc
 from p2pcodistill.metrics.calibration import calibration_curve, calibration_error
 from p2pcodistill.metrics.paired import Difference, RowLosses, paired_loss_difference
+from p2pcodistill.own_model.events import ModelsCompared
 
 GLOBAL, OWN, LONE = "global", "own", "lone"
 _MAX_RANKED_CLASSES = 200

@@ -32,10 +32,10 @@ from p2pcodistill.core.runfolder import KEPT_MODEL_FILE
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.words import some_of
 from p2pcodistill.errors import MalformedError, NonFiniteError
-from p2pcodistill.federated.results import weights
-from p2pcodistill.federated.results.changes import Changes, is_plain, is_writable, transient_buffers
-from p2pcodistill.federated.results.events import EARLIER_MODEL_FILE, ModelNotSaved, ModelSaved, ResultSpec
-from p2pcodistill.federated.results.fingerprints import fingerprint_of
+from p2pcodistill.results import weights
+from p2pcodistill.results.changes import Changes, is_plain, is_writable, transient_buffers
+from p2pcodistill.results.events import EARLIER_MODEL_FILE, ModelNotSaved, ModelSaved, ResultSpec
+from p2pcodistill.results.fingerprints import fingerprint_of
 
 _BASE_BYTES = 1 << 25
 """Unchanged buffers count as a base if together they have more than this, and more than the rest of the file."""
@@ -116,7 +116,7 @@ class KeptModel:
         )
         if not context.ranks.broadcast_object(is_final):
             return False
-        from p2pcodistill.federated.results.loading import load_weights  # late: few endings need it
+        from p2pcodistill.results.loading import load_weights  # late: few endings need it
 
         load_weights(context.model, self._spec.run_folder)
         return True

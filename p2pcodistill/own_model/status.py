@@ -8,7 +8,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.state.scores import ScoreState
 from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.core.telemetry.training_events import Evaluated
-from p2pcodistill.federated.own_model.events import (
+from p2pcodistill.own_model.events import (
     BaselineAdvanced,
     ModelsCompared,
     OwnModelAdvanced,

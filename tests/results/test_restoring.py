@@ -5,12 +5,12 @@ from types import SimpleNamespace
 
 import pytest
 import torch
-from federated.results.test_kept_model import Site
+from results.test_kept_model import Site
 
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.part import ModelPart
-from p2pcodistill.federated.results import restoring
-from p2pcodistill.federated.results.events import MEMBER, ModelNotTested, ModelTested
+from p2pcodistill.results import restoring
+from p2pcodistill.results.events import MEMBER, ModelNotTested, ModelTested
 
 
 def limit(monkeypatch, *, disk_bytes, memory_bytes):

@@ -30,7 +30,7 @@ from p2pcodistill.core.files.private import FOLDER_MODE
 from p2pcodistill.core.models.copying import in_training_mode
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import MalformedError
-from p2pcodistill.federated.results.events import DIGEST_CHARS
+from p2pcodistill.results.events import DIGEST_CHARS
 
 _KEY = "p2pcodistill"
 """The only key of the metadata: safetensors writes several in a random order, and the file would differ between sites."""

@@ -9,8 +9,8 @@ import torch
 
 from p2pcodistill.core.distributed.whole import PIECE_ELEMENTS, Whole
 from p2pcodistill.errors import MalformedError
-from p2pcodistill.federated.results import weights
-from p2pcodistill.federated.results.weights import Header, WeightsFile
+from p2pcodistill.results import weights
+from p2pcodistill.results.weights import Header, WeightsFile
 
 HEADER = Header(digest="0", run='ä "\\ \n')
 

@@ -27,7 +27,7 @@ from p2pcodistill.core.distributed.whole import Whole, bytes_of, fill, require_r
 from p2pcodistill.core.group.host_memory import spare_bytes
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.models.sharding import reshard
-from p2pcodistill.federated.results.changes import checksum_of, is_plain
+from p2pcodistill.results.changes import checksum_of, is_plain
 
 _SMALL_BYTES = 1 << 24
 """So little is not worth a file."""

@@ -15,13 +15,13 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.losses.outputs import OutputKind
 from p2pcodistill.core.models.forward import Forward, State
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.base import Batch, Context, Strategy
 from p2pcodistill.core.strategies.distillation import distil_from
-from p2pcodistill.federated.codistiller import Codistiller
 
 TEACHER_WEIGHT = 0.5
 RATE_SHARE = 0.5

@@ -14,6 +14,7 @@ from typing import Any, Protocol
 
 import torch
 
+from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.diagnostics import Warner, note
 from p2pcodistill.core.files.atomic import replacing
 from p2pcodistill.core.files.private import make_folder
@@ -21,12 +22,11 @@ from p2pcodistill.core.models.copying import copy_into, on_host
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.divergence import has_diverged
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.federated.codistiller import Codistiller
-from p2pcodistill.federated.own_model.choice import GLOBAL, OWN, compare_models
-from p2pcodistill.federated.own_model.events import OwnModelAdvanced
-from p2pcodistill.federated.own_model.own_model import OwnModel
-from p2pcodistill.federated.own_model.recommendation import recommend
 from p2pcodistill.metrics.paired import RowLosses
+from p2pcodistill.own_model.choice import GLOBAL, OWN, compare_models
+from p2pcodistill.own_model.events import OwnModelAdvanced
+from p2pcodistill.own_model.own_model import OwnModel
+from p2pcodistill.own_model.recommendation import recommend
 
 SAVING_INTERVAL_S = 30.0
 _MAX_SAVING_RATIO = 0.05

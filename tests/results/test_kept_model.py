@@ -15,8 +15,8 @@ from p2pcodistill import load_weights
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.telemetry.training_events import Evaluated, WarningWithdrawn, WorkerWarned
 from p2pcodistill.errors import ConfigError, RunFolderError
-from p2pcodistill.federated.results import kept, weights
-from p2pcodistill.federated.results.events import ModelNotSaved, ModelSaved, ResultSpec
+from p2pcodistill.results import kept, weights
+from p2pcodistill.results.events import ModelNotSaved, ModelSaved, ResultSpec
 from p2pcodistill.training.trainer import main
 
 FILE = "kept-model.safetensors"

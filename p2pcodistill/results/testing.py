@@ -19,16 +19,16 @@ from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.words import some_of
 from p2pcodistill.errors import ConfigError, MalformedError
-from p2pcodistill.federated.results.dependence import scramble, watching
-from p2pcodistill.federated.results.events import (
+from p2pcodistill.results.dependence import scramble, watching
+from p2pcodistill.results.events import (
     MAX_FIGURE_NAME_CHARS,
     MAX_FIGURES,
     ModelNotTested,
     ModelTested,
     model_in_words,
 )
-from p2pcodistill.federated.results.kept import KeptModel
-from p2pcodistill.federated.results.restoring import Backup
+from p2pcodistill.results.kept import KeptModel
+from p2pcodistill.results.restoring import Backup
 
 if TYPE_CHECKING:
     from p2pcodistill.federated.cross_site.evaluation import CrossSite

@@ -18,8 +18,8 @@ from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, CONSENSUS_FILE, KEPT_MODEL_FILE
 from p2pcodistill.core.words import some_of
 from p2pcodistill.errors import ConfigError, MalformedError, RunFolderError
-from p2pcodistill.federated.results.events import EARLIER_MODEL_FILE
-from p2pcodistill.federated.results.weights import WeightsFile, digest_of
+from p2pcodistill.results.events import EARLIER_MODEL_FILE
+from p2pcodistill.results.weights import WeightsFile, digest_of
 
 _FILES = {
     "kept": (KEPT_MODEL_FILE, "whose script has called finish()"),

@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 import torch
 from federated.cross_site.test_evaluation import STORED, Member, end, network
-from federated.results.test_kept_model import FILE, Site, build
+from results.test_kept_model import FILE, Site, build
 from torch import nn
 
 from p2pcodistill import load_weights
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError, RunFolderError
-from p2pcodistill.federated.results import kept, weights
-from p2pcodistill.federated.results.fingerprints import are_same, fingerprint_of
+from p2pcodistill.results import kept, weights
+from p2pcodistill.results.fingerprints import are_same, fingerprint_of
 
 KINDS = ("kept", "alone", "consensus")
 

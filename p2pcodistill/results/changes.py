@@ -15,7 +15,7 @@ from p2pcodistill.core.distributed.shards import is_sharded, to_local
 from p2pcodistill.core.distributed.whole import Whole, bytes_of, gathered
 from p2pcodistill.core.models.copying import in_training_mode
 from p2pcodistill.core.models.sharding import has_shards, reshard
-from p2pcodistill.federated.results.weights import digest_of
+from p2pcodistill.results.weights import digest_of
 
 _PRIME = 2**47 - 115
 """Training checkpoints hold checksums below it."""

@@ -16,7 +16,7 @@ from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE, RECOMMENDATION_FILE
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.own_model.events import ModelsCompared
+from p2pcodistill.own_model.events import ModelsCompared
 
 _VERSION = 1
 

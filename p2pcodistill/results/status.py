@@ -11,7 +11,7 @@ from p2pcodistill.core.telemetry.node_events import GroupJoined, NodeStarted
 from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.core.telemetry.training_events import TrainingRefused
 from p2pcodistill.core.words import counted, printable, whole
-from p2pcodistill.federated.results.events import (
+from p2pcodistill.results.events import (
     GLOBAL,
     MEMBER,
     OWN,

@@ -14,10 +14,10 @@ from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.averaging.strategy import Averaging
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.results.conclusion import WriteAndTest
-from p2pcodistill.federated.results.events import ModelTested, ResultSpec
-from p2pcodistill.federated.results.kept import KeptModel
-from p2pcodistill.federated.results.testing import Testing
+from p2pcodistill.results.conclusion import WriteAndTest
+from p2pcodistill.results.events import ModelTested, ResultSpec
+from p2pcodistill.results.kept import KeptModel
+from p2pcodistill.results.testing import Testing
 
 if TYPE_CHECKING:
     from p2pcodistill.federated.global_model.collaboration import GlobalModel
