@@ -420,7 +420,8 @@ class Lanes:
         self.put(channel, Lane.CONTROL, wire.encode_streams(self.max_streams, channel.streams.num_wanted))
 
     def offer_cells(self, peer: str) -> None:
-        """Tell `peer` that this side knows of cells."""
+        """Tell `peer` that this side takes its cells. A process that only checks the links does not splice, and a member
+        has circuits only through the relays of its own file."""
         if (channel := self.peers[peer].in_use) is not None:
             self.put(channel, Lane.CONTROL, wire.OFFER)
 

@@ -11,8 +11,8 @@ JOIN    0x08, number of the stream, channel id (8 bytes)      first on every fur
 
 The connections of a channel have numbers: 0 is the control lane, and the streams of the bulk lane count from 1.
 
-Two messages are a KEEP with a second part, which releases that do not know them disregard. One is OFFER. The other has
-`streams`, the most streams that its sender allows, and how many it wants. The side that has dialled says that first.
+Two messages are a KEEP with a second part. One is OFFER, with which a session between a member and its relay begins. The
+other has `streams`, the most streams that its sender allows, and how many it wants. The dialler says that first.
 """
 
 from __future__ import annotations

@@ -71,8 +71,8 @@ class Members:
                 await member.say(lane, wire.PICK)
             else:
                 assert await member.hear(lane) == [wire.PICK]
-        await member.say(Lane.CONTROL, *wire.OFFER)
         assert await member.hear(Lane.CONTROL) == list(wire.OFFER)
+        await member.say(Lane.CONTROL, *wire.OFFER)
         return member
 
     async def _open(self, transport: ZeroMQTransport) -> ZeroMQTransport:

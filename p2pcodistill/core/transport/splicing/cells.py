@@ -82,7 +82,7 @@ class CellHandler(Protocol):
         """The session with `peer` is over."""
 
     def hear_offer(self, peer: str) -> None:
-        """`peer` says that it knows of cells."""
+        """`peer` says that it takes cells from this side."""
 
     def hear(self, peer: str, cell: Cell) -> bool:
         """`peer` has sent `cell`. Returns whether it was of use. Raises RefusedError."""

@@ -60,7 +60,7 @@ class Splicer:
         self._lanes, self._is_serving = lanes, is_serving
         share_bytes = MAX_HELD_BYTES // max(1, len(lanes.peers) - 1)
         self._window_bytes = min(max(share_bytes, cells.MIN_WINDOW_BYTES), cells.MAX_WINDOW_BYTES)
-        self._circuits: dict[str, dict[str, _Circuit]] = {}  # by both ends, for members that know of cells
+        self._circuits: dict[str, dict[str, _Circuit]] = {}  # by both ends, for members that take circuits
         self._shaper: Shaper[_Stream] = Shaper(caps, max_requests=len(Lane) * len(lanes.peers))
         self._has_work = asyncio.Event()
         self._calls: defaultdict[tuple[str, str], TokenBucket] = defaultdict(
@@ -71,7 +71,8 @@ class Splicer:
         )
 
     def begin(self, peer: str) -> None:
-        """See `CellHandler`. The member speaks first: an older one would take cells for an offence."""
+        """See `CellHandler`."""
+        self._lanes.offer_cells(peer)
 
     def end(self, peer: str) -> None:
         """See `CellHandler`."""
@@ -81,9 +82,7 @@ class Splicer:
 
     def hear_offer(self, peer: str) -> None:
         """See `CellHandler`."""
-        if peer not in self._circuits:
-            self._circuits[peer] = {}
-            self._lanes.offer_cells(peer)
+        self._circuits.setdefault(peer, {})
 
     def hear(self, peer: str, cell: Cell) -> bool:
         """See `CellHandler`. A member that breaks the rules of a circuit loses it."""
