@@ -103,20 +103,8 @@ class SitePlan(CorePlan[NodeConfig]):
     def warning(self) -> str | None:
         """See `CorePlan`."""
         other = super().warning if self._config.global_model is None else self.revocation_warning
-        warnings = self.burn_in_warning or other, self.averaging_warning, ignored_in_words(self._config)
+        warnings = self.burn_in_warning or other, ignored_in_words(self._config)
         return ". ".join(filter(None, warnings)) or None
-
-    @property
-    def averaging_warning(self) -> str | None:
-        """A fixed share beside a global model is not refused, as "auto" is, because earlier releases accepted it."""
-        table = self._config.codistillation
-        is_asked_for = "averaging_share" in table.model_fields_set and table.averaging_share
-        if self._config.global_model is None or not is_asked_for:
-            return None
-        return (
-            f"codistillation.averaging_share = {table.averaging_share} has no effect, since with [global_model], all "
-            "sites have the same model: remove one of the two"
-        )
 
     def _digest_of(self, topology: Topology) -> bytes:
         """What hellos state of the topology. With a lead, it also stands for the run's settings and the members' keys, so

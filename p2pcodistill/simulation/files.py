@@ -320,6 +320,9 @@ def _node_config(
             "task": task_of_site(scenario, site.shards, folder, up),
             "training": _training_of(site, job, scenario),
         }
+    learning: dict[str, Any] = {"start": _start_of(site, scenario)}
+    if scenario.global_model is not None and scenario.codistillation.averaging_share != "auto":
+        learning["averaging_share"] = 0.0  # the task's or the scenario's is for other arms
     return NodeConfig(
         name=site.name,
         run=job.run,
@@ -333,7 +336,7 @@ def _node_config(
         max_upload_mbit=own.max_upload_mbit,
         cross_site=scenario.cross_site and job.arm.kind == "codistilled",
         **workers,
-        codistillation=scenario.codistillation.model_copy(update={"start": _start_of(site, scenario)}),
+        codistillation=scenario.codistillation.model_copy(update=learning),
         frames=scenario.frames,
         global_model=scenario.global_model,
         sums=scenario.sums if job.arm.of_kind.module is None else None,

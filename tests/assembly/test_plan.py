@@ -132,10 +132,15 @@ def test_a_mismatch_of_topologies_names_both_if_the_digest_shows_them(
         ours.check("b", dataclasses.replace(other.hello(1), terms=other.terms))
 
 
-def test_a_fixed_share_beside_a_global_model_is_said_to_have_no_effect(tmp_path: Path) -> None:
-    tables: dict[str, Any] = {"topology": "ring", "codistillation": {"averaging_share": 0.5}}
-    assert "0.5 has no effect" in str(one_of_four("a", tmp_path, global_model={}, **tables).warning)
-    assert one_of_four("b", tmp_path, **tables).warning is None
+@pytest.mark.parametrize("share", [0.5, "auto"])
+def test_a_share_beside_a_global_model_is_refused_unless_the_task_only_suggests_it(
+    share: float | str,
+) -> None:
+    task = {"name": "images", "classes": ["cat", "dog"], "pretrained": "some/model"}
+    table = {"name": "a", "task": task, "global_model": {}}
+    assert parse_model(NodeConfig, table, source="a.toml").codistillation.averaging_share == 0.5
+    with pytest.raises(ConfigError, match=r"averaging_share.*\[global_model\]"):
+        parse_model(NodeConfig, table | {"codistillation": {"averaging_share": share}}, source="a.toml")
 
 
 @pytest.mark.parametrize(

@@ -241,6 +241,17 @@ def test_codistilled_sites_that_average_start_alike(corpus: Path, tmp_path: Path
     assert seeds == {"averaged-seed0": 0, "distilled-seed0": None}
 
 
+def test_the_share_of_a_scenario_leaves_an_arm_with_a_global_model_alone(
+    corpus: Path, tmp_path: Path
+) -> None:
+    arms = [{"name": "averaged", "kind": "codistilled"}, {"name": "one", "kind": "global-model"}]
+    _, configs = prepare(
+        load(corpus.parent, arms=arms, codistillation={"averaging_share": 0.5}), tmp_path / "runs"
+    )
+    shares = {run: config.codistillation.averaging_share for (run, _), config in configs.items()}
+    assert shares == {"averaged-seed0": 0.5, "one-seed0": 0.0}
+
+
 @pytest.mark.parametrize("training", [{}, {"order_seed": 7}])
 def test_different_starts_also_hold_for_a_pretrained_model(
     corpus: Path, tmp_path: Path, training: dict[str, int]

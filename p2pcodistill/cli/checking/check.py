@@ -166,7 +166,7 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
         yield f"relays that train, and can read the checkpoints that they pass on: {', '.join(reading)}"
     if plan.proxy is not None:
         yield f"dials through the proxy {plan.proxy}"
-    warnings = plan.burn_in_warning, plan.averaging_warning, ignored_in_words(config)
+    warnings = plan.burn_in_warning, ignored_in_words(config)
     yield from (f"warning: {why}" for why in warnings if why)
     if unknown := [peer.name for peer in config.peers if peer.identity is None]:
         yield f"public identities still to be filled in: {', '.join(unknown)}"

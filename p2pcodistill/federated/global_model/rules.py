@@ -36,11 +36,13 @@ def check(config: NodeConfig) -> None:
         raise ConfigError(
             f'global_model.shares_initial_weights needs initial_weights_from = "{config.name}" at all sites: add that'
         )
+    asks_for_share = "averaging_share" in config.codistillation.model_fields_set  # a task may suggest one
     unfit = {
         "task.shared": config.uses_task and config.task.exchanges_predictions,
         "training.average_decay": config.uses_task and config.training.average_decay > 0,
         "codistillation.published_average_decay": config.codistillation.published_average_decay > 0,
-        'averaging_share = "auto" (--average)': config.codistillation.averaging_share == "auto",
+        "codistillation.averaging_share (--average)": asks_for_share
+        and config.codistillation.averaging_share,
         "the task of a peer": any(peer.task is not None for peer in config.peers),
     }
     for key, is_set in unfit.items():
