@@ -8,9 +8,11 @@ MOVED_FOLDERS = {"baseline/training": "training/baseline"}
 
 
 def upgraded_description(stored: Mapping[str, Any], now: Mapping[str, Any]) -> dict[str, Any]:
-    """`config.json` by dotted keys. Up to 0.2.0, it has the default of `task.max_tokens`, which files `now` leave open."""
+    """`config.json` by dotted keys. Up to 0.2.0, it has the default of `task.max_tokens`, which files `now` leave open.
+    Up to 0.12.0, it has `frames.format_version`."""
+    kept = {key: value for key, value in stored.items() if key != "frames.format_version"}
     is_default = stored.get("task.max_tokens") == 256 and now.get("task.max_tokens") is None
-    return {**stored, "task.max_tokens": None} if is_default else {**stored}
+    return kept | {"task.max_tokens": None} if is_default else kept
 
 
 def upgraded_site_record(stored: Mapping[str, Any]) -> dict[str, Any]:

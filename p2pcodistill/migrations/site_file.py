@@ -7,3 +7,8 @@ from typing import Any
 def upgraded(table: Mapping[str, Any]) -> dict[str, Any]:
     """From 0.2.0 to 0.11.0, `new` and `accept` wrote `relays_may_read`. Today no relay reads."""
     return {key: value for key, value in table.items() if key != "relays_may_read"}
+
+
+def upgraded_frames(table: object) -> object:
+    """Up to 0.12.0, `[frames]` could choose a `format_version`. Today an encoder writes the newest."""
+    return {key: table[key] for key in table if key != "format_version"} if isinstance(table, dict) else table

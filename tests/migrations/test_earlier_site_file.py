@@ -5,6 +5,7 @@ import pytest
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.core.config.site import CoreConfig
 from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.errors import ConfigError
 
 
 @pytest.mark.parametrize("model", [CoreConfig, NodeConfig])
@@ -14,3 +15,14 @@ def test_what_relays_may_read_changes_nothing(model, may_read):
     written = table | {"relays_may_read": may_read}
     assert parse_model(model, written, source="site.toml") == parse_model(model, table, source="site.toml")
     assert "relays_may_read" in written
+
+
+@pytest.mark.parametrize("version", ["auto", 3, 4])
+def test_the_choice_of_a_format_changes_nothing(version):
+    table = {"name": "berlin", "group": {"script": "train.py"}, "frames": {"keyframe": "bf16"}}
+    written = table | {"frames": {"keyframe": "bf16", "format_version": version}}
+    assert parse_model(NodeConfig, written, source="a.toml") == parse_model(
+        NodeConfig, table, source="a.toml"
+    )
+    with pytest.raises(ConfigError, match="format_versions"):
+        parse_model(NodeConfig, table | {"frames": {"format_versions": version}}, source="a.toml")

@@ -15,6 +15,7 @@ from p2pcodistill.core.config.strict import (
     StrictModel,
 )
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.migrations import site_file
 
 USUAL_MIN_EXCHANGES = 30
 """What a site agrees to with `codistillation.wait_s` or `--wait`, unless it sets a key of `CHOSEN_PACE`."""
@@ -237,6 +238,9 @@ class FramesConfig(StrictModel):
     GPU, which takes 1.5 times the memory of the weights; then only codes cross the bus."""
     delta_budget_bytes: PositiveInt | None = None
     """Constant rate instead of constant quality: make each delta frame as exact as this many bytes allow."""
-    format_version: Literal["auto", 3, 4] = "auto"
-    """With 4, which `auto` takes, delta frames are encoded and decoded up to twice as fast as with 3, and are about as
-    small."""
+
+    @model_validator(mode="before")
+    @classmethod
+    def _upgrade(cls, table: object) -> object:
+        """Here, since a site's file, a run's file, a scenario and the records of a run folder all have this table."""
+        return site_file.upgraded_frames(table)

@@ -244,7 +244,7 @@ class CorePlan[ConfigT: CoreConfig]:
 
         Nothing in the folder depends on how a site learns from others, or on the arguments of its script."""
         tables = ("codistillation", "frames", "group")
-        may_change = ["codistillation", "frames.format_version", "group.script_arguments"]
+        may_change = ["codistillation", "group.script_arguments"]
         if self._config.may_gain_members:
             may_change += ["members", "topology"]
         return {

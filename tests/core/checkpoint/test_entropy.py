@@ -195,7 +195,7 @@ def codes_of(length: int, spread: float) -> np.ndarray[Any, np.dtype[np.uint8]]:
 def test_raw_codes_are_an_ordinary_chunk_of_blosc2(kind: str, length: int) -> None:
     """Also with a last block that is too short to shrink, and with blocks that cannot."""
     symbols = codes_of(length, 3.0) if kind == "codes" else random_bytes(length)
-    mask, others = compress_codes(symbols, 127, may_be_raw=True)
+    mask, others = compress_codes(symbols, 127)
     assert not mask and blosc2.decompress2(others) == symbols.tobytes()
     into = np.empty_like(symbols)
     decompress_codes(memoryview(mask), memoryview(others), 127, into, may_be_raw=True)
@@ -206,7 +206,8 @@ def test_raw_codes_are_an_ordinary_chunk_of_blosc2(kind: str, length: int) -> No
 @pytest.mark.parametrize("spread", [0.15, 0.25, 0.5, 1.0, 1.4, 2.0, 8.0])
 def test_raw_codes_make_neither_few_nor_sparse_codes_notably_larger(spread: float, length: int) -> None:
     symbols = codes_of(length, spread)
-    usual, fast = (sum(map(len, compress_codes(symbols, 127, may_be_raw=raw))) for raw in (False, True))
+    usual = sum(len(compress_symbols(part)) for part in split_zeros(symbols, 127))
+    fast = sum(map(len, compress_codes(symbols, 127)))
     assert fast <= 1.03 * usual
 
 

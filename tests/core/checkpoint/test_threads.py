@@ -70,7 +70,7 @@ def send(config, chain):
     "config",
     [
         FramesConfig(delta="ternary", keyframe="int8"),
-        FramesConfig(delta="8-bit", keyframe="bf16", target_error=0.01, format_version=4),
+        FramesConfig(delta="8-bit", keyframe="bf16", target_error=0.01),
         FramesConfig(delta="lossless"),
     ],
     ids=lambda config: config.delta,
@@ -92,16 +92,11 @@ def test_the_segments_of_one_tensor_are_shared_out(use_threads):
     assert send(FramesConfig(), chain) == alone
 
 
-def test_version_4_is_only_written_for_codes_and_unless_a_site_asks_for_3():
-    fine = {"delta": "4-bit", "target_error": 0.02}
-    usual, fast = (send(FramesConfig(**fine, **more), snapshots()) for more in ({"format_version": 3}, {}))
-    assert [read_header(memoryview(frame), max_bytes=MAX_BYTES).version for frame in usual + fast] == [
-        3,
-        3,
-        3,
-        4,
+def test_version_4_is_only_written_for_codes():
+    frames = [
+        frame for delta in ("4-bit", "lossless") for frame in send(FramesConfig(delta=delta), snapshots())
     ]
-    assert fast[1][8:] != usual[1][8:] and len(fast[1]) < 1.03 * len(usual[1])
+    assert [read_header(memoryview(frame), max_bytes=MAX_BYTES).version for frame in frames] == [3, 4, 3, 3]
 
 
 @pytest.mark.parametrize("step", [0, 1])

@@ -310,7 +310,7 @@ class FrameEncoder:
             made.get(name) or self._jobs(bundles[name], snapshot, reference) if name in bundles else ()
             for name in snapshot.tensors
         ]
-        writer = FrameWriter(sink, self._codes_version if plan else FORMAT_VERSION)
+        writer = FrameWriter(sink, RAW_CODES_VERSION if plan else FORMAT_VERSION)
         sizes_bytes = zip(entries, write_entries(writer, entries, jobs, self._lane.threads), strict=True)
         if plan is not None and self._rate is not None:
             self._rate.learn(plan, sum(size for entry, size in sizes_bytes if entry.encoding == encoding))
@@ -322,10 +322,6 @@ class FrameEncoder:
         return replace(
             self._described, num_bytes=writer.num_bytes, step=reference.step, base_step=base[0], codec=codec
         )
-
-    @property
-    def _codes_version(self) -> int:
-        return RAW_CODES_VERSION if self._config.format_version == "auto" else self._config.format_version
 
     def _plan(
         self, snapshot: Snapshot, reference: Reference, coded: list[str], num_whole_bytes: int
@@ -387,9 +383,8 @@ class FrameEncoder:
             for name, each in rms.items()
         )
         codes.make(weights, steps, rounds_first=rounds_first)
-        may_be_raw = self._codes_version >= RAW_CODES_VERSION
         for last, of_segment in zip(lasts, codes.of_segments, strict=True):
-            jobs.setdefault(last, []).append(code_job(of_segment, plan.alphabet, may_be_raw=may_be_raw))
+            jobs.setdefault(last, []).append(code_job(of_segment, plan.alphabet))
         return jobs
 
     def _jobs(self, bundle: Bundle, snapshot: Snapshot, reference: Reference) -> Iterable[PieceJob]:

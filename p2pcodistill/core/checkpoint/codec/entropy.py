@@ -152,18 +152,15 @@ def decompress_symbols(piece: memoryview, into: NDArray[Any]) -> None:
         raise MalformedError("a piece of a frame holds another number of codes than its tensor needs")
 
 
-def compress_codes(symbols: NDArray[np.uint8], zero: int, *, may_be_raw: bool) -> tuple[bytes, bytes]:
+def compress_codes(symbols: NDArray[np.uint8], zero: int) -> tuple[bytes, bytes]:
     """The pieces *mask* and *others* for the symbols of a segment, of which `zero` stands for "nothing has moved".
 
     Separating those first saves the entropy coder's time, and lets it price symbols that are rarer than its tables resolve.
-    `may_be_raw` allows what version 4 adds: Blosc2 chunks, and an empty mask with all symbols in the other piece.
+    Where that is as small, a piece is a Blosc2 chunk, or the mask is empty and the other piece has all symbols.
     """
-    if may_be_raw and (whole := _raw_if_as_small(symbols)):
+    if whole := _raw_if_as_small(symbols):
         return b"", whole
-    mask, others = (
-        (may_be_raw and _raw_if_as_small(part)) or compress_symbols(part)
-        for part in split_zeros(symbols, zero)
-    )
+    mask, others = (_raw_if_as_small(part) or compress_symbols(part) for part in split_zeros(symbols, zero))
     return mask, others
 
 
@@ -183,7 +180,8 @@ def _raw_if_as_small(symbols: NDArray[np.uint8]) -> bytes | None:
 def decompress_codes(
     mask_piece: memoryview, others_piece: memoryview, zero: int, into: NDArray[np.uint8], *, may_be_raw: bool
 ) -> None:
-    """The inverse of `compress_codes`: fill `into`, whose length is the expected one. Raises MalformedError."""
+    """The inverse of `compress_codes`: fill `into`, whose length is the expected one. Frames before version 4 may
+    not have raw codes. Raises MalformedError."""
 
     def read(piece: memoryview, array: NDArray[np.uint8]) -> NDArray[np.uint8]:
         if may_be_raw and len(array) and piece[: len(_SYMBOLS_MAGIC)] != _SYMBOLS_MAGIC:

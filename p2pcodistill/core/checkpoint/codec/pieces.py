@@ -110,12 +110,12 @@ def _encode_lossless_joined(tensors: Sequence[Tensor], references: Sequence[Tens
     return pieces
 
 
-def code_job(codes: SegmentCodes, alphabet: Alphabet, *, may_be_raw: bool) -> PieceJob:
-    """For the few-bit `codes` of a segment. For `may_be_raw`, see `compress_codes`."""
+def code_job(codes: SegmentCodes, alphabet: Alphabet) -> PieceJob:
+    """For the few-bit `codes` of a segment."""
 
     def compress() -> list[bytes]:
         symbols = codes.symbols.view(-1).numpy()
-        mask, others = compress_codes(symbols, alphabet.zero_symbol, may_be_raw=may_be_raw)
+        mask, others = compress_codes(symbols, alphabet.zero_symbol)
         return [compress_symbols(_unsigned(codes.scales)), mask, others]
 
     return len(codes.scales) * BLOCK_ELEMENTS, compress

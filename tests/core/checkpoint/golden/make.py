@@ -1,4 +1,4 @@
-"""Write the golden files of a format version, once: `python tests/core/checkpoint/golden/make.py VERSION`.
+"""Write the golden files of the newest format version, once: `python tests/core/checkpoint/golden/make.py`.
 
 For every frame NAME.frame, NAME.safetensors holds what it decodes to, bit for bit. Dtypes that safetensors lacks are stored
 as bytes, and large tensors only as their SHA-256. The metadata has every tensor's dtypes and shape.
@@ -11,7 +11,6 @@ from __future__ import annotations
 import hashlib
 import io
 import json
-import sys
 from pathlib import Path
 
 import torch
@@ -26,7 +25,7 @@ from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, dtype_name
 from p2pcodistill.core.config.codistillation import FramesConfig
 
-FOLDER = Path(__file__).parent / f"v{sys.argv[1]}"
+FOLDER = Path(__file__).parent / f"v{RAW_CODES_VERSION}"
 MAX_KEPT_BYTES = 1 << 16
 DTYPES = [
     torch.float64, torch.float32, torch.float16, torch.bfloat16,
@@ -39,9 +38,7 @@ DTYPES = [
 
 def main() -> None:
     FOLDER.mkdir()  # never overwrite old ones
-    if int(sys.argv[1]) == RAW_CODES_VERSION:  # all else is as in the version before
-        write_raw_codes()
-        return
+    write_raw_codes()
     write_dtypes()
     for precision in ("fp16", "bf16", "fp32", "int8"):
         encoder = FrameEncoder(FramesConfig(keyframe=precision))
@@ -127,7 +124,7 @@ def write_chain() -> None:
         (10, "ternary"), (20, "3-bit"), (30, "4-bit"), (40, "8-bit"), (50, "lossless"),
         (60, "ternary"), (70, "8-bit"), (80, "lossless"),
     ]:  # fmt: skip
-        switch(encoder, FramesConfig(delta=delta, format_version=3))
+        switch(encoder, FramesConfig(delta=delta))
         write(f"chain-{step}-{delta}", encoder, model(step))
     reference = encoder.reference
     assert reference is not None
@@ -147,15 +144,15 @@ def write_raw_codes() -> None:
     """Codes as one raw piece; as a raw mask and raw others; and as in version 3."""
     generator, weights = torch.Generator().manual_seed(0), torch.zeros((1 << 17) + 5)
     encoder = FrameEncoder(FramesConfig())
-    write("chain-0-keyframe", encoder, Snapshot(0, {"weights": weights}, {}))
+    write("raw-0-keyframe", encoder, Snapshot(0, {"weights": weights}, {}))
     for index, (delta, share) in enumerate([("ternary", 1.0), ("8-bit", 0.2), ("4-bit", 0.002)], 1):
-        switch(encoder, FramesConfig(delta=delta, target_error=0.03, format_version=4))
+        switch(encoder, FramesConfig(delta=delta, target_error=0.03))
         assert encoder.reference is not None
         is_moved = torch.rand(weights.shape, generator=generator) < share
         weights = (
             encoder.reference.tensors["weights"] + torch.randn(weights.shape, generator=generator) * is_moved
         )
-        write(f"chain-{index}-{delta}", encoder, Snapshot(index, {"weights": weights}, {}))
+        write(f"raw-{index}-{delta}", encoder, Snapshot(index, {"weights": weights}, {}))
 
 
 def write_large() -> None:
@@ -168,7 +165,7 @@ def write_large() -> None:
         ids = torch.zeros((1 << 20) + 9, dtype=torch.int64)
         ids[-1] = index
         if index:
-            switch(encoder, FramesConfig(delta=delta, format_version=3))
+            switch(encoder, FramesConfig(delta=delta))
         snapshot = Snapshot(index, {"weights": weights, "ids": ids}, {}, frozenset({"ids"}))
         write(f"large-{index}-{delta}", encoder, snapshot)
 
@@ -187,7 +184,7 @@ def write_full() -> None:
         tensors |= {"large": torch.zeros(512, 512), "last": torch.full((3, 3), 0.125 * index)}
         tensors["large"][index] = 0.25
         if index:
-            switch(encoder, FramesConfig(delta=delta, format_version=3))
+            switch(encoder, FramesConfig(delta=delta))
         write(f"full-{index}-{delta}", encoder, Snapshot(index, tensors, {}))
 
 
