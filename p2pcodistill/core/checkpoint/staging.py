@@ -9,6 +9,9 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
+import math
+import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 
 import torch
@@ -31,7 +34,9 @@ MIN_GPU_PIECE_ELEMENTS, MAX_GPU_PIECE_ELEMENTS = 1 << 20, 1 << 24
 """On a GPU, it is the number of calls that matters. Within these limits, a model has about `_NUM_PIECES`."""
 _NUM_PIECES = 16
 _WORK_BYTES = 24
-"""The most that the work on a piece takes, for each element."""
+"""The most that the usual work on a piece takes, for each element."""
+MAX_STAND_IN_BYTES = 1 << 29
+"""That is one turn of a billion weights in float32."""
 
 
 class Lane:
@@ -45,16 +50,12 @@ class Lane:
         self._piece_elements = min(
             max(num_elements // _NUM_PIECES, MIN_GPU_PIECE_ELEMENTS), MAX_GPU_PIECE_ELEMENTS
         )
-
-    @functools.cached_property
-    def stream(self) -> torch.cuda.Stream:
-        """With priority, its short kernels do not queue behind those of training."""
-        return torch.cuda.Stream(self.gpu, priority=-1)  # type: ignore[no-untyped-call]
-
-    @functools.cached_property
-    def pool(self) -> SidePool:
-        """The memory of that stream."""
-        return SidePool(self.stream)
+        self._lock = threading.Lock()  # several threads share the room for one piece
+        if gpu is not None:
+            self.stream = torch.cuda.Stream(gpu, priority=-1)  # type: ignore[no-untyped-call]
+            """With priority, its short kernels do not queue behind those of training."""
+            self.pool = SidePool(self.stream)
+            """The memory of that stream."""
 
     @contextlib.contextmanager
     def entered(self) -> Iterator[None]:
@@ -107,22 +108,44 @@ class Lane:
             for result, output in zip(results, outputs, strict=True):
                 _store(result, output, piece, is_queued)
 
-        def cut(num_elements: int) -> Iterator[Piece]:
-            return cut_into_pieces(sizes, kinds, num_blocks(num_elements))
+        def cut(num_elements: int) -> Iterator[tuple[int, Piece]]:
+            return (
+                (sum(each.sizes), each) for each in cut_into_pieces(sizes, kinds, num_blocks(num_elements))
+            )
 
+        first = lists[0][0]
+        self.map(
+            work, cut, HOST_PIECE_BYTES // first.itemsize if first.is_cpu else MAX_GPU_PIECE_ELEMENTS // 4
+        )
+
+    def map[P, T](
+        self,
+        work: Callable[[P, torch.device | None], T],
+        cut: Callable[[int], Iterable[tuple[int, P]]],
+        host_elements: int,
+        work_bytes: int = _WORK_BYTES,
+    ) -> list[T]:
+        """The results of `work` on each piece, which takes `work_bytes` for an element. `cut` makes pieces of at most so
+        many elements, each with its size.
+
+        `work` is told the device; without a GPU, none. It has to store nothing before it has all the memory that it needs,
+        since the host repeats a piece for which the GPU has no room.
+        """
         with self.entered():
             if num_elements := self._fitting_elements():
-                for piece in cut(num_elements):
-                    try:
-                        work(piece, self.gpu)
-                    except torch.OutOfMemoryError:  # nothing has been stored yet
-                        mark(self.stream).synchronize()
-                        work(piece, HOST)
-                return
-            first = lists[0][0]
-            pieces = cut(HOST_PIECE_BYTES // first.itemsize if first.is_cpu else MAX_GPU_PIECE_ELEMENTS // 4)
+                return [
+                    self._on_gpu(work, piece) for _, piece in cut(num_elements * _WORK_BYTES // work_bytes)
+                ]
             device = None if self.gpu is None else HOST
-            self.threads.run((sum(piece.sizes), functools.partial(work, piece, device)) for piece in pieces)
+            return self.threads.run(
+                (size, functools.partial(work, piece, device)) for size, piece in cut(host_elements)
+            )
+
+    def _on_gpu[P, T](self, work: Callable[[P, torch.device | None], T], piece: P) -> T:
+        with contextlib.suppress(torch.OutOfMemoryError), self._lock:
+            return work(piece, self.gpu)
+        mark(self.stream).synchronize()
+        return work(piece, HOST)
 
     def _fitting_elements(self) -> int:
         """Of a piece on the GPU; 0 if there is none, or no room on it."""
@@ -145,26 +168,62 @@ class Lane:
             yield
 
 
-class Download:
-    """On the training thread: pinned copies of tensors with these `specs`, which lie on the GPU of the `lane`.
+class StandIns:
+    """On the training thread: stand-ins for flat `pinned` tensors, in spare memory of the GPU of the `lane`.
 
-    A script may write to its weights at any time, and not only in an optimizer's step. So its own stream copies them into
-    spare memory of the device, which is far faster than the bus, and the side stream takes them from there. Without such
-    memory, the updates that follow wait for the bus.
+    A script may use its weights at any time, so only its own stream can copy them. With a stand-in, that is far faster than
+    the bus, which the side stream crosses meanwhile. Tensors beyond `max_bytes`, or beyond the GPU's room, stand for
+    themselves, and training waits for their bus. The lane must not serve other threads: its stream waits for training.
     """
 
-    def __init__(self, lane: Lane, specs: Mapping[str, Spec]) -> None:
-        assert lane.gpu is not None
+    def __init__(self, lane: Lane, pinned: Sequence[Tensor], max_bytes: float = MAX_STAND_IN_BYTES) -> None:
         self._side, self._training = lane.stream, torch.cuda.current_stream(lane.gpu)
-        slabs = Slabs(specs)
-        self._pinned, self._staged = slabs.allocate(), list[Tensor]()
-        if lane.pool.claim(sum(slabs.sizes_bytes)):
+        ends = [end for end in itertools.accumulate(each.nbytes for each in pinned) if end <= max_bytes]
+        self._pinned, self._staged = pinned, list[Tensor]()
+        if ends and lane.pool.claim(ends[-1]):
             # As the side stream's, this memory serves nothing else before that stream is done with it.
             with contextlib.suppress(torch.OutOfMemoryError), on_stream(self._side):
-                self._staged = slabs.allocate(lane.gpu)
+                self._staged = [
+                    torch.empty(len(each), dtype=each.dtype, device=lane.gpu) for each in pinned[: len(ends)]
+                ]
+        self._stand_ins = [*self._staged, *pinned[len(self._staged) :]]
+
+    def to_write(self) -> list[Tensor]:
+        """The stand-ins, for training's stream to fill before `download`."""
+        if self._staged:
             self._training.wait_stream(self._side)
-        self._copies = slabs.tensors_in(self._pinned)
-        self._targets = slabs.tensors_in(self._staged) if self._staged else self._copies
+        return self._stand_ins
+
+    def download(self) -> torch.cuda.Event:
+        """The pinned tensors have those values once the event has happened."""
+        self.release()
+        self._copy(self._pinned, self._staged)
+        return mark(self._side)
+
+    def upload(self) -> list[Tensor]:
+        """The stand-ins, for training's stream to read before `release`. The bus works while it runs its queued updates."""
+        self._copy(self._staged, self._pinned)
+        return self.to_write()
+
+    def release(self) -> None:
+        """Training has queued all its work on the stand-ins."""
+        self._side.wait_stream(self._training)
+
+    def _copy(self, targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
+        with on_stream(self._side):
+            for target, source in zip(targets, sources, strict=False):
+                target.copy_(source, non_blocking=True)
+
+
+class Download:
+    """On the training thread: pinned copies of tensors with these `specs`, which lie on the GPU of the `lane`. They pass
+    through `StandIns` of at most `max_bytes`."""
+
+    def __init__(self, lane: Lane, specs: Mapping[str, Spec], max_bytes: float = math.inf) -> None:
+        slabs = Slabs(specs)
+        pinned = slabs.allocate()
+        self._stand_ins = StandIns(lane, pinned, max_bytes)
+        self._copies, self._targets = slabs.tensors_in(pinned), slabs.tensors_in(self._stand_ins.to_write())
 
     def add(self, name: str, tensor: Tensor) -> Tensor:
         """The copy of `tensor`, which the script may change as soon as this returns."""
@@ -173,11 +232,7 @@ class Download:
 
     def start(self) -> torch.cuda.Event:
         """After the last `add`. The copies have their values once the event has happened."""
-        self._side.wait_stream(self._training)
-        with on_stream(self._side):
-            for pinned, staged in zip(self._pinned, self._staged, strict=False):
-                pinned.copy_(staged, non_blocking=True)
-        return mark(self._side)
+        return self._stand_ins.download()
 
 
 def _load(operand: Operand, piece: Piece, device: torch.device, is_queued: bool) -> Tensor:
