@@ -15,14 +15,16 @@ import msgpack
 import torch
 from torch import Tensor
 
+from p2pcodistill.core.checkpoint.codec.measure import squares_of_each
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.fragments import cut
 from p2pcodistill.core.checkpoint.snapshot import MAX_METADATA_BYTES, METADATA, START, Schema, Snapshot
+from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.errors import ConfigError, MalformedError
 from p2pcodistill.federated.global_model.config import MAX_WEIGHT
 from p2pcodistill.federated.global_model.history import MAX_COUNT, Apart, Heard, History
 from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.vectors import Amounts, Joined, is_large, rms
+from p2pcodistill.federated.global_model.vectors import Amounts, Joined, is_large
 from p2pcodistill.federated.global_model.work import Work
 
 HIDDEN_SHARE = 0.035
@@ -274,13 +276,22 @@ class Layout:
         )
 
     def to_snapshot(
-        self, own: Contribution, *, step: int, start: Tensor, is_exact: bool, tolerances: Mapping[str, float]
+        self,
+        own: Contribution,
+        *,
+        step: int,
+        start: Tensor,
+        is_exact: bool,
+        tolerances: Mapping[str, float],
+        lane: Lane | None = None,
     ) -> Snapshot:
         """What to publish if the model is one fragment. `start` is as in `record_of`, and the rest as in `snapshot_of`."""
         record = self.record_of(own, start)
         importance = {IMPORTANCE: own.importance_N[0 : self.num_weights]}
         exact = {name: record[name] for name in self._buffers} | importance | record
-        return snapshot_of(step, self.split(own.amounts.flat_N), exact, tolerances, is_exact=is_exact)
+        return snapshot_of(
+            step, self.split(own.amounts.flat_N), exact, tolerances, lane or Lane(), is_exact=is_exact
+        )
 
     def from_reference(self, reference: Reference) -> Contribution:
         """What a member's frames have decoded to. Raises RefusedError if its metadata is wrong.
@@ -312,20 +323,25 @@ def snapshot_of(
     amounts: dict[str, Tensor],
     exact: dict[str, Tensor],
     tolerances: Mapping[str, float],
+    lane: Lane,
     *,
     is_exact: bool,
 ) -> Snapshot:
-    """That of one frame, with some `amounts` and the tensors that are always `exact`.
+    """That of one frame, with some `amounts` and the tensors that are always `exact`, for the GPU of the `lane`.
 
     With `is_exact`, the amounts lose nothing, so a member can repeat what others hold. Otherwise, each tensor may be off
     by its entry in `tolerances` (rms), or without any by `HIDDEN_SHARE` of its size.
     """
     tensors = amounts | exact
     if is_exact:
-        return Snapshot(step, tensors, {}, frozenset(tensors))
+        return Snapshot(step, tensors, {}, frozenset(tensors), gpu=lane.gpu)
     told = {name: tolerances[name] for name in amounts if name in tolerances}
-    told = told or {name: HIDDEN_SHARE * rms(amount.view(-1)) for name, amount in amounts.items()}
-    return Snapshot(step, tensors, {}, frozenset(exact), told)
+    if not told:
+        for (name, amount), squares in zip(
+            amounts.items(), squares_of_each(amounts.values(), lane), strict=True
+        ):
+            told[name] = HIDDEN_SHARE * math.sqrt(squares / max(1, amount.numel()))
+    return Snapshot(step, tensors, {}, frozenset(exact), told, gpu=lane.gpu)
 
 
 def are_finite(buffers: Mapping[str, Tensor]) -> bool:

@@ -120,7 +120,12 @@ class DenseSteps(OuterSteps):
                 tolerances |= of_rank
         if self._series is None:
             snapshot = self._layout.to_snapshot(
-                own, step=number, start=self._start, is_exact=is_exact, tolerances=tolerances
+                own,
+                step=number,
+                start=self._start,
+                is_exact=is_exact,
+                tolerances=tolerances,
+                lane=self._owners.lane,
             )
             self._exchange.publish(replace(snapshot, fits_links=fits_links))
         else:

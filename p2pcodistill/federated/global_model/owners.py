@@ -18,6 +18,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.fragments import owners_of, turns_of
+from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.federated.global_model import vectors
@@ -35,13 +36,19 @@ class Vector(Protocol):
 
 class Owners:
     """Of the fragments with these `sizes`, as `rank` sees them. They are the ranks of `rpc`, or rank 0 alone. A rank may
-    keep temporary files in its `folder`.
+    keep temporary files in its `folder`, and works on its `gpu`, if it has one.
 
     `each`, `make`, `at` and `pair` are those of `RankRpc`. All methods but `pair` and `pieces` are for rank 0.
     """
 
     def __init__(
-        self, sizes: Sequence[int], rpc: RankRpc | None = None, *, rank: int = 0, folder: Path | None = None
+        self,
+        sizes: Sequence[int],
+        rpc: RankRpc | None = None,
+        *,
+        rank: int = 0,
+        folder: Path | None = None,
+        gpu: torch.device | None = None,
     ) -> None:
         rpc = rpc or RankRpc()
         self.each, self.make, self.at, self.pair = rpc.each, rpc.make, rpc.at, rpc.pair
@@ -56,6 +63,8 @@ class Owners:
         self.places = dict(zip(own, _places(sizes[index] for index in own), strict=True))
         """Of this rank's fragments, in its vectors."""
         self.size = sum(sizes[index] for index in own)
+        self.lane = Lane(gpu, self.size)
+        """For all work on this rank's fragments. Its stream never waits for training."""
         self.all_turns = frozenset(self.turn_of)
         self.num_turns = len(self.all_turns)
         self.turns = _places(

@@ -181,8 +181,8 @@ class _FragmentEncoders:
     """At one rank: an encoder for each of its fragments."""
 
     def __init__(self, held: Layout, owners: Owners, config: FramesConfig) -> None:
-        self._held, self._places = held, owners.places
-        self._encoders = {index: FrameEncoder(config) for index in owners.places}
+        self._held, self._places, self._lane = held, owners.places, owners.lane
+        self._encoders = {index: FrameEncoder(config, owners.lane) for index in owners.places}
         self._encoded: dict[int, Joined] = {}  # by fragment: the amounts from which its last frame was made
 
     def resume(self, decoded: DecodedFragments, but: Collection[int]) -> None:
@@ -221,7 +221,7 @@ class _FragmentEncoders:
     ) -> Encoded:
         place = self._places[index]
         snapshot = snapshot_of(
-            step, *self._tensors(index, amounts, importance_N), tolerances, is_exact=is_exact
+            step, *self._tensors(index, amounts, importance_N), tolerances, self._lane, is_exact=is_exact
         )
         self._encoders[index].limit(math.ceil(bytes_per_weight * (place.stop - place.start)) or None)
         return into_bytes(functools.partial(self._encoders[index].encode, snapshot))

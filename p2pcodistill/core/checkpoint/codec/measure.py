@@ -1,6 +1,6 @@
-"""What has to be known of a tensor before it travels: its largest magnitude, and its checksum.
+"""What has to be known of a tensor before it travels: its largest magnitude, its size, and its checksum.
 
-Both are computed for each block, on a `Lane`. The host only adds up the blocks of each tensor.
+All are computed for each block, on a `Lane`. The host only adds up the blocks of each tensor.
 """
 
 from __future__ import annotations
@@ -63,6 +63,22 @@ def require_finite(tensors: Mapping[str, Tensor], lane: Lane | None = None) -> d
         if not math.isfinite(largest):
             raise NonFiniteError(f"the tensor {name!r} holds NaN or infinite values")
     return found
+
+
+def squares_of_each(tensors: Iterable[Tensor], lane: Lane | None = None) -> list[float]:
+    """The sum of the squares of each contiguous tensor, which has floats of at most 32 bits."""
+    lane, tensors = lane or Lane(), [*tensors]
+    found = [0.0] * len(tensors)
+    for indices, group, counts in _by_dtype(tensors):
+        lane.run(_norms_of_blocks, [group], [norms_B := lane.table(sum(counts), dtype=torch.float32)])
+        squares_T = np.add.reduceat(np.square(norms_B.numpy(), dtype=float), np.cumsum([0, *counts[:-1]]))
+        for index, squares in zip(indices, squares_T.tolist(), strict=True):
+            found[index] = squares
+    return found
+
+
+def _norms_of_blocks(values_BE: Tensor) -> tuple[Tensor]:
+    return (torch.linalg.vector_norm(values_BE.float(), dim=1),)
 
 
 def checksum_each(tensors: Iterable[Tensor], lane: Lane | None = None, first_byte: int = 0) -> list[int]:

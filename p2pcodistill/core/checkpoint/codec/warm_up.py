@@ -15,6 +15,7 @@ import torch
 from p2pcodistill.core.checkpoint.blocks import BLOCK_ELEMENTS
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
+from p2pcodistill.core.checkpoint.codec.measure import squares_of_each
 from p2pcodistill.core.checkpoint.slabs import HOST
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, copy_state
 from p2pcodistill.core.checkpoint.staging import Lane
@@ -34,6 +35,7 @@ def warm_up(dtypes: Collection[torch.dtype], gpu: torch.device, *, on_device: bo
         }
         state = Snapshot(step, tensors, {}, tolerances=dict.fromkeys(tensors, 1.0))
         snapshots.append(copy_state(state, on_device=on_device, lane=lane))
+    squares_of_each([torch.ones(size, dtype=torch.float16, device=HOST) for size in _SIZES], lane)
     kinds = itertools.product(("fp16", "bf16", "fp32"), ("ternary", "4-bit", "8-bit"))
     for keyframe, delta in (*kinds, ("int8", "lossless")):
         encoder, reference = (

@@ -7,9 +7,12 @@ import tempfile
 from pathlib import Path
 from typing import TYPE_CHECKING, cast
 
+import torch
 import torch.distributed as dist
 
+from p2pcodistill.core.checkpoint.codec.warm_up import warm_up
 from p2pcodistill.core.checkpoint.follower import ChainFollower
+from p2pcodistill.core.distributed.devices import gpu_of
 from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.federated.global_model.contribution import Layout
@@ -35,6 +38,9 @@ class Replica:
         self.constants = Constants(part, context.warn)
         self.layout = layout = Layout(part.read(), num_members)
         self.owners = owners = self._make_owners()
+        if self.ranks.world_size > 1 and (gpu := owners.lane.gpu) is not None:
+            dtypes = {getattr(torch, dtype) for dtype, _ in layout.schema.tensors.values()}
+            warm_up({*dtypes, torch.float32, torch.uint8}, gpu, on_device=False)
         self.weights = weights = Weights(part, layout, owners, context.ranks)
         owners.pair(weights)
         self.saving = owners.pair(Saving(owners, context.ranks))
@@ -47,12 +53,12 @@ class Replica:
     def _make_owners(self) -> Owners:
         num_ranks = self.ranks.world_size
         sizes = self.layout.fragment_sizes
-        folder = self.link.folder
+        folder, gpu = self.link.folder, gpu_of(self.part.module)
         if folder is not None and not folder.is_dir():  # of a job, only rank 0 has one
             folder = Path(tempfile.gettempdir())
         if len(sizes) == 1 or num_ranks == 1 or num_ranks != dist.get_world_size():
-            owners = Owners(sizes, rank=self.ranks.rank, folder=folder)
+            owners = Owners(sizes, rank=self.ranks.rank, folder=folder, gpu=gpu)
         else:
-            owners = Owners(sizes, RankRpc.of_all_ranks(), rank=self.ranks.rank, folder=folder)
+            owners = Owners(sizes, RankRpc.of_all_ranks(), rank=self.ranks.rank, folder=folder, gpu=gpu)
             self.link.after_close(owners.close)
         return owners
