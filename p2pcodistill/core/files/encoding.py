@@ -1,4 +1,4 @@
-"""Decodes every text file that a user gives us: UTF-8, or anything that its byte-order mark declares.
+"""Decodes every text file that a user gives us: UTF-8, or anything that its byte-order mark declares, or its user.
 
 Other encodings cannot be told apart, and a wrong guess would change letters without a word. So they are refused, with the
 line and the character that show it.
@@ -7,7 +7,10 @@ line and the character that show it.
 from __future__ import annotations
 
 import codecs
-from typing import NoReturn
+import io
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from typing import Any
 
 from p2pcodistill.errors import DataError, UserError
 
@@ -18,7 +21,7 @@ _MARKS = (  # UTF-32 first: its mark begins with that of UTF-16
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
-MAX_MARK_BYTES = 4
+_WIDE = ("utf-16", "utf-32")
 _PACKED = {
     b"PK\x03\x04": "a ZIP archive, as Office documents are, too",
     b"\x1f\x8b": "compressed with gzip",
@@ -28,7 +31,12 @@ _PACKED = {
     b"7z\xbc\xaf": "a 7z archive",
     b"%PDF-": "a PDF",
 }
-_PIECE_BYTES = 1 << 20
+HEAD_BYTES = 4096
+"""So much of a file shows whether it is text."""
+_PIECE_CHARS = 1 << 20
+
+type Opener = Callable[[], AbstractContextManager[io.BufferedReader[Any]]]
+"""Opens the bytes of a file, each time from their beginning."""
 
 
 def declared_encoding(head: bytes) -> tuple[bytes, str]:
@@ -41,56 +49,94 @@ def packed_as(head: bytes) -> str | None:
     return next((kind for magic, kind in _PACKED.items() if head.startswith(magic)), None)
 
 
-def decode(data: bytes, source: object, *, error: type[UserError] = DataError) -> str:
-    """The text of a whole file, without its byte-order mark. `source` is its name in messages. If lines only end as on old
-    Macs, their ends become `\\n`.
+@contextmanager
+def decoding(
+    opener: Opener,
+    source: object,
+    *,
+    encoding: str | None = None,
+    key: str | None = None,
+    error: type[UserError] = DataError,
+) -> Iterator[io.TextIOWrapper]:
+    """A file as a stream of characters, with its line ends as they are. A byte-order mark decides the encoding, or else
+    `encoding`, or else it is UTF-8. Messages call the file `source`, and name the `key`, if any, that sets `encoding`.
 
-    Raises `error` if the bytes are no text in the encoding that they declare, which is UTF-8 without a mark.
+    Raises `error`, also for bytes that turn out to be no such text while it is read.
     """
-    mark, encoding = declared_encoding(data)
-    body = data[len(mark) :]
-    if not mark:
-        _refuse_binary(data, source, error)
-    try:
-        text = body.decode(encoding)
-        return text if "\n" in text else text.replace("\r", "\n")
-    except UnicodeDecodeError as failure:
-        if mark:
+    with opener() as file:
+        head = file.peek(HEAD_BYTES)[:HEAD_BYTES]
+        mark, used = declared_encoding(head)
+        if not mark:
+            used = encoding or used
+            if why := _why_no_text(head, used, key):
+                raise error(f"{source} is {why}")
+        file.read(len(mark))
+        try:
+            with io.TextIOWrapper(file, used, newline="") as text:
+                yield text
+        except UnicodeError:
+            name = used.upper()
+            if mark or used.startswith(_WIDE):
+                raise error(f"{source} says that it is {name}, but is not: save it as UTF-8") from None
+            line, byte = _first_undecodable(opener, used)
+            shown = byte.decode("cp1252", errors="replace")
+            usual = '"cp1252" for Excel in western Europe and America, "cp1250" in central Europe, "mac_roman" on a Mac'
             raise error(
-                f"{source} says that it is {encoding.upper()}, but is not: save it as UTF-8"
+                f"{source}, line {line}, is not {name} (the byte 0x{byte.hex()}, which is {shown!r} in Windows-1252): "
+                "save it as UTF-8" + (f", or set {key} to the one that it has ({usual})" if key else "")
             ) from None
-        _refuse_byte(data, failure.start, source, error)
+
+
+def decode(data: bytes, source: object, *, error: type[UserError] = DataError) -> str:
+    """The text of a whole file, as `decoding` reads it. If lines only end as on old Macs, their ends become `\\n`."""
+    with decoding(_opener_of(data), source, error=error) as stream:
+        text = stream.read()
+    return text if "\n" in text else text.replace("\r", "\n")
+
+
+def require_decodable(opener: Opener, source: object, *, error: type[UserError] = DataError) -> None:
+    """Raise `error` if `decoding` would, in little memory."""
+    with decoding(opener, source, error=error) as stream:
+        while stream.read(_PIECE_CHARS):
+            pass
 
 
 def to_utf8(data: bytes, source: object, *, error: type[UserError] = DataError) -> bytes:
-    """Like `decode`, but as UTF-8. Text that is UTF-8 already is checked in pieces, so that it is not held twice."""
+    """Like `decode`, but as UTF-8. Text that is UTF-8 already is only checked, so that it is not held twice."""
     if declared_encoding(data)[0]:
         return decode(data, source, error=error).encode()
-    _refuse_binary(data, source, error)
-    view, position = memoryview(data), 0
-    while position < len(data):
-        piece = view[position : position + _PIECE_BYTES]
-        is_last = position + len(piece) == len(data)
-        try:
-            position += codecs.utf_8_decode(piece, "strict", is_last)[1]
-        except UnicodeDecodeError as failure:
-            _refuse_byte(data, position + failure.start, source, error)
+    require_decodable(_opener_of(data), source, error=error)
     return data
 
 
-def _refuse_binary(data: bytes, source: object, error: type[UserError]) -> None:
-    if packed := packed_as(data):
-        raise error(f"{source} is {packed}: unpack it, or save it as plain text")
-    if b"\0" in data[:4096]:
-        raise error(f"{source} is not text, or UTF-16 without a byte-order mark: save it as UTF-8")
+def _opener_of(data: bytes) -> Opener:
+    return lambda: io.BufferedReader(io.BytesIO(data))
 
 
-def _refuse_byte(data: bytes, position: int, source: object, error: type[UserError]) -> NoReturn:
-    """Raise `error` for a byte that is not UTF-8."""
-    line = data.count(b"\n", 0, position) + 1
-    byte = data[position : position + 1]
-    shown = byte.decode("cp1252", errors="replace")
-    raise error(
-        f"{source}, line {line}, is not UTF-8 (the byte 0x{byte.hex()}, which is {shown!r} in Windows-1252): save it as "
-        "UTF-8"
-    ) from None
+def _why_no_text(head: bytes, encoding: str, key: str | None) -> str | None:
+    if packed := packed_as(head):
+        other = "give it the ending of its format, such as .xlsx" if key else "save it as plain text"
+        return f"{packed}: unpack it, or {other}"
+    if head.count(0) > len(head) // 16 and not encoding.startswith(_WIDE):
+        other = f', or set {key} = "utf-16-le"' if key else ""
+        return f"not text, or UTF-16 without a byte-order mark: save it as UTF-8{other}"
+    # Hardly any other text is valid UTF-8, and the wrong encoding would change its letters without an error.
+    as_utf8 = head.decode(errors="replace").removesuffix("\ufffd")
+    if not encoding.startswith("utf") and not as_utf8.isascii() and "\ufffd" not in as_utf8:
+        return f"UTF-8, not {encoding}: remove {key}"
+    return None
+
+
+def _first_undecodable(opener: Opener, encoding: str) -> tuple[int, bytes]:
+    """Read the file once more, for the line and the byte."""
+    line = 1
+    with opener() as file, io.TextIOWrapper(file, encoding, errors="surrogateescape") as text:
+        while piece := text.read(_PIECE_CHARS):
+            try:
+                piece.encode()
+            except UnicodeEncodeError as error:
+                return line + piece.count("\n", 0, error.start), piece[error.start].encode(
+                    errors="surrogateescape"
+                )
+            line += piece.count("\n")
+    return line, b""

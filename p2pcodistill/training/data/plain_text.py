@@ -13,7 +13,7 @@ from enum import StrEnum
 from pathlib import Path
 
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat
-from p2pcodistill.core.files.encoding import MAX_MARK_BYTES, declared_encoding, packed_as, to_utf8
+from p2pcodistill.core.files.encoding import declared_encoding, packed_as, require_decodable, to_utf8
 from p2pcodistill.errors import DataError, NotTextError
 from p2pcodistill.training.data.folders import reading
 from p2pcodistill.training.data.formats.records import has_columns
@@ -118,17 +118,19 @@ def _as_object(line: str) -> dict[str, object] | None:
 
 
 def read_text(path: Path) -> bytes:
-    """The text of a file, which ends with a line end. Raises DataError: NotTextError says where it is no text.
-
-    Python's own sources are read as they are: sites that share them rely on each byte.
-    """
+    """The text of a file, which ends with a line end. Raises DataError: NotTextError says where it is no text."""
     with opened(path) as file:
         text = file.read()
-    if not path.is_relative_to(sysconfig.get_path("stdlib")):
+    if not _is_of_python(path):
         text = to_utf8(text, path, error=NotTextError)
         if b"\r" in text:
             text = text.replace(b"\r\n", b"\n") if b"\n" in text else text.replace(b"\r", b"\n")
     return text if text.endswith(b"\n") else text + b"\n"
+
+
+def _is_of_python(path: Path) -> bool:
+    """Python's own sources are read as they are: sites that share them rely on each byte."""
+    return path.is_relative_to(sysconfig.get_path("stdlib"))
 
 
 def text_size(path: Path) -> int:
@@ -161,12 +163,5 @@ def require_text(path: Path) -> None:
         )
     if why is not None and why is not NotText.NOT_UTF8:
         raise DataError(f"{path} is {why}: save it as plain text (UTF-8), or remove it from the data")
-    try:
-        with opened(path) as file:
-            _, encoding = declared_encoding(file.peek(MAX_MARK_BYTES))
-            decoder = codecs.getincrementaldecoder(encoding)()
-            while piece := file.read(_PIECE_BYTES):
-                decoder.decode(piece)
-            decoder.decode(b"", final=True)
-    except UnicodeDecodeError:
-        read_text(path)  # finds the line
+    if not _is_of_python(path):
+        require_decodable(lambda: opened(path), path, error=NotTextError)
