@@ -10,13 +10,13 @@ from dataclasses import replace
 
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.follower import Follower
 from p2pcodistill.core.checkpoint.log import CHECKPOINT, LogFrame
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.codistill.exchange import Exchange, Inbox
 from p2pcodistill.core.config.codistillation import FramesConfig
-from p2pcodistill.core.series.base import Series
+from p2pcodistill.core.series.encoding import Series
+from p2pcodistill.core.series.following import Follower
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import FramePublished
 from p2pcodistill.core.telemetry.training_events import SnapshotSkipped

@@ -2,8 +2,9 @@
 
 from pathlib import Path
 
-from p2pcodistill.core.checkpoint.follower import ChainFollower
 from p2pcodistill.core.checkpoint.store.store import FrameStore
+from p2pcodistill.core.series.following import Follower
+from p2pcodistill.core.series.owners import Owners
 
 SCRIPT = Path(__file__).with_name("learn_from_predictions.py")
 
@@ -25,7 +26,7 @@ async def test_only_predictions_on_shared_examples_travel(sites):
         folder = site.run_folder / "store"
         store = FrameStore(folder, site=site.name, keys=keys)
         for origin in keys:
-            follower = ChainFollower(max_bytes=1 << 20)
+            follower = Follower(Owners([0]), max_bytes=1 << 20)
             for frame in store.chain(origin):
                 name = f"{frame.signed.frame_id}.frame"
                 follower.apply(frame.version, (folder / "frames" / name).read_bytes())

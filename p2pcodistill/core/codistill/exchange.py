@@ -9,7 +9,6 @@ from types import MappingProxyType
 from typing import NamedTuple, Protocol, runtime_checkable
 
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.follower import Follower
 from p2pcodistill.core.checkpoint.log import Index, LogFrame
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
@@ -17,7 +16,8 @@ from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.run_state import LastAttempt
-from p2pcodistill.core.series.base import Series
+from p2pcodistill.core.series.encoding import Series
+from p2pcodistill.core.series.following import Follower
 from p2pcodistill.core.series.teachers import TeacherFragments
 from p2pcodistill.core.telemetry.event import Event
 
@@ -185,7 +185,7 @@ class MemberExchange(Exchange, Protocol):
         build on that offer instead of being a keyframe, as far as that is sound."""
 
     def follow_with(self, make_follower: Callable[..., Follower]) -> None:
-        """Before anything is published or prepared: rank 0 alone decodes each member's chains, on the host, with
+        """Before anything is published or prepared: rank 0 alone decodes each member's chains, with
         `make_follower(max_bytes=...)`. All chains stay as they were signed, so that members can pass them on."""
 
     def after_close(self, call: Callable[[], None]) -> None:

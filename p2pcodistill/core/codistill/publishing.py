@@ -26,11 +26,10 @@ from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.core.distributed.transfers import Transfers
 from p2pcodistill.core.models.changed_tensors import describe_change
 from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.series.encoding import Series
 from p2pcodistill.core.series.teachers import (
     OwnFragments,
-    TeacherEncoder,
     TeacherLayout,
-    TeacherSeries,
 )
 from p2pcodistill.core.teachers.schedule import averaging_is_due
 from p2pcodistill.core.telemetry.training_events import SnapshotSkipped
@@ -214,15 +213,17 @@ class FragmentPublisher(Publisher):
             is_rank_zero=not rpc.rank,
         )
         self._publish_series, self._ranks = exchange.publish, ranks
-        self._transfers = Transfers(model, layout.owners, ranks)
         self._skipped_step = _NO_STEP  # the other ranks have yet to hear of it
-        self._spread(layout, rpc)
+        self._layout = layout
+        self._spread(rpc)
+        self._transfers = Transfers(model, self._own.rank_of, ranks)
 
-    def _spread(self, layout: TeacherLayout, rpc: RankRpc) -> None:
-        self._layout, self._rpc, buffers = layout, rpc, self._model.read().buffers
-        own = OwnFragments(layout, rpc.rank, buffers, self._lane.gpu, self._marked, on_device=self.on_device)
-        self._own = rpc.pair(own)
-        self._encoder = TeacherEncoder(layout, rpc, self._own)
+    def _spread(self, rpc: RankRpc) -> None:
+        self._rpc, buffers = rpc, self._model.read().buffers
+        self._own = OwnFragments(
+            self._layout, rpc, buffers, self._lane.gpu, self._marked, on_device=self.on_device
+        )
+        self._encoder = self._own.new_chain()
 
     def publish(
         self,
@@ -261,16 +262,14 @@ class FragmentPublisher(Publisher):
 
     def _copy_own(self, state: Snapshot, made: Mapping[str, Tensor] = _NO_COPIES) -> Snapshot:
         def wholes() -> Iterator[Tensor]:
-            for name, owner in self._layout.owners.items():
+            for name, owner in self._own.rank_of.items():
                 tensor = state.tensors[name]
                 gathered = self._transfers.gather(name, tensor, owner) if self._rpc.world_size > 1 else tensor
                 if owner == self._rpc.rank and gathered is not None:
                     yield gathered
 
         own = {
-            name: state.tensors[name]
-            for name, owner in self._layout.owners.items()
-            if owner == self._rpc.rank
+            name: state.tensors[name] for name, owner in self._own.rank_of.items() if owner == self._rpc.rank
         }
         return copy_state(
             replace(state, tensors=own), on_device=self.on_device, made=made, lane=self._lane, wholes=wholes()
@@ -284,10 +283,10 @@ class FragmentPublisher(Publisher):
             if self._rpc.world_size > 1:
                 try:
                     self._rpc.each(self._own.drop, self._skipped_step)
-                    self._encoder.ship(num_steps, state.tensors)
+                    self._own.ship(num_steps, state.tensors)
                 except MachineError, RuntimeError:
                     note("the other ranks have ended, so rank 0 publishes its checkpoint alone, as keyframes")
-                    self._spread(TeacherLayout(self._schema), RankRpc())
+                    self._spread(RankRpc())
             if self._rpc.world_size == 1:
                 self._own.keep(self._copy_own(state))
         self._hand_over(state, is_last=is_last)
@@ -299,9 +298,9 @@ class FragmentPublisher(Publisher):
         empty = {
             name: torch.empty(tensor.shape, dtype=tensor.dtype, device="cpu")
             for name, tensor in state.tensors.items()
-            if name not in self._layout.owners
+            if name not in self._own.rank_of
         }
         record = self._placed(self._marked(replace(state, tensors=empty), is_last=is_last)).tensors
-        skipped = self._publish_series(TeacherSeries(self._encoder, state.step, record, is_last=is_last))
+        skipped = self._publish_series(Series(self._encoder, state.step, state.step, record, is_last=is_last))
         self._skipped_step = _NO_STEP if skipped is None else skipped
         self._own.drop(self._skipped_step)

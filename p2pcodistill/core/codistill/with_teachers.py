@@ -495,11 +495,10 @@ def _deal_fragments(
         return None, RankRpc()
     num_ranks = ranks.world_size
     of_kinds = {
-        id(bank.teachers[name].kind): TeacherLayout(bank.teachers[name].kind.schema, num_ranks)
-        for name in bank.kinds
+        id(bank.teachers[name].kind): TeacherLayout(bank.teachers[name].kind.schema) for name in bank.kinds
     }
     layouts = {name: of_kinds[id(teacher.kind)] for name, teacher in bank.teachers.items()}
-    own = TeacherLayout(bank.student.schema(), num_ranks) if has_students else None
+    own = TeacherLayout(bank.student.schema()) if has_students else None
     has_all_ranks = num_ranks == 1 or num_ranks == dist.get_world_size()
     if own is not None and own.may_be_cut and not own.is_cut and has_all_ranks:
         exchange.cut_oversized()

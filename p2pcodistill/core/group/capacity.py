@@ -6,12 +6,12 @@ from __future__ import annotations
 import math
 import os
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 import torch
 
 from p2pcodistill.core.checkpoint.codec.threads import choose_num_threads
-from p2pcodistill.core.checkpoint.fragments import MAX_FRAGMENTS, max_whole_bytes
+from p2pcodistill.core.checkpoint.fragments import MAX_FRAGMENTS, max_whole_bytes, owners_of
 from p2pcodistill.core.checkpoint.manifest import MAX_FRAME_BYTES
 from p2pcodistill.core.checkpoint.slabs import Slabs, pinned_size, specs_of
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
@@ -153,10 +153,12 @@ class Capacity:
     def _host_bytes(self, part: ModelPart, ranks: Ranks, local_ranks: range) -> float:
         """On all ranks: the least that the exchange takes on the machine of the `local_ranks`."""
         tensors = self._state.tensors
-        layout = TeacherLayout(self._state.schema, ranks.world_size)
+        layout = TeacherLayout(self._state.schema)
         num_weights = sum(self._sizes.values())
         num_spared = sum(tensors[name].numel() - to_local(tensors[name]).numel() for name in part.cuts())
-        num_bytes = (layout.num_owned(local_ranks) if layout.is_cut else num_weights) * teacher_bytes(
+        num_bytes = (
+            _num_owned(layout, ranks, local_ranks) if layout.is_cut else num_weights
+        ) * teacher_bytes(
             num_others=len(self._others),
             num_ranks=len(local_ranks),
             has_rank_zero=0 in local_ranks,
@@ -173,7 +175,7 @@ class Capacity:
         the neighbours' checkpoints."""
         if not self._others:
             return 0.0
-        config, layout = self._spec.codistillation, TeacherLayout(self._state.schema, ranks.world_size)
+        config, layout = self._spec.codistillation, TeacherLayout(self._state.schema)
         move_bytes = 0 if validates and config.averaging_share == "auto" else _MOVE_BYTES
         num_kept = sum(size for size, _ in self._kept_weights(part, ranks, local_ranks))
         num_bytes: float = num_kept * (2 * self._itemsize + move_bytes)
@@ -189,7 +191,7 @@ class Capacity:
                 len(local_ranks) * num_copies * device_memory.teacher_bytes(part, config.teacher_precision)
             )
         for rank in local_ranks:
-            num_coded = layout.num_owned(range(rank, rank + 1)) if layout.is_cut else sum(layout.sizes)
+            num_coded = _num_owned(layout, ranks, [rank]) if layout.is_cut else sum(layout.sizes)
             num_bytes += choose_num_threads(num_coded) * _THREAD_BYTES
         return num_bytes + _FRAME_BYTES * max(layout.sizes)
 
@@ -198,7 +200,7 @@ class Capacity:
         and never frees them, so they serve none of the ordinary copies of `finish`."""
         if not self._others:
             return 0.0
-        config, layout = self._spec.codistillation, TeacherLayout(self._state.schema, ranks.world_size)
+        config, layout = self._spec.codistillation, TeacherLayout(self._state.schema)
         sizes = [to_local(self._state.tensors[name]).numel() for name in self._sizes]
         factor = sum(map(pinned_size, sizes)) / max(1, sum(sizes))
         snapshot_bytes = self._itemsize * factor
@@ -208,9 +210,11 @@ class Capacity:
             size * (3 * snapshot_bytes - 2 * self._itemsize + move_bytes * (factor - 1)) for size, _ in kept
         )
         for index, rank in enumerate(local_ranks):
-            owned = zip(layout.fragments, layout.rank_of, strict=True)
+            owned = zip(layout.fragments, owners_of(layout.sizes, ranks.world_size), strict=True)
             fragments = (
-                [names for names, owner in owned if owner == rank] if layout.is_cut else [[*layout.owners]]
+                [names for names, owner in owned if owner == rank]
+                if layout.is_cut
+                else [[name for names in layout.fragments for name in names]]
             )
             encodes = (layout.is_cut or not rank) and self._spec.frames.device != "model"
             num_bytes += self._slab_bytes(
@@ -290,3 +294,9 @@ def _first_of(ranks: Ranks, words: str) -> str:
     if first == ranks.world_size:
         return ""
     return (f"at rank {first}, " if first else "") + str(ranks.broadcast_object(words, first))
+
+
+def _num_owned(layout: TeacherLayout, ranks: Ranks, chosen: Collection[int]) -> int:
+    """The numbers in the fragments of some of the `ranks`."""
+    rank_of = owners_of(layout.sizes, ranks.world_size)
+    return sum(size for size, owner in zip(layout.sizes, rank_of, strict=True) if owner in chosen)

@@ -28,7 +28,6 @@ from typing import TYPE_CHECKING, Protocol
 import torch
 
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.follower import EarlierChain, Follower
 from p2pcodistill.core.checkpoint.log import Index, LogFrame
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
@@ -73,7 +72,8 @@ from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.group.sending import FrameSender
 from p2pcodistill.core.run_state import LastAttempt
 from p2pcodistill.core.runfolder import START_FILE
-from p2pcodistill.core.series.base import Series
+from p2pcodistill.core.series.encoding import Series
+from p2pcodistill.core.series.following import EarlierChain, Follower
 from p2pcodistill.core.series.teachers import TeacherFragments
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import AttemptBegun, OnlyTeaches

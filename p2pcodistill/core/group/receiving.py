@@ -27,16 +27,16 @@ import torch
 
 from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.follower import ChainFollower, Follower
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import Schema
-from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.distributed.shards import Cut
 from p2pcodistill.core.group.link_messages import GUESS, ChainBroken, CopyWanted, ReferenceReady, StartWanted
 from p2pcodistill.core.group.machine import THIS_MACHINE, Machine, submit
+from p2pcodistill.core.series.following import Follower
+from p2pcodistill.core.series.owners import Owners
 from p2pcodistill.core.series.teachers import TeacherFollower, TeacherFragments
 from p2pcodistill.errors import (
     MalformedError,
@@ -148,7 +148,8 @@ class FrameReceiver:
     ) -> None:
         self._outbox, self._max_frame_bytes, self._send = outbox, max_frame_bytes, send
         self._schema, self._schemas = schema, schemas
-        self._lane = None if gpu is None else Lane(gpu, 0 if schema is None else schema.num_elements)
+        largest = max((each.num_elements for each in (schema, *schemas.values()) if each), default=0)
+        self._alone = Owners([largest], gpu=gpu)  # of a single fragment, each rank is the owner
         self._source, self._machine = source or StoredFrames(max_frame_bytes), machine
         self._cuts = cuts
         self._make_follower: Callable[..., Follower] | None = None
@@ -273,13 +274,13 @@ class FrameReceiver:
             schema = self._schemas.get(offer.teacher, self._schema)
             own_cuts = cuts if self._send is None else None
             make_follower = self._make_follower or functools.partial(
-                ChainFollower, schema=schema, cuts=own_cuts, lane=self._lane
+                Follower, self._alone, schema, cuts=own_cuts
             )
             follower = self._followers[offer.teacher] = make_follower(max_bytes=self._max_frame_bytes)
         reference = self._follow(follower, offer, self._source)
         if self._send is not None and self.shortens_chains and self._is_long(follower, offer):
             self._thread.put(lambda: self._replace_chain(offer.teacher))
-        if self._lane is None or not cuts:
+        if self._alone.lane.gpu is None or not cuts:
             return reference
         own = reference.cut(cuts)  # a GPU only reads dense shards in the background
         return replace(
@@ -364,7 +365,6 @@ class FrameReceiver:
         return isinstance(error, RefusedError) and not isinstance(error, SchemaMismatchError)
 
     def _is_long(self, follower: Follower, offer: Offer) -> bool:
-        assert isinstance(follower, ChainFollower), "chains of series stay as they were signed"
         try:
             return follower.is_long(offer.frames, self._source.sizes_bytes(offer))
         except FileNotFoundError:
@@ -373,7 +373,7 @@ class FrameReceiver:
     def _replace_chain(self, teacher: str) -> None:
         """Give the node a keyframe of the teacher's reference, so that it need not keep the long chain that led there."""
         follower = self._followers[teacher]
-        assert isinstance(follower, ChainFollower) and follower.version is not None
+        assert follower.version is not None
         self._write_keyframe(teacher, follower.version, follower.write_keyframe)
 
     def _copy_if_due(self, origin: str) -> None:

@@ -18,7 +18,6 @@ from typing import Any
 
 from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame
 from p2pcodistill.core.checkpoint.codec.rate import LinkBudget
-from p2pcodistill.core.checkpoint.follower import EarlierChain
 from p2pcodistill.core.checkpoint.manifest import Part
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.checkpoint.start_frame import StartFrame
@@ -28,8 +27,9 @@ from p2pcodistill.core.group.link_messages import EventHappened, FrameReady, Fra
 from p2pcodistill.core.group.log_sending import LogSender
 from p2pcodistill.core.group.machine import THIS_MACHINE, Machine, submit
 from p2pcodistill.core.runfolder import FULL_DISK, is_full_disk
-from p2pcodistill.core.series.base import ChainEncoder, PendingFrame, Series
-from p2pcodistill.core.series.whole import SnapshotEncoder, WholeSeries
+from p2pcodistill.core.series.encoding import ChainEncoder, PendingFrame, Series
+from p2pcodistill.core.series.following import EarlierChain
+from p2pcodistill.core.series.whole import SnapshotEncoder
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import SnapshotSkipped
@@ -68,7 +68,6 @@ class FrameSender:
         self._keyframe_wanted = False
         self._frames: Iterator[PendingFrame] | None = None  # the rest of those that are under way
         self._series: Series | None = None  # what they lead to, unless they only repeat what has been sent
-        self._kept: Series | None = None  # see `Series.is_kept`
         self._earlier: EarlierChain | None = None  # until the first frame is encoded
         self._on_trial: Series | None = None  # until the node has taken that frame
         self._has_begun_again = False
@@ -81,7 +80,7 @@ class FrameSender:
         """Encode `checkpoint` as soon as the node has taken the previous frame, unless a newer one comes first. Returns
         the number of the one that is skipped, if any."""
         if isinstance(checkpoint, Snapshot):
-            checkpoint = WholeSeries(self.whole, checkpoint.step, checkpoint, is_last=checkpoint.is_last)
+            checkpoint = Series(self.whole, checkpoint.step, checkpoint, is_last=checkpoint.is_last)
         if self._thread.is_closed:
             return checkpoint.number
         with self._lock:
@@ -212,10 +211,7 @@ class FrameSender:
         self._encoder = series.encoder
         self._resume(series)
         self._encoder.start, self._start_frame = self._start_frame, None
-        frames = self._encoder.frames(series, self._config, self.budget.take(is_last=series.is_last))
-        if series.is_kept:
-            self._kept = series
-        return frames
+        return self._encoder.frames(series, self._config, self.budget.take(is_last=series.is_last))
 
     def _resume(self, first: Series) -> None:
         """Give the encoder the earlier chain, if the `first` checkpoint of this launch is to build on one."""
@@ -258,12 +254,12 @@ class FrameSender:
         self._earlier, self._on_trial, self._has_begun_again = None, None, True
         self._answered.set()
         with self._lock:
-            self._waiting = self._waiting or self._series or self._kept
+            self._waiting = self._waiting or self._series
         if self._waiting is not None:
             self._restart()
             self._encode_next()
             return
-        self._start(self.whole.spare_keyframe())
+        self._start(self._encoder.repeat())
         if self._untaken is None:  # none could be written
             self._encoder.restart()
 

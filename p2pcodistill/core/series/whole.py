@@ -4,17 +4,17 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
-from typing import BinaryIO
+from dataclasses import replace
+from typing import Any, BinaryIO
 
 from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.follower import EarlierChain
 from p2pcodistill.core.checkpoint.fragments import max_whole_bytes
 from p2pcodistill.core.checkpoint.manifest import codec_words
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
-from p2pcodistill.core.series.base import ChainEncoder, PendingFrame, Series
+from p2pcodistill.core.series.encoding import ChainEncoder, PendingFrame, Series
+from p2pcodistill.core.series.following import EarlierChain
 from p2pcodistill.core.series.teachers import SnapshotCutter
 
 MAX_PASSED_ON_DELTAS = 60
@@ -26,16 +26,8 @@ _MIN_PASSED_ON_DELTAS, _MAX_CHAIN_SIZE_RATIO = 24, 6.0
 _SPARE_DELTAS = 2
 
 
-@dataclass(frozen=True, slots=True)
-class WholeSeries(Series):
-    """A `snapshot`, whose step is the `number`."""
-
-    snapshot: Snapshot
-    is_kept = False
-
-
-class SnapshotEncoder(ChainEncoder[WholeSeries]):
-    """A chain of whole frames."""
+class SnapshotEncoder(ChainEncoder[Snapshot]):
+    """A chain of whole frames. The content of a series is a snapshot, whose step is the number."""
 
     def __init__(self, config: FramesConfig) -> None:
         self.is_passed_on = False
@@ -55,27 +47,27 @@ class SnapshotEncoder(ChainEncoder[WholeSeries]):
         """See `FrameEncoder`."""
         return self._encoder.wants_final_keyframe and not self.is_passed_on
 
-    def cut_if_oversized(self, series: Series) -> Series:
+    def cut_if_oversized(self, series: Series[Any]) -> Series[Any]:
         """Once cut, a launch's snapshots stay so, because the frames of fragments have higher steps."""
-        if not (self.cuts_oversized and isinstance(series, WholeSeries)):
+        if not (self.cuts_oversized and series.encoder is self):
             return series
-        snapshot = series.snapshot
+        snapshot = series.content
         if self._cutter is None and self._encoder.keyframe_bytes(snapshot) > max_whole_bytes():
             self.restart()
             self._cutter = SnapshotCutter(snapshot)
         return series if self._cutter is None else self._cutter.series_of(snapshot)
 
     def frames(
-        self, series: WholeSeries, config: FramesConfig, limit_bytes: int | None
+        self, series: Series[Snapshot], config: FramesConfig, limit_bytes: int | None
     ) -> Iterator[PendingFrame]:
         """See `ChainEncoder`."""
         if limit_bytes is not None:
-            self._encoder.limit(limit_bytes if series.snapshot.fits_links else None)
+            self._encoder.limit(limit_bytes if series.content.fits_links else None)
         if self.start is not None:
             yield PendingFrame(
-                0, functools.partial(self._encoder.encode_start, series.snapshot, 0, self.start)
+                0, functools.partial(self._encoder.encode_start, series.content, 0, self.start)
             )
-        yield PendingFrame(series.step, functools.partial(self._encoder.encode, series.snapshot))
+        yield PendingFrame(series.step, functools.partial(self._encoder.encode, series.content))
 
     def restart(self) -> None:
         """See `ChainEncoder`."""
@@ -86,15 +78,15 @@ class SnapshotEncoder(ChainEncoder[WholeSeries]):
         follower = earlier.follower
         if (num_deltas := follower.num_frames - 1) < MAX_PASSED_ON_DELTAS + _SPARE_DELTAS:
             self._encoder.resume(
-                follower.reference, num_deltas=num_deltas, num_delta_bytes=follower.num_delta_bytes
+                follower.record, num_deltas=num_deltas, num_delta_bytes=follower.num_delta_bytes
             )
 
     def keyframes(self) -> Iterator[PendingFrame] | None:
         """See `ChainEncoder`. Without delta frames, the last or the next frame is a keyframe anyway."""
-        return self.spare_keyframe() if self._encoder.num_deltas else None
+        return self.repeat() if self._encoder.num_deltas else None
 
-    def spare_keyframe(self) -> Iterator[PendingFrame] | None:
-        """A keyframe of the reference, if there is one."""
+    def repeat(self) -> Iterator[PendingFrame] | None:
+        """See `ChainEncoder`."""
         if self.reference is None:
             return None
         return iter([PendingFrame(self.reference.step, self._write_keyframe, is_spare=True)])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import weakref
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from concurrent.futures import Future, wait
 from typing import TYPE_CHECKING, Any
@@ -20,7 +19,6 @@ from p2pcodistill.federated.global_model.contribution import (
     Contribution,
     Layout,
     Metadata,
-    SpreadReference,
     are_finite,
 )
 from p2pcodistill.federated.global_model.sparse.logs import Logged, LogReader
@@ -59,8 +57,8 @@ def of_kind(arrived: Contribution | RefusedError, *, is_sparse: bool) -> Contrib
 class Arrivals:
     """The newest frames of `members`, this site included: the node offers its own, too. For rank 0.
 
-    With one large fragment, what a member's frames have decoded to is its contribution. Newer frames move that in place
-    and may yet be refused, so the version that counts is copied first. Members queue for this, and one copy serves them all.
+    Newer frames may yet be refused, so they are decoded beside the version that counts. With one large fragment, that is a
+    copy of it all. Members then queue, so that the memory of one copy serves them all.
     """
 
     def __init__(
@@ -76,7 +74,7 @@ class Arrivals:
         self._offers: Mapping[str, Offer] = {}
         self.newest: Mapping[str, Version] = {}
         """The newest version that each member has announced."""
-        self._uncopied: weakref.WeakValueDictionary[str, Amounts] = weakref.WeakValueDictionary()
+        self._has_queue = len(layout.fragments) == 1 and is_large(layout.num_weights)
         self._copied: str | None = None  # the member whose turn it is
         self._queued: list[str] = []
         self.before_copy: Callable[[str], None] = lambda _member: None
@@ -123,8 +121,6 @@ class Arrivals:
         self._members.remove(member)
         self._logs.pop(member, None)
         self._queued = [name for name in self._queued if name != member]
-        if (amounts := self._uncopied.pop(member, None)) is not None:
-            amounts.copy_parts()
         if self._decoding.pop(member, None) or member in self._settled:
             self._exchange.forget(member)
 
@@ -173,14 +169,12 @@ class Arrivals:
                 self._logs.setdefault(name, LogReader(self._exchange)).prepare(offer),
             )
             return
-        if (amounts := self._uncopied.get(name)) is not None:
+        if self._has_queue and name in self._fitting:
             if self._copied is not None:
                 self._queued.append(name)
                 return
             self._copied = name
             self.before_copy(name)
-            amounts.copy_parts()
-            del self._uncopied[name]
         self._decoding[name] = offer, self._exchange.prepare(offer)
 
     def _read(self, member: str, reference: Reference) -> Contribution:
@@ -199,8 +193,6 @@ class Arrivals:
         if not is_known:
             self._require_start(start, contribution.metadata)
         self._fitting[member] = outline
-        if is_large(self._layout.num_weights) and not isinstance(reference, SpreadReference):
-            self._uncopied[member] = contribution.amounts
         return contribution
 
     def _read_log(self, offer: Offer) -> Logged:

@@ -7,7 +7,7 @@ import copy
 import functools
 import itertools
 import math
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from typing import Any
 
@@ -21,6 +21,7 @@ from p2pcodistill.core.checkpoint.fragments import cut
 from p2pcodistill.core.checkpoint.snapshot import MAX_METADATA_BYTES, METADATA, START, Schema, Snapshot
 from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.errors import ConfigError, MalformedError
+from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.config import MAX_WEIGHT
 from p2pcodistill.federated.global_model.history import MAX_COUNT, Apart, Heard, History
 from p2pcodistill.federated.global_model.owners import Owners
@@ -160,7 +161,7 @@ class Contribution:
 
 @dataclass(slots=True)
 class SpreadReference(Reference):
-    """What the frames of a model with many fragments decode to. Its `tensors` only have the shapes of the weights."""
+    """What a member's frames decode to at the owners. Its `tensors` only have the shapes of the weights."""
 
     amounts: Amounts
     importance_N: Tensor | Joined
@@ -228,6 +229,19 @@ class Layout:
             for (name, shape), part in zip(self.shapes.items(), parts, strict=True)
         }
 
+    def views(self, amounts: Joined, names: Iterable[str]) -> dict[str, Tensor]:
+        """The same of a vector in parts, for the parameters with these `names`."""
+        return {name: amounts[self.places[name]].view(self.shapes[name]) for name in names}
+
+    def empty(self, names: Collection[str], dtype: torch.dtype, lane: Lane) -> list[Tensor]:
+        """The flat parts of an unfilled vector for the parameters with these `names`. For the GPU of a `lane`, each has a
+        pinned part of its own, since one block would be rounded up to a power of two."""
+        sizes = {name: math.prod(self.shapes[name]) for name in names}
+        if lane.gpu is not None:
+            return [*lane.empty({name: ([size], dtype) for name, size in sizes.items()}).values()]
+        size = sum(sizes.values())
+        return [vectors.empty_halves(size) if dtype == torch.float16 else vectors.empty(size, dtype)]
+
     def round_like_weights(self, values_P: Tensor, piece: slice) -> Tensor:
         """`values_P`, this `piece` of a vector, rounded in place to the precision of the weights there."""
         first = bisect.bisect_right(self._coarse, piece.start, key=lambda each: each[0].stop)
@@ -241,22 +255,24 @@ class Layout:
     @functools.cached_property
     def schema(self) -> Schema:
         """What the frames of all members have in common."""
-        tensors = self._outline(self.shapes, has_importance=True) | {
+        tensors = self._whole_outline | {
             name: torch.empty(shape, dtype=dtype, device="meta")
             for name, (shape, dtype) in self._buffers.items()
         }
         return Snapshot(0, tensors, {}, base_tag=self._base_tag).schema
 
-    def schema_of(self, names: Collection[str], *, has_importance: bool) -> Schema:
-        """What the frames of the fragment with these `names` have in common."""
-        return Snapshot(0, self._outline(names, has_importance=has_importance), {}).schema
+    def schema_of(self, names: Collection[str]) -> Schema:
+        """What the frames of the fragment with these `names` have in common, if they tell importance."""
+        return Snapshot(0, self._outline(names), {}).schema
 
-    def _outline(self, names: Collection[str], *, has_importance: bool) -> dict[str, Tensor]:
+    @functools.cached_property
+    def _whole_outline(self) -> dict[str, Tensor]:
+        return self._outline(self.shapes)
+
+    def _outline(self, names: Collection[str]) -> dict[str, Tensor]:
         tensors = {name: torch.empty(self.shapes[name], dtype=torch.float16, device="meta") for name in names}
-        if has_importance:
-            size = sum(map(torch.numel, tensors.values()))
-            tensors[IMPORTANCE] = torch.empty(size, dtype=torch.int8, device="meta")
-        return tensors
+        size = sum(map(torch.numel, tensors.values()))
+        return tensors | {IMPORTANCE: torch.empty(size, dtype=torch.int8, device="meta")}
 
     def record_of(self, contribution: Contribution, start: Tensor) -> dict[str, Tensor]:
         """The tensors that travel beside amounts and importance. `start` tells which weights the site began with."""
@@ -268,7 +284,7 @@ class Layout:
         self, record: Reference, amounts: Amounts, importance_N: Tensor | Joined
     ) -> SpreadReference:
         """The reference of a version with this `record`."""
-        outline = self._outline(self.shapes, has_importance=True)
+        outline = self._whole_outline
         tensors = record.tensors | outline
         dtypes = record.dtypes | {name: tensor.dtype for name, tensor in outline.items()}
         return SpreadReference(
@@ -290,14 +306,14 @@ class Layout:
         importance = {IMPORTANCE: own.importance_N[0 : self.num_weights]}
         exact = {name: record[name] for name in self._buffers} | importance | record
         return snapshot_of(
-            step, self.split(own.amounts.flat_N), exact, tolerances, lane or Lane(), is_exact=is_exact
+            step, self.views(own.amounts, self.shapes), exact, tolerances, lane or Lane(), is_exact=is_exact
         )
 
     def from_reference(self, reference: Reference) -> Contribution:
         """What a member's frames have decoded to. Raises RefusedError if its metadata is wrong.
 
-        The reference must have this `schema`. The amounts of one large fragment are its own tensors, so they have to
-        `copy_parts` before it moves. No frame moves the importance: it is replaced.
+        The reference must have this `schema`. The amounts of a large one are its own tensors, which no frame of a
+        follower moves.
         """
         tensors = reference.tensors
         if isinstance(reference, SpreadReference):

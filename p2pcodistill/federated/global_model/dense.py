@@ -23,7 +23,7 @@ from p2pcodistill.federated.global_model.origin import Origin
 from p2pcodistill.federated.global_model.outer import OuterOptimizer
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.resuming import Saved
-from p2pcodistill.federated.global_model.series import Publication, SeriesEncoder
+from p2pcodistill.federated.global_model.series import ContributionEncoder
 from p2pcodistill.federated.global_model.shares import Shares
 from p2pcodistill.federated.global_model.steps import OuterSteps, StepPlan
 from p2pcodistill.federated.global_model.vectors import Amounts, StochasticRounding, empty_halves
@@ -49,19 +49,19 @@ class DenseSteps(OuterSteps):
     ) -> None:
         self._site = site
         self._config = config
-        self._layout = origin.layout
         self._owners = owners = origin.owners
-        self._start = origin.samples.describe()
         self._exchange = exchange
         self.known = ContributionSum(origin.weights_N, config.max_share, owners)
         self.correction = Correction(self.known, vector)
         self.partitions = Partitions(site, before, config.max_share, owners)
         self._outer = owners.make(OuterOptimizer, config, origin.held) if config.has_outer_optimizer else None
-        self._series: SeriesEncoder | None = None
-        if len(origin.layout.fragments) > 1:
-            self._series = SeriesEncoder(
-                origin.layout, origin.held, owners, tells_importance=config.tells_importance
-            )
+        self._encoder = ContributionEncoder(
+            origin.layout,
+            origin.held,
+            owners,
+            origin.samples.describe(),
+            tells_importance=config.tells_importance,
+        )
 
     # --- step ----------------------------------------------------------------------------------------------------------
 
@@ -100,7 +100,7 @@ class DenseSteps(OuterSteps):
 
     @property
     def is_copying(self) -> bool:
-        return self._series is not None and self._series.is_copying
+        return self._encoder.is_copying
 
     def continue_chain(self) -> None:
         self._exchange.continue_chain(self._site)
@@ -118,30 +118,15 @@ class DenseSteps(OuterSteps):
         if self._outer is not None:
             for of_rank in self._owners.each(self._outer.tolerances, is_last=own.metadata.is_final):
                 tolerances |= of_rank
-        if self._series is None:
-            snapshot = self._layout.to_snapshot(
-                own,
-                step=number,
-                start=self._start,
-                is_exact=is_exact,
-                tolerances=tolerances,
-                lane=self._owners.lane,
-            )
-            self._exchange.publish(replace(snapshot, fits_links=fits_links))
-        else:
-            series = Publication(self._series, number, own, self._start, is_exact, tolerances, fits_links)
-            self._exchange.publish(series)
+        self._exchange.publish(
+            self._encoder.version(own, number, tolerances, is_exact=is_exact, fits_links=fits_links)
+        )
 
     def take_encoded(self, number: int, adopt: Callable[[Amounts], None]) -> bool:
-        if self._series is not None and (amounts := self._series.sent(number)) is not None:
-            adopt(amounts)
-            return True
-        reference = self._exchange.last_sent()
-        if reference is None or reference.step != number:
+        if (amounts := self._encoder.sent(number, self._exchange.last_sent())) is None:
             return False
-        amounts = self._layout.from_reference(reference).amounts
         adopt(amounts)
-        amounts.copy_parts()  # into the memory of those that they replace
+        self._owners.each(amounts.copy_parts)  # into the memory of those that they replace
         return True
 
     # --- apply ---------------------------------------------------------------------------------------------------------

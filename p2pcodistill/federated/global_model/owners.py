@@ -1,4 +1,4 @@
-"""The ranks of a site as owners of fragments: where a rank's fragments lie in its vectors, and how whole vectors are made.
+"""Where the fragments that a rank owns lie in its vectors, and how whole vectors are made.
 
 Every vector of the global model is spread: a rank holds the numbers of its own fragments, one fragment after the other.
 N counts those, and W the weights of the whole model. A small model is one fragment, which rank 0 owns.
@@ -17,10 +17,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.fragments import owners_of, turns_of
-from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.checkpoint.fragments import turns_of
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.distributed.rpc import RankRpc
+from p2pcodistill.core.series.owners import Owners as FragmentOwners
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.vectors import StoredVector
 
@@ -34,11 +34,10 @@ class Vector(Protocol):
     def __getitem__(self, place: slice, /) -> Tensor: ...
 
 
-class Owners:
-    """Of the fragments with these `sizes`, as `rank` sees them. They are the ranks of `rpc`, or rank 0 alone. A rank may
-    keep temporary files in its `folder`, and works on its `gpu`, if it has one.
+class Owners(FragmentOwners):
+    """With the turns of the fragments, and their places in vectors. A rank may keep temporary files in its `folder`.
 
-    `each`, `make`, `at` and `pair` are those of `RankRpc`. All methods but `pair` and `pieces` are for rank 0.
+    All methods but `pieces` are for rank 0.
     """
 
     def __init__(
@@ -50,29 +49,17 @@ class Owners:
         folder: Path | None = None,
         gpu: torch.device | None = None,
     ) -> None:
-        rpc = rpc or RankRpc()
-        self.each, self.make, self.at, self.pair = rpc.each, rpc.make, rpc.at, rpc.pair
-        self.rpc, self.close, self.folder = rpc, rpc.close, folder
-        self.is_spread = rpc.world_size > 1
-        """Whether other ranks than 0 take part."""
-        self.num_weights = sum(sizes)
-        self.rank_of, self.turn_of = owners_of(sizes, rpc.world_size), turns_of(sizes)
-        """By fragment."""
-        self.whole_places = _places(sizes)
-        own = [index for index, owner in enumerate(self.rank_of) if owner == rank]
-        self.places = dict(zip(own, _places(sizes[index] for index in own), strict=True))
+        super().__init__(sizes, rpc, rank=rank, gpu=gpu)
+        self.folder, self.turn_of, self.whole_places = folder, turns_of(sizes), _places(sizes)
+        self.places = dict(zip(self.own, _places(sizes[index] for index in self.own), strict=True))
         """Of this rank's fragments, in its vectors."""
-        self.size = sum(sizes[index] for index in own)
-        self.lane = Lane(gpu, self.size)
-        """For all work on this rank's fragments. Its stream never waits for training."""
         self.all_turns = frozenset(self.turn_of)
         self.num_turns = len(self.all_turns)
         self.turns = _places(
-            sum(sizes[index] for index in own if self.turn_of[index] == turn)
+            sum(sizes[index] for index in self.own if self.turn_of[index] == turn)
             for turn in range(self.num_turns)
         )
         """The place of each turn in this rank's vectors."""
-        rpc.pair(self)
 
     def pieces(self, turns: Iterable[int]) -> Iterator[slice]:
         """The pieces of this rank's vectors that belong to these `turns`."""

@@ -15,7 +15,7 @@ from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.offer import Offer
 from p2pcodistill.errors import RefusedError
 from p2pcodistill.federated.global_model.absence import Mark
-from p2pcodistill.federated.global_model.contribution import Layout, Metadata, SpreadReference
+from p2pcodistill.federated.global_model.contribution import Layout, Metadata
 from p2pcodistill.federated.global_model.series import ends_version
 
 if TYPE_CHECKING:
@@ -64,8 +64,6 @@ class Replay:
         if _beginning(told) != _beginning(self._own):
             return False
         if told.num_exchanges == self.number:
-            if not isinstance(reference, SpreadReference):
-                version.amounts.copy_parts()  # the next frame moves them
             self.found = Mark(self.number, told.work.num_tokens, version.amounts)
         return told.num_exchanges > self.number
 

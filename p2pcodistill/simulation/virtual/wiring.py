@@ -26,7 +26,7 @@ from p2pcodistill.core.group.link_messages import (
 from p2pcodistill.core.group.machine import Machine
 from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.group.sending import FrameSender
-from p2pcodistill.core.series.base import Series
+from p2pcodistill.core.series.encoding import Series
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import Evaluated, StepMeasured, TrainingEnded
 from p2pcodistill.simulation.virtual.disk import MemoryFrame

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,7 +13,6 @@ import torch
 from helpers.patience import GENEROUS_S
 from torch import nn
 
-from p2pcodistill.core.checkpoint import follower
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
@@ -22,6 +22,8 @@ from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.group.link_messages import ChainBroken, ReferenceReady
 from p2pcodistill.core.group.machine import submit
 from p2pcodistill.core.group.receiving import FrameReceiver, StoredFrames
+from p2pcodistill.core.series import following
+from p2pcodistill.core.series.owners import Owners
 from p2pcodistill.errors import (
     ChecksumError,
     MalformedError,
@@ -113,13 +115,13 @@ def decoded(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     steps: list[int] = []
 
     def decode(
-        data: bytes, base: Reference | None, *, max_bytes: int, schema: Schema | None, lane: None
+        data: bytes, base: Reference | None, *, max_bytes: int, schema: Schema | None, lane: object
     ) -> Reference:
         reference = decode_frame(data, base, max_bytes=max_bytes, schema=schema)
         steps.append(reference.step)
         return reference
 
-    monkeypatch.setattr(follower, "decode_frame", decode)
+    monkeypatch.setattr(following, "decode_frame", decode)
     return steps
 
 
@@ -158,8 +160,8 @@ def test_a_follower_of_the_caller_needs_neither_other_ranks_nor_the_students_sch
     of_all_ranks.stop()
     sources = {"source": of_all_ranks, "own_source": StoredFrames(MAX_FRAME_BYTES)}
     schema = schema_of(nn.Linear(2, 2))
-    receiver = FrameReceiver(tmp_path, MAX_FRAME_BYTES, said, schema, gpu=torch.device("cuda", 0), **sources)
-    receiver.follow_with(follower.ChainFollower)
+    receiver = FrameReceiver(tmp_path, MAX_FRAME_BYTES, said, schema, **sources)
+    receiver.follow_with(functools.partial(following.Follower, Owners([0])))
     with contextlib.closing(receiver):
         tokyo.learn(50)
         first = prepare(receiver, tokyo.offer())
@@ -291,7 +293,7 @@ def test_local_errors_are_not_blamed_on_the_frames(
 
     tokyo.learn(50)
     with monkeypatch.context() as patch, pytest.raises(type(error)):
-        patch.setattr(follower, "decode_frame", fail)
+        patch.setattr(following, "decode_frame", fail)
         prepare(receiver, tokyo.offer())
     assert said.messages == []
     assert_same(prepare(receiver, tokyo.offer()), tokyo.reference)
@@ -411,7 +413,7 @@ def test_a_reference_that_a_full_disk_does_not_take_is_tried_again_later(
     for step in (10, 20, 30, 40):
         costly.learn(step, change=1.0)
     with monkeypatch.context() as patch:
-        patch.setattr(follower, "encode_reference_keyframe", encode)
+        patch.setattr(following, "encode_reference_keyframe", encode)
         prepare(receiver, costly.offer())
         prepare(receiver, costly.offer())  # runs after it, on the same thread
     assert num_faults == 1 and "No space left" in caplog.text

@@ -189,8 +189,10 @@ def ranks_whose_models_differ_keep_their_own_weights() -> None:
 def those_who_publish_a_fragment_own_its_weights() -> None:
     part = ModelPart.of(Model())
     with mock.patch.object(fragments, "MAX_FRAGMENT_WEIGHTS", 1100):
-        layout = TeacherLayout(part.schema(), NUM_RANKS)
-        assert layout.is_cut and owners.Owners.of(part, Ranks(dist.group.WORLD)).rank_of == layout.owners
+        layout = TeacherLayout(part.schema())
+        assert layout.is_cut and owners.Owners.of(part, Ranks(dist.group.WORLD)).rank_of == layout.by_tensor(
+            fragments.owners_of(layout.sizes, NUM_RANKS)
+        )
 
 
 class Recommender(nn.Module):

@@ -29,7 +29,7 @@ from p2pcodistill.core.config.codistillation import CodistillationConfig, Frames
 from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.core.group.link_messages import ChainBroken, FrameReady
 from p2pcodistill.core.group.receiving import FrameReceiver
-from p2pcodistill.core.series import base as series
+from p2pcodistill.core.series.records import CHECKSUMS
 from p2pcodistill.core.series.teachers import (
     SeriesReader,
     TeacherFollower,
@@ -533,7 +533,7 @@ def test_a_record_with_more_in_it_is_refused_by_its_header(
 ) -> None:
     tensors = {
         name: torch.zeros(size, dtype=torch.uint8)
-        for name, size in zip((series.CHECKSUMS, "x", "y"), sizes, strict=False)
+        for name, size in zip((CHECKSUMS, "x", "y"), sizes, strict=False)
     }
     FrameEncoder(FramesConfig()).encode(Snapshot(3, tensors, {}, frozenset(tensors)), frame := io.BytesIO())
     with pytest.raises(refusal):

@@ -22,7 +22,7 @@ from p2pcodistill.core.checkpoint import fragments
 from p2pcodistill.core.checkpoint.manifest import Part
 from p2pcodistill.core.checkpoint.offer import ChainFile
 from p2pcodistill.core.group.link_messages import FrameReady
-from p2pcodistill.core.series import base as series
+from p2pcodistill.core.series import encoding as series
 from p2pcodistill.core.telemetry.node_events import FrameFetched, FramePublished, VersionAnnounced
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, TeacherSwapped
 from p2pcodistill.federated.global_model.contribution_sum import digest_of

@@ -12,7 +12,7 @@ from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.core.checkpoint.manifest import Part
 from p2pcodistill.core.group.link_messages import FrameReady
 from p2pcodistill.core.node.signer import Signer
-from p2pcodistill.core.series import base as series
+from p2pcodistill.core.series import encoding as series
 from p2pcodistill.core.telemetry.node_events import ContributionSought, FramePublished, Refused
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, TeacherSwapped
 from p2pcodistill.errors import ChecksumError

@@ -18,7 +18,6 @@ from helpers.ranks import fork_ranks, run_ranks
 from torch import Tensor
 
 from benchmarks.sites.as_if_large import in_fragments
-from p2pcodistill.core.checkpoint.follower import ChainFollower
 from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
@@ -31,7 +30,7 @@ from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.replay import Replay
-from p2pcodistill.federated.global_model.series import Publication, SeriesEncoder, SeriesFollower
+from p2pcodistill.federated.global_model.series import ContributionEncoder, ContributionFollower
 from p2pcodistill.federated.global_model.vectors import Amounts
 from p2pcodistill.federated.global_model.work import Work
 
@@ -58,13 +57,12 @@ class Site:
 
     def launch(self) -> None:
         self._incarnation += 1
+        self._encoder: ContributionEncoder | None = None
         self.receiver = FrameReceiver(self._folder, 1 << 20, self._messages.put)
         sender = FrameSender(self._folder, FramesConfig(), self._messages.put)
         self.exchange = RankExchange(sender, self.receiver, time.monotonic)
         parts = self._layout, self._held, self._owners
-        is_whole = len(self._layout.fragments) == 1
-        self._series = None if is_whole else SeriesEncoder(*parts, tells_importance=False)
-        self.exchange.follow_with(ChainFollower if is_whole else functools.partial(SeriesFollower, *parts))
+        self.exchange.follow_with(functools.partial(ContributionFollower, *parts))
         if self.chain:
             self.exchange.prepare(self.offer()).result(GENEROUS_S)
             self.exchange.continue_chain("a")
@@ -90,10 +88,11 @@ class Site:
         amounts = owners.make(Amounts, owners.dealt(self.exact_N))
         own = Contribution(self.metadata, amounts, owners.zeros(torch.int8), {})
         self._number += 1
+        self._encoder = self._encoder or ContributionEncoder(
+            layout, self._held, owners, START, tells_importance=False
+        )
         self.exchange.publish(
-            layout.to_snapshot(own, step=self._number, start=START, is_exact=is_exact, tolerances={})
-            if self._series is None
-            else Publication(self._series, self._number, own, START, is_exact, {}, fits_links=False)
+            self._encoder.version(own, self._number, {}, is_exact=is_exact, fits_links=False)
         )
         self.store_version()
         received = self.exchange.prepare(replace(self.offer(), teacher="b")).result(GENEROUS_S)
@@ -136,7 +135,7 @@ class Site:
 
 @pytest.fixture(params=["small", "large", "fragments"])
 def site(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
-    if request.param == "large":  # later frames move one large fragment in place
+    if request.param == "large":
         monkeypatch.setattr(vectors, "LARGE", 0)
     with closing(Site(tmp_path, 2 if request.param == "fragments" else 1, RankRpc())) as site:
         yield site

@@ -10,7 +10,7 @@ from federated.global_model.labs import BUDGET, INTERVAL_STEPS, STEP_S, Run, tra
 
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.core.group.sending import FrameSender
-from p2pcodistill.core.series import base
+from p2pcodistill.core.series import encoding
 from p2pcodistill.core.telemetry.node_events import FramePublished, SumFetched
 from p2pcodistill.federated.global_model.events import BudgetSpent, GlobalModelFinished, TroublesChanged
 from p2pcodistill.federated.global_model.rounds import Rounds
@@ -102,7 +102,7 @@ def test_while_a_chain_is_renewed_all_train_on_and_nobody_counts_as_absent(
         Copies, "run", lambda copies: clocks.append(copies.network.clock) or run_copies(copies)
     )
     monkeypatch.setattr(FrameSender, "mark_taken", store_one_sites_copies_slowly)
-    monkeypatch.setattr(base, "MAX_SERIES_CHAIN_FRAMES", 30)
+    monkeypatch.setattr(encoding, "MAX_SERIES_CHAIN_FRAMES", 30)
     with in_fragments(4200):
         run = train(num_tokens=BUDGET // 3, interval_steps=12)
 

@@ -59,11 +59,13 @@ def decode_frame(
     max_bytes: int,
     schema: Schema | None = None,
     lane: Lane | None = None,
+    into: Mapping[str, Tensor] | None = None,
 ) -> Reference:
     """The reference that `frame` leads to: a new one for a keyframe, or `base` itself for a delta frame.
 
     Its tensors move in place, except on a `lane` with a GPU. There, each frame gives new tensors in pinned memory, so the
-    last ones may be kept, or be on their way to the device.
+    last ones may be kept, or be on their way to the device. A caller may also choose the new tensors, on any lane: these
+    go `into` memory of its own, which has to fit the `schema` and the wire dtypes, and all others move in place.
 
     `max_bytes` caps the total size of the decoded tensors. With a `schema`, a keyframe of another model is refused by its
     header, because decoding tens of thousands of tiny tensors takes seconds. Raises MalformedError, OversizedError,
@@ -75,7 +77,7 @@ def decode_frame(
     lane = lane or Lane(None, sum(entry.num_elements for entry in header.entries))
     if header.base is None and schema is not None:
         schema.check(header.schema, is_header=True)
-    reference = _decode(view, header, base, {}, lane)
+    reference = _decode(view, header, base, {}, lane, into)
     if header.base is None and schema is not None and schema.base_tag is not None:
         schema.check(reference.schema)
     reference.checksum = checksum_tensors(reference.tensors.values(), lane)
@@ -114,7 +116,12 @@ def worth_cutting(tensor: Tensor) -> bool:
 
 
 def _decode(
-    view: memoryview, header: FrameHeader, base: Reference | None, cuts: Mapping[str, Cut], lane: Lane
+    view: memoryview,
+    header: FrameHeader,
+    base: Reference | None,
+    cuts: Mapping[str, Cut],
+    lane: Lane,
+    into: Mapping[str, Tensor] | None = None,
 ) -> Reference:
     """With the header's checksum. Exact tensors are always replaced, not overwritten: others may keep them."""
     if header.base is None:
@@ -123,13 +130,14 @@ def _decode(
         reference = Reference(header.step, {}, dtypes, header.aliases, header.checksum, whole_shapes=shapes)
     else:
         reference = _check_base(header, base)
-    old = reference.tensors
+    old, is_replaced, into = reference.tensors, lane.gpu is not None and into is None, into or {}
     specs = {
         name: ([axis.stop - axis.start for axis in cuts[name]] if name in cuts else shape, wire_dtype)
         for name, _, wire_dtype, shape, encoding, _ in header.entries
-        if encoding in KEYFRAME_ENCODINGS or lane.gpu is not None
+        if (encoding in KEYFRAME_ENCODINGS or is_replaced) and name not in into
     }
-    new, work = old | lane.empty(specs), _Work(header.version, lane)
+    made, work = old | lane.empty(specs) | dict(into), _Work(header.version, lane)
+    new = {entry.name: made[entry.name] for entry in header.entries}
     for bundle, pieces in read_pieces(view, header):
         names = [entry.name for entry in bundle.members]
         before, after = [old.get(name, new[name]) for name in names], [new[name] for name in names]

@@ -50,9 +50,10 @@ class Owners:
             for name, each in state.tensors.items()
             if name not in state.buffers and each.is_floating_point() and each.numel()
         }
-        layout = TeacherLayout(state.schema, ranks.world_size)
+        layout = TeacherLayout(state.schema)
         if layout.is_cut or not sizes:
-            rank_of = {name: layout.owners[name] for name in sizes}
+            of_tensors = layout.by_tensor(owners_of(layout.sizes, ranks.world_size))
+            rank_of = {name: of_tensors[name] for name in sizes}
         else:
             rank_of = dict(zip(sizes, owners_of([*sizes.values()], ranks.world_size), strict=True))
         owners = cls(rank_of, ranks, {*ignored})

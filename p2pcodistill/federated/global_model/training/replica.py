@@ -11,13 +11,12 @@ import torch
 import torch.distributed as dist
 
 from p2pcodistill.core.checkpoint.codec.warm_up import warm_up
-from p2pcodistill.core.checkpoint.follower import ChainFollower
 from p2pcodistill.core.distributed.devices import gpu_of
 from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.series import SeriesFollower
+from p2pcodistill.federated.global_model.series import ContributionFollower
 from p2pcodistill.federated.global_model.training.constants import Constants
 from p2pcodistill.federated.global_model.training.saving import Saving
 from p2pcodistill.federated.global_model.training.site_state import SiteState
@@ -45,8 +44,7 @@ class Replica:
         owners.pair(weights)
         self.saving = owners.pair(Saving(owners, context.ranks))
         weights.paired(weights.held)
-        in_series = functools.partial(SeriesFollower, layout, weights.held, owners)
-        self.link.follow_with(in_series if len(layout.fragments) > 1 else ChainFollower)
+        self.link.follow_with(functools.partial(ContributionFollower, layout, weights.held, owners))
         self.reads_on_all_ranks = part.is_sharded or owners.is_spread
         self.state = SiteState(context, weights, owners)
 
@@ -60,5 +58,5 @@ class Replica:
             owners = Owners(sizes, rank=self.ranks.rank, folder=folder, gpu=gpu)
         else:
             owners = Owners(sizes, RankRpc.of_all_ranks(), rank=self.ranks.rank, folder=folder, gpu=gpu)
-            self.link.after_close(owners.close)
+            self.link.after_close(owners.rpc.close)
         return owners
