@@ -7,6 +7,7 @@ import sys
 from collections.abc import Callable, Collection, Iterable, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
+from typing import Any
 
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
@@ -71,7 +72,7 @@ class _MemoryExchange:
         self._after_close: Callable[[], None] = lambda: None
         self._offered: dict[str, Reference] = {}
 
-    def publish(self, snapshot: Snapshot | Series) -> None:
+    def publish(self, snapshot: Snapshot | Series[Any]) -> None:
         if isinstance(snapshot, Series):
             self._publish_series(snapshot)
             return
@@ -117,7 +118,7 @@ class _MemoryExchange:
             future.set_exception(error)
         return future
 
-    def _publish_series(self, series: Series) -> None:
+    def _publish_series(self, series: Series[Any]) -> None:
         chain = dict(self._board.chains.get(self._student, {}))
         for pending in series.encoder.frames(series, self._frames, None):
             file = io.BytesIO()

@@ -12,8 +12,12 @@ AVERAGE = {"codistillation": {"averaging_share": "auto"}}
 
 @pytest.mark.parametrize(
     ("tables", "num_blocks_bytes"),
-    [({}, 4 + 3 * 2 + 1), (AVERAGE, 3 * 4 + 3 * 2 + 1), ({"global_model": {}}, 4)],
-    ids=["a snapshot, three references and codes", "also a second snapshot and a backup", "a correction"],
+    [({}, 4 + 3 * 2 + 1), (AVERAGE, 3 * 4 + 3 * 2 + 1), ({"global_model": {}}, 4 + 4 * 2 + 2)],
+    ids=[
+        "a snapshot, three references and codes",
+        "also a second snapshot and a backup",
+        "a correction, contributions and importance",
+    ],
 )
 def test_one_more_row_doubles_the_pinned_blocks(sites, tables, num_blocks_bytes: int) -> None:
     spec = sites.launch("berlin", **tables)

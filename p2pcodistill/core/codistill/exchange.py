@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 from types import MappingProxyType
-from typing import NamedTuple, Protocol, runtime_checkable
+from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.log import Index, LogFrame
@@ -149,7 +149,7 @@ class StartExchange(Protocol):
 class SeriesExchange(Exchange, Protocol):
     """An exchange over which large teachers travel in fragments. On any other, they stay whole."""
 
-    def publish(self, checkpoint: Snapshot | Series, /) -> int | None:
+    def publish(self, checkpoint: Snapshot | Series[Any], /) -> int | None:
         """Rank 0: also takes a checkpoint with many fragments. Returns the number of an older one that is skipped for it."""
 
     def cut_oversized(self) -> None:
@@ -177,7 +177,7 @@ class MemberExchange(Exchange, Protocol):
         """Rank 0: what this site's newest frame decodes to. Only call this once the last snapshot that was published has
         been offered; the next one moves the result in place."""
 
-    def publish(self, checkpoint: Snapshot | Series, /) -> object:
+    def publish(self, checkpoint: Snapshot | Series[Any], /) -> object:
         """Rank 0: also takes a checkpoint with many fragments."""
 
     def continue_chain(self, site: str) -> None:

@@ -23,7 +23,7 @@ from concurrent.futures import Future
 from dataclasses import replace
 from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 import torch
 
@@ -154,7 +154,7 @@ class RankExchange:
         self.service_client: ServiceClient | None = None
         """Hears the answers. Whoever asks sets it first."""
 
-    def publish(self, checkpoint: Snapshot | Series) -> int | None:
+    def publish(self, checkpoint: Snapshot | Series[Any]) -> int | None:
         """See `FrameSender.publish`."""
         return None if self._sender is None else self._sender.publish(checkpoint)
 

@@ -57,7 +57,7 @@ class FrameSender:
         self.budget = LinkBudget()
         """Limits frames to what the links to the students carry between two snapshots."""
         self._lock = threading.Lock()
-        self._waiting: Series | None = None
+        self._waiting: Series[Any] | None = None
         self._is_closing = False
         self._answered = threading.Event()
         # Only the sending thread uses the following.
@@ -67,16 +67,18 @@ class FrameSender:
         self._num_untaken_bytes = 0
         self._keyframe_wanted = False
         self._frames: Iterator[PendingFrame] | None = None  # the rest of those that are under way
-        self._series: Series | None = None  # what they lead to, unless they only repeat what has been sent
+        self._series: Series[Any] | None = (
+            None  # what they lead to, unless they only repeat what has been sent
+        )
         self._earlier: EarlierChain | None = None  # until the first frame is encoded
-        self._on_trial: Series | None = None  # until the node has taken that frame
+        self._on_trial: Series[Any] | None = None  # until the node has taken that frame
         self._has_begun_again = False
         self._start_frame: StartFrame | None = None  # until the first frame is encoded
         self._thread = machine.start_thread("p2pcodistill-send")
         self.log = LogSender(outbox, send, machine, self._thread)
         """For a site that publishes a log instead."""
 
-    def publish(self, checkpoint: Snapshot | Series) -> int | None:
+    def publish(self, checkpoint: Snapshot | Series[Any]) -> int | None:
         """Encode `checkpoint` as soon as the node has taken the previous frame, unless a newer one comes first. Returns
         the number of the one that is skipped, if any."""
         if isinstance(checkpoint, Snapshot):
@@ -213,7 +215,7 @@ class FrameSender:
         self._encoder.start, self._start_frame = self._start_frame, None
         return self._encoder.frames(series, self._config, self.budget.take(is_last=series.is_last))
 
-    def _resume(self, first: Series) -> None:
+    def _resume(self, first: Series[Any]) -> None:
         """Give the encoder the earlier chain, if the `first` checkpoint of this launch is to build on one."""
         earlier, self._earlier = self._earlier, None
         if earlier is None:

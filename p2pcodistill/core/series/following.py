@@ -138,14 +138,16 @@ class Follower:
             if self._is_whole:
                 is_delta = self._record is not None
                 self._decoded.apply(0, frame, is_delta)
-                step, record = self._decoded.references[0].step, self._decoded.references[0]
+                record: Reference | None = self._decoded.references[0]
+                step = self._decoded.references[0].step
             else:
                 header = read_header(memoryview(frame).cast("B"), max_bytes=self._max_bytes)
                 step, is_delta = header.step, header.base is not None
                 record = self._take(self._decoded, header, frame)
             if step != version.step:
                 raise MalformedError(f"a frame that was signed as step {version.step} is of step {step}")
-        self._reached, self._record, self.version = version, record or self._record, record and version
+        self._reached, self._record = version, record or self._record
+        self.version = None if record is None else version
         self.num_frames += 1
         self.num_delta_bytes += is_delta * len(frame)
 

@@ -7,7 +7,7 @@ import io
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import BinaryIO
+from typing import Any, BinaryIO
 
 import torch
 
@@ -56,7 +56,7 @@ class VirtualExchange(RankExchange):
             Welcome(tuple(offers), node.loose_fragments(), (), node.run_finished(), node.attempts_known())
         )
 
-    def publish(self, checkpoint: Snapshot | Series) -> int | None:
+    def publish(self, checkpoint: Snapshot | Series[Any]) -> int | None:
         """See `codistill.exchange.Exchange`."""
         if self.ruin is not None and isinstance(checkpoint, Snapshot):
             checkpoint = _ruined(checkpoint, self.ruin)

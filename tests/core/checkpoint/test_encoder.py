@@ -426,3 +426,11 @@ def test_a_keyframe_of_8_bits_with_a_number_that_is_not_finite_writes_nothing(ba
     with pytest.raises(NonFiniteError, match="last"):
         FrameEncoder(FramesConfig(keyframe="int8")).encode(Snapshot(0, tensors, {}), sink)
     assert not sink.getvalue()
+
+
+def test_the_profiler_names_encoding_and_decoding(model):
+    with torch.profiler.profile(activities=[torch.profiler.ProfilerActivity.CPU], acc_events=True) as profile:
+        FrameEncoder(FramesConfig()).encode(take_snapshot(model, 1), frame := io.BytesIO())
+        decode_frame(frame.getvalue(), None, max_bytes=MAX_BYTES)
+    names = [event.name for event in profile.events() if event.name.startswith("p2pcodistill.")]
+    assert names == ["p2pcodistill.encode", "p2pcodistill.decode"]

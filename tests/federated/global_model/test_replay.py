@@ -59,8 +59,8 @@ class Site:
         self._incarnation += 1
         self._encoder: ContributionEncoder | None = None
         self.receiver = FrameReceiver(self._folder, 1 << 20, self._messages.put)
-        sender = FrameSender(self._folder, FramesConfig(), self._messages.put)
-        self.exchange = RankExchange(sender, self.receiver, time.monotonic)
+        self.sender = FrameSender(self._folder, FramesConfig(), self._messages.put)
+        self.exchange = RankExchange(self.sender, self.receiver, time.monotonic)
         parts = self._layout, self._held, self._owners
         self.exchange.follow_with(functools.partial(ContributionFollower, *parts))
         if self.chain:
@@ -160,6 +160,15 @@ def test_an_exact_repeat_is_preferred_to_the_lossy_frame_before_it(site: Site) -
 def test_a_renewed_chain_reaches_back_to_the_version_that_it_has_copied(site: Site) -> None:
     received = site.train(2)
     site.exchange.obey(KeyframeWanted())
+    site.store_version()
+    received |= site.train(1)
+
+    assert site.found_of(received) == [2, 3]
+
+
+def test_a_node_that_is_back_gets_what_the_others_hold_and_the_chain_goes_on(site: Site) -> None:
+    received = site.train(2)
+    site.sender.begin_again(site.chain.clear)
     site.store_version()
     received |= site.train(1)
 

@@ -50,6 +50,7 @@ from p2pcodistill.errors import ChecksumError, MalformedError, NonFiniteError
 _BF16_EXPONENT = 0x7F80
 """All of these bits are set in NaN and infinity."""
 _ALL = range(2**63)
+_PHASE = "p2pcodistill.decode"
 
 
 def decode_frame(
@@ -77,10 +78,11 @@ def decode_frame(
     lane = lane or Lane(None, sum(entry.num_elements for entry in header.entries))
     if header.base is None and schema is not None:
         schema.check(header.schema, is_header=True)
-    reference = _decode(view, header, base, {}, lane, into)
-    if header.base is None and schema is not None and schema.base_tag is not None:
-        schema.check(reference.schema)
-    reference.checksum = checksum_tensors(reference.tensors.values(), lane)
+    with torch.profiler.record_function(_PHASE):
+        reference = _decode(view, header, base, {}, lane, into)
+        if header.base is None and schema is not None and schema.base_tag is not None:
+            schema.check(reference.schema)
+        reference.checksum = checksum_tensors(reference.tensors.values(), lane)
     if reference.checksum != header.checksum:
         raise ChecksumError("a frame's tensors do not match its checksum")
     return reference
@@ -105,9 +107,9 @@ def decode_shards(
     header = read_header(view, max_bytes=max_bytes)
     if header.base is None:
         schema.check(header.schema, is_header=True)
-    return _decode(
-        view, header, base, cuts, lane or Lane(None, sum(entry.num_elements for entry in header.entries))
-    )
+    lane = lane or Lane(None, sum(entry.num_elements for entry in header.entries))
+    with torch.profiler.record_function(_PHASE):
+        return _decode(view, header, base, cuts, lane)
 
 
 def worth_cutting(tensor: Tensor) -> bool:

@@ -9,10 +9,10 @@ joined.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import math
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import BinaryIO, Protocol
 
@@ -159,10 +159,12 @@ class FrameEncoder:
             dtypes = self._wire_dtypes(snapshot, dict.fromkeys(snapshot.tensors, 0.0))
         return sum(tensor.numel() * dtypes[name].itemsize for name, tensor in snapshot.tensors.items())
 
-    def _reading(self, snapshot: Snapshot) -> AbstractContextManager[None]:
+    @contextlib.contextmanager
+    def _reading(self, snapshot: Snapshot) -> Iterator[None]:
         snapshot.wait()
         self._choose_lane(snapshot.tensors, snapshot.gpu)
-        return self._lane.entered()
+        with _encoding(self._lane):
+            yield
 
     def _choose_lane(self, tensors: Mapping[str, Tensor], gpu: torch.device | None) -> None:
         """Unless one has been given. One with a GPU stays: PyTorch keeps memory for each stream that has been used."""
@@ -428,6 +430,12 @@ class FrameEncoder:
         return dtypes
 
 
+@contextlib.contextmanager
+def _encoding(lane: Lane) -> Iterator[None]:
+    with torch.profiler.record_function("p2pcodistill.encode"), lane.entered():
+        yield
+
+
 def _entry(name: str, dtype: torch.dtype, wire: Tensor, encoding: str) -> TensorEntry:
     return TensorEntry(name, dtype, wire.dtype, tuple(wire.shape), encoding, ())
 
@@ -488,7 +496,7 @@ def encode_reference_keyframe(
         for name, wire in reference.tensors.items()
     ]
     lane = lane or Lane(None, sum(entry.num_elements for entry in entries))
-    with lane.entered():
+    with _encoding(lane):
         write_entries(writer, entries, jobs, lane.threads)
     num_body_bytes = writer.num_bytes
     writer.finish(reference.step, None, reference.checksum, reference.aliases)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from p2pcodistill.core.checkpoint.fragments import fragment_sizes, owned_weights
-from p2pcodistill.core.checkpoint.slabs import pinned_size
+import torch
+
+from p2pcodistill.core.checkpoint.fragments import cut, fragment_sizes, owned_weights, owners_of
+from p2pcodistill.core.checkpoint.slabs import Slabs, pinned_size
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.config.site import CoreSpec
 from p2pcodistill.core.distributed.ranks import Ranks
@@ -67,9 +69,20 @@ class MemberCapacity(Capacity):
         return 0.0
 
     def _pinned_bytes(self, part: ModelPart, ranks: Ranks, local_ranks: range, *, validates: bool) -> float:
-        """Each rank's correction is one block of float32, which is rounded up."""
+        """Each rank's correction is one block of float32, which is rounded up. So are the slabs of each fragment: of all
+        members' contributions and importance, of the version that replaces one, and of the encoder's reference."""
         sizes = owned_weights(self._sizes, ranks.world_size)[local_ranks.start : local_ranks.stop]
-        return 4 * sum(pinned_size(size) - size for size in sizes)
+        num_bytes = 4 * sum(pinned_size(size) - size for size in sizes)
+        rank_of = owners_of(fragment_sizes(self._sizes), ranks.world_size)
+        for names, owner in zip(cut(self._sizes), rank_of, strict=True):
+            if owner in local_ranks and self._config.density is None:
+                amounts = Slabs({name: ([self._sizes[name]], torch.float16) for name in names})
+                importance = Slabs({"": ([sum(self._sizes[name] for name in names)], torch.int8)})
+                num_bytes += (len(self._others) + 3) * amounts.num_wasted_bytes
+                num_bytes += (
+                    (len(self._others) + 1) * importance.num_wasted_bytes * self._config.tells_importance
+                )
+        return num_bytes
 
     def _require_device_memory(self, part: ModelPart) -> None:
         """The other members' contributions stay on the host."""
