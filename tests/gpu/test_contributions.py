@@ -14,6 +14,7 @@ from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.series.encoding import Series
+from p2pcodistill.core.series.following import EarlierChain
 from p2pcodistill.core.series.whole import SnapshotEncoder
 from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
 from p2pcodistill.federated.global_model.owners import Owners
@@ -34,7 +35,7 @@ class Member:
             )
         parts = self._layout, self._layout, Owners(self._layout.fragment_sizes, gpu=gpu)
         self._encoder = ContributionEncoder(*parts, torch.zeros(8), tells_importance=True)
-        self._follower, self._whole = ContributionFollower(*parts, max_bytes=1 << 30), SnapshotEncoder(CONFIG)
+        self.follower, self._whole = ContributionFollower(*parts, max_bytes=1 << 30), SnapshotEncoder(CONFIG)
 
     def encode(self, own: Contribution, number: int) -> Frames:
         series = self._encoder.version(own, number, {}, is_exact=False, fits_links=False)
@@ -47,8 +48,8 @@ class Member:
 
     def decode(self, frames: Frames) -> Amounts:
         for version, frame in frames:
-            self._follower.apply(version, frame)
-        return self._follower.reference.amounts
+            self.follower.apply(version, frame)
+        return self.follower.reference.amounts
 
     def tensors_of(self, amounts: Amounts) -> list[Tensor]:
         return [each for each in self._layout.views(amounts, SHAPES).values() if each.numel()]
@@ -94,6 +95,13 @@ def test_the_host_writes_next_to_nothing_of_a_delta_frame(
         member.decode(member.encode(second, 1))
         counts = counter.totals() - before
     assert counts["host"] < 0.1 * NUM_WEIGHTS < counts["down"], counter.host_writes
+
+
+def test_a_chain_that_goes_on_after_a_restart_has_its_reference_in_pinned_memory(gpu: Machine) -> None:
+    member, resumed = Member(10**6, GPU), SnapshotEncoder(CONFIG)
+    member.decode(member.encode(versions(1)[0], 0))
+    resumed.continue_chain(EarlierChain(member.follower), CONFIG)
+    assert resumed.reference is not None and resumed.reference.tensors["a"].is_pinned()
 
 
 @pytest.mark.parametrize("device", [GPU, None], ids=["gpu", "cpu"])

@@ -95,6 +95,7 @@ class Follower:
         }
         self._max_record_bytes = num_record_bytes + RECORD_SLACK_BYTES
         self._written: Version | None = None
+        self.gpu = owners.lane.gpu
         self.num_frames = self.num_delta_bytes = 0
         """How many frames have been applied since a chain was last begun anew, and the size of their delta frames."""
         self._drop()

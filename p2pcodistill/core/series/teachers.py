@@ -203,7 +203,7 @@ class TeacherFragments:
         self, layouts: Mapping[str, TeacherLayout], rpc: RankRpc, gpu: torch.device | None = None
     ) -> None:
         self.layouts, self.rpc = layouts, rpc
-        self.owners = {teacher: Owners(layout.sizes, rpc) for teacher, layout in layouts.items()}
+        self.owners = {teacher: Owners(layouts[teacher].sizes, rpc) for teacher in sorted(layouts)}
         lane = Lane(gpu, max((owners.size for owners in self.owners.values()), default=0))
         for owners in self.owners.values():
             owners.lane = lane  # PyTorch keeps memory for each stream

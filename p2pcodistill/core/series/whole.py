@@ -78,7 +78,10 @@ class SnapshotEncoder(ChainEncoder[Snapshot]):
         follower = earlier.follower
         if (num_deltas := follower.num_frames - 1) < MAX_PASSED_ON_DELTAS + _SPARE_DELTAS:
             self._encoder.resume(
-                follower.record, num_deltas=num_deltas, num_delta_bytes=follower.num_delta_bytes
+                follower.record,
+                num_deltas=num_deltas,
+                num_delta_bytes=follower.num_delta_bytes,
+                gpu=follower.gpu,
             )
 
     def keyframes(self) -> Iterator[PendingFrame] | None:

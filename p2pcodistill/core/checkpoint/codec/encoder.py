@@ -142,10 +142,17 @@ class FrameEncoder:
         self._reference = None
         self.num_deltas = 0
 
-    def resume(self, reference: Reference, *, num_deltas: int = 0, num_delta_bytes: int = 0) -> None:
+    def resume(
+        self,
+        reference: Reference,
+        *,
+        num_deltas: int = 0,
+        num_delta_bytes: int = 0,
+        gpu: torch.device | None = None,
+    ) -> None:
         """Go on with another encoder's chain, whose delta frames have decoded to `reference`. That is copied, and stays on
-        its device."""
-        self._choose_lane(reference.tensors, None)
+        its device. Snapshots will come from the `gpu`, if any."""
+        self._choose_lane(reference.tensors, gpu)
         copies = self._copies(reference.tensors)
         self._reference, self._described = replace(reference, tensors=copies), None
         self.num_deltas, self._num_delta_bytes = num_deltas, num_delta_bytes
