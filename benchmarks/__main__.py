@@ -48,6 +48,7 @@ _MODULES = (
     "cost.bus_traffic",
     "cost.loss_traffic",
     "cost.commands",
+    "cost.node_thread",
     "large_models.large_exchange",
     "traffic.wan_goodput",
 )

@@ -47,6 +47,8 @@ class PayloadReceived(Event):
 
     peer: str
     payload: Payload
+    digest: bytes | None = None
+    """The `digest_chunk` of its last part, if the node has computed that on another thread."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -97,6 +97,8 @@ class Chunk(Message):
     frame_id: str
     index: int
     data: bytes
+    digest: bytes | None = None
+    """The hash of `data`, if the receiver has computed it already. It does not travel."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -266,7 +266,7 @@ class Gossip:
     def handle(self, event: events.Event, now_s: float) -> list[Action]:
         """What follows from `event`, in order. `now_s` is monotonic; only differences matter."""
         if type(event) is events.PayloadReceived:  # by far the most common
-            actions = self._sessions.receive(event.peer, event.payload, now_s)
+            actions = self._sessions.receive(event.peer, event.payload, now_s, event.digest)
         else:
             actions = self._handle(event, now_s)
         for action in self._transfers.next_actions(now_s):

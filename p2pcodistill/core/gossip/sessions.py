@@ -162,8 +162,11 @@ class Sessions:
         """Time has passed."""
         return [*self._tick_health(now_s), *self._tick_sessions(now_s)]
 
-    def receive(self, peer: str, payload: messages.Payload, now_s: float) -> list[Action]:
-        """What follows from a payload of `peer`. What is not acceptable is refused, and counted."""
+    def receive(
+        self, peer: str, payload: messages.Payload, now_s: float, digest: bytes | None = None
+    ) -> list[Action]:
+        """What follows from a payload of `peer`. What is not acceptable is refused, and counted. For `digest`, see
+        `PayloadReceived`."""
         session = self.ready.get(peer)
         actions: list[Action] = []
         try:
@@ -172,6 +175,8 @@ class Sessions:
                     return self._obey(peer, decode_message(payload), now_s)
                 return self._await_hello(peer, payload, now_s)
             message = decode_message(payload)
+            if digest is not None and type(message) is messages.Chunk:
+                message = messages.Chunk(message.frame_id, message.index, message.data, digest)
             if session.is_suspect:
                 session.is_suspect = False
                 self._transfers.suspect(peer, is_suspect=False)

@@ -32,9 +32,13 @@ deadlines stay tight.
 """
 LEAST_CHUNK_BYTES = 64 << 10
 LARGEST_WANTED_CHUNK_BYTES = 512 << 10
-"""On fast links, processor time decides: small chunks cost more per byte, and larger ones again, for fresh memory."""
 MIN_CHUNKS = 64
 """The fewest chunks of a frame, if they are larger than the default: peers should have something to share."""
+BRIEF_CHUNK_S = 0.05
+"""On fast links, the nodes' main threads limit, whose work is mostly for each chunk and not for each byte. So a chunk that
+takes no longer than this may exceed the sizes above, as long as each student has some to share."""
+LARGEST_BRIEF_CHUNK_BYTES = 2 << 20
+MIN_BRIEF_CHUNKS_PER_STUDENT = 4
 MAX_CHUNKS = 4096
 """The most chunks of a frame, as far as MAX_CHUNK_BYTES allows: a manifest of 128 KiB."""
 MIN_MOVED_BYTES = 1 << 16
@@ -43,7 +47,10 @@ _NEARLY = 0.75
 
 
 def choose_chunk_bytes(
-    num_frame_bytes: int, slowest_bytes_per_s: float | None, round_trip_s: float | None = None
+    num_frame_bytes: int,
+    slowest_bytes_per_s: float | None,
+    round_trip_s: float | None = None,
+    num_students: int = 1,
 ) -> int:
     """The chunk size for a frame, a power of two.
 
@@ -56,6 +63,11 @@ def choose_chunk_bytes(
         chunk_bytes = 1 << (int(wanted_bytes).bit_length() - 1)
         while chunk_bytes > DEFAULT_CHUNK_BYTES and chunk_bytes * MIN_CHUNKS > num_frame_bytes:
             chunk_bytes //= 2
+        shared_bytes = num_frame_bytes / (MIN_BRIEF_CHUNKS_PER_STUDENT * num_students)
+        while 2 * chunk_bytes <= min(
+            BRIEF_CHUNK_S * slowest_bytes_per_s, shared_bytes, LARGEST_BRIEF_CHUNK_BYTES
+        ):
+            chunk_bytes *= 2
     while chunk_bytes * MAX_CHUNKS < num_frame_bytes and chunk_bytes < MAX_CHUNK_BYTES:
         chunk_bytes *= 2
     return chunk_bytes
@@ -196,7 +208,9 @@ class LinkMeter:
         student, rate_bytes_per_s = slowest
         traffic = self._traffic().get(student, Traffic(0, 0))
         round_trip_s = _round_trip_s(traffic, self._downloads().get(student))
-        return choose_chunk_bytes(num_frame_bytes, rate_bytes_per_s / traffic.num_streams, round_trip_s)
+        return choose_chunk_bytes(
+            num_frame_bytes, rate_bytes_per_s / traffic.num_streams, round_trip_s, len(self._students)
+        )
 
 
 def _round_trip_s(*seen: Traffic | LinkEstimate | None) -> float | None:

@@ -28,6 +28,7 @@ from p2pcodistill.core.checkpoint.manifest import (
     Part,
     SignedManifest,
     Version,
+    digest_chunk,
 )
 from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.checkpoint.store import room
@@ -78,6 +79,8 @@ TICK_S = 1.0
 REFUSAL_INTERVAL_S = 1.0
 PRUNE_INTERVAL_S = 5.0
 """How often to look for frames that were kept for a reader, while no new one supersedes any."""
+_ASIDE_BYTES = 1 << 20
+"""Another thread hashes and writes a chunk of this size, while this one serves. For less, the hand-over costs too much."""
 _FLUSH_BYTES = 32 << 20
 """Flush chunks to disk after this many bytes: for fewer, the flush would cost more than writing them."""
 
@@ -195,7 +198,9 @@ class Site:
         """Take an event of the transport."""
         match event:
             case Received(peer, _, payload):
-                await self.feed(gossip.PayloadReceived(peer, payload))
+                is_large = len(payload[-1]) >= _ASIDE_BYTES and peer in self.gossip.peers_ready
+                digest = await self.world.aside(digest_chunk, payload[-1]) if is_large else None
+                await self.feed(gossip.PayloadReceived(peer, payload, digest))
             case Opened(peer, relay):
                 self._through.pop(peer, None)
                 if relay is not None:
@@ -432,7 +437,10 @@ class Site:
         frame_id = action.signed.frame_id if isinstance(action, gossip.BeginFetch) else action.frame_id
         try:
             if isinstance(action, gossip.StoreChunk):
-                store.put_chunk(frame_id, action.index, action.data)
+                if len(action.data) >= _ASIDE_BYTES:
+                    await aside(store.put_chunk, frame_id, action.index, action.data)
+                else:
+                    store.put_chunk(frame_id, action.index, action.data)
                 self._flush_store(frame_id, len(action.data))
                 await self._starts.note_chunk(frame_id)
                 return []

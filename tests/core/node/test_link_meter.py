@@ -4,6 +4,7 @@ import pytest
 
 from p2pcodistill.core.checkpoint.manifest import DEFAULT_CHUNK_BYTES, MAX_CHUNK_BYTES
 from p2pcodistill.core.node.link_meter import (
+    LARGEST_BRIEF_CHUNK_BYTES,
     LARGEST_WANTED_CHUNK_BYTES,
     LEAST_CHUNK_BYTES,
     MAX_CHUNKS,
@@ -121,6 +122,8 @@ def test_chunks_are_cut_for_the_slowest_link():
     site = Site()
     assert site.meter.chunk_bytes(100 << 20) == DEFAULT_CHUNK_BYTES
     site.move("oslo", 0, rate_mbit=1000, round_trip_s=2.0)
+    assert site.meter.chunk_bytes(100 << 20) == LARGEST_BRIEF_CHUNK_BYTES
+    site.move("oslo", 0, rate_mbit=100, round_trip_s=2.0)
     assert site.meter.chunk_bytes(100 << 20) == LARGEST_WANTED_CHUNK_BYTES
     site.move("lima", 0, rate_mbit=3)
     assert site.meter.chunk_bytes(100 << 20) == 1 << 17, "half a second, while the round-trip time is unknown"
@@ -142,7 +145,11 @@ def test_chunks_stay_within_bounds_and_manifests_small():
     assert choose_chunk_bytes(1 << 20, 1.0) == LEAST_CHUNK_BYTES
     assert choose_chunk_bytes(1, None) == DEFAULT_CHUNK_BYTES
     assert choose_chunk_bytes(1 << 20, 1e9) == DEFAULT_CHUNK_BYTES, "a single chunk could not be shared"
-    assert choose_chunk_bytes(32 << 20, 1e9) == 2 * DEFAULT_CHUNK_BYTES
+    assert choose_chunk_bytes(32 << 20, 100 * MBIT) == 2 * DEFAULT_CHUNK_BYTES
+    sizes_kib = [
+        choose_chunk_bytes(16 << 20, 1e9, None, num_students) >> 10 for num_students in (1, 3, 8, 100)
+    ]
+    assert sizes_kib == [2048, 1024, 512, 256], "each student has some to share"
     for num_frame_bytes in (1 << 28, 1 << 30, 10 << 30):
         chunk_bytes = choose_chunk_bytes(num_frame_bytes, 1.0)
         assert chunk_bytes & (chunk_bytes - 1) == 0

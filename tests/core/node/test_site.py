@@ -8,11 +8,17 @@ import pytest
 from core.node.worlds import BERLIN, IDENTITIES, Recorder
 from helpers.patience import GENEROUS_S
 
-from p2pcodistill.core.checkpoint.manifest import Manifest, Version, digest_chunks, sign_manifest
+from p2pcodistill.core.checkpoint.manifest import (
+    Manifest,
+    Version,
+    digest_chunk,
+    digest_chunks,
+    sign_manifest,
+)
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip.codec import decode_message, encode_message, finished_text
 from p2pcodistill.core.gossip.handshake import Handshake
-from p2pcodistill.core.gossip.messages import Chunk, Finished
+from p2pcodistill.core.gossip.messages import Announce, Chunk, Finished
 from p2pcodistill.core.group.link_messages import (
     ChainBroken,
     FrameOffered,
@@ -25,12 +31,13 @@ from p2pcodistill.core.node.site import PRUNE_INTERVAL_S, Site
 from p2pcodistill.core.telemetry.node_events import PeerConnected, PeerDisconnected, Refused, VersionAnnounced
 from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import Closed, Opened, Received
+from p2pcodistill.errors import ChecksumError
 
 CHUNK_BYTES = 16 * 1024
 
 
-def frame(step, base_step=None, *, incarnation=1, origin="tokyo"):
-    data = bytes([step]) * 100
+def frame(step, base_step=None, *, incarnation=1, origin="tokyo", num_bytes=100):
+    data, chunk_bytes = bytes([step]) * num_bytes, max(CHUNK_BYTES, num_bytes)
     manifest = Manifest(
         run="run",
         origin=origin,
@@ -38,10 +45,10 @@ def frame(step, base_step=None, *, incarnation=1, origin="tokyo"):
         base=None if base_step is None else Version(incarnation, base_step),
         codec="x",
         schema_hash=b"s" * 32,
-        num_fp16_bytes=200,
+        num_fp16_bytes=2 * num_bytes,
         num_bytes=len(data),
-        chunk_bytes=CHUNK_BYTES,
-        chunk_digests=digest_chunks(data, CHUNK_BYTES),
+        chunk_bytes=chunk_bytes,
+        chunk_digests=digest_chunks(data, chunk_bytes),
     )
     return sign_manifest(manifest, IDENTITIES[origin]), data
 
@@ -102,6 +109,31 @@ async def test_a_peer_is_served_what_it_wants_until_it_is_ready_no_more_though_i
     assert [decode_message(payload) for payload in berlin.sent["oslo"]] == [Chunk(signed.frame_id, 0, data)]
     assert not berlin.sent["lima"]
     assert berlin.records[-1]["event"] == "peer-disconnected", "and it is reported"
+
+
+async def test_a_large_chunk_is_hashed_and_written_by_another_thread_and_refused_if_it_is_wrong(
+    berlin, monkeypatch
+):
+    signed, data = frame(50, num_bytes=1 << 20)
+    await berlin.connect("tokyo")
+    await berlin.hear("tokyo", Announce(signed.body, signed.signature))
+    calls = []
+
+    def noted(name, function):
+        def call(*arguments):
+            calls.append((name, threading.current_thread() is threading.main_thread()))
+            return function(*arguments)
+
+        return call
+
+    for module in ("node.site", "gossip.fetching.plan"):
+        monkeypatch.setattr(f"p2pcodistill.core.{module}.digest_chunk", noted("hash", digest_chunk))
+    monkeypatch.setattr(berlin.store, "put_chunk", noted("write", berlin.store.put_chunk))
+    await berlin.hear("tokyo", Chunk(signed.frame_id, 0, data[:-1] + b"?", digest=digest_chunk(data)))
+    assert [record["reason"] for record in berlin.names("refused")] == [ChecksumError.reason]
+    await berlin.hear("tokyo", Chunk(signed.frame_id, 0, data))
+    assert berlin.store.read_chunk(signed.frame_id, 0) == data
+    assert calls == [("hash", False), ("hash", False), ("write", False)]
 
 
 async def test_gossip_is_told_how_far_the_stored_chain_leads(berlin):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import sys
+import threading
 from pathlib import Path
 
 from p2pcodistill.core.checkpoint.manifest import SignedManifest, digest_chunk
@@ -27,6 +28,7 @@ class PartialFrame:
         self.signed = signed
         self.present: set[int] = set()
         """The indices of the chunks that are present."""
+        self._writing = threading.Lock()
         self._descriptor = open_patiently(path, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             os.ftruncate(self._descriptor, signed.num_bytes)
@@ -52,10 +54,11 @@ class PartialFrame:
                 f"chunk {index} of frame {self.signed.frame_id} has {length} bytes, got {len(data)}"
             )
         view = memoryview(data)
-        while view:  # a disk that is filling up accepts a part, and fails at the next call
-            num_written = os.pwrite(self._descriptor, view[:_WRITE_BYTES], offset)
-            view = view[num_written:]
-            offset += num_written
+        with self._writing:
+            while view:  # a disk that is filling up accepts a part, and fails at the next call
+                num_written = os.pwrite(self._descriptor, view[:_WRITE_BYTES], offset)
+                view = view[num_written:]
+                offset += num_written
         self.present.add(index)
 
     def read_chunk(self, index: int) -> bytes | None:
@@ -70,8 +73,10 @@ class PartialFrame:
         os.fsync(self._descriptor)
 
     def close(self) -> None:
-        """Close the file, keeping its content."""
-        os.close(self._descriptor)
+        """Close the file, keeping its content. Another thread's write ends first, or fails."""
+        with self._writing:
+            descriptor, self._descriptor = self._descriptor, -1  # the number may soon be another file's
+        os.close(descriptor)
 
     def _read(self, index: int) -> bytes:
         offset, length = self.signed.manifest.chunk_range(index)

@@ -170,7 +170,8 @@ class Store(Generic[F_co, Source]):  # noqa: UP046 (mypy would not infer that it
         has no such chunk, ValueError if its length differs, OSError.
         """
         with self._lock:
-            self._partials[frame_id].put_chunk(index, data)
+            partial = self._partials[frame_id]
+        partial.put_chunk(index, data)  # meanwhile, other chunks can be read
 
     def flush(self, frame_id: str) -> None:
         """Flush what has arrived of a partial frame, so that less is left to do for `complete`.

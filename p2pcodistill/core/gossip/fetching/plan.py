@@ -207,7 +207,7 @@ class Download:
         num_bytes = manifest.chunk_range(chunk.index)[1]
         if len(chunk.data) != num_bytes:
             raise MalformedError(f"chunk {chunk.index} has {len(chunk.data)} bytes instead of {num_bytes}")
-        if digest_chunk(chunk.data) != manifest.chunk_digests[chunk.index]:
+        if (chunk.digest or digest_chunk(chunk.data)) != manifest.chunk_digests[chunk.index]:
             raise ChecksumError(f"chunk {chunk.index} does not match its hash")
         self.held |= 1 << chunk.index
         self.wanted &= ~(1 << chunk.index)
