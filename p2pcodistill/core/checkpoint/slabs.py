@@ -29,14 +29,36 @@ def specs_of(tensors: Mapping[str, Tensor]) -> dict[str, Spec]:
 
 
 def empty_tensor(shape: Sequence[int], dtype: torch.dtype, device: torch.device = HOST) -> Tensor:
-    """Like `torch.empty`. On the CPU, memory for large tensors comes from NumPy, which asks for huge pages, and is aligned
-    to one: page faults for small pages would take a tenth of the decoding time."""
+    """Like `torch.empty`. On the CPU, memory for all but small tensors comes from NumPy. PyTorch's way of aligning it leaves
+    holes in the heap, and NumPy asks for huge pages: page faults for small ones would take a tenth of the decoding time."""
     num_bytes = math.prod(shape) * dtype.itemsize
-    if num_bytes < _HUGE_PAGE_BYTES or device.type != "cpu":
+    if num_bytes < _MIN_SLAB_BYTES or device.type != "cpu":
         return torch.empty(shape, dtype=dtype, device=device)
-    memory = np.empty(num_bytes + _HUGE_PAGE_BYTES, np.uint8)
-    start = -memory.ctypes.data % _HUGE_PAGE_BYTES
+    alignment = _HUGE_PAGE_BYTES if num_bytes >= _HUGE_PAGE_BYTES else _ALIGNMENT_BYTES
+    memory = np.empty(num_bytes + alignment, np.uint8)
+    start = -memory.ctypes.data % alignment
     return torch.from_numpy(memory[start : start + num_bytes]).view(dtype).view(shape)
+
+
+def host_copy(tensor: Tensor) -> Tensor:
+    """A contiguous copy. One from a GPU is pinned, and may still be in progress on its current stream."""
+    if tensor.is_cpu and tensor.is_contiguous() and tensor.numel() > 1:  # a single number may have any stride
+        return tensor.clone()  # for a small tensor, the arguments below take as long as the copy
+    return tensor.to(HOST, copy=True, memory_format=torch.contiguous_format, non_blocking=tensor.is_cuda)
+
+
+def host_copies(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """The same for many, in slabs. On the host, that saves most page faults, which cost more than the copying does."""
+    shared = {name: each for name, each in tensors.items() if each.is_cuda or each.nbytes >= _MIN_SLAB_BYTES}
+    slabs = Slabs(specs_of(shared))
+    if any(each.is_cuda for each in shared.values()):
+        room = slabs.tensors_in(slabs.allocate())
+    else:
+        room = slabs.tensors_in([empty_tensor([size], torch.uint8) for size in slabs.sizes_bytes])
+    return {
+        name: room[name].copy_(each, non_blocking=each.is_cuda) if name in room else host_copy(each)
+        for name, each in tensors.items()
+    }
 
 
 def pinned_size(size: int) -> int:

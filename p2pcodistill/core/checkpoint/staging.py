@@ -246,3 +246,18 @@ def _store(result: Tensor, operand: Operand, piece: Piece, is_queued: bool) -> N
         operand[piece.blocks].copy_(result, non_blocking=is_queued)
     else:
         piece.store(result, operand, non_blocking=is_queued)
+
+
+def run_in_line(compute: Arithmetic, inputs: Sequence[Sequence[Tensor]], outputs: Sequence[Operand]) -> None:
+    """On the training thread: `Lane.run` for weights that are being trained, which are the first of the `inputs`. The
+    tensors of each input have one dtype and device.
+
+    The next update has to follow this work anyway. So it goes to training's own stream, in memory that is idle between two
+    updates, and nobody waits for it. Outputs on the host have to be pinned if the weights are on a GPU.
+    """
+    sizes, first = [*map(torch.numel, inputs[0])], inputs[0][0]
+    num_elements = HOST_PIECE_BYTES // first.itemsize if first.is_cpu else MAX_GPU_PIECE_ELEMENTS // 4
+    for piece in cut_into_pieces(sizes, [None] * len(sizes), num_blocks(num_elements)):
+        results = compute(*(_load(each, piece, first.device, first.is_cuda) for each in inputs))
+        for result, output in zip(results, outputs, strict=True):
+            _store(result, output, piece, first.is_cuda)
