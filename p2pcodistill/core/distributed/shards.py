@@ -64,22 +64,30 @@ def cut_of(sharded: Any) -> Cut | None:
     return tuple(slice(span.start, span.stop) for span in spans)
 
 
+def queued_to(device: torch.device | str, tensor: Tensor) -> Tensor:
+    """A small `tensor` on `device`. From the host, it goes to a GPU without a wait for what is queued there."""
+    if tensor.is_cpu and torch.device(device).type == "cuda":
+        return tensor.pin_memory().to(device, non_blocking=True)
+    return tensor.to(device)
+
+
 def values_at(tensor: Any, places: Tensor) -> Tensor:
     """The numbers at these `places` of the flattened whole `tensor`, in float32. If it is sharded, all ranks have to call
-    this, in the same order. Of plain shards, only these numbers travel."""
+    this, in the same order. Of plain shards, only these numbers travel. Nothing waits for a GPU."""
     if (cut := cut_of(tensor)) is None or not cut:
         flat = full_tensor(tensor).reshape(-1)
-        return flat[places.to(flat.device)].float()
+        return flat[queued_to(flat.device, places)].float()
     from torch.distributed.tensor import DTensor, Partial
 
     own, mesh = to_local(tensor), tensor.device_mesh
     indices_PA = torch.stack([*map(torch.from_numpy, np.unravel_index(places.numpy(), tensor.shape))], dim=1)
     indices_PA -= indices_PA.new_tensor([axis.start for axis in cut])
-    is_own_P = ((indices_PA >= 0) & (indices_PA < indices_PA.new_tensor(own.shape))).all(dim=1)
+    own_K1 = ((indices_PA >= 0) & (indices_PA < indices_PA.new_tensor(own.shape))).all(dim=1).nonzero()
+    own_K, *indices = queued_to(own.device, torch.cat([own_K1, indices_PA[own_K1[:, 0]]], dim=1)).unbind(1)
     values_P = own.new_zeros(len(places), dtype=torch.float32)
-    values_P[is_own_P.to(own.device)] = own[indices_PA[is_own_P].to(own.device).unbind(1)].float()
+    values_P[own_K] = own[tuple(indices)].float()
     placements = [Partial() if each.is_shard() else each for each in tensor.placements]
-    return DTensor.from_local(values_P.to(mesh.device_type), mesh, placements).full_tensor()
+    return DTensor.from_local(queued_to(mesh.device_type, values_P), mesh, placements).full_tensor()
 
 
 def cut_like(tensor: Tensor, sharded: Any) -> Tensor:

@@ -21,6 +21,7 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS, DEAD_ZONE, Alphabet
 from p2pcodistill.core.config.codistillation import FramesConfig
+from p2pcodistill.core.distributed.shards import queued_to
 
 MAX_LEFT_SHARE = 0.88
 """With constant quality: the largest share of a change (rms) that a frame may leave to later ones, however small the change
@@ -136,7 +137,9 @@ def sample_rows(values_TN: Tensor, num_samples: int) -> Tensor:
     """The numbers at the `sample_places` of each row. They must not be changed."""
     if values_TN.shape[1] <= num_samples:
         return values_TN
-    return values_TN.index_select(1, sample_places(values_TN.shape[1], num_samples).to(values_TN.device))
+    return values_TN.index_select(
+        1, queued_to(values_TN.device, sample_places(values_TN.shape[1], num_samples))
+    )
 
 
 def sample_differences(
