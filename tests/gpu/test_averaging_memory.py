@@ -14,6 +14,7 @@ from gpu.hardware import Machine
 from torch import nn
 
 from p2pcodistill import CodistillationConfig, Codistiller
+from p2pcodistill.core.checkpoint import staging
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.ranks import Ranks
@@ -34,6 +35,12 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.board import MemoryBoard
 
 pytestmark = pytest.mark.usefixtures("nothing_borrowed")
+
+
+@pytest.fixture(autouse=True)
+def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    """As with a real model, a piece is a small part of it."""
+    monkeypatch.setattr(staging, "MAX_GPU_PIECE_ELEMENTS", 1 << 13)
 
 
 class Ring:
@@ -141,6 +148,8 @@ def test_a_teacher_without_room_is_tried_again(gpu: Machine, monkeypatch: pytest
 def test_an_exchange_copies_less_than_a_tenth_of_the_model_while_the_training_thread_waits(
     gpu: Machine, monkeypatch: pytest.MonkeyPatch, share: float | str, judges: set[str]
 ) -> None:
+    monkeypatch.setattr(staging, "MAX_GPU_PIECE_ELEMENTS", 1 << 18)
+
     def layers() -> nn.Module:
         torch.manual_seed(0)
         return nn.Sequential(*(nn.Linear(256, 256) for _ in range(3)))

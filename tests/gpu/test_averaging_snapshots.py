@@ -11,8 +11,8 @@ from gpu.hardware import PINNED, Machine
 from torch import Tensor, nn
 
 from p2pcodistill import Codistiller
-from p2pcodistill.core.checkpoint.host_copy import HostCopy
-from p2pcodistill.core.strategies.averaging.moves import Move, Origin
+from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.strategies.averaging.moves import Move, Origin, copy_of
 from p2pcodistill.core.strategies.averaging.owners import Owners
 
 
@@ -49,9 +49,9 @@ def test_ranks_meet_in_gloo_and_then_broadcast_on_their_devices(
     owners = Owners({name: int(name == "own") for name in shapes}, ranks)
     state = {name: torch.ones(shape, device="cuda") for name, shape in shapes.items()}
     theirs = {name: 3 * each for name, each in state.items()}
-    origin = HostCopy({name: state[name] for name in owners.own(state)})
+    origin = copy_of(state, owners.own(state), Lane(torch.device("cuda", 0)))
     gpu.waits.clear()
-    Move(theirs, Origin(origin.tensors), 0.5, owners=owners).add_to(state)
+    Move(theirs, Origin(origin.for_training()), 0.5, owners=owners).add_to(state)
     assert calls == ["barrier", (0, "cuda"), (0, "cuda"), (1, "cuda")] and not gpu.waits
     assert gpu.num_bytes[PINNED] == state["own"].nbytes
     assert [each.cpu().unique().tolist() for each in state.values()] == [[7.0], [7.0], [7.0], [2.0]]

@@ -14,7 +14,7 @@ import itertools
 import math
 import re
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Literal, TypeAlias
 from urllib.parse import unquote
@@ -25,8 +25,7 @@ from torch import Tensor, nn
 from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.core.checkpoint.base_tag import BaseTag
-from p2pcodistill.core.checkpoint.host_copy import copy_to_host
-from p2pcodistill.core.checkpoint.slabs import specs_of
+from p2pcodistill.core.checkpoint.slabs import host_copy, specs_of
 from p2pcodistill.core.checkpoint.staging import Download, Lane
 from p2pcodistill.core.distributed.devices import mark
 from p2pcodistill.core.distributed.shards import full_tensor, is_sharded, to_local
@@ -220,6 +219,12 @@ class Snapshot:
         for event in self.copied:
             event.synchronize()
 
+    def for_training(self) -> dict[str, Tensor]:
+        """On the training thread: the tensors, for work on the `gpu`. Only its stream waits for their values."""
+        for event in self.copied:
+            event.wait(torch.cuda.current_stream(self.gpu))
+        return self.tensors
+
     @property
     def schema(self) -> Schema:
         """The model's schema."""
@@ -363,42 +368,50 @@ def copy_state(
     state: Snapshot,
     *,
     on_device: bool = False,
-    made: Mapping[str, Tensor] | None = None,
+    made: Sequence[Snapshot] = (),
     lane: Lane | None = None,
+    max_stand_in_bytes: float = math.inf,
     wholes: Iterable[Tensor] | None = None,
 ) -> Snapshot:
     """A snapshot with copies of the tensors of `state`, which are a model's own. From a GPU, they may still be in progress:
-    `wait` before reading them. Training goes on meanwhile if they take the side stream of a `lane`.
+    `wait` before reading them. Training goes on meanwhile if they take the side stream of a `lane`: see `StandIns`.
 
     Sharded tensors are gathered one at a time, in which all ranks have to take part; or else `wholes` yields them. Some
-    whole tensors may have contiguous copies on the host, just `made` on the current stream. These are used as they are,
-    unless the snapshot is to lie elsewhere.
+    whole tensors may be in snapshots on the host that have just been `made`. These are used as they are, unless the
+    snapshot is to lie elsewhere.
     """
     gpus = [*dict.fromkeys(each.device for each in state.tensors.values() if each.is_cuda)]
-    made = {
+    shared = {
         name: each
-        for name, each in (made or {}).items()
+        for other in made
+        for name, each in other.tensors.items()
         if not on_device or state.tensors.get(name, each).is_cpu
     }
     streamed = {}
     if lane is not None and not on_device:
         streamed = {
-            name: each for name, each in state.tensors.items() if each.device == lane.gpu and name not in made
+            name: each
+            for name, each in state.tensors.items()
+            if each.device == lane.gpu and name not in shared
         }
-    download, tensors = Download(lane, specs_of(streamed)) if lane and streamed else None, {}
+    download, tensors = (
+        Download(lane, specs_of(streamed), max_stand_in_bytes) if lane and streamed else None,
+        {},
+    )
     # Being strict, this also lets `wholes` run to its end, where other ranks may need it.
     for name, tensor in zip(state.tensors, wholes or map(full_tensor, state.tensors.values()), strict=True):
         if download is not None and name in streamed:
             tensors[name] = download.add(name, tensor)
-        elif name in made:
-            tensors[name] = made[name]
+        elif name in shared:
+            tensors[name] = shared[name]
         elif on_device:
             tensors[name] = tensor.clone(memory_format=torch.contiguous_format)
         else:
-            tensors[name] = copy_to_host(tensor)
+            tensors[name] = host_copy(tensor)
         if tensor.is_cuda and tensor.device not in gpus:  # offloaded shards are gathered there
             gpus.append(tensor.device)
     copied = [mark(torch.cuda.current_stream(gpu)) for gpu in gpus]
+    copied += (event for other in made if shared for event in other.copied)
     if download is not None:
         copied.append(download.start())
     return replace(state, tensors=tensors, copied=tuple(copied), gpu=next(iter(gpus), None))

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from types import MappingProxyType
 from typing import Any
 
 import torch
@@ -36,7 +35,6 @@ from p2pcodistill.core.telemetry.training_events import SnapshotSkipped
 from p2pcodistill.errors import MachineError, SchemaMismatchError
 
 _NO_STEP = -1
-_NO_COPIES: Mapping[str, Tensor] = MappingProxyType({})
 
 
 class Publisher:
@@ -87,7 +85,7 @@ class Publisher:
         *,
         is_last: bool = False,
         is_declined: bool = False,
-        copies: Mapping[str, Tensor] = _NO_COPIES,
+        copies: Sequence[Snapshot] = (),
     ) -> None:
         """At an exchange, on every rank that has a publisher: publish the model after `num_steps` updates, or its average,
         unless this or a later step has been published, or a strategy has declined.
@@ -98,9 +96,9 @@ class Publisher:
 
     def publish_at_end(self, num_steps: int, *, is_last: bool) -> None:
         """The same at the end of training. Unless the model is sharded, rank 0 may be the only one to call it."""
-        self._publish_whole(num_steps, _NO_COPIES, is_last=is_last)
+        self._publish_whole(num_steps, (), is_last=is_last)
 
-    def _publish_whole(self, num_steps: int, copies: Mapping[str, Tensor], *, is_last: bool) -> None:
+    def _publish_whole(self, num_steps: int, copies: Sequence[Snapshot], *, is_last: bool) -> None:
         if self._has_published(num_steps):
             return
         with self._source() as part:
@@ -153,9 +151,9 @@ class Publisher:
             self._published = self._sampler.take()
             yield self._model
 
-    def _usable(self, copies: Mapping[str, Tensor], source: ModelPart) -> Mapping[str, Tensor]:
+    def _usable(self, copies: Sequence[Snapshot], source: ModelPart) -> Sequence[Snapshot]:
         """`copies` of the model are neither those of its average, nor whole if it is sharded."""
-        return copies if source is self._model and not source.is_sharded else _NO_COPIES
+        return copies if source is self._model and not source.is_sharded else ()
 
     def _marked(self, snapshot: Snapshot, *, is_last: bool = False) -> Snapshot:
         """Sites that wait begin with an exchange after one update, and stand still for its keyframes."""
@@ -231,7 +229,7 @@ class FragmentPublisher(Publisher):
         *,
         is_last: bool = False,
         is_declined: bool = False,
-        copies: Mapping[str, Tensor] = _NO_COPIES,
+        copies: Sequence[Snapshot] = (),
     ) -> None:
         """See `Publisher`. Rank 0 decides for all."""
         if self._config.published_average_decay == 0:
@@ -242,12 +240,12 @@ class FragmentPublisher(Publisher):
     def publish_at_end(self, num_steps: int, *, is_last: bool) -> None:
         """See `Publisher`."""
         if self._model.is_sharded:
-            self._publish_together(num_steps, _NO_COPIES, is_last=is_last, is_declined=False)
+            self._publish_together(num_steps, (), is_last=is_last, is_declined=False)
         else:
             self._publish_alone(num_steps, is_last=is_last)
 
     def _publish_together(
-        self, num_steps: int, copies: Mapping[str, Tensor], *, is_last: bool, is_declined: bool
+        self, num_steps: int, copies: Sequence[Snapshot], *, is_last: bool, is_declined: bool
     ) -> None:
         is_due = not is_declined and self._is_due(num_steps)
         is_due, skipped_step = self._ranks.broadcast_object([is_due, self._skipped_step])
@@ -260,7 +258,7 @@ class FragmentPublisher(Publisher):
         self._ranks.barrier()  # all owners have their part before rank 0 asks for a frame
         self._hand_over(state, is_last=is_last)
 
-    def _copy_own(self, state: Snapshot, made: Mapping[str, Tensor] = _NO_COPIES) -> Snapshot:
+    def _copy_own(self, state: Snapshot, made: Sequence[Snapshot] = ()) -> Snapshot:
         def wholes() -> Iterator[Tensor]:
             for name, owner in self._own.rank_of.items():
                 tensor = state.tensors[name]

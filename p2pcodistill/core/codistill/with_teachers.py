@@ -283,9 +283,7 @@ class WithTeachers(Collaboration):
         if may_publish := self._may_publish(step):
             self._bank.student.check_frozen()
         with self._bank.student.opened():
-            copies = {
-                name: copy for each in self._strategies for name, copy in each.keep_copies(step).items()
-            }
+            copies = [copy for each in self._strategies for copy in each.keep_copies(step)]
             if self._publisher is not None:
                 self._offer_start(step, is_declined=not may_publish)
                 self._publisher.position = self.run_clock.position(step, is_last=is_last)

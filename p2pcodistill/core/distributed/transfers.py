@@ -7,11 +7,8 @@ every replica would take memory that grows with the number of ranks.
 
 from __future__ import annotations
 
-import collections
 import functools
 import math
-import mmap
-import weakref
 from collections.abc import Collection, Iterator, Mapping
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -19,6 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from p2pcodistill.core.checkpoint.slabs import empty_tensor
 from p2pcodistill.core.distributed.devices import gpu_of
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import (
@@ -33,8 +31,6 @@ from p2pcodistill.core.distributed.shards import (
 if TYPE_CHECKING:
     from p2pcodistill.core.models.part import ModelPart
 
-_MIN_LENT_BYTES, _MAX_KEPT_BYTES = 1 << 16, 1 << 26
-_MAX_IDLE_BUFFERS = 2
 _PIECE_NUMBERS = 1 << 21
 
 
@@ -42,23 +38,6 @@ def split_like(batch: Tensor, shapes: Mapping[str, tuple[int, ...]]) -> Iterator
     """The tensors with these `shapes`, which lie in the flat `batch` one after the other."""
     parts = batch.split_with_sizes([*map(math.prod, shapes.values())])
     return ((name, part.view(shape)) for (name, shape), part in zip(shapes.items(), parts, strict=True))
-
-
-class _HostBuffers:
-    """Lends flat tensors in memory that is used again once nothing refers to it. On the heap, each would leave a hole."""
-
-    def __init__(self) -> None:
-        self._idle: collections.deque[mmap.mmap] = collections.deque(maxlen=_MAX_IDLE_BUFFERS)
-
-    def empty(self, size: int, dtype: torch.dtype) -> Tensor:
-        if (num_bytes := size * dtype.itemsize) < _MIN_LENT_BYTES:
-            return torch.empty(size, dtype=dtype, device="cpu")
-        if not self._idle or len(memory := self._idle.pop()) < num_bytes:
-            memory = mmap.mmap(-1, num_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
-        lent = memoryview(memory)  # lives as long as any view of the tensor
-        if num_bytes <= _MAX_KEPT_BYTES:
-            weakref.finalize(lent, self._idle.append, memory)
-        return torch.frombuffer(lent, dtype=dtype, count=size)
 
 
 class _Shards(NamedTuple):
@@ -94,7 +73,6 @@ class Transfers:
         self._ranks = ranks
         self._rank = ranks.rank
         self._world_size = ranks.world_size
-        self._host_buffers = _HostBuffers()
 
     def broadcast(
         self, batch: Tensor | None, size: int, src: int, dtype: torch.dtype = torch.float32
@@ -195,9 +173,7 @@ class Transfers:
         return torch.device("cpu")
 
     def _empty(self, size: int, dtype: torch.dtype = torch.float32) -> Tensor:
-        if self._device.type == "cpu":
-            return self._host_buffers.empty(size, dtype)
-        return torch.empty(size, dtype=dtype, device=self._device)
+        return empty_tensor([size], dtype, self._device)
 
     def _only(self, rank: int, size: int) -> list[int]:
         return [size if each == rank else 0 for each in range(self._world_size)]

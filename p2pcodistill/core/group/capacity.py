@@ -196,19 +196,16 @@ class Capacity:
         return num_bytes + _FRAME_BYTES * max(layout.sizes)
 
     def _pinned_bytes(self, part: ModelPart, ranks: Ranks, local_ranks: range, *, validates: bool) -> float:
-        """On all ranks: what a GPU adds to both. Copies from there and for there are pinned. PyTorch rounds their blocks up
-        and never frees them, so they serve none of the ordinary copies of `finish`."""
+        """On all ranks: what a GPU adds to both. Copies from there and for there are pinned, and PyTorch rounds
+        their blocks up."""
         if not self._others:
             return 0.0
         config, layout = self._spec.codistillation, TeacherLayout(self._state.schema)
-        sizes = [to_local(self._state.tensors[name]).numel() for name in self._sizes]
-        factor = sum(map(pinned_size, sizes)) / max(1, sum(sizes))
-        snapshot_bytes = self._itemsize * factor
+        slabs = Slabs(specs_of({name: to_local(self._state.tensors[name]) for name in self._sizes}))
+        wasted_share = slabs.num_wasted_bytes / max(1, sum(slabs.sizes_bytes))
         move_bytes = 0 if validates and config.averaging_share == "auto" else _MOVE_BYTES
         kept = self._kept_weights(part, ranks, local_ranks)
-        num_bytes = sum(
-            size * (3 * snapshot_bytes - 2 * self._itemsize + move_bytes * (factor - 1)) for size, _ in kept
-        )
+        num_bytes = sum(size for size, _ in kept) * (3 * self._itemsize + move_bytes) * wasted_share
         for index, rank in enumerate(local_ranks):
             owned = zip(layout.fragments, owners_of(layout.sizes, ranks.world_size), strict=True)
             fragments = (

@@ -25,6 +25,7 @@ from torch import Tensor, nn
 from p2pcodistill.core import diagnostics
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.ranks import Ranks
@@ -273,17 +274,17 @@ class Strategy:
         """
         return True
 
-    def keep_copies(self, step: int) -> Mapping[str, Tensor]:
+    def keep_copies(self, step: int) -> Sequence[Snapshot]:
         """Called after `before_publish` of all strategies, when the student is as it will be published. It must stay so.
 
         Args:
             step: The number of completed updates.
 
         Returns:
-            Contiguous copies on the host that it has just made of the student's tensors, by name. They are published in
-            place of further copies, so they must never change.
+            Copies on the host that it has just made of some of the student's tensors. They are published in place of
+            further copies, so they must never change.
         """
-        return {}
+        return ()
 
     def before_last_publish(self, step: int) -> None:
         """Called before the student is published at the end of training, perhaps on rank 0 alone.

@@ -338,7 +338,8 @@ class TeacherBank:
         else:
             parts = self._distribute(teacher, reference.tensors, owners, into=teacher.part)
         if teacher.is_on_host:
-            teacher.held = HeldCheckpoint(parts, spread, teacher.held)
+            teacher.held = None  # its memory serves the next one
+            teacher.held = HeldCheckpoint(parts, spread)
             parts = iter(teacher.held.tensors.items())
         if teacher.is_allocated and not (teacher.is_on_host and spread):
             # Collectives belong on training's stream, and so does a model that the script may run or that may be freed.

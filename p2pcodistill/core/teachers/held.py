@@ -7,32 +7,30 @@ from collections.abc import Iterable, Mapping
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.host_copy import MIN_REUSED_BYTES, HostCopy, copy_to_host
+from p2pcodistill.core.checkpoint.slabs import host_copies
+
+_BATCH_BYTES = 1 << 26
+"""So much is copied together. Parts that other ranks send take that much memory on the device."""
 
 
 class HeldCheckpoint:
-    """This rank's `parts` of a checkpoint, in the dtypes in which they have travelled. They take over the memory of an
-    `earlier` one. Tensors that are `spread` are only at the ranks that own them, and on the meta device elsewhere."""
+    """This rank's `parts` of a checkpoint, in the dtypes in which they have travelled. Tensors that are `spread` are only
+    at the ranks that own them, and on the meta device elsewhere."""
 
-    def __init__(
-        self,
-        parts: Iterable[tuple[str, Tensor]],
-        spread: Mapping[str, int],
-        earlier: HeldCheckpoint | None,
-    ) -> None:
+    def __init__(self, parts: Iterable[tuple[str, Tensor]], spread: Mapping[str, int]) -> None:
         self.spread = spread
         self.tensors: dict[str, Tensor] = {}
-        self._copies: dict[str, HostCopy] = {}
-        spare: dict[str, HostCopy] = {}
-        if earlier is not None:
-            spare, earlier.tensors = earlier._copies, {}
+        batch, num_bytes, devices = dict[str, Tensor](), 0, set[torch.device]()
         for name, tensor in parts:
             if tensor.is_meta or tensor.is_pinned():  # no frame moves the latter
                 self.tensors[name] = tensor
-            elif tensor.is_cpu and tensor.nbytes >= MIN_REUSED_BYTES:
-                self._copies[name] = HostCopy({name: tensor}, spare.pop(name, None))
-                self.tensors[name] = self._copies[name].tensors[name]
-            elif tensor.is_cpu:
-                self.tensors[name] = copy_to_host(tensor)
-            else:
-                self.tensors[name] = tensor.to("cpu", copy=True, memory_format=torch.contiguous_format)
+                continue
+            batch[name], num_bytes = tensor, num_bytes + tensor.untyped_storage().nbytes()
+            devices.add(tensor.device)
+            if num_bytes >= _BATCH_BYTES:
+                self.tensors |= host_copies(batch)
+                batch, num_bytes = {}, 0
+        self.tensors |= host_copies(batch)
+        for device in devices:
+            if device.type == "cuda":  # a student that is offloaded reads them on the host
+                torch.cuda.current_stream(device).synchronize()

@@ -17,6 +17,7 @@ from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder, require_finite
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
+from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.core.checkpoint.start_frame import StartFrame, write_start
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.ranks import Ranks
@@ -123,20 +124,28 @@ def test_checksums_keep_their_order(both: Any) -> None:
     assert stacked == alone and len({*stacked}) > len(stacked) / 2
 
 
-def test_moves_and_means_are_the_same(both: Any) -> None:
-    def moved() -> list[Any]:
-        state, theirs = experts(0), {name: each.half() for name, each in experts(1).items()}
-        earlier = {name: each for name, each in experts(2).items() if not name.endswith("0")}
-        move = Move(theirs, Origin(earlier, None, 0.25), 0.5, BUFFERS)
-        amounts = {name: each for some in move.amounts(state) for name, each in some.items()}
-        kept, at_origin, mean = experts(0), experts(0), experts(0)
-        move.on_host(state).add_to(kept)
-        move.put_origin(at_origin)
-        put_mean(mean, [theirs, state], [*state][1:], move.owners)
-        move.add_to(state)
-        return [state, kept, at_origin, mean, amounts, distance_and_size(state, theirs, [*state], Ranks())]
-
-    torch.testing.assert_close(*both(moved), rtol=1e-5, atol=1e-5)
+def test_tensors_of_all_shapes_and_dtypes_move_together_as_each_does_alone() -> None:
+    state, theirs = experts(0), {name: each.half() for name, each in experts(1).items()}
+    earlier = {name: each for name, each in experts(2).items() if not name.endswith("0")}
+    move = Move(theirs, Origin(earlier, None, 0.25), 0.5, BUFFERS)
+    amounts = {name: each for some in move.amounts(state) for name, each in some.items()}
+    moved, kept, at_origin, mean = (experts(0) for _ in range(4))
+    move.add_to(moved)
+    move.on_host(state, Lane()).add_to(kept)
+    move.put_origin(at_origin)
+    put_mean(mean, [theirs, state], [*state], move.owners)
+    for name, own in state.items():
+        origin = own.double() if name in BUFFERS else earlier.get(name, own).double().lerp(own.double(), 0.25)
+        amount = (theirs[name] - origin) / 2
+        expected = [own + amount, own + amount, origin, (own.double() + theirs[name]) / 2, amount]
+        found = [each[name] for each in (moved, kept, at_origin, mean, amounts)]
+        torch.testing.assert_close(found, [*map(Tensor.to, expected, found, strict=True)], msg=name)
+    apart, own = (
+        torch.cat([each.double().flatten() for each in tensors])
+        for tensors in ([theirs[name].to(each) - each for name, each in state.items()], state.values())
+    )
+    exact = [float(each.square().mean().sqrt()) for each in (apart, own)]
+    assert distance_and_size(state, theirs, [*state], Ranks()) == pytest.approx(exact, rel=1e-5)
 
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])

@@ -14,18 +14,8 @@ from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, 
 
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import cut_like, to_local
-from p2pcodistill.core.distributed.transfers import Transfers, _HostBuffers
+from p2pcodistill.core.distributed.transfers import Transfers
 from p2pcodistill.core.models.part import ModelPart
-
-
-def test_memory_is_used_again_only_when_no_view_of_it_is_left() -> None:
-    buffers = _HostBuffers()
-    view = buffers.empty(100_000, torch.float32).fill_(1.0)[:10]
-    address, other = view.data_ptr(), buffers.empty(100_000, torch.float32).zero_()
-    assert other.data_ptr() != address and view.sum() == 10
-    del view
-    assert buffers.empty(90_000, torch.float16).data_ptr() == address
-    assert len(buffers.empty(200_000, torch.float32).zero_()) == 200_000
 
 
 def replicas_get_a_large_tensor_piece_by_piece(rank: int) -> None:

@@ -14,6 +14,7 @@ from torch.nn import functional
 
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.core.checkpoint.manifest import Version
+from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.codistill.saved_state import pack, unpack
 from p2pcodistill.core.models.batch import Batch
@@ -344,7 +345,7 @@ def test_a_fine_tuning_that_has_diverged_stays_out_although_its_weights_are_of_t
 
 
 def test_a_checkpoint_that_is_many_exchanges_late_counts_and_two_snapshots_do() -> None:
-    origins, state = Origins(["b"]), {"weight": torch.zeros(1)}
+    origins, state = Origins(["b"], Lane()), {"weight": torch.zeros(1)}
     for step in range(10, 100, 10):
         state["weight"].fill_(step)
         origins.remember(step, state, 10)

@@ -18,6 +18,7 @@ from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.initial_weights import Start
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import START, Snapshot
+from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.losses.criterion import Criterion
 from p2pcodistill.core.models.part import ModelPart
@@ -281,7 +282,7 @@ def test_a_student_that_begins_with_its_teachers_weights_does_not_average_with_t
 def test_buffers_stay_in_their_range() -> None:
     state = {"share": torch.tensor(0.9)}
     move = Move({"share": torch.tensor(0.1)}, Origin({"share": torch.tensor(0.9)}), 0.5, {"share"}).on_host(
-        state
+        state, Lane()
     )
     state["share"].fill_(0.2)
     move.add_to(state)

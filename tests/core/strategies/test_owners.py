@@ -26,7 +26,7 @@ from torch.nn.functional import cross_entropy
 from torch.nn.parallel import DistributedDataParallel as DDP
 
 from p2pcodistill.codistiller import Codistiller
-from p2pcodistill.core.checkpoint import fragments
+from p2pcodistill.core.checkpoint import fragments, staging
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
@@ -139,7 +139,7 @@ def assert_same_at_all_ranks(numbers: Tensor) -> None:
 @contextmanager
 def counting_copies() -> Iterator[list[int]]:
     """The numbers in each snapshot that this rank takes."""
-    with mock.patch.object(origins, "HostCopy", wraps=origins.HostCopy) as spy:
+    with mock.patch.object(origins, "copy_of", wraps=origins.copy_of) as spy:
         yield (counts := list[int]())
     counts += [sum(map(torch.numel, call.args[0].values())) for call in spy.call_args_list]
 
@@ -289,7 +289,7 @@ def ranks_keep_what_ddp_ignores() -> None:
 def rank_main(rank: int, folder: Path) -> None:
     torch.set_num_threads(1)
     dist.init_process_group("gloo", init_method=f"file://{folder}/ranks", rank=rank, world_size=NUM_RANKS)
-    owners._BUCKET_NUMBERS, moves._HOST_NUMBERS, moves._DEVICE_NUMBERS = 100, 256, 2000
+    owners._BUCKET_NUMBERS, staging.HOST_PIECE_BYTES, moves._BUCKET_NUMBERS = 100, 4096, 2000
     time_budget.TIME_SHARE, trials.MAX_DISTANCE_RATIO = float("inf"), 1e9
     owners_change_nothing("rule", averaging_share="auto")
     owners_change_nothing("rule", averaging_share="auto", is_schedule_free=True)

@@ -10,12 +10,14 @@ from core.codistill.scripted import EACH_STEP, ScriptedExchange
 from torch import Tensor, nn
 
 from p2pcodistill import Codistiller, Strategy
-from p2pcodistill.core.checkpoint import fragments
-from p2pcodistill.core.checkpoint.host_copy import HostCopy
+from p2pcodistill.core.checkpoint import fragments, staging
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.series.teachers import OwnFragments
 from p2pcodistill.core.strategies.averaging import moves, origins
 from p2pcodistill.core.strategies.averaging.moves import Move, Origin, distance_and_size
+from p2pcodistill.core.strategies.averaging.owners import Owners
 from p2pcodistill.core.strategies.base import Context
 
 INPUTS = torch.ones(1, 200)
@@ -26,11 +28,11 @@ def kept(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Tensor]]:
     """All snapshots that averaging takes."""
     found = []
 
-    def copy(*arguments: Any) -> HostCopy:
-        found.append((made := HostCopy(*arguments)).tensors)
+    def copy(*arguments: Any) -> Snapshot:
+        found.append((made := moves.copy_of(*arguments)).tensors)
         return made
 
-    monkeypatch.setattr(origins, "HostCopy", copy)
+    monkeypatch.setattr(origins, "copy_of", copy)
     return found
 
 
@@ -87,21 +89,41 @@ def test_what_another_strategy_changes_before_publishing_is_published() -> None:
     assert exchange.published[-1].tensors["1.weight"].max() == pytest.approx(0.02)
 
 
-def test_memory_is_used_again_only_once_no_view_of_it_is_left() -> None:
-    first = HostCopy({"free": torch.zeros(200, 200).T, "read": torch.zeros(200, 200)})
-    address, view = first.tensors["free"].data_ptr(), first.tensors["read"].detach()[3:].numpy()
-    memory = first._loans["free"].memory  # so that the allocator cannot hand it out again
-    second = HostCopy({"free": torch.ones(200, 200).T, "read": torch.ones(200, 200)}, first)
-    assert second.tensors["free"].data_ptr() == address == memory.data_ptr() and not view.any()
-    assert all(each.is_contiguous() and each.all() for each in second.tensors.values())
+def test_a_backup_shares_the_origin_only_while_that_has_the_present_weights() -> None:
+    state, lane = {"weight": torch.zeros(3), "buffer": torch.ones(3)}, Lane()
+    kept, backup = origins.Origins(["b", "c"], lane), moves.Backup(Owners(), lane)
+    origin = kept.remember(5, {"weight": state["weight"]}, 5)
+    backup.take(state, state, kept.present(5))
+    assert backup.tensors()["weight"] is origin.tensors["weight"] and backup.tensors()["buffer"].all()
+    assert not kept.present(6)
+    kept.note_move("b")
+    assert not kept.present(5)
+
+
+def test_tensors_in_another_order_in_memory_move_like_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(moves, "_BUCKET_NUMBERS", 3000)
+    own, theirs, earlier = ({str(i): torch.randn(8, 7, 5, 5) for i in range(5)} for _ in range(3))
+    reordered = [
+        {
+            name: each.clone(memory_format=torch.channels_last) if name in names else each.clone()
+            for name, each in tensors.items()
+        }
+        for tensors, names in ((own, "012"), (theirs, "23"))
+    ]
+    distances = distance_and_size(own, theirs, [*own], Ranks())
+    assert distance_and_size(*reordered, [*own], Ranks()) == pytest.approx(distances)
+    expected = {name: each + (theirs[name] - earlier[name]) / 2 for name, each in own.items()}
+    Move(reordered[1], Origin(earlier), 0.5).add_to(reordered[0])
+    torch.testing.assert_close(reordered[0], expected)
+    assert not reordered[0]["0"].is_contiguous()
 
 
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 @pytest.mark.parametrize("position", [0.0, 0.3])
-def test_computing_a_few_rows_at_a_time_changes_no_bit(
+def test_computing_a_few_blocks_at_a_time_changes_no_bit(
     dtype: torch.dtype, position: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(moves, "_HOST_NUMBERS", 100)
+    monkeypatch.setattr(staging, "HOST_PIECE_BYTES", 4096)
     own, theirs, earlier, later = torch.randn(4, 301, 37, generator=torch.Generator().manual_seed(0)).to(
         dtype
     )

@@ -5,7 +5,7 @@ of each teacher are candidates, too, also if they have another start: a run may 
 So are the site's own from before a mean of the very last steps, which left no time to recover.
 Each candidate, the site's own weights included, is also tried with statistics of batch norm that are measured anew.
 
-Weights are changed in place, tensor by tensor, and what may have to be restored waits on the host of its owning rank.
+Weights are changed in place, and what may have to be restored waits on the host of its owning rank.
 """
 
 from __future__ import annotations
@@ -18,9 +18,15 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.initial_weights import tells_last
-from p2pcodistill.core.models.copying import on_host
 from p2pcodistill.core.strategies.averaging.batch_norm import share_statistics
-from p2pcodistill.core.strategies.averaging.moves import Move, Origin, floats_of, put_mean, running_statistics
+from p2pcodistill.core.strategies.averaging.moves import (
+    Move,
+    Origin,
+    copy_of,
+    floats_of,
+    put_mean,
+    running_statistics,
+)
 from p2pcodistill.core.strategies.averaging.owners import Owners
 from p2pcodistill.core.strategies.averaging.trials import MeanTrials
 from p2pcodistill.core.strategies.base import Context, Evaluate
@@ -133,7 +139,7 @@ class FinalMean:
         first_loss = self._loss(evaluate)
         own_loss, own_fresh = self._try_fresh(evaluate, first_loss)
         if recent is not None and self._owners.rank_of == self._trials.owners.rank_of:
-            before = {**first, **self._trials.backup.tensors}
+            before = {**first, **self._trials.backup.tensors()}
             self._set(before, self._names)
             loss, fresh = self._try_fresh(evaluate, self._loss(evaluate))
             if loss < own_loss:
@@ -228,8 +234,9 @@ class FinalMean:
 
     def _copy_to_host(self) -> dict[str, Tensor]:
         with self._student.opened():
-            state = floats_of(self._student)
-            return on_host({name: state[name] for name in self._owners.own(self._names)})
+            copy = copy_of(floats_of(self._student), self._owners.own(self._names), self._trials.lane)
+        copy.wait()
+        return copy.tensors
 
     @torch.no_grad()
     def _set(self, tensors: Mapping[str, Tensor], names: Collection[str]) -> None:

@@ -16,9 +16,10 @@ from typing import Any
 
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.host_copy import HostCopy
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
-from p2pcodistill.core.strategies.averaging.moves import Origin
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.strategies.averaging.moves import Origin, copy_of
 
 MAX_ANNOUNCED = 64
 """Versions of a teacher that may be on their way."""
@@ -26,23 +27,23 @@ MAX_ANNOUNCED = 64
 
 @dataclass(slots=True)
 class _Snapshot:
-    copy: HostCopy
+    copy: Snapshot
     outdated_for: set[str] = field(default_factory=set)
 
 
 class Origins:
-    """The snapshots of a student with these `teachers`. They are on the host, and pinned if the student is on a GPU, so
-    that no copy to or from them makes the training thread wait."""
+    """The snapshots of a student with these `teachers`. They are on the host, and come there from a GPU on the
+    `lane`."""
 
-    def __init__(self, teachers: Collection[str]) -> None:
-        self._teachers = frozenset(teachers)
+    def __init__(self, teachers: Collection[str], lane: Lane) -> None:
+        self._teachers, self._lane = frozenset(teachers), lane
         self._snapshots: dict[int, _Snapshot] = {}  # by step
         self._announced: dict[str, dict[Version, int]] = {}  # the student's step when it learnt of a version
         self._settled: dict[
             str, Version
         ] = {}  # the last version of each teacher that counted or was left out
 
-    def remember(self, step: int, state: Mapping[str, Tensor], interval_steps: float) -> Mapping[str, Tensor]:
+    def remember(self, step: int, state: Mapping[str, Tensor], interval_steps: float) -> Snapshot:
         """Keep a copy of `state`, which the student publishes after `step` updates. Returns that copy."""
         used_up = [at for at, each in self._snapshots.items() if each.outdated_for >= self._teachers]
         if not used_up and len(self._snapshots) > 1:
@@ -54,9 +55,15 @@ class Origins:
                 for at in announced.values()
             )
             used_up = [newer if is_awaited else older]
-        copy = HostCopy(state, self._snapshots.pop(used_up[0]).copy if used_up else None)
-        self._snapshots[step] = _Snapshot(copy)
-        return copy.tensors
+        if used_up:
+            del self._snapshots[used_up[0]]  # its memory serves the next one
+        self._snapshots[step] = _Snapshot(copy := copy_of(state, state, self._lane))
+        return copy
+
+    def present(self, step: int) -> list[Snapshot]:
+        """The snapshot that still has the student's weights after `step` updates, if there is one."""
+        snapshot = self._snapshots.get(step)
+        return [] if snapshot is None or snapshot.outdated_for else [snapshot.copy]
 
     def forget_snapshots(self) -> None:
         """They are of other weights, or nothing more will be compared."""
@@ -99,20 +106,22 @@ class Origins:
         ]
         if not since:
             return None
-        usable = {
-            at: each.copy.tensors for at, each in self._snapshots.items() if name not in each.outdated_for
-        }
+        usable = {at: each.copy for at, each in self._snapshots.items() if name not in each.outdated_for}
+
+        def weights_of(at: int) -> Mapping[str, Tensor] | None:
+            return usable[at].for_training() if at in usable else None
+
         near, time = interval_steps / 2, float(min(since))
         if abs(time - like_step) <= interval_steps and any(abs(at - like_step) <= near for at in usable):
             time = like_step
         by_distance = [*sorted(usable, key=lambda at: abs(time - at)), step]
         for at in by_distance:
             if abs(time - at) <= near:
-                return Origin(usable.get(at))
+                return Origin(weights_of(at))
         if not min(by_distance) < time < step:
             return None
         earlier, later = max(at for at in usable if at < time), min(at for at in by_distance if at > time)
-        return Origin(usable[earlier], usable.get(later), (time - earlier) / (later - earlier))
+        return Origin(weights_of(earlier), weights_of(later), (time - earlier) / (later - earlier))
 
     def state_dict(self) -> dict[str, Any]:
         """Plain data. Snapshots are left out: after a resume, the next ones will do."""

@@ -12,11 +12,10 @@ mean of all (`final_mean`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from torch import Tensor
-
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.strategies.averaging.final_mean import FinalMean
 from p2pcodistill.core.strategies.averaging.moves import floats_of, running_statistics
 from p2pcodistill.core.strategies.averaging.roles import Roles
@@ -62,8 +61,8 @@ class Averaging(Strategy):
                 self._trials.after_first_update(step)
         self._has_updated = True
 
-    def keep_copies(self, step: int) -> Mapping[str, Tensor]:
-        return {} if self._trials is None else self._trials.remember(step)
+    def keep_copies(self, step: int) -> Sequence[Snapshot]:
+        return () if self._trials is None else self._trials.remember(step)
 
     def after_load(self, teacher: str, step: int) -> None:
         if self._trials is not None:

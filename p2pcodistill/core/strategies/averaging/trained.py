@@ -47,6 +47,9 @@ class TrainedTensors:
         self._known = {name for name, each in state.tensors.items() if each.is_floating_point()}  # at `join`
         self._first_step: int | None = None
         self._checksums: dict[str, int] = {}
+        self._unread: list[
+            tuple[list[str], Tensor, bool]
+        ] = []  # newer ones, and whether a change was training
         self._changed: set[str] = set()  # since the last look
         self._changes = Turns()
         self._trained = {name for name, weight in part.parameters().items() if weight.requires_grad}
@@ -64,12 +67,14 @@ class TrainedTensors:
                     self._trained &= self._buffers  # a resumed run may train other parameters
                 state = self._state()
             watched = self._owners.own(name for name in state if name not in self._buffers)
-            self._checksums = _checksums({name: state[name] for name in watched})
+            names, sums = checksums({name: state[name] for name in watched})
+            self._checksums = dict(zip(names, sums.tolist(), strict=True))
 
     def look(self) -> None:
         """Decide anew. If no weight has changed, as at a learning rate of zero, the last result stands."""
         state = self._state()
-        self._changed |= self._read(state, self._checksums)
+        self._renew(state, self._checksums, is_training=True)
+        self._read()
         changed, self._changed = self._on_any_rank(self._changed, state), set()
         weights = self._with_gradient() or {*self._part.parameters()}  # a script may never call `backward`
         learnt = changed & (weights | self._updates.statistics)
@@ -151,19 +156,32 @@ class TrainedTensors:
 
     def note_training(self, state: Mapping[str, Tensor], names: Collection[str]) -> None:
         """Whatever has happened to these tensors of `state` so far was training. Call it before averaging changes them."""
-        self._changed |= self._read(state, {*names} - self._changed)
+        self._renew(state, {*names} - self._changed, is_training=True)
 
     def note_move(self, state: Mapping[str, Tensor], names: Collection[str]) -> None:
         """Averaging has just changed these tensors of `state`, which is no training."""
-        self._read(state, {*names} - self._changed)  # the others count as trained until the next look anyway
+        # The others count as trained until the next look anyway.
+        self._renew(state, {*names} - self._changed, is_training=False)
         self._updates.after_write()
 
-    def _read(self, state: Mapping[str, Tensor], names: Collection[str]) -> set[str]:
-        """Renew these checksums. Returns the names of those that have changed."""
-        before = self._checksums
-        found = _checksums({name: state[name] for name in names if name in before and name in state})
-        self._checksums = before | found
-        return {name for name in found if found[name] != before[name]}
+    def _renew(self, state: Mapping[str, Tensor], names: Collection[str], *, is_training: bool) -> None:
+        """Take these checksums anew. On a GPU, they stay there until the next `look`, which waits once for all."""
+        known, sums = checksums(
+            {name: state[name] for name in names if name in self._checksums and name in state}
+        )
+        self._unread += [(known, sums, is_training)] if known else []
+        if known and sums.is_cpu:
+            self._read()
+
+    def _read(self) -> None:
+        unread, self._unread = self._unread, []
+        found = iter(
+            torch.cat([sums.to(unread[0][1].device) for _, sums, _ in unread]).tolist() if unread else ()
+        )
+        for names, _, is_training in unread:
+            now = dict(zip(names, found, strict=False))
+            self._changed |= {name for name in names if is_training and now[name] != self._checksums[name]}
+            self._checksums |= now
 
     def _state(self) -> dict[str, Tensor]:
         """With the local parameters: if only these change, the others are no longer trained."""
@@ -194,8 +212,4 @@ class TrainedTensors:
         if "trained" in state:
             self._trained, self._saved = {*state["trained"]}, {*state["trained"]}
         self._first_step, self._checksums, self._changed, self._changes = None, {}, set(), Turns()
-
-
-def _checksums(tensors: Mapping[str, Tensor]) -> dict[str, int]:
-    names, sums = checksums(tensors)
-    return dict(zip(names, sums.tolist(), strict=True))
+        self._unread = []

@@ -16,7 +16,9 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.initial_weights import tells_last
 from p2pcodistill.core.checkpoint.manifest import Version
-from p2pcodistill.core.checkpoint.snapshot import DRAFT_ROUNDING
+from p2pcodistill.core.checkpoint.snapshot import DRAFT_ROUNDING, Snapshot
+from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.distributed.devices import gpu_of
 from p2pcodistill.core.strategies.averaging.moves import (
     Backup,
     Move,
@@ -100,9 +102,10 @@ class MeanTrials:
             self._buffers, self._statistics = student.read().buffers, running_statistics(student)
             self.owners = Owners.of(student, context.ranks)
             self.trained = TrainedTensors(student, context.ranks, context.report, self.owners)
-        self.origins = Origins(self._bank.teachers)
+        self.lane = Lane(gpu_of(student.module))
+        self.origins = Origins(self._bank.teachers, self.lane)
         self._bank.owners = self.owners.rank_of
-        self.backup = Backup(self.owners)
+        self.backup = Backup(self.owners, self.lane)
         self.validation = MoveValidation(context, self.backup)
         self._trial: _Proposal | None = None
         self._first_loss: float | None = None  # of the weights that the student came with
@@ -128,16 +131,16 @@ class MeanTrials:
         if self.is_auto and self._clock.progress(step) <= YOUNG_UNTIL:
             self._first_loss = self.validation.own_loss()
 
-    def remember(self, step: int) -> Mapping[str, Tensor]:
+    def remember(self, step: int) -> Sequence[Snapshot]:
         """Call this when the student publishes, after `step` updates. Returns the copies that this rank has made."""
         if self._unlike.keys() == self._bank.teachers.keys():
-            return {}
-        with self._student.opened():
+            return ()
+        with self._student.opened(), torch.profiler.record_function("p2pcodistill.origin"):
             self.trained.look()
             names = self.owners.own(name for name in self.trained.names() if name not in self._buffers)
             state = floats_of(self._student)
             own = {name: state[name] for name in names}
-            return self.origins.remember(step, own, self._clock.interval_steps(step))
+            return [self.origins.remember(step, own, self._clock.interval_steps(step))]
 
     def tell_of(self, move: Move, state: Mapping[str, Tensor]) -> None:
         """If the link `follows_moves`: let the copies of the student's `state` that follow it make this `move`."""
@@ -378,7 +381,7 @@ class MeanTrials:
             return
         self.recent = None
         with self._student.opened():
-            self._trial = replace(proposal, move=proposal.move.on_host(floats_of(self._student)))
+            self._trial = replace(proposal, move=proposal.move.on_host(floats_of(self._student), self.lane))
         with self._bank.opened(MEAN) as mean:
             proposal.move.add_to(mean)
         self._gate.begin_trial()
@@ -439,7 +442,9 @@ class MeanTrials:
             state = floats_of(self._student)
             may_be_undone = chosen_by != "validation" and self._config.final_average_wait_s > 0
             if may_be_undone and self.recent is None and proposal.action not in _ADOPTIONS:
-                self.backup.take(state, dict.fromkeys((*self.trained.names(), *move.theirs)))
+                self.backup.take(
+                    state, dict.fromkeys((*self.trained.names(), *move.theirs)), self.origins.present(step)
+                )
                 self.recent = RecentMean(name, version, step)
             if self._link.follows_moves():
                 self.tell_of(move, state)
