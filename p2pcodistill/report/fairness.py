@@ -10,6 +10,7 @@ from p2pcodistill.core.validation.trend import falls
 from p2pcodistill.own_model.events import StartFingerprinted
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.part import obstacles_of
 
 _MIN_STEPS_RATIO = 0.9
 """Two numbers of steps are alike if the smaller is this share of the larger."""
@@ -29,7 +30,7 @@ def obstacles(site: str, together: ArmResult, alone: ArmResult, outcome: str) ->
         yield "the model was given other weights after its last validation: log val_loss after that, too"
     if ours.start and lone.start:
         yield from unlike_starts(ours.start, lone.start)
-    yield from of_global_model(site, ours) if together.has_global_model else _of_teachers(ours, outcome)
+    yield from obstacles_of(site, ours) if together.has_global_model else _of_teachers(ours, outcome)
     # Members of a global model may deal a budget among them, by their speed.
     counted = together.sites.keys() & alone.sites.keys() if together.has_global_model else {site}
     num_ours, num_lone = (sum(arm.sites[name].num_steps for name in counted) for arm in (together, alone))
@@ -90,17 +91,6 @@ def unlike_starts(one: StartFingerprinted, other: StartFingerprinted) -> Iterato
         )
     elif differ("held_out"):
         yield f"the runs of a site were validated on other rows: seed their choice with {_SEED}"
-
-
-def of_global_model(site: str, history: SiteHistory) -> Iterator[str]:
-    """Why the last loss of `site` is not that of a model which it has trained with others."""
-    end = history.state.global_model and history.state.global_model.finished
-    if not end:
-        yield "the script never took the global model: call codistiller.finish() after the last step"
-    elif not any(name != site and num_steps for name, num_steps in end.steps.items()):
-        yield "the global model holds no training of another site: see the warnings"
-    elif not history.has_evaluated_global_model:
-        yield "the loss is not that of the final global model: log val_loss after codistiller.finish()"
 
 
 def _of_teachers(history: SiteHistory, outcome: str) -> Iterator[str]:

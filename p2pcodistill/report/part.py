@@ -6,10 +6,14 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, TextIO
 
+from p2pcodistill.assembly.features import each_feature
+
 if TYPE_CHECKING:
+    from p2pcodistill.assembly.config import NodeConfig
     from p2pcodistill.assembly.features import Feature
     from p2pcodistill.assembly.state import SiteState
     from p2pcodistill.core.telemetry.event import Event
+    from p2pcodistill.report.history import SiteHistory
     from p2pcodistill.report.outgoing import Item, Sender
     from p2pcodistill.report.runs import Request
     from p2pcodistill.training.report import RegressionResults
@@ -24,6 +28,22 @@ class ReportPart:
 
     def verdicts(self, state: SiteState, file: str, is_simulated: bool) -> Iterable[tuple[str, str]]:
         """What the feature concludes from the run, each with its heading in `status`. Advice may name the site's `file`."""
+        return ()
+
+    def model_lines(self, state: SiteState, is_final: bool | None) -> list[str]:
+        """What holds for the feature's model now, after the site's name; only if it `is_final`, unless that is None."""
+        return []
+
+    def holding(self, state: SiteState, peer: str, age: str) -> str | None:
+        """What the site holds of a `peer`, if that is no checkpoint of a step. `age` is as in "5 s old"."""
+        return None
+
+    def for_waiting(self, config: NodeConfig) -> str | None:
+        """The setting with which the site would wait less for slower ones."""
+        return None
+
+    def obstacles(self, site: str, history: SiteHistory) -> Iterable[str]:
+        """Why the last loss of `site` is not that of the model which the feature trains with others."""
         return ()
 
     def estimates(self, state: SiteState, max_lines: int | None) -> list[str]:
@@ -55,6 +75,16 @@ def parts_of(features: Iterable[Feature]) -> Iterator[ReportPart]:
 def verdicts_of(state: SiteState, file: str = "FILE", *, is_simulated: bool = False) -> list[tuple[str, str]]:
     """Those of all the site's features."""
     return [each for part in parts_of(state.features) for each in part.verdicts(state, file, is_simulated)]
+
+
+def model_lines_of(state: SiteState, *, is_final: bool | None = None) -> list[str]:
+    """Those of all the site's features."""
+    return [line for part in parts_of(state.features) for line in part.model_lines(state, is_final)]
+
+
+def obstacles_of(site: str, history: SiteHistory) -> list[str]:
+    """Those of all features, since the site may have ended before it had an event of its own one."""
+    return [why for part in parts_of(each_feature()) for why in part.obstacles(site, history)]
 
 
 def estimates_of(state: SiteState, max_lines: int | None = None) -> list[str]:

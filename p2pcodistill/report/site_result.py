@@ -8,7 +8,7 @@ from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.state.diagnosis import kept_neighbour
 from p2pcodistill.core.telemetry.state.ending import has_declined_all, tell_endings
 from p2pcodistill.core.words import named, printable
-from p2pcodistill.report.part import verdicts_of
+from p2pcodistill.report.part import model_lines_of, verdicts_of
 from p2pcodistill.report.teaching import ONLY_TAUGHT, never_averaged
 from p2pcodistill.report.terminal import troubles
 from p2pcodistill.report.terminal.progress import advice_in_words, describe, gain_in_words
@@ -25,8 +25,7 @@ def figure_lines(state: SiteState, file: str) -> Iterator[str]:
         yield f"{site} {ONLY_TAUGHT}"
     if state.regression is not None:
         yield _capitalised(printable(state.regression.summary, max_characters=1000))
-    if state.global_model is not None:
-        yield from (f"{site} {told}." for told in state.global_model.in_words(site))
+    yield from (f"{site} {told}." for told in model_lines_of(state))
     if has_declined_all(state):
         teachers, why = state.learning.teachers.values(), "no teacher has helped on its data"
         how = "as if"

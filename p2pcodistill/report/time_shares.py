@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING
 
+from p2pcodistill.assembly.features import used_by
 from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.report.part import parts_of
 
 if TYPE_CHECKING:
     from p2pcodistill.assembly.config import NodeConfig
@@ -68,17 +70,14 @@ def _for_teachers(state: SiteState, config: NodeConfig) -> str | None:
 
 
 def _for_waiting(phase: str | None, config: NodeConfig) -> str | None:
-    model = config.global_model
     if phase == "start":
         return "start the sites together"
     if phase in ("link", "host"):
         return f"set codistillation.min_exchanges below {config.codistillation.fewest_exchanges}"
     if phase not in ("pace", "end", None):
         return None
-    if model is None and config.codistillation.wait_s:
+    if config.global_model is not None:
+        return next(filter(None, (part.for_waiting(config) for part in parts_of(used_by(config)))), None)
+    if config.codistillation.wait_s:
         return "give slower sites fewer steps, or leave out --wait"
-    if model is None:
-        return "lower codistillation.final_average_wait_s" if config.codistillation.averaging_share else None
-    if model.has_outer_optimizer:
-        return None if model.num_tokens else "set global_model.num_tokens at all sites"
-    return "give slower members fewer steps, or on a slow link, raise global_model.max_lead_intervals"
+    return "lower codistillation.final_average_wait_s" if config.codistillation.averaging_share else None

@@ -18,7 +18,7 @@ from p2pcodistill.core.words import counted, named, printable
 from p2pcodistill.metrics.scores import FEW_ROWS, show
 from p2pcodistill.report.figure_words import ABSENT, byte_count, number, speed, times
 from p2pcodistill.report.link_words import link_sentence, rate_mbit
-from p2pcodistill.report.part import estimates_of
+from p2pcodistill.report.part import estimates_of, model_lines_of
 from p2pcodistill.report.terminal import troubles
 from p2pcodistill.report.terminal.averaging import awaited_in_words, partner_in_words
 from p2pcodistill.report.terminal.progress import (
@@ -363,8 +363,7 @@ def _result_lines(groups: Groups) -> list[Text]:
     """With which global model sites have ended, and whether they have gained."""
     lines = []
     for who, progress in _unfinished(groups):
-        if (model := progress.global_model) is not None and model.finished is not None:
-            lines += [f"{who} {told}" for told in model.in_words(progress.site)]
+        lines += [f"{who} {told}" for told in model_lines_of(progress, is_final=True)]
         outcome = gain_in_words(progress), advice_in_words(progress)
         lines += [f"{who}: {line}" for line in outcome if line]
     return [Text(printable(line, max_characters=600), style="bold") for line in lines[-MAX_WARNING_LINES:]]

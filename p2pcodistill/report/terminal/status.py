@@ -24,7 +24,7 @@ from p2pcodistill.core.words import aligned_lines, counted, printable
 from p2pcodistill.errors import RunFolderError, SchemaMismatchError
 from p2pcodistill.report.figure_words import byte_count, number
 from p2pcodistill.report.link_words import bottleneck_sentence, link_sentence
-from p2pcodistill.report.part import estimates_of, verdicts_of
+from p2pcodistill.report.part import estimates_of, model_lines_of, parts_of, verdicts_of
 from p2pcodistill.report.sample import lone_advice
 from p2pcodistill.report.teaching import never_averaged, teaching_table
 from p2pcodistill.report.terminal import troubles
@@ -240,9 +240,7 @@ class SiteStatus:
             yield "weights", final_mean_in_words(state.final_mean)
         if state.privacy is not None:
             yield "privacy", printable(state.privacy.in_words)
-        if state.global_model is not None:
-            for told in state.global_model.in_words(state.site):
-                yield "model", printable(told)
+        yield from (("model", printable(told)) for told in model_lines_of(state))
         if (state.students and not state.is_exact) or state.num_published:
             age_s = self.age_s(state.published_s)
             last = "" if age_s is None else f", the last {duration(age_s)} ago"
@@ -295,16 +293,13 @@ class SiteStatus:
         resting = f"; {what} {'at the end' if self.state.has_finished else 'for now'}: {why}" if why else ""
         if teacher.weight and not why:
             resting = f"; teaches with a weight of {teacher.weight:.{2 if teacher.weight >= 0.01 else 3}f}"
-        held = "step"
-        if (model := self.state.global_model) is not None:
-            if model.finished is not None and name in model.finished.steps:
-                return f"has contributed {model.finished.steps[name]} steps"
-            if not self.state.numbers_frames_by_steps:
-                return f"its contribution is {duration(age_s)} old{resting}"
-            held = "its contribution up to step"
-        held += f" {teacher.in_use[1]}"
+        for part in parts_of(self.state.features):
+            if told := part.holding(self.state, name, f"{duration(age_s)} old{resting}"):
+                return told
+        is_contribution = self.state.has_global_model
+        held = f"{'its contribution up to ' * is_contribution}step {teacher.in_use[1]}"
         is_last = name in self.state.peers.finished or teacher.in_use[1] - 1 == self.state.num_steps
-        if (model is None and not stale and is_last) or (teacher.progress or 0) >= 1:
+        if (not is_contribution and not stale and is_last) or (teacher.progress or 0) >= 1:
             held = "the end of its run"  # its last checkpoint may be numbered one past the last step
         elif teacher.progress is not None:
             held += f" ({teacher.progress:.0%} of its run)"

@@ -9,6 +9,7 @@ from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.state.diagnosis import resting_teachers
 from p2pcodistill.core.telemetry.state.ending import cautions_of
 from p2pcodistill.core.words import named, printable
+from p2pcodistill.report.part import model_lines_of
 from p2pcodistill.report.terminal.averaging import awaited_in_words, wait_in_words
 from p2pcodistill.report.terminal.progress import next_start_in_words, reload_in_words, stall_in_words
 from p2pcodistill.results.status import result_news
@@ -74,9 +75,7 @@ def troubles_of(state: SiteState) -> Iterator[Trouble]:
         yield Trouble("waiting", state.figures_awaited.in_words)
     if state.wait is not None:
         yield Trouble("waiting", awaited_in_words(state.wait))
-    if state.global_model is not None and state.global_model.finished is None:
-        for words in state.global_model.in_words(state.site):
-            yield Trouble("model", words)
+    yield from (Trouble("model", words) for words in model_lines_of(state, is_final=False))
     if state.stalled is not None:
         yield Trouble("stall", stall_in_words(state.stalled), ":")
     if state.reloaded is not None:

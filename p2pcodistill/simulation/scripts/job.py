@@ -24,8 +24,8 @@ from p2pcodistill.core.telemetry.node_events import GroupExited
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.errors import GroupError
 from p2pcodistill.own_model.events import StartFingerprinted
-from p2pcodistill.report.fairness import of_global_model
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.part import obstacles_of
 from p2pcodistill.report.script_result import OLD_FILES, refusal_in, require_result
 from p2pcodistill.simulation.faults import joiners
 from p2pcodistill.simulation.files import NodeFiles, node_files
@@ -125,7 +125,7 @@ class ScriptJob:
         script, arm = script_at(self._job, place), self._job.arm
         require_result(script, place.run_folder)
         if arm.name in self._scenario.report.extra_arms and self._scenario.of_arm(arm).global_model:
-            for why in of_global_model(place.site, SiteHistory.read(place.events)):
+            for why in obstacles_of(place.site, SiteHistory.read(place.events)):
                 raise GroupError(f"at site {place.site}, {why}")
 
     def start_if_ready(self) -> None:
