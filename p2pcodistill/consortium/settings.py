@@ -16,6 +16,7 @@ from p2pcodistill.assembly.config.tasks import TaskConfig
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.topology.build import files_of
 from p2pcodistill.errors import ConfigError
+from p2pcodistill.migrations.site_file import upgraded_settings
 from p2pcodistill.federated.global_model.config import Rollback
 
 TABLES = ("task", "training", "codistillation", "global_model", "sums", "frames")
@@ -69,7 +70,7 @@ def check_settings(settings: Mapping[str, Any], *, source: str) -> NodeConfig:
     for key in settings:
         if key not in _OF_THE_RUN:
             raise ConfigError(f"{source}: a run's file may not set {key!r}, only {', '.join(_OF_THE_RUN)}")
-    table = {key: value for key, value in settings.items() if key != SUPPLIED} | {"name": "site"}
+    table = _table_of(settings) | {"name": "site"}
     supplied, task = settings.get(SUPPLIED, []), settings.get("task", {})
     if not isinstance(supplied, list) or any(key not in _FILES_OF_THE_MODEL for key in supplied):
         raise ConfigError(f"{source}: {SUPPLIED} may only list {', '.join(_FILES_OF_THE_MODEL)}")
@@ -105,6 +106,10 @@ def check_settings(settings: Mapping[str, Any], *, source: str) -> NodeConfig:
                 f"{source}: task.architecture_options.{key} may only hold numbers and plain words"
             )
     return config
+
+
+def _table_of(settings: Mapping[str, Any]) -> dict[str, Any]:
+    return {key: value for key, value in upgraded_settings(settings).items() if key != SUPPLIED}
 
 
 def _may_be_path(key: str, value: object) -> bool:
@@ -152,7 +157,7 @@ def merge_settings(
 ) -> dict[str, Any]:
     """The whole table of a site: the run's `settings`, and its `own` file, in `base_folder`. Raises ConfigError."""
     task = check_settings(settings, source=run_source).task
-    merged = {key: value for key, value in settings.items() if key != SUPPLIED}
+    merged = _table_of(settings)
     for name, value in own.items():
         if name in _OF_THE_LIST:
             raise ConfigError(f"{source}: the lead's list says who the members are: remove {name}")
@@ -165,7 +170,7 @@ def merge_settings(
             ):  # a site's own minimum has no exception of the lead's
                 value = {"allows_pair": False} | value
             if value or name in settings:
-                merged[name] = _overlaid(settings.get(name, {}), value)
+                merged[name] = _overlaid(merged.get(name, {}), value)
         elif name in ("run", "topology", "study") and value != settings.get(name):
             raise _not_own(name, source, run_source)
         elif name == "last_day" and str(value) > str(settings.get(name, value)):

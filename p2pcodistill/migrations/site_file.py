@@ -12,3 +12,15 @@ def upgraded(table: Mapping[str, Any]) -> dict[str, Any]:
 def upgraded_frames(table: object) -> object:
     """Up to 0.12.0, `[frames]` could choose a `format_version`. Today an encoder writes the newest."""
     return {key: table[key] for key in table if key != "format_version"} if isinstance(table, dict) else table
+
+
+def upgraded_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
+    """Up to 0.12.0, a lead could sign a fixed share beside a global model, where it had no effect. No member can remove it."""
+    table = settings.get("codistillation")
+    if (
+        "global_model" in settings
+        and isinstance(table, dict)
+        and type(table.get("averaging_share")) in (int, float)
+    ):
+        return {**settings, "codistillation": table | {"averaging_share": 0.0}}
+    return {**settings}
