@@ -16,8 +16,8 @@ from p2pcodistill.assembly.config.tasks import TaskConfig
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.topology.build import files_of
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.migrations.site_file import upgraded_settings
 from p2pcodistill.federated.global_model.config import Rollback
+from p2pcodistill.migrations.site_file import upgraded_settings
 
 TABLES = ("task", "training", "codistillation", "global_model", "sums", "frames")
 """Those that the run's file may have."""

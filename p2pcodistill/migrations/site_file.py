@@ -15,7 +15,7 @@ def upgraded_frames(table: object) -> object:
 
 
 def upgraded_settings(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Up to 0.12.0, a lead could sign a fixed share beside a global model, where it had no effect. No member can remove it."""
+    """Up to 0.12.0, a lead could sign a fixed share beside a global model, without effect. No member can remove it."""
     table = settings.get("codistillation")
     if (
         "global_model" in settings
