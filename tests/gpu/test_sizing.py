@@ -100,8 +100,10 @@ CASES = {
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_memory_is_what_the_manual_says(name, sites, gpu, nothing_borrowed):
+def test_memory_is_what_the_manual_says(name, sites, gpu, nothing_borrowed, monkeypatch):
     case, kept_bytes, peak_bytes, num_layers = CASES[name]
+    if name.startswith("averaging"):  # as with a real model, a piece is a small part of it
+        monkeypatch.setattr(staging, "MAX_GPU_PIECE_ELEMENTS", WIDTH**2)
     kept, peak, pinned = measure(sites, gpu, **case)
     assert kept == pytest.approx(kept_bytes, abs=0.1)
     assert peak_bytes <= peak <= peak_bytes + num_layers * 4 / NUM_LAYERS + 0.1
