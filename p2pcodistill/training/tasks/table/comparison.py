@@ -17,7 +17,7 @@ from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.errors import DataError, escaped
 from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.tasks.table.categories import trained_answer, trained_code
-from p2pcodistill.training.tasks.table.drift import MIN_VALUES, Drift
+from p2pcodistill.training.tasks.table.drift import MIN_TELLING_VALUES, MIN_VALUES, Drift
 from p2pcodistill.training.tasks.table.features import Features
 
 _MIN_COMPARED_ROWS = 30
@@ -37,8 +37,8 @@ class Trained:
 
 
 class Comparison:
-    """Collects warnings while an `Encoder` reads. Raises DataError for a file whose codes, units or spellings are clearly
-    not those of training."""
+    """Collects warnings while an `Encoder` reads. Raises DataError for a file whose codes, units or spellings an exact
+    fit would not pool with those of training."""
 
     def __init__(self, features: Features, config: TableConfig, trained: Trained) -> None:
         self._trained, self._names = trained, list(features.numbers)
@@ -128,9 +128,11 @@ class Comparison:
             self._warnings |= dict.fromkeys(f"{escaped(source)}: {warning}" for warning in drift.warnings())
 
     def _other_spellings(self) -> Iterator[tuple[str, str]]:
-        """The columns with a few categories, none of which the model knows. It begins to count anew."""
+        """The columns with a few categories, at most half of which the model knows. It begins to count anew."""
         for name, counts in self._counts.items():
-            has_few = 2 <= len(counts) <= _MAX_CATEGORIES and counts.total() >= MIN_VALUES
-            if has_few and counts.keys() <= self._unknown[name]:
-                yield name, "has none of the categories that the model was trained on"
+            usual = {code for code, count in counts.items() if count >= MIN_TELLING_VALUES}
+            usual = usual or ({*counts} if counts.total() >= MIN_VALUES else set())
+            num_new = len(usual & self._unknown[name])
+            if len(counts) <= _MAX_CATEGORIES and 2 * num_new >= len(usual) > 0:
+                yield name, f"has categories that the model was not trained on ({num_new} of {len(usual)})"
             counts.clear()

@@ -19,13 +19,21 @@ from p2pcodistill.training.data.values import GAP_CODES
 _CODES_G = np.array(sorted(GAP_CODES), np.float64)
 _MAX_DEVIATIONS = 20.0
 """Skewed columns, such as most of a laboratory's, reach ten."""
-_MAX_RATIO = 3.0
+_MAX_DISTANCE = 3.0
+"""Means that are more standard deviations apart than this suggest different units."""
+_MAX_RATIO, _MAX_SPREAD_RATIO = 3.0, 5.0
 _SURE_RATIO, _SURE_SKEWED_RATIO = 8.0, 50.0
 """Other people may have three times the mean and the spread, as adults have beside children, but hardly so many times.
 Skewed columns differ far more, as CRP or the length of a stay do between a practice and intensive care."""
 _BODY_CELSIUS = 37.5
 MIN_VALUES = 20
 """Fewer tell too little of a column's spread, codes or categories."""
+MIN_TELLING_VALUES = 5
+"""So many that are all unlike those of training are no single odd case."""
+_MIN_VALUES_OF_TAIL = 100
+"""Fewer often lack the rare values that give a skewed column its spread."""
+MIN_OTHER_SHARE = 0.2
+"""If that share of the rows has other values where only 0 and 1 are expected, it is no slip."""
 _CHANCE = 1e-3
 _RECODE = "task.format.values"
 
@@ -78,6 +86,19 @@ def is_rescaled(one: Moments, other: Moments) -> bool:
     )
 
 
+def _are_far_apart(one: Moments, other: Moments) -> bool:
+    return abs(one.mean - other.mean) > _MAX_DISTANCE * max(one.deviation, other.deviation)
+
+
+def seem_other_units(one: Moments, other: Moments, *, trusts_spreads: bool = True) -> bool:
+    """Whether they are too unlike for one regression, or for one model's predictions."""
+    if one.has_only(0) and other.has_only(0):  # an event may be rare at one site
+        return False
+    narrow, wide = sorted([one.deviation, other.deviation])
+    is_wider = trusts_spreads and wide > _MAX_SPREAD_RATIO * narrow > 0
+    return _are_far_apart(one, other) or is_wider or is_rescaled(one, other)
+
+
 def has_other_unit(one: Moments, other: Moments) -> bool:
     """Whether that is beyond doubt: the mean and the spread of one are about the same large multiple of the other's, or are
     those of a body's temperature in degrees Fahrenheit."""
@@ -105,6 +126,7 @@ class Drift:
         self.num_rows = 0
         self._sums_3D = np.zeros((3, len(names)))
         self._num_far_D = np.zeros(len(names), np.int64)
+        self._num_not_binary_D = np.zeros(len(names), np.int64)
         self._num_codes_DG = np.zeros((len(names), len(_CODES_G)), np.int64)
         self._range_2D = np.tile([[math.inf], [-math.inf]], len(names))
         """Of the values that are no such codes."""
@@ -116,6 +138,7 @@ class Drift:
         self.num_rows += len(values_BD)
         self._sums_3D += [has_BD.sum(axis=0), np.nansum(values_BD, axis=0), np.nansum(values_BD**2, axis=0)]
         self._num_far_D += (np.abs(values_BD - self._mean_D) > self._far_D).sum(axis=0)
+        self._num_not_binary_D += (has_BD & (values_BD != 0) & (values_BD != 1)).sum(axis=0)
         is_code_BD = np.isin(values_BD, _CODES_G)
         np.add.at(
             self._num_codes_DG, (is_code_BD.nonzero()[1], np.searchsorted(_CODES_G, values_BD[is_code_BD])), 1
@@ -125,14 +148,32 @@ class Drift:
         self._range_2D[1] = np.fmax(self._range_2D[1], np.fmax.reduce(others_BD, axis=0, initial=-math.inf))
 
     def contradictions(self) -> Iterator[tuple[str, str]]:
-        """The columns that clearly have other codes or another unit than in training, each with a phrase on that."""
-        for name, trained, sums_3 in zip(self._names, self._trained, self._sums_3D.T, strict=True):
-            if sums_3[0] >= MIN_VALUES:
-                found = Moments.of(*(sums_3 / self.num_rows).tolist())
-                if found.deviation and trained.deviation and (codes := other_codes(found, trained)):
-                    yield name, f"has the codes {codes[0]}, but had {codes[1]} in training"
-                elif has_other_unit(found, trained):
-                    yield name, f"is {found}, but was {trained} in training, as in another unit"
+        """The columns whose codes or unit an exact fit would not pool with those of training, each with a phrase on that."""
+        for place, name in enumerate(self._names):
+            if contradiction := self._contradiction(place):
+                yield name, contradiction
+
+    def _contradiction(self, place: int) -> str | None:
+        trained, num_values = self._trained[place], int(self._sums_3D[0, place])
+        if num_values < MIN_TELLING_VALUES or not trained.deviation:  # no model reads a constant
+            return None
+        found = Moments.of(*(self._sums_3D[:, place] / self.num_rows).tolist())
+        if found.deviation and (codes := other_codes(found, trained)):
+            return f"has the codes {codes[0]}, but had {codes[1]} in training"
+        num_others = self._num_not_binary_D[place]
+        if trained.has_only(0) and num_others >= max(MIN_TELLING_VALUES, MIN_OTHER_SHARE * num_values):
+            return f"had only 0 and 1 in training, but has other values in {num_others:,} rows"
+        if num_values < MIN_VALUES:
+            is_unlike = _are_far_apart(found, trained) and not trained.has_only(0)
+        else:
+            is_skewed = trained.deviation > max(found.deviation, abs(trained.mean))
+            trusts_spreads = not is_skewed or num_values >= _MIN_VALUES_OF_TAIL
+            is_unlike = seem_other_units(found, trained, trusts_spreads=trusts_spreads)
+        if is_unlike or (num_values >= MIN_VALUES and has_other_unit(found, trained)):
+            code = self._gap_code(place, num_values)
+            cause = f"{code[0]:g} stood for a gap" if code else "it had another unit"
+            return f"is {found}, but was {trained} in training, as if {cause}"
+        return None
 
     def warnings(self) -> Iterator[str]:
         """One for each column that is unlike it was in training."""

@@ -22,7 +22,7 @@ from p2pcodistill.training.regression.columns import Columns
 from p2pcodistill.training.regression.summing import Array, Summing, add_up
 from p2pcodistill.training.regression.table_one import without
 from p2pcodistill.training.regression.thresholds import Thresholds, Verdict
-from p2pcodistill.training.tasks.table.drift import Moments
+from p2pcodistill.training.tasks.table.drift import MIN_OTHER_SHARE, Moments
 from p2pcodistill.training.tasks.table.exact_rows import TIME, ExactRows
 from p2pcodistill.training.tasks.table.statistics import difference_of
 
@@ -32,8 +32,8 @@ _CODES = (
     *(tuple(range(first, first + count)) for count in range(2, 7) for first in (0, 1)),
 )
 """The usual ways to number two to six categories."""
-_MIN_BINARY_ROWS, _MIN_OTHER_SHARE = 30, 0.2
-"""If so many rows of a site have only 0 and 1, while that share of another site's rows has other values, it is no chance."""
+_MIN_BINARY_ROWS = 30
+"""If so many rows of a site have only 0 and 1, while many of another site's rows have other values, it is no chance."""
 _MAX_COMPARED_CATEGORIES = 12
 _MIN_LABEL_SKEW, _MIN_CLASS_ROWS = 0.2, 20
 """If that share of a site's rows would have to change class to match the rest, columns are compared within the classes."""
@@ -231,7 +231,7 @@ def _codes_of(own: Columns, name: str, min_rows: int) -> list[bool]:
     return [
         *(is_told and values == codes for codes in _CODES),
         is_told and values == (0, 1) and len(known_N) >= _MIN_BINARY_ROWS,
-        has_enough(is_other_N) and bool(is_other_N.sum() >= _MIN_OTHER_SHARE * len(known_N)),
+        has_enough(is_other_N) and bool(is_other_N.sum() >= MIN_OTHER_SHARE * len(known_N)),
     ]
 
 

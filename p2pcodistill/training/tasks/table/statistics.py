@@ -21,7 +21,7 @@ from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.tasks.table.data import SiteRows
-from p2pcodistill.training.tasks.table.drift import Moments, has_other_unit, is_rescaled, other_codes
+from p2pcodistill.training.tasks.table.drift import Moments, has_other_unit, other_codes, seem_other_units
 from p2pcodistill.training.tasks.table.features import Features
 
 MIN_ROWS = 5
@@ -29,9 +29,6 @@ MIN_ROWS = 5
 _NUM_FREQUENT = 8
 _BATCH_CELLS = 1 << 18
 _SAMPLE_ROWS = 100_000
-_MAX_DISTANCE = 3.0
-"""Means that are more standard deviations apart than this suggest different units."""
-_MAX_SPREAD_RATIO = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -145,7 +142,7 @@ def difference_of(name: str, one: Moments, other: Moments, member: str) -> str |
             f"{name} has the codes {codes[0]} here, but {codes[1]} at {member}: one of the two sites has to map them "
             "in task.format.values"
         )
-    if _seem_other_units(one, other):
+    if seem_other_units(one, other):
         return (
             f"{name} is {one} here, but {other} at {member}: check that both sites use the same unit, and no number "
             "for a missing value"
@@ -157,19 +154,11 @@ def changes_since(then: Statistics, now: Statistics, features: Features) -> Iter
     """A warning for each column of numbers that meant something else when a training checkpoint was written."""
     before, after = ([Moments.of(*column) for column in each.moments_3M.T.tolist()] for each in (then, now))
     for name, one, other in zip([*map(repr, features.numbers), "the label"], before, after, strict=False):
-        if one.share and other.share and (other_codes(one, other) or _seem_other_units(one, other)):
+        if one.share and other.share and (other_codes(one, other) or seem_other_units(one, other)):
             yield (
                 f"{name} is {other} now, but was {one} when training began, and the model keeps what it has learnt from "
                 "that: if it was wrong, start a new run at all sites"
             )
-
-
-def _seem_other_units(one: Moments, other: Moments) -> bool:
-    if one.has_only(0) and other.has_only(0):  # an event may be rare at one site
-        return False
-    narrow, wide = sorted([one.deviation, other.deviation])
-    is_far = abs(one.mean - other.mean) > _MAX_DISTANCE * wide
-    return is_far or wide > _MAX_SPREAD_RATIO * narrow > 0 or is_rescaled(one, other)
 
 
 def _seem_other_categories(ours: set[int], others: set[int]) -> bool:

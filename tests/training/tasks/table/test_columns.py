@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import shutil
 from collections.abc import Callable
@@ -169,12 +170,10 @@ def test_new_accept_and_check_show_the_columns(
 @pytest.mark.parametrize(
     ("column", "cells", "warning"),
     [
-        ("ef", lambda f: f["ef"] * 2.2, "check its unit"),
-        ("crp", lambda f: f["crp"] * 5, "check its unit"),
-        ("crp", lambda f: f["crp"] / 5, "check its unit"),
-        ("smokes", lambda f: "unknown", "60 row(s) have a category or gap"),
+        ("ef", lambda f: f["ef"] + 22, "check its unit"),
+        ("smokes", lambda f: every_tenth(f["smokes"], "unknown"), "6 row(s) have a category or gap"),
         ("procedure", lambda f: f.index + 1000, "60 row(s) have a category or gap"),
-        ("ef", lambda f: every_tenth(f["ef"], 999), "is 999 in 6 row(s)"),
+        ("ef", lambda f: every_tenth(f["ef"], 99), "is 99 in 6 row(s)"),
         ("ef", lambda f: every_tenth(f["ef"], 0), "is 0 in 6 row(s)"),
         ("crp", lambda f: every_tenth(f["crp"], -1), "is -1 in 6 row(s)"),
         ("crp", lambda f: None, "no value in any"),
@@ -200,7 +199,19 @@ CLEARLY_OTHER = [
 ]
 
 
-@pytest.mark.parametrize(("column", "cells"), CLEARLY_OTHER)
+NOT_POOLED = [
+    ("ef", lambda f: f["ef"] * 2.2),
+    ("ef", lambda f: every_tenth(f["ef"], 999)),
+    ("crp", lambda f: f["crp"] * 5),
+    ("crp", lambda f: f["crp"] / 5),
+    ("angina", lambda f: 2 * f["angina"] - 1),
+    ("smokes", lambda f: f["smokes"].replace("yes", "smoker")),
+    ("smokes", lambda f: "unknown"),
+]
+"""These also stop an exact fit."""
+
+
+@pytest.mark.parametrize(("column", "cells"), CLEARLY_OTHER + NOT_POOLED)
 def test_a_file_with_other_values_gets_no_figures_unless_they_are_called_right(
     model: Path, column: str, cells: Change, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
@@ -214,6 +225,15 @@ def test_a_file_with_other_values_gets_no_figures_unless_they_are_called_right(
     with pytest.raises(DataError, match="may_differ"):
         load_table_model(model).predict(frame)
     assert len(load_table_model(model, may_differ=[column]).predict(frame)) == 60
+
+
+def test_a_handful_of_rows_stop_in_another_unit_and_never_by_chance(model: Path) -> None:
+    loaded = load_table_model(model)
+    with pytest.raises(DataError, match=r"'ef'.*another unit"):
+        loaded.predict(patients(6).assign(ef=lambda f: f["ef"] * 2.2))
+    assert len(loaded.predict(patients(1).assign(ef=130))) == 1, "one patient may be extreme"
+    for seed, num_rows in itertools.product(range(15), (5, 20, 40)):
+        assert len(loaded.predict(patients(num_rows, seed))) == num_rows
 
 
 @pytest.mark.parametrize(
