@@ -49,6 +49,8 @@ from p2pcodistill.training.tasks.images.pictures import (
     folder_source,
     open_file,
     picture_size,
+    sample_of_content,
+    sample_of_file,
     table_source,
 )
 
@@ -319,6 +321,18 @@ def _hub_source(hub: HubSource, label_column: str | None) -> PictureSource:
         encoded = pictures[index][images[0]]
         return open_file(io.BytesIO(encoded["bytes"] or _read_below(folders, Path(encoded["path"]))))
 
+    # Arrow maps its files, so only the bytes that are compared are read.
+    stored = pictures.with_format("arrow")[:].column(images[0])
+
+    def sample(index: int, num_bytes: int) -> bytes:
+        encoded = stored[index]
+        if encoded.is_valid and (content := encoded["bytes"].as_buffer()):
+            return sample_of_content(memoryview(content), num_bytes)
+        try:
+            return sample_of_file(_file_below(folders, Path(encoded["path"].as_py())), num_bytes)
+        except KeyError, TypeError, ValueError:  # to open the picture tells what is wrong with it
+            return f"{hub} {index}".encode()
+
     return PictureSource(
         str(hub),
         tuple(map(portable_name, columns[label].names)),
@@ -326,11 +340,12 @@ def _hub_source(hub: HubSource, label_column: str | None) -> PictureSource:
         keys=range(len(labels)),
         is_grey=False,
         open_picture=open_picture,
+        sample=sample,
     )
 
 
-def _read_below(folders: Sequence[Path], path: Path) -> bytes:
-    """Read the file that a row of a data set names. Rows are not trusted: they may only name files of the data set itself.
+def _file_below(folders: Sequence[Path], path: Path) -> Path:
+    """The file that a row of a data set names. Rows are not trusted: they may only name files of the data set itself.
 
     Raises ValueError.
     """
@@ -339,7 +354,12 @@ def _read_below(folders: Sequence[Path], path: Path) -> bytes:
         raise ValueError(f"{path} is outside the data set")
     if not resolved.is_file():
         raise ValueError(f"{path} is not a file")
-    with resolved.open("rb") as file:
+    return resolved
+
+
+def _read_below(folders: Sequence[Path], path: Path) -> bytes:
+    """Read the `_file_below` these `folders`. Raises ValueError."""
+    with _file_below(folders, path).open("rb") as file:
         content = file.read(MAX_PICTURE_FILE_BYTES + 1)
     if len(content) > MAX_PICTURE_FILE_BYTES:
         raise ValueError(f"{path} is larger than {MAX_PICTURE_FILE_BYTES >> 20} MiB")

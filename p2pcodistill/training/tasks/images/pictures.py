@@ -238,7 +238,7 @@ def table_source(path: Path, task: ImagesConfig) -> PictureSource:
         keys=files,
         is_grey=False,
         open_picture=lambda index: open_file(files[index]),
-        sample=lambda index, num_bytes: _sample_of(files[index], num_bytes),
+        sample=lambda index, num_bytes: sample_of_file(files[index], num_bytes),
         label_sets=label_sets,
         identities=identities,
     )
@@ -297,7 +297,7 @@ def folder_source(folder: Path) -> PictureSource:
         keys,
         is_grey=False,
         open_picture=lambda index: open_file(paths[index]),
-        sample=lambda index, num_bytes: _sample_of(paths[index], num_bytes),
+        sample=lambda index, num_bytes: sample_of_file(paths[index], num_bytes),
     )
 
 
@@ -320,16 +320,22 @@ def open_file(file: str | io.BytesIO) -> Image.Image:
     return Image.open(file, formats=_FORMATS)
 
 
-def _sample_of(file: str, num_bytes: int) -> bytes:
+def sample_of_file(file: str | Path, num_bytes: int) -> bytes:
     """The size of a file, and up to `num_bytes` from its middle. Raises DataError."""
     path = Path(file)
     with reading(path):
         size = path.stat().st_size
         if not num_bytes:
-            return b"%d" % size
+            return b"%d " % size
         with path.open("rb") as content:
             content.seek(max(0, size - num_bytes) // 2)
             return b"%d " % size + content.read(min(size, num_bytes))
+
+
+def sample_of_content(content: memoryview, num_bytes: int) -> bytes:
+    """What `sample_of_file` gives for a file with this `content`."""
+    start = max(0, len(content) - num_bytes) // 2
+    return b"%d " % len(content) + content[start : start + num_bytes]
 
 
 def _why_left_out(file: Path) -> str:

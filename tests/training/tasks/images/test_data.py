@@ -202,11 +202,11 @@ def hub_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     return folder
 
 
-def write_hub(folder: Path, split: str, labels: list[int], **more_columns: Any) -> None:
+def write_hub(folder: Path, split: str, labels: list[int], first_shade: int = 0, **more_columns: Any) -> None:
     encoded = []
     for index in range(len(labels)):
         file = io.BytesIO()
-        Image.new("L", (6, 4), index).save(file, "PNG")
+        Image.new("L", (6, 4), first_shade + index).save(file, "PNG")
         encoded.append({"bytes": file.getvalue(), "path": None})
     features = {"picture": datasets.Image(), "kind": datasets.ClassLabel(names=["dog", "cat"])}
     columns = {"picture": encoded, "kind": labels}
@@ -218,13 +218,30 @@ def write_hub(folder: Path, split: str, labels: list[int], **more_columns: Any) 
 
 def test_data_sets_of_the_hub(hub_folder: Path) -> None:
     write_hub(hub_folder, "train", [0, 1] * 10)
-    write_hub(hub_folder, "test", [1, 0, 0])
+    write_hub(hub_folder, "test", [1, 0, 0], first_shade=100)
     source = Path(f"hf:{hub_folder}")
     site = load_site_images(config(source, held_out=(Path(f"{source}#test"),), channels=1))
     assert site.class_names == ("cat", "dog"), "sorted, as in folders"
     pixels = site.train.images.read(torch.arange(20))[:, 0, 0, 0]
     assert [(1 + index) % 2 for index in pixels.tolist()] == site.train.labels_N.tolist()
     assert sorted(site.held_out.labels_N.tolist()) == [0, 1, 1]
+
+
+@pytest.mark.parametrize("held_out_as", ["data set", "folder", "paths"])
+def test_copies_among_pictures_of_the_hub_are_only_on_one_side(
+    hub_folder: Path, tmp_path: Path, held_out_as: str
+) -> None:
+    write_hub(hub_folder, "train", [0, 1] * 10)
+    write_hub(hub_folder, "test", [0, 1] * 4, first_shade=16)
+    held_out = Path(f"hf:{hub_folder}#test")
+    if held_out_as != "data set":
+        for shade in range(16, 24):
+            (folder := tmp_path / "files" / ("dog", "cat")[shade % 2]).mkdir(parents=True, exist_ok=True)
+            Image.new("L", (6, 4), shade).save(folder / f"{shade}.png")
+        held_out = Path(f"{'hf:' * (held_out_as == 'paths')}{tmp_path / 'files'}")
+    site = load_site_images(config(Path(f"hf:{hub_folder}"), held_out=(held_out,), channels=1))
+    shades = site.train.images.read(torch.arange(len(site.train.labels_N)))[:, 0, 0, 0]
+    assert sorted(shades.tolist()) == [*range(16)] and len(site.held_out.labels_N) == 8
 
 
 def test_which_of_several_columns_of_classes_is_asked(hub_folder: Path) -> None:
