@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import functools
 import hashlib
+import heapq
 import itertools
 import os
 import sysconfig
@@ -47,6 +48,7 @@ _INSTALLED = frozenset({"site-packages", "dist-packages", "__pycache__"})
 _LINE_SEARCH_BYTES = 4096
 # A part of limited size consists of pieces of this many files, if there are enough: one huge file would not be a mix.
 _MIN_PIECES = 16
+_MAX_SOUGHT, _MIN_SOUGHT_BYTES = 64, 32
 _NEARLY_ALL = 0.95
 # At most one in this many files (or bytes) is held out, and no files that hold more than this share of the text.
 _HELD_OUT_SHARE = 8
@@ -261,14 +263,24 @@ def _by_name(pieces: Pieces) -> dict[int, list[bytes]]:
     return by_name
 
 
-def _found_in(files: Iterable[Path], read: _Read, pieces: Pieces) -> Pieces:
-    """The `pieces` that a file of their name still has."""
-    by_name, found = _by_name(pieces), set[tuple[int, bytes]]()
+def _found_in(files: Sequence[Path], read: _Read, pieces: Pieces) -> Pieces:
+    """The `pieces` that the files still have, each with the name of its file. That may have been renamed."""
+    by_name, names = _by_name(pieces), dict[tuple[int, bytes], int]()
     for file in files:
         if (name := _name_of(file)) in by_name:
             text = read(file)
-            found.update((name, piece) for piece in by_name[name] if piece in text)
-    return [each for each in pieces if each in found]
+            names |= {(name, piece): name for piece in by_name[name] if piece in text}
+    lost = {each[1]: each for each in pieces if each not in names}
+    # A text has only a few long pieces. Many short ones are whole files, and would also turn up by chance.
+    sought = [each for each in heapq.nlargest(_MAX_SOUGHT, lost, key=len) if len(each) >= _MIN_SOUGHT_BYTES]
+    for file in files:
+        if not lost:
+            break
+        text = read(file)
+        for piece in (text, *sought):
+            if piece in lost and piece in text:
+                names[lost.pop(piece)] = _name_of(file)
+    return [(names[each], each[1]) for each in pieces if each in names]
 
 
 def _by_file(sizes: Mapping[Path, int], joined: bytes, pieces: Documents) -> Iterator[tuple[int, bytes]]:

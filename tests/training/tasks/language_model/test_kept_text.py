@@ -45,20 +45,36 @@ def test_text_stays_on_its_side_while_files_grow_and_go(
     assert b"\n0-" not in b"\n" + left and (num_files == 1 or set(left.split()[:-1]) <= set(held_out.split()))
 
 
-@pytest.mark.parametrize("change", ["renamed", "corrected", "replaced"])
+@pytest.mark.parametrize(("num_files", "num_lines"), [(1, 4000), (5, 800), (64, 50), (900, 2)])
+def test_text_stays_on_its_side_if_its_files_are_renamed(
+    tmp_path: Path, num_files: int, num_lines: int
+) -> None:
+    (folder := tmp_path / "text").mkdir()
+    task, keep = LanguageModelConfig(data=(folder,)), partial(KeptSplit(tmp_path).pieces, "text")
+    for file in range(num_files):
+        (folder / f"{file}.txt").write_text("".join(f"<{file}-{line}>\n" for line in range(num_lines)))
+    held_out = held_out_of(load_site_text(task, keep))
+    (tmp_path / "step-00000001").mkdir()
+    for file in reversed(range(num_files)):  # each gets the name of another
+        (folder / f"{file}.txt").rename(folder / f"{file + 1}.txt")
+    with (folder / "1.txt").open("a") as first:
+        first.write("".join(f"<new-{line}>\n" for line in range(num_lines)) * (num_lines > 2))
+    now = load_site_text(task, keep)
+    assert held_out_of(now) == held_out and {*train_of(now).split()}.isdisjoint(held_out.split())
+    assert load_site_text(task, keep) == now
+
+
+@pytest.mark.parametrize("change", ["corrected", "replaced"])
 def test_text_that_is_not_found_again_validates_no_more(tmp_path: Path, change: str) -> None:
     (folder := tmp_path / "text").mkdir()
     task, keep = LanguageModelConfig(data=(folder,)), partial(KeptSplit(tmp_path).pieces, "text")
     (file := folder / "a.txt").write_bytes(text := b"".join(b"<%d>\n" % line for line in range(4000)))
     line = held_out_of(load_site_text(task, keep)).split()[3]
     (tmp_path / "step-00000001").mkdir()
-    if change == "renamed":
-        file.rename(file := folder / "b.txt")
-    else:
-        file.write_bytes(text.replace(line if change == "corrected" else b"<", b"["))
+    file.write_bytes(text.replace(line if change == "corrected" else b"<", b"["))
     now = load_site_text(task, keep)
     assert sorted((train_of(now) + held_out_of(now)).split()) == sorted(file.read_bytes().split())
-    assert (line in (tmp_path / SPLIT_FILE).read_bytes()) == (change == "renamed")
+    assert line not in (tmp_path / SPLIT_FILE).read_bytes()
     assert load_site_text(task, keep) == now
 
 
