@@ -14,8 +14,8 @@ from blake3 import blake3
 from p2pcodistill.training.data.tables import is_table
 
 _PIECE_BYTES = 1 << 20
-_MAX_READ_BYTES = 1 << 28
-"""Of each entry. The tables in a folder share them."""
+_FIRST_BYTES = 1 << 28
+"""What is read of each entry of a corpus. The tables in a folder share them."""
 _MAX_TABLES = 1000
 """In a folder with more, they count like other files."""
 _IN_LINES = frozenset({".csv", ".tsv", ".tab", ".txt", ".jsonl", ".ndjson", ".conll"})
@@ -25,7 +25,8 @@ _IN_LINES = frozenset({".csv", ".tsv", ".tab", ".txt", ".jsonl", ".ndjson", ".co
 class Inventory:
     """Of the files and folders among `entries`, from which a task makes `num_examples`. What they are called does not
     matter. Of the files in a folder, only those count that the task would `choose`. Tables are read, and the others count by
-    name and size. Hidden files, the `run_folder` and data sets of the hub are passed over. Raises OSError."""
+    name and size. Hidden files, the `run_folder` and data sets of the hub are passed over. Of a corpus, which may be far
+    too large to read at each start, only the beginning is read. Raises OSError."""
 
     def __init__(
         self,
@@ -33,6 +34,8 @@ class Inventory:
         num_examples: float,
         run_folder: Path,
         choose: Callable[[list[Path]], Iterable[Path]] = iter,
+        *,
+        is_corpus: bool = False,
     ) -> None:
         self._num_examples = float(num_examples)
         self._paths: dict[str, Path] = {}
@@ -49,7 +52,7 @@ class Inventory:
             for name in tables if len(tables) <= _MAX_TABLES else ():
                 path = files.pop(name)
                 size = _size(path)
-                num_bytes = min(size, _MAX_READ_BYTES // len(tables))
+                num_bytes = min(size, _FIRST_BYTES // len(tables)) if is_corpus else size
                 self._read[name] = size, num_bytes, _digest(path, num_bytes)
             for name, path in files.items():
                 marks += blake3(ascii((name, _size(path))).encode()).digest(8)
@@ -76,10 +79,13 @@ class Inventory:
         return "same" if is_same else "grown"
 
 
-def digest_of_data(entries: Iterable[Path]) -> str:
-    """Of the files among `entries`, their size and first 256 MiB count, whatever they are called. Of folders, the names and
-    sizes of their files count. What is neither, such as a data set of the hub, is passed over. Raises OSError."""
-    digest = blake3()
+def digest_of_data(entries: Iterable[Path], *, is_corpus: bool = False) -> tuple[str, str]:
+    """A digest of the files' sizes and beginnings, whatever they are called, and one of their rest, which is empty if they
+    have none or are a corpus. Of folders, the names and sizes of their files count. What is neither, such as a data set of
+    the hub, is passed over. Raises OSError.
+
+    The two are apart because earlier releases have stored only the first, with which their concatenation begins."""
+    digest, of_rest, has_rest = blake3(), blake3(), False
     for entry in entries:
         if entry.is_dir():
             files = sorted(
@@ -89,9 +95,12 @@ def digest_of_data(entries: Iterable[Path]) -> str:
                 ascii([(str(path.relative_to(entry)), path.stat().st_size) for path in files]).encode()
             )
         elif entry.is_file():
-            digest.update(b"%d:" % entry.stat().st_size)
-            _feed(digest, entry, _MAX_READ_BYTES)
-    return digest.hexdigest(16)
+            digest.update(b"%d:" % (size := entry.stat().st_size))
+            _feed(digest, entry, _FIRST_BYTES)
+            if size > _FIRST_BYTES and not is_corpus:
+                has_rest = True
+                _feed(of_rest, entry, size, start=_FIRST_BYTES)
+    return digest.hexdigest(16), of_rest.hexdigest(16) if has_rest else ""
 
 
 def _files_of(entry: Path, run_folder: Path, label: str) -> Iterator[tuple[str, Path]]:
@@ -123,8 +132,9 @@ def _digest(path: Path, num_bytes: int) -> str:
     return _feed(blake3(), path, num_bytes).hexdigest(16)
 
 
-def _feed(digest: blake3, path: Path, num_bytes: int) -> blake3:
+def _feed(digest: blake3, path: Path, end: int, *, start: int = 0) -> blake3:
     with path.open("rb") as file:
-        while piece := file.read(min(_PIECE_BYTES, num_bytes - file.tell())):
+        file.seek(start)
+        while piece := file.read(min(_PIECE_BYTES, end - file.tell())):
             digest.update(piece)
     return digest

@@ -172,7 +172,11 @@ class Restarts:
         if self._state.rank == 0:
             choose = functools.partial(read_by, spec.task.name)
             inventory = Inventory(
-                spec.task.data, learner.offers.num_examples or 0, spec.training_folder.parent, choose
+                spec.task.data,
+                learner.offers.num_examples or 0,
+                spec.training_folder.parent,
+                choose,
+                is_corpus=spec.task.name == "language-model",
             )
             self._data = self._trained_data = inventory.state_dict()
             if checkpoint is not None and checkpoint.step and (saved := checkpoint.shared["data"]):

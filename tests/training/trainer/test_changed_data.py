@@ -22,7 +22,7 @@ from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.results.weights import Header
-from p2pcodistill.training.data.inventory import Inventory
+from p2pcodistill.training.data.inventory import Inventory, digest_of_data
 from p2pcodistill.training.trainer.corrected_data import read_by
 from p2pcodistill.training.trainer.loop import Training
 
@@ -95,6 +95,23 @@ def test_what_has_become_of_a_folder(
     saved = Inventory([tmp_path], 1, tmp_path / "run").state_dict()
     write(name, content)
     assert Inventory([tmp_path], num_examples, tmp_path / "run").compare(saved) == change
+
+
+def test_a_change_at_the_end_of_a_large_table_is_seen(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("p2pcodistill.training.data.inventory._FIRST_BYTES", 64)
+    (data := tmp_path / "data").mkdir(), (run := tmp_path / "run").mkdir()
+    corrected = ROWS[:-2] + "10"[int(ROWS[-2])] + "\n"
+    train(launch(run, ROWS, None, data), 4)
+    with pytest.raises(GroupError, match="has changed"):
+        launch(run, corrected, None, data)
+    (file := tmp_path / "rows.csv").write_text(ROWS)
+    beginning, digests = Inventory([file], 60, run, is_corpus=True).state_dict(), digest_of_data([file])
+    assert Inventory([file], 60, run).compare(beginning) == "same", "as earlier releases have stored it"
+    file.write_text(corrected)
+    assert digest_of_data([file]) != digests
+    assert digest_of_data([file], is_corpus=True) == (digests[0], "")
 
 
 def test_a_log_beside_the_rows_is_no_reason_to_refuse(tmp_path: Path) -> None:

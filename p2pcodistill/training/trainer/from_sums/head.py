@@ -91,11 +91,11 @@ class HeadStart:
 def _has_other_data(spec: GroupSpec) -> bool:
     """Whether the site's data are not those with which it first came to the sums of this stage and these members."""
     scope = scope_of(spec.global_model.stage if spec.global_model else 1, spec.former.withdrawals)
-    path, digest = spec.training_folder / _SUMMED_FILE, digest_of_data(spec.task.data)
+    path, digest = spec.training_folder / _SUMMED_FILE, "".join(digest_of_data(spec.task.data))
     with contextlib.suppress(FileNotFoundError):
         noted_scope, _, noted = path.read_text(encoding="ascii", errors="replace").partition(" ")
         if noted_scope == scope:
-            return noted != digest
+            return not (noted and digest.startswith(noted))
     make_folder(path.parent)
     write_durably(path, f"{scope} {digest}".encode())
     return False

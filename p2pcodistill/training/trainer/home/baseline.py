@@ -87,13 +87,17 @@ def finished_baseline(learner: Learner) -> Measured | None:
     spec = learner.spec
     folder = spec.training_folder / BASELINE_FOLDER
     is_done = (folder / f"step-{spec.training.num_steps:08}").exists()
-    return _read(folder / _BEST_FILE) if is_done and _noted_rows(spec) == _digest_of_rows(learner) else None
+    return (
+        _read(folder / _BEST_FILE)
+        if is_done and _are_same(_noted_rows(spec), _digest_of_rows(learner))
+        else None
+    )
 
 
 def _forget_if_of_other_rows(learner: Learner) -> None:
     """Its length was chosen on the validation rows, and its losses on these are paired with those of the other models."""
     spec, digest = learner.spec, _digest_of_rows(learner)
-    if (noted := _noted_rows(spec)) == digest:
+    if _are_same(noted := _noted_rows(spec), digest):
         return
     if noted is not None:  # earlier releases noted neither rows nor losses
         forget(spec.training_folder / BASELINE_FOLDER, spec.model_path.parent / BASELINE_FOLDER)
@@ -106,8 +110,13 @@ def _digest_of_rows(learner: Learner) -> str:
     entries = [*task.data, *task.held_out]
     keys = task.model_dump_json(exclude={"data", "held_out"}, exclude_defaults=True)
     of_hub = [str(entry) for entry in entries if not entry.exists()]
-    told = keys, of_hub, digest_of_data(entries), learner.offers.num_held_out
-    return hashlib.sha256(ascii(told).encode()).hexdigest()
+    of_beginnings, of_rest = digest_of_data(entries, is_corpus=task.name == "language-model")
+    told = keys, of_hub, of_beginnings, learner.offers.num_held_out
+    return hashlib.sha256(ascii(told).encode()).hexdigest() + of_rest
+
+
+def _are_same(noted: str | None, digest: str) -> bool:
+    return noted is not None and noted != "" and digest.startswith(noted)
 
 
 def _noted_rows(spec: GroupSpec) -> str | None:
