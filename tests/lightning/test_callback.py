@@ -289,7 +289,7 @@ class Collecting(Classifier):
         self.log_dict({"val/loss": functional.cross_entropy(self.outputs[-1], inputs.argmax(-1))})
 
 
-@pytest.mark.parametrize(("skill", "weight"), [(5, 2.0), (-5, 0.0)])
+@pytest.mark.parametrize(("skill", "weight"), [(5, 0.25), (-5, 0.0)])
 def test_a_validation_loader_is_enough_and_sees_nothing_of_the_fit(
     skill: float, weight: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -904,7 +904,7 @@ def test_the_loss_of_a_subclass_decides(
     student.classifier.bias.data[1] = -0.3
     teacher.classifier.bias.data[1] = -2.0
     site.teach(teacher)
-    rows = texts(lambda row: int(row[0] < 6), 64)
+    rows = texts(lambda row: int(row[0] < 6), 128)
     trainer = Weighted(student, arguments(tmp_path, max_steps=2), train_dataset=rows, eval_dataset=rows)
     integration.codistil(trainer)
     trainer.train()
@@ -915,7 +915,7 @@ def test_a_script_may_give_the_trainer_its_validation(site: Site, tmp_path: Path
     teacher = varied(gpt2, 1).eval()
     site.teach(teacher)
     first = torch.arange(NUM_WORDS)[:, None]
-    text = torch.cat([first, teacher(first).logits.argmax(-1)], 1)
+    text = torch.cat([first, teacher(first).logits.argmax(-1)], 1).repeat(2, 1)
     trainer = Trainer(varied(gpt2, 2), arguments(tmp_path, max_steps=2), train_dataset=texts(list))
     integration.codistil(trainer, validate=lambda model: model(text, labels=text).loss)
     trainer.train()

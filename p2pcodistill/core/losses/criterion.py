@@ -31,6 +31,15 @@ def cross_entropy(logits_C: Tensor, targets: Any) -> Tensor:
 
 def label_losses(logits_C: Tensor, targets: Any) -> Tensor:
     """The terms of `cross_entropy` in one row, with 0 where there is no label."""
+    return _by_label(_label_losses, logits_C, targets)
+
+
+def tempered_label_losses(logits_C: Tensor, targets: Any, temperatures: tuple[float, ...]) -> Tensor:
+    """The `label_losses` with a column for each of the `temperatures`. `HeadLogits` are computed once for all."""
+    return _by_label(_tempered_label_losses, logits_C, targets, temperatures)
+
+
+def _by_label(function: Callable[..., tuple[Tensor]], logits_C: Tensor, targets: Any, *others: Any) -> Tensor:
     is_labelled_P = have_labels(targets, logits_C).flatten()
     logits_PC = logits_C.flatten(0, -2)
     if targets.is_floating_point():
@@ -38,13 +47,20 @@ def label_losses(logits_C: Tensor, targets: Any) -> Tensor:
     else:
         targets_P = targets.flatten().long().where(is_labelled_P, IGNORED_CLASS)
     if (head_PC := as_head_logits(logits_PC)) is None:
-        return by_position(_label_losses, logits_PC, targets_P)[0]
+        return by_position(function, logits_PC, targets_P, *others)[0]
     chunks = ((computed(head_PC[chunk]), targets_P[chunk]) for chunk in chunks_of(head_PC))
-    return torch.cat([by_position(_label_losses, *chunk)[0] for chunk in chunks])
+    return torch.cat([by_position(function, *chunk, *others)[0] for chunk in chunks])
 
 
 def _label_losses(logits_PC: Tensor, targets_P: Tensor) -> tuple[Tensor]:
     return (functional.cross_entropy(logits_PC.float(), targets_P, reduction="none"),)
+
+
+def _tempered_label_losses(
+    logits_PC: Tensor, targets_P: Tensor, temperatures: tuple[float, ...]
+) -> tuple[Tensor]:
+    logits_PC = logits_PC.float()
+    return (torch.stack([_label_losses(logits_PC / each, targets_P)[0] for each in temperatures], 1),)
 
 
 def have_labels(targets: Any, logits_C: Tensor) -> Tensor:

@@ -21,8 +21,6 @@ MixtureLoss: TypeAlias = Callable[[Mapping[str, float]], float]
 Change: TypeAlias = Callable[[Outputs, Tensor], Tensor]
 """Of logits with the classes on the last axis."""
 
-SHARPNESS = 1.25
-"""The factor on logits that shows whether a student is underconfident."""
 MAX_KEPT_BYTES = 256 << 20
 """Of the predictions or batches that a fit keeps."""
 _MAX_OPPOSITE_LOGIT = 50.0
@@ -30,14 +28,19 @@ _MAX_OPPOSITE_LOGIT = 50.0
 
 
 def mix(
-    outputs: Outputs, own: Tensor, theirs: Sequence[tuple[Tensor, float]], *, change: Change | None = None
+    outputs: Outputs,
+    own: Tensor,
+    theirs: Sequence[tuple[Tensor, float]],
+    *,
+    temperature: float = 1.0,
+    change: Change | None = None,
 ) -> tuple[Tensor, Tensor | bool]:
     """The student's outputs mixed with `theirs`, each at its odds, and whether any of these were not finite.
 
     Probabilities and numbers are averaged. Where that fails, the student's outputs stand, since a metric may raise on NaN.
-    A `change` of the student's own outputs takes the place of the mixture.
+    The student's logits enter at this `temperature`. A `change` of them takes the place of the mixture.
     """
-    if not (theirs or change):
+    if not (theirs or change) and temperature == 1:
         return with_metadata_of(own, plain(own).clone()), False
     whole = [outputs.classes_last(full_tensor(plain(each))) for each in (own, *(each for each, _ in theirs))]
     mixed = whole[0].new_empty(whole[0].shape)
@@ -48,8 +51,9 @@ def mix(
         mixed.new_full((), share if outputs.kind == "numbers" else math.log(share), dtype=torch.float32)
         for share in shares
     ]
+    divisor = None if temperature == 1 else mixed.new_full((), temperature, dtype=torch.float32)
     into_PC, own_PC, *theirs_NPC = (each[None].flatten(0, -2) for each in (mixed, *whole))
-    (is_broken_P,) = by_position(_mix_into, own_PC, theirs_NPC, weights, outputs, change, into_PC)
+    (is_broken_P,) = by_position(_mix_into, own_PC, theirs_NPC, weights, divisor, outputs, change, into_PC)
     mixed = mixed.movedim(-1, outputs.class_axis).contiguous()
     return _sharded_like(mixed, own) if is_sharded(own) else with_metadata_of(own, mixed), is_broken_P.any()
 
@@ -58,12 +62,15 @@ def _mix_into(
     own_PC: Tensor,
     theirs_NPC: Sequence[Tensor],
     weights: Sequence[Tensor],
+    temperature: Tensor | None,
     outputs: Outputs,
     change: Change | None,
     into_PC: Tensor,
 ) -> tuple[Tensor]:
     """Returns at which positions that has failed."""
-    mixed_PC = change(outputs, own_PC) if change else _mean(outputs, [own_PC, *theirs_NPC], weights)
+    mixed_PC = (
+        change(outputs, own_PC) if change else _mean(outputs, [own_PC, *theirs_NPC], weights, temperature)
+    )
     mixed_PC = mixed_PC.to(own_PC.dtype)
     # The quick way, for which a GPU would have to be waited for.
     if mixed_PC.is_cpu and not torch.compiler.is_compiling() and mixed_PC.sum().isfinite():
@@ -74,26 +81,22 @@ def _mix_into(
     return ((own_PC.isfinite() & ~is_finite_PC).any(-1),)
 
 
-def _mean(outputs: Outputs, models: Sequence[Tensor], weights: Sequence[Tensor]) -> Tensor:
-    """The student comes first. The `weights` are the shares of numbers, and otherwise their logarithms."""
-    parts = [(each.float(), weight) for each, weight in zip(models, weights, strict=True)]
+def _mean(
+    outputs: Outputs, models: Sequence[Tensor], weights: Sequence[Tensor], temperature: Tensor | None
+) -> Tensor:
+    """The student comes first. The `weights` are the shares of numbers, and otherwise their logarithms.
+    Log-probabilities stay such."""
+    own, *theirs = (each.float() for each in models)
+    parts = [*zip([own if temperature is None else own / temperature, *theirs], weights, strict=True)]
 
     def log_mean(log_probabilities: Callable[[Tensor], Tensor]) -> Tensor:
         return functools.reduce(torch.logaddexp, [log_probabilities(each) + weight for each, weight in parts])
 
     if outputs.are_classes:
-        return log_mean(lambda logits: logits.log_softmax(-1)) + parts[0][0].logsumexp(-1, keepdim=True)
+        return log_mean(lambda logits: logits.log_softmax(-1)) + own.logsumexp(-1, keepdim=True)
     if outputs.kind == "multi-label":
         return log_mean(functional.logsigmoid) - log_mean(lambda logits: functional.logsigmoid(-logits))
     return functools.reduce(torch.add, [weight * each for each, weight in parts])
-
-
-def sharper(outputs: Outputs, logits: Tensor) -> Tensor:
-    """A `Change` to a lower temperature. Log-probabilities stay such."""
-    logits = logits.float()
-    if not outputs.are_classes:
-        return SHARPNESS * logits
-    return (SHARPNESS * logits).log_softmax(-1) + logits.logsumexp(-1, keepdim=True)
 
 
 def opposite(outputs: Outputs, logits: Tensor) -> Tensor:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import math
-from collections.abc import Callable, Hashable, Iterator, Mapping
+from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -27,6 +27,7 @@ from p2pcodistill.core.models.subclasses import plain, with_metadata_of
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.generation import CACHE_KEYS
 from p2pcodistill.core.validation.label_watch import LOSS_FUNCTIONS, LabelWatch
+from p2pcodistill.core.validation.predictions import count_positions
 
 _NUM_COMPARED = 64
 _SAME_DATA = 0.02
@@ -83,7 +84,11 @@ class Ensemble:
         self._watch: LabelWatch | None = None
         self.label_loss = math.nan
         """The student's default loss, if `student_loss` was to find it and could."""
+        self.temperatures: Sequence[float] = ()
+        """Those at which the student may validate better, if `student_loss` was to temper it."""
         self._odds: Mapping[str, float] = {}
+        self._temperature = 1.0
+        self._num_positions = {"returned": 0, "scored": 0}
         self._change: Change | None = None
         self._kept: dict[Hashable, Any] = {}
         self._num_kept_bytes = 0
@@ -93,17 +98,25 @@ class Ensemble:
         self._has_predictions = self._has_other_outputs = self._has_mismatch = False
         self._is_broken: Tensor | bool = False
 
-    def student_loss(self, expected: float | None, *, finds_label_loss: bool = False) -> float:
+    @property
+    def num_positions(self) -> int:
+        """For how many the student has given predictions in the last call, on this rank."""
+        return max(self._num_positions.values())
+
+    def student_loss(self, expected: float | None, *, finds_label_loss: bool, tempers: bool) -> float:
         """That of the student alone. Raises UnusableError, also if it is not as `expected`."""
         if self._bank.carries_state:
             raise UnusableError("the model carries a state from batch to batch")
-        watch = self._watch = LabelWatch(self._outputs, self._num_classes) if finds_label_loss else None
+        watch = LabelWatch(self._outputs, self._num_classes, tempers=tempers)
+        self._watch = watch if finds_label_loss or tempers else None
         try:
             loss = self.loss({})
         finally:
             self._watch = None
-        if watch is not None:
+        if finds_label_loss:
             self.label_loss = watch.loss(self._ranks, loss)
+        if tempers:
+            self.temperatures = watch.temperatures(self._ranks)
         if not self._on_any_rank(self._has_predictions):
             raise UnusableError("it gets no logits from a call of the model that it is given")
         if not math.isfinite(loss):
@@ -119,10 +132,12 @@ class Ensemble:
         if self._on_any_rank(self._has_other_outputs) and self.loss({}, change=opposite) == student_loss:
             raise UnusableError("it does not depend on the logits that the model returns")
 
-    def loss(self, odds: Mapping[str, float], *, change: Change | None = None) -> float:
-        """A `MixtureLoss`. Raises UnusableError."""
-        self._change = change
-        self._odds = odds
+    def loss(
+        self, odds: Mapping[str, float], temperature: float = 1.0, *, change: Change | None = None
+    ) -> float:
+        """A `MixtureLoss`, with the student at this `temperature`. Raises UnusableError."""
+        self._odds, self._temperature, self._change = odds, temperature, change
+        self._num_positions = dict.fromkeys(self._num_positions, 0)
         self._num_calls = 0
         self._is_broken = False
         # Compiled code around the student would not notice a mixture, or would keep it.
@@ -172,6 +187,7 @@ class Ensemble:
             return output
         if self._watch is not None:
             self._watch.note_returned(logits)
+        self._num_positions["returned"] += count_positions(self._outputs, logits)
         mixed = self._mix(self._outputs, logits, [(each.logits, odds) for each, odds in theirs])
         return pytree.tree_map(lambda leaf: mixed if leaf is logits else leaf, output)
 
@@ -204,6 +220,7 @@ class Ensemble:
         def mix_scored(logits: Tensor) -> Tensor:
             self._computes_loss = True
             outputs = Outputs(self._outputs.kind, min(1, logits.ndim - 1))
+            self._num_positions["scored"] += count_positions(outputs, logits) if logits.ndim else 1
             return self._mix(outputs, logits, [(next(scored, None), odds) for scored, odds in waiting])
 
         was_watched = self._is_watching
@@ -232,9 +249,10 @@ class Ensemble:
             self._has_mismatch = True  # to raise here would leave sharded ranks in the middle of a pass
             return own
         with self._mixing():
-            mixed, is_broken = mix(outputs, own, theirs, change=self._change)
+            mixed, is_broken = mix(outputs, own, theirs, temperature=self._temperature, change=self._change)
         self._has_predictions = True
-        self._is_broken = is_broken | self._is_broken
+        if theirs:
+            self._is_broken = is_broken | self._is_broken
         return mixed
 
     def _logits_in(self, output: Any) -> Tensor | None:

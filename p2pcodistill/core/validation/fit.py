@@ -2,7 +2,8 @@
 
 A teacher that is as good as the student gets the paper's weight of 1, a better one more, and one that adds nothing 0. Such
 a teacher *rests*: it only runs when the weights are fitted again. `fit_schedule` says when that is, the `judge` gives the
-loss of a mixture, and `weighing` searches. A site without a validation measures (*probes*) some training batches instead.
+loss of a mixture, which the student enters at its best `temperature`, and `weighing` searches. A site without a
+validation measures (*probes*) some training batches instead.
 Only teachers for which there is a `need` are fitted. While all wait, `waiting_student` measures the student alone.
 """
 
@@ -31,12 +32,13 @@ from p2pcodistill.core.validation.judge import Judge, Mixtures
 from p2pcodistill.core.validation.need import Need
 from p2pcodistill.core.validation.predictions import Predictions, mean_of_ranks
 from p2pcodistill.core.validation.repeats import Repeats
+from p2pcodistill.core.validation.temperature import SHARP, best_temperature
 from p2pcodistill.core.validation.waiting_student import WaitingStudent
 from p2pcodistill.core.validation.weighing import (
     MAX_AVERAGING_WEIGHT,
     MAX_UNDERCONFIDENT_WEIGHT,
-    MAX_WEIGHT,
     capped,
+    max_weight_for,
     weigh,
     with_generalisation_gap,
 )
@@ -209,16 +211,25 @@ class TeacherFit:
 
     def _fit_by_judge(self, step: int, teachers: dict[str, int]) -> None:
         with self._judge.asking("fit"), contextlib.suppress(UnusableError):  # which the judge has told
-            loss_of, source, label_loss, sharper_loss = self._mixtures(teachers)
-            self.need.note_validation(label_loss, step)
-            self.need.note_teachers(loss_of, teachers, step)
-            is_underconfident = (
-                self._gate.outputs.kind != "numbers"
-                and bool(self.need.admitted(teachers, step))
-                and sharper_loss() < loss_of({})
+            found = self._mixtures(teachers)
+            self.need.note_validation(found.label_loss, step)
+            self.need.note_teachers(found.loss_of, teachers, step)
+            own_loss = loss = found.loss_of({})
+            temperature, most = 1.0, self._max_weight(self._of_all_ranks(found.num_positions))
+            if self._gate.outputs.kind != "numbers" and self.need.admitted(teachers, step):
+                temperature, loss = best_temperature(
+                    lambda each: found.loss_at({}, each), found.temperatures, own_loss
+                )
+                if temperature == 1 and most > MAX_UNDERCONFIDENT_WEIGHT and found.loss_at({}, SHARP) < loss:
+                    most = MAX_UNDERCONFIDENT_WEIGHT
+            self.student.note_loss(own_loss, step, found.source)
+            self._fit(
+                lambda odds: found.loss_at(odds, temperature) if odds else loss,
+                step,
+                teachers,
+                found.source,
+                most,
             )
-            most = MAX_UNDERCONFIDENT_WEIGHT if is_underconfident else MAX_WEIGHT
-            self._fit(loss_of, step, teachers, source, most)
             rest_steps = INTERVAL_STEPS + self._ranks.min_max(len(self._judge.shown.kept))[1]
             if not any(self.weights.values()):
                 rest_steps = max(rest_steps, step // 4)
@@ -241,7 +252,8 @@ class TeacherFit:
             if batch.targets is None:
                 raise ValueError("loss got no targets")
             batch = batch._replace(logits=self._without_dropout(batch, change))
-            predictions.add(batch, {name: predicted[name] for name in teachers}, sharpens=False)
+            # Training calibrates the student on these very batches.
+            predictions.add(batch, {name: predicted[name] for name in teachers}, tempers=False)
         except ValueError as error:  # single batches may lack labels
             self._probe_failure = str(error)
 
@@ -266,12 +278,12 @@ class TeacherFit:
         if self._probe is None:
             return
         first_step, teachers, predictions = self._probe
-        num_labels = mean_of_ranks(self._ranks, predictions.num_positions) * self._ranks.world_size
+        num_labels = self._of_all_ranks(predictions.num_positions)
         if num_labels < MIN_LABELS and step < first_step + INTERVAL_STEPS:
             return
         self._probe = None
         if self._judge.check_criterion(predictions):
-            self._fit_on_training(predictions, step, teachers)
+            self._fit_on_training(predictions, step, teachers, self._max_weight(num_labels))
             all_run = (
                 self.weights
                 and all(self.weights.values())
@@ -280,13 +292,17 @@ class TeacherFit:
             rest_steps = 0 if all_run else max(10 * (step - first_step), step // 4)
             self._schedule.note_fit(step, teachers, rest_steps=rest_steps)
 
-    def _fit_on_training(self, predictions: Predictions, step: int, teachers: Collection[str]) -> None:
+    def _fit_on_training(
+        self, predictions: Predictions, step: int, teachers: Collection[str], max_weight: float
+    ) -> None:
         if math.isnan(own_loss := predictions.loss({})):
             if self._probe_failure:
                 self._warn_unfitted(f"a training batch ({self._probe_failure})")
             return
-        if self._are_fresh():
-            self._fit(predictions.loss, step, teachers, "training", MAX_WEIGHT)
+        source = "training" if self._are_fresh() else "repeated training"
+        self.student.note_loss(own_loss, step, source)
+        if source == "training":
+            self._fit(predictions.loss, step, teachers, source, max_weight)
         else:
             held_out_loss = self._gate.held_out_loss
             if held_out_loss is None:
@@ -296,7 +312,7 @@ class TeacherFit:
             )
             guessing = self._guessing(predictions, teachers)
             self.weights |= dict.fromkeys(guessing, 0.0)
-            self._fit(loss_of, step, {*teachers} - guessing, "repeated training", 1.0)
+            self._fit(loss_of, step, {*teachers} - guessing, source, min(max_weight, 1.0))
         if not self._judge.has_been_served:
             self._judge.warn(
                 f"no validation batch had come by step {step}, so the distillation weights were fitted on training "
@@ -319,6 +335,12 @@ class TeacherFit:
 
     # --- the result ------------------------------------------------------------------------------------------------------
 
+    def _of_all_ranks(self, count: int) -> float:
+        return mean_of_ranks(self._ranks, count) * self._ranks.world_size
+
+    def _max_weight(self, num_positions: float) -> float:
+        return max_weight_for(num_positions, are_numbers=self._gate.outputs.kind == "numbers")
+
     def _are_fresh(self) -> bool:
         self._has_repeated = self._has_repeated or not self.repeats.are_fresh()
         return not self._has_repeated
@@ -330,8 +352,6 @@ class TeacherFit:
         is_memorised = source == "repeated training"
         if self._config.averaging_share not in (0, "auto"):
             max_weight = min(max_weight, MAX_AVERAGING_WEIGHT)
-        own_loss = loss_of({}) if self.student.is_waiting or source == "own validation" else math.inf
-        self.student.note_loss(own_loss, step, source)
         needed = self.need.admitted(teachers, step) if source.endswith("validation") else {*teachers}
         self._passed_over = {*teachers} - needed
         groups = [[name for name in table if name in needed] for table in self._tables]

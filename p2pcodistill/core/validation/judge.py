@@ -17,7 +17,7 @@ import functools
 import inspect
 import math
 import statistics
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias
 
 import torch
@@ -26,7 +26,6 @@ from torch import Tensor, nn
 from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.distributed.meeting import has_any_failed
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.losses.mixture import MixtureLoss, sharper
 from p2pcodistill.core.models.batch import Batch, KeptBatch
 from p2pcodistill.core.models.copying import in_eval_mode, same_random_numbers
 from p2pcodistill.core.models.forward import Forward, forward_stateless
@@ -59,13 +58,20 @@ _ADVICE = "pass join validate=, a function from a model to your validation loss"
 class Mixtures(NamedTuple):
     """What a validation says of the student and some teachers."""
 
-    loss_of: MixtureLoss
+    loss_at: Callable[[Mapping[str, float], float], float]
+    """A `MixtureLoss` that also takes the student's temperature."""
     source: str
     """What `TeachersWeighed` calls it."""
     label_loss: float
     """The student's default loss; NaN if that is not known."""
-    sharper_loss: Callable[[], float]
-    """`loss_of` the student at a lower temperature."""
+    temperatures: Sequence[float]
+    """Those at which the student may validate better, in rising order."""
+    num_positions: int
+    """Of this rank's part of the validation."""
+
+    def loss_of(self, odds: Mapping[str, float]) -> float:
+        """The `MixtureLoss` with the student as it is."""
+        return self.loss_at(odds, 1.0)
 
 
 def check_validate(validate: Validate | None) -> None:
@@ -345,8 +351,13 @@ class Judge:
     ) -> Mixtures:
         """Within `asking`: the student's mixtures with these teachers. This and their `loss_of` raise UnusableError, of
         which the node has then been warned."""
+        tempers = bool(teachers) and self.gate.outputs.kind != "numbers"
         by_function = functools.partial(
-            self._mixtures_by_function, num_classes, is_trial=is_trial, finds_label_loss=finds_label_loss
+            self._mixtures_by_function,
+            num_classes,
+            is_trial=is_trial,
+            finds_label_loss=finds_label_loss,
+            tempers=tempers,
         )
         if not is_trial:
             self.directions.mixed_step = self._step
@@ -365,7 +376,8 @@ class Judge:
             error = UnusableError("it gives no finite loss")
             self._give_up("batches", "a validation batch", error, self.advice)
             raise error
-        return Mixtures(predictions.loss, "validation", predictions.label_loss(), predictions.sharper_loss)
+        label_loss, temperatures = predictions.label_loss(), predictions.temperatures() if tempers else ()
+        return Mixtures(predictions.loss, "validation", label_loss, temperatures, predictions.num_positions)
 
     # --- a function ------------------------------------------------------------------------------------------------------
 
@@ -437,14 +449,20 @@ class Judge:
         return math.isnan(loss - of_batches) or math.isclose(loss, of_batches, rel_tol=ROUNDING)
 
     def _mixtures_by_function(
-        self, num_classes: int | None, expected: float | None, *, is_trial: bool, finds_label_loss: bool
+        self,
+        num_classes: int | None,
+        expected: float | None,
+        *,
+        is_trial: bool,
+        finds_label_loss: bool,
+        tempers: bool,
     ) -> Mixtures:
         """If the student's loss is `expected`, because it has just been measured, the function is checked."""
         call = functools.partial(self._call, may_fail=True)  # it has worked without a mixture
         ensemble = Ensemble(self.bank, self.gate.outputs, num_classes, call, self.ranks, self.time.mixing)
         with self._falling_back():
             with self.time.one_pass():
-                own = ensemble.student_loss(expected, finds_label_loss=finds_label_loss)
+                own = ensemble.student_loss(expected, finds_label_loss=finds_label_loss, tempers=tempers)
             if self._changes_outputs:
                 self.warn(
                     "forward= changes the teachers' outputs, but validate= weighs them by what their models return: move "
@@ -455,9 +473,14 @@ class Judge:
                 self._has_mixed = True
         if not is_trial and math.isclose(own, ensemble.label_loss, rel_tol=SAME_FIGURE):
             self.directions.of_function.note_default_loss()
-        loss_of = self._falling_back()(lambda odds: ensemble.loss(odds) if odds else own)
-        sharper_loss = self._falling_back()(lambda: ensemble.loss({}, change=sharper))
-        return Mixtures(loss_of, "own validation", ensemble.label_loss, sharper_loss)
+
+        @self._falling_back()
+        def loss_at(odds: Mapping[str, float], temperature: float) -> float:
+            return ensemble.loss(odds, temperature) if odds or temperature != 1 else own
+
+        return Mixtures(
+            loss_at, "own validation", ensemble.label_loss, ensemble.temperatures, ensemble.num_positions
+        )
 
     @contextlib.contextmanager
     def _falling_back(self) -> Iterator[None]:

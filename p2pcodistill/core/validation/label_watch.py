@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import torch
@@ -19,6 +19,7 @@ from p2pcodistill.core.losses.criterion import IGNORED_CLASS
 from p2pcodistill.core.losses.outputs import Outputs
 from p2pcodistill.core.models.subclasses import plain
 from p2pcodistill.core.validation.predictions import LabelLoss, mean_of_ranks
+from p2pcodistill.core.validation.temperature import SOFT, TemperatureSearch, tempered_losses
 
 LOSS_FUNCTIONS: dict[str, tuple[Callable[..., Tensor], ...]] = {
     "classes": (functional.cross_entropy, functional.nll_loss),
@@ -30,11 +31,13 @@ _SAME = 0.05
 
 
 class LabelWatch(overrides.TorchFunctionMode):
-    """The context for one call of the function, in which only the student answers."""
+    """The context for one call of the function, in which only the student answers. If it `tempers`, it also looks for
+    the student's best temperature."""
 
-    def __init__(self, outputs: Outputs, num_classes: int | None) -> None:
+    def __init__(self, outputs: Outputs, num_classes: int | None, *, tempers: bool) -> None:
         self._kind, self._num_classes = outputs.kind or "classes", num_classes
         self._loss = LabelLoss()
+        self._search = TemperatureSearch() if tempers else None
         self._has_unreduced = False
         self._squares: dict[str, list[tuple[Tensor, int]]] = {"returned": [], "scored": []}
         self._note = torch.compiler.disable(self._note_call)  # type: ignore[no-untyped-call]
@@ -71,9 +74,17 @@ class LabelWatch(overrides.TorchFunctionMode):
                 is_ignored = targets == options.get("ignore_index", IGNORED_CLASS)
                 targets = targets.long().masked_fill(is_ignored, IGNORED_CLASS)
         with contextlib.suppress(ValueError):  # as if the function had broadcast them
-            self._loss.add(outputs, predicted, outputs.labels(targets, predicted))
+            self._loss.add(outputs, predicted, labels := outputs.labels(targets, predicted))
+            if self._search is not None:
+                self._search.add(tempered_losses(outputs, predicted.detach(), labels))
             self._note_squares("scored", predicted)
             self._has_unreduced |= options.get("reduction") == "none"
+
+    def temperatures(self, ranks: Ranks) -> Sequence[float]:
+        """On every rank: those at which the student may validate better."""
+        if self._search is None or mean_of_ranks(ranks, self._has_unreduced):  # padding may have counted
+            return SOFT
+        return self._search.candidates(ranks)
 
     def loss(self, ranks: Ranks, returned: float) -> float:
         """On every rank, once the function has `returned` its figure. NaN unless the unit is certain."""

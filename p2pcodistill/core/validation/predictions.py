@@ -1,29 +1,34 @@
 """What student and teachers have predicted on some batches, from which the loss of any mixture of them follows.
 
-Axes of tensors: P positions, C classes.
+Axes of tensors: P positions, C classes, T temperatures.
 """
 
 from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import replace
-from typing import Any, NamedTuple, cast
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
 
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.losses.criterion import Criterion, have_labels, label_losses
-from p2pcodistill.core.losses.head_logits import as_head_logits, computed, gather_like
-from p2pcodistill.core.losses.mixture import MAX_KEPT_BYTES, SHARPNESS, mix, sharper
+from p2pcodistill.core.losses.head_logits import computed, gather_like
+from p2pcodistill.core.losses.mixture import MAX_KEPT_BYTES, mix
 from p2pcodistill.core.losses.outputs import Outputs
 from p2pcodistill.core.models.batch import Batch
 from p2pcodistill.core.models.forward import map_tensors
+from p2pcodistill.core.validation.temperature import TEMPERATURES, TemperatureSearch, tempered_losses
 
 ROUNDING = 1e-3
 """Losses that differ by a larger share are of different kinds. Class weights may change a loss by very little."""
+
+
+def count_positions(outputs: Outputs, logits: Tensor) -> int:
+    """The rows of a batch, or their tokens or pixels."""
+    return max(len(logits), outputs.positions(logits).numel())
 
 
 def mean_of_ranks(ranks: Ranks, total: float, count: float = 1) -> float:
@@ -61,14 +66,14 @@ class LabelLoss:
 
 
 class _Predicted(NamedTuple):
-    """One batch. `loss_of` takes the student's tensor, and those of some teachers with their odds."""
+    """One batch. `loss_of` takes the student's tensor, those of some teachers with their odds, and a temperature."""
 
     own: Tensor
     theirs: dict[str, Tensor]
-    loss_of: Callable[[Tensor, list[tuple[Tensor, float]]], Tensor]
+    loss_of: Callable[[Tensor, list[tuple[Tensor, float]], float], Tensor]
     student_loss: Tensor
     num_labels: Tensor | int
-    sharper_loss: Tensor | float
+    num_positions: int
 
 
 class Predictions:
@@ -82,34 +87,48 @@ class Predictions:
         self._entropies: list[Tensor] = []
         self._uses_criterion = False
         self._label_loss = LabelLoss()
-        self.num_positions = 0
+        self._search = TemperatureSearch()
         self.shift_C = shift_C
         """What the log loss adds to the logits: see `label_shift`."""
 
+    @property
+    def num_positions(self) -> int:
+        """Of the batches that are kept."""
+        return sum(each.num_positions for each in self._batches)
+
     @torch.no_grad()
-    def add(self, batch: Batch, predicted: Mapping[str, Tensor], *, sharpens: bool = True) -> None:
-        """Add a batch whose mask has the axes of its logits. Only a criterion makes this wait for the device. For
-        `sharper_loss`, it `sharpens` a copy of the logits.
+    def add(self, batch: Batch, predicted: Mapping[str, Tensor], *, tempers: bool = True) -> None:
+        """Add a batch whose mask has the axes of its logits. Only a criterion makes this wait for the device. Unless it
+        `tempers` the student beside its teachers, `loss` can only be had at a temperature of 1.
 
         Raises ValueError, or what the criterion raises."""
         outputs, own = self._outputs, batch.logits.detach()
         theirs = {name: gather_like(each, own) for name, each in predicted.items()}
         if any(each.shape != own.shape for each in theirs.values()):
             raise ValueError("a teacher's logits have another shape than the student's")
-        num_positions = max(len(own), outputs.positions(own).numel())
-        if sum(each.own.nbytes * (1 + len(each.theirs)) for each in self._batches) > MAX_KEPT_BYTES:
+        num_positions = count_positions(outputs, own)
+        if (
+            sum(kept.nbytes for each in self._batches for kept in (each.own, *each.theirs.values()))
+            > MAX_KEPT_BYTES
+        ):
             return
         labels = self._labels(batch)
         if labels is not None:
             self._label_loss.add(outputs, own, labels)
-        labels = labels if self._goes_by_default(batch, labels) else None
-        is_log_loss = labels is not None and outputs.are_classes
+        goes_by_default = self._goes_by_default(batch, labels)
+        is_log_loss = goes_by_default and outputs.are_classes
+        shift_C = self.shift_C if is_log_loss else None
+        shift_C = shift_C.to(own.device) if shift_C is not None and own.shape[1:] == shift_C.shape else None
+        tempered_PT = None
+        if tempers and theirs and labels is not None and outputs.kind != "numbers":
+            tempered_PT = _tempered_losses(outputs, own, labels, shift_C)
+            self._search.add(tempered_PT)
+        labels = labels if goes_by_default else None
 
         def keep(logits: Tensor) -> Tensor:
-            if is_log_loss and self.shift_C is not None and logits.shape[1:] == self.shift_C.shape:
-                logits = computed(logits) + self.shift_C.to(logits.device)
             if is_log_loss:  # a large vocabulary would leave no room for whole logits
-                return label_losses(outputs.classes_last(logits), labels)
+                logits = logits if shift_C is None else computed(logits) + shift_C
+                return label_losses(outputs.classes_last(logits), labels)[:, None]
             logits = computed(logits)
             logits = logits if batch.mask is None else logits.where(batch.mask, computed(own))
             return logits.to("cpu" if labels is None else own.device, copy=True)
@@ -130,11 +149,9 @@ class Predictions:
             )
             self._entropies.append(outputs.label_loss(best, labels).nan_to_num())
         count = outputs.count(own, labels) if self._criterion is None else num_positions
-        can_sharpen = sharpens and bool(theirs) and outputs.kind != "numbers"
-        sharper_loss = loss_of(keep(_sharpened(outputs, own)), []) if can_sharpen else math.nan
-        kept, theirs = keep(own), {name: keep(each) for name, each in theirs.items()}
-        self._batches.append(_Predicted(kept, theirs, loss_of, loss_of(kept, []), count, sharper_loss))
-        self.num_positions += num_positions
+        kept = tempered_PT if is_log_loss and tempered_PT is not None else keep(own)
+        theirs = {name: keep(each) for name, each in theirs.items()}
+        self._batches.append(_Predicted(kept, theirs, loss_of, loss_of(kept, [], 1.0), count, num_positions))
 
     def thin_out(self) -> None:
         """Forget every other batch."""
@@ -167,7 +184,7 @@ class Predictions:
         """Whether the criterion still gives the batches their losses. It may read variables of the loop, such as a mask."""
         try:
             is_same = all(
-                math.isclose(each.loss_of(each.own, []), each.student_loss, rel_tol=0.02)
+                math.isclose(each.loss_of(each.own, [], 1.0), each.student_loss, rel_tol=0.02)
                 for each in self._labelled
             )
         except Exception:
@@ -186,36 +203,38 @@ class Predictions:
         """What mixed or smoothed targets add to the loss of any model."""
         return mean_of_ranks(self._ranks, float(sum(self._entropies)), len(self._batches))
 
-    def loss(self, odds: Mapping[str, float]) -> float:
-        """A `MixtureLoss`. It is NaN without any labels."""
-        return self._mean(
-            lambda batch: batch.loss_of(
-                batch.own, [(batch.theirs[name], each) for name, each in odds.items()]
-            )
-        )
+    def temperatures(self) -> Sequence[float]:
+        """Those at which the student may validate better."""
+        return self._search.candidates(self._ranks)
 
-    def sharper_loss(self) -> float:
-        """That of the student at a lower temperature."""
-        return self._mean(lambda batch: batch.sharper_loss)
-
-    def _mean(self, loss_of: Callable[[_Predicted], Tensor | float]) -> float:
-        total = count = 0.0
+    def loss(self, odds: Mapping[str, float], temperature: float = 1.0) -> float:
+        """A `MixtureLoss`, with the student at one of the `TEMPERATURES`. It is NaN without any labels."""
+        total: Tensor | float = 0.0
         for batch in self._labelled:
-            total += float(loss_of(batch)) * float(batch.num_labels)
-            count += float(batch.num_labels)
-        return mean_of_ranks(self._ranks, total, count)
+            theirs = [(batch.theirs[name], each) for name, each in odds.items()]
+            total = total + batch.loss_of(batch.own, theirs, temperature).float() * batch.num_labels
+        return mean_of_ranks(self._ranks, float(total), self._num_labels)
+
+    @functools.cached_property
+    def _num_labels(self) -> float:
+        return float(sum(each.num_labels for each in self._labelled))
 
 
-def _sharpened(outputs: Outputs, logits: Tensor) -> Tensor:
-    if (head := as_head_logits(logits)) is None:
-        return mix(outputs, logits, [], change=sharper)[0]
-    return cast("Tensor", replace(head, transform=lambda projected: SHARPNESS * head.transformed(projected)))
+def _tempered_losses(outputs: Outputs, logits: Tensor, labels: Tensor, shift_C: Tensor | None) -> Tensor:
+    """The shift is one of calibrated logits, so it is not tempered."""
+    if shift_C is None:
+        return tempered_losses(outputs, logits, labels)
+    logits = computed(logits).float()
+    return torch.stack([label_losses(logits / each + shift_C, labels) for each in TEMPERATURES], 1)
 
 
-def _log_loss(is_given_P: Tensor, own_P: Tensor, theirs: list[tuple[Tensor, float]]) -> Tensor:
+def _log_loss(
+    is_given_P: Tensor, own_PT: Tensor, theirs: list[tuple[Tensor, float]], temperature: float
+) -> Tensor:
     """That of a mixture follows from each model's own on each label. A soft label counts as one observation."""
     total = 1 + sum(odds for _, odds in theirs)
-    terms = (math.log(odds / total) - losses_P for losses_P, odds in ((own_P, 1.0), *theirs))
+    models = (own_PT[:, TEMPERATURES.index(temperature)], 1.0), *((each[:, 0], odds) for each, odds in theirs)
+    terms = (math.log(odds / total) - losses_P for losses_P, odds in models)
     return -functools.reduce(torch.logaddexp, terms).where(is_given_P, 0.0).sum() / is_given_P.sum()
 
 
@@ -227,10 +246,12 @@ def _loss(
     device: torch.device,
     own: Tensor,
     theirs: list[tuple[Tensor, float]],
+    temperature: float,
 ) -> Tensor:
-    mixed, is_broken = mix(outputs, own.to(device), [(each.to(device), odds) for each, odds in theirs])
+    theirs = [(each.to(device), odds) for each, odds in theirs]
+    mixed, is_broken = mix(outputs, own.to(device), theirs, temperature=temperature)
     # Such logits come from the script's autocast, without which a criterion's weights in float32 would not fit them.
     is_half = mixed.dtype in (torch.float16, torch.bfloat16)
     with torch.autocast(device.type, mixed.dtype if is_half else None, enabled=is_half):
         loss: Tensor = criterion(mixed, targets)
-    return loss * math.nan if is_broken else loss
+    return torch.where(is_broken, math.nan, loss) if isinstance(is_broken, Tensor) else loss

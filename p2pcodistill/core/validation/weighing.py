@@ -16,6 +16,10 @@ MAX_UNDERCONFIDENT_WEIGHT = 0.25
 """For a student whose logits validate better if they are sharper. It still needs its steps for the labels, and soft targets
 slow it down, even those of a far better teacher. Losses that always reward sharper logits, such as a soft Dice loss, would
 also give the slightest lead the highest weight."""
+MAX_UNCERTAIN_WEIGHT, MAX_UNCERTAIN_WEIGHT_FOR_NUMBERS = 0.25, 0.5
+"""From a fit on at most `_FEW_POSITIONS`, where chance often decides which model is ahead. A number tells more of a model
+than a class does."""
+_FEW_POSITIONS, _ENOUGH_POSITIONS = 48, 128
 ODDS = (0.25, 1.0, 2.0)
 """What is tried for each teacher, besides 0."""
 _TIE = 1e-5
@@ -52,6 +56,13 @@ def weigh(
             name: round(odds.get(name, 0.0), 3) if name in sound else math.nan for name in names
         } | weights
     return weights
+
+
+def max_weight_for(num_positions: float, *, are_numbers: bool) -> float:
+    """What a fit on so many rows, tokens or pixels may give."""
+    certainty = min(1.0, max(0.0, (num_positions - _FEW_POSITIONS) / (_ENOUGH_POSITIONS - _FEW_POSITIONS)))
+    least = MAX_UNCERTAIN_WEIGHT_FOR_NUMBERS if are_numbers else MAX_UNCERTAIN_WEIGHT
+    return least + certainty * (MAX_WEIGHT - least)
 
 
 def with_generalisation_gap(

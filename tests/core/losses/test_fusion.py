@@ -24,6 +24,7 @@ from p2pcodistill.core.losses.mixture import mix
 from p2pcodistill.core.losses.outputs import Outputs
 from p2pcodistill.core.models.compilation import only_ours_compiled
 from p2pcodistill.core.teachers.gate import Gate
+from p2pcodistill.core.validation.temperature import tempered_losses
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning")  # of modules that the compiler imports
 
@@ -171,6 +172,19 @@ def test_losses_on_labels_mixtures_and_the_plain_norm_are_the_same_compiled(comp
         expected = figures()
     torch.testing.assert_close(figures(), expected)
     assert (compiler.num_graphs, compiler.num_runs) == (3, 5)
+
+
+def test_all_temperatures_share_their_graphs(compiler: Compiler) -> None:
+    (own, (theirs,)), labels, outputs = draw(2, 4, 3, 7), torch.randint(-1, 7, (4, 3)), Outputs("classes")
+
+    def figures() -> list[Any]:
+        mixtures = [mix(outputs, own, [(theirs, 1.0)], temperature=each) for each in (1.5, 4.0)]
+        return [tempered_losses(outputs, own, labels), *mixtures]
+
+    with compiler.off():
+        expected = figures()
+    torch.testing.assert_close(figures(), expected)
+    assert (compiler.num_graphs, compiler.num_runs) == (2, 3)
 
 
 def test_head_logits_are_compiled_by_the_chunk(compiler: Compiler) -> None:

@@ -106,7 +106,7 @@ def test_all_mixtures_draw_the_same_numbers_and_training_keeps_its_own() -> None
     assert torch.equal(after, taught(None).draw(1)[0])
 
 
-@pytest.mark.parametrize(("call_s", "num_fits"), [(0.01, 10), (1.0, 4), (30.0, 4)])
+@pytest.mark.parametrize(("call_s", "num_fits"), [(0.01, 10), (1.0, 5), (30.0, 4)])
 def test_fits_keep_to_the_budget_and_their_extra_passes(call_s: float, num_fits: int) -> None:
     seconds = {"training": 0.0, "validation": 0.0}
 

@@ -11,6 +11,12 @@ from p2pcodistill.core.telemetry.training_events import TeachersWeighed, WorkerW
 pytestmark = pytest.mark.usefixtures("any_confidence")
 
 
+@pytest.fixture(autouse=True)
+def few_rows_suffice(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A batch of the validation has the size of one of training here, so that only its signs tell them apart."""
+    monkeypatch.setattr("p2pcodistill.core.validation.weighing.MAX_UNCERTAIN_WEIGHT", 2.0)
+
+
 class Loop(Site):
     """A batch only makes sense with its `signs`, which `loss` does not get. Those of training are all 1."""
 
