@@ -54,7 +54,8 @@ def host_copies(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     if any(each.is_cuda for each in shared.values()):
         room = slabs.tensors_in(slabs.allocate())
     else:
-        room = slabs.tensors_in([empty_tensor([size], torch.uint8) for size in slabs.sizes_bytes])
+        block = empty_tensor([sum(slabs.sizes_bytes)], torch.uint8)  # each would end within a huge page
+        room = slabs.tensors_in(block.split_with_sizes(slabs.sizes_bytes))
     return {
         name: room[name].copy_(each, non_blocking=each.is_cuda) if name in room else host_copy(each)
         for name, each in tensors.items()
