@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Mapping
+
+from torch import Tensor
+
 from p2pcodistill.core.distributed.gpu_memory import spare_bytes
+from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.copying import device_of
-from p2pcodistill.core.models.halving import may_be_halved, saved_bytes
+from p2pcodistill.core.models.halving import Halves, may_be_halved, saved_bytes
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.models.precision import Precision
-from p2pcodistill.errors import ConfigError
+from p2pcodistill.errors import ConfigError, NoRoomError
 
 _MATRIX_BYTES = {"float32": 8, "float16": 2, "bfloat16": 2, "int8": 1}
 """The most that a teacher keeps for a number of a matrix; `float32` keeps the student's own dtype."""
+_UNLIMITED_BYTES = 1 << 52
 
 
 class TeachersTooLargeError(ConfigError):
@@ -60,3 +66,53 @@ def spare_beside(part: ModelPart) -> int | None:
 def has_room(part: ModelPart, num_bytes: int) -> bool:
     """Whether so many more bytes may fit beside the training of `part`, so that the next step does not lack them."""
     return (spare := spare_beside(part)) is None or num_bytes <= spare
+
+
+class HalvedRoom:
+    """Keeps halved teachers within what the `student` has left of its GPU, when some of their matrices have to be widened.
+    All `ranks` make it together, before any teacher, and come to the same verdicts."""
+
+    def __init__(self, student: ModelPart, ranks: Ranks, *, halves: bool) -> None:
+        self._student, self._spare_bytes = student, _UNLIMITED_BYTES
+        if halves:
+            spare = spare_beside(student)
+            self._spare_bytes = ranks.min_max(_UNLIMITED_BYTES if spare is None else spare)[0]
+        self._halves: dict[str, Halves] = {}
+        self._wide_bytes = 0
+        self._claimed_bytes: dict[str, int] = {}
+        """By teacher: what the checkpoint that has last been accepted will add once it is loaded."""
+
+    def halve(self, name: str, part: ModelPart) -> Halves:
+        """Halve the new teacher with this `part`, and count it."""
+        halves = self._halves[name] = Halves(part)
+        self._wide_bytes += teacher_bytes(part, "float32") + halves.saved_bytes()
+        return halves
+
+    @property
+    def _needed_bytes(self) -> int:
+        """By the teachers at rest."""
+        return self._wide_bytes - sum(each.saved_bytes() for each in self._halves.values())
+
+    def claim(self, name: str, tensors: Mapping[str, Tensor]) -> None:
+        """For a checkpoint of this teacher, until `release`. Raises NoRoomError if its matrices are too wide to fit."""
+        self.release(name)
+        halves = self._halves.get(name)
+        if halves is not None and (more_bytes := halves.saved_bytes(but=halves.fitting(tensors))):
+            if self._needed_bytes + sum(self._claimed_bytes.values()) + more_bytes > self._spare_bytes:
+                raise NoRoomError(
+                    f"its matrices in float32 take {more_bytes / 1e9:.3g} GB more, for which "
+                    f"{device_of(self._student.module)} has no room: let that site send them in 16 bits, or lower "
+                    "codistillation.teacher_precision here"
+                )
+            self._claimed_bytes[name] = more_bytes
+
+    def release(self, name: str) -> None:
+        """The checkpoint has been loaded, or another has taken its place."""
+        self._claimed_bytes.pop(name, None)
+
+    def keep_only(self, teachers: Collection[Halves], names: Collection[str]) -> None:
+        """Widen all other matrices of these `teachers` for good. Raises TeachersTooLargeError if they do not fit."""
+        if more_bytes := sum(each.saved_bytes(but=names) for each in teachers):
+            require_room(self._student, self._needed_bytes + more_bytes, self._spare_bytes)
+        for each in teachers:
+            each.keep_only(names)

@@ -11,13 +11,14 @@ would expose packed tensors as parameters, whose dtype many models look up in th
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Mapping
 from typing import Any, Literal, TypeAlias
 
 import torch
 from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.snapshot import Identity, identity
-from p2pcodistill.core.models.copying import merged_by_eval, set_mode
+from p2pcodistill.core.models.copying import in_training_mode, merged_by_eval, set_mode
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import ConfigError
 
@@ -103,6 +104,26 @@ def copy_packed(
     copied = part.copy(_DTYPES.get(precision))
     copied.module.eval()
     return copied, {}
+
+
+def load_packed(
+    part: ModelPart, packed: Mapping[str, PackedTensor], tensors: Iterable[tuple[str, Tensor]]
+) -> None:
+    """Copy these `tensors`, by name, into what `copy_packed` has returned."""
+    with torch.no_grad(), in_training_mode(part.module):
+        targets = part.state()
+        for name, tensor in tensors:
+            if name not in targets and name not in packed:
+                continue  # it only tells something about the model
+            if name not in packed and targets[name].shape != tensor.shape:
+                # A buffer that the forward pass has resized: `copy_` needs one of the old shape.
+                path, _, buffer_name = name.rpartition(".")
+                targets[name] = targets[name].new_empty(tensor.shape)
+                setattr(part.module.get_submodule(path), buffer_name, targets[name])
+            target = packed[name] if name in packed else targets[name]
+            # Tensors are mostly fp16: they are copied to the device as they are and cast there. The next delta frame may
+            # change them, unless they are pinned: only then does this not wait for the copy.
+            target.copy_(tensor.to(target.device, non_blocking=tensor.is_pinned()))
 
 
 def pack_weights(part: ModelPart, precision: Precision) -> dict[str, PackedTensor]:

@@ -33,21 +33,20 @@ from p2pcodistill.core.distributed.transfers import Transfers
 from p2pcodistill.core.models.changed_tensors import describe_change
 from p2pcodistill.core.models.compilation import CompiledCalls, allow_more_graphs, compile_parts_like
 from p2pcodistill.core.models.copying import buffers_of, device_of, in_training_mode, same_random_numbers
-from p2pcodistill.core.models.device_memory import has_room, require_room, spare_beside, teacher_bytes
+from p2pcodistill.core.models.device_memory import HalvedRoom, has_room, teacher_bytes
 from p2pcodistill.core.models.forward import Forward, State, map_tensors, own_containers
 from p2pcodistill.core.models.halving import Autocast, Halves, autocast_of
 from p2pcodistill.core.models.hollow import HollowCopy
 from p2pcodistill.core.models.local import LentTensors
 from p2pcodistill.core.models.part import ModelPart
-from p2pcodistill.core.models.precision import PackedTensor, Precision, copy_packed
+from p2pcodistill.core.models.precision import PackedTensor, Precision, copy_packed, load_packed
 from p2pcodistill.core.series.teachers import SpreadTeacher
 from p2pcodistill.core.teachers.gate import MEAN, Verdict
 from p2pcodistill.core.teachers.held import HeldCheckpoint
 from p2pcodistill.core.telemetry.training_events import TeacherGated, TeacherReadmitted
-from p2pcodistill.errors import ConfigError, MalformedError, NoRoomError
+from p2pcodistill.errors import ConfigError, MalformedError
 
 ADVICE_ON_ROOM = "lower the size of a batch, shard the model over more GPUs, or train adapters"
-_UNLIMITED_BYTES = 1 << 52
 _PACKING_COPIES = 6
 """Packing a tensor takes up to so many times its size in fp16."""
 
@@ -117,6 +116,27 @@ class Teacher:
         """Whether they are widened at present."""
         return self._halves.is_wide
 
+    def fill(self, tensors: Iterable[tuple[str, Tensor]]) -> None:
+        """Copy these `tensors` into its model."""
+        assert self.is_allocated, "the weights of a hollow copy may be the student's"
+        load_packed(self.part, self.packed, tensors)
+
+    @contextlib.contextmanager
+    def arriving(self, reference: Reference, lane: Lane) -> Iterator[None]:
+        """The context to `fill` it from this `reference` on a side stream, if it has a GPU with room. Training only waits
+        for that when it needs the teacher, or after its next update."""
+        largest_bytes = max((each.nbytes for each in reference.tensors.values()), default=0)
+        num_bytes = largest_bytes * (_PACKING_COPIES if self.packed else 1)
+        if lane.gpu is None or not lane.pool.claim(num_bytes):
+            yield
+            return
+        packed = (tensor for each in self.packed.values() for tensor in each.tensors)
+        with lane.after_training(chain(self.part.state().values(), packed)):
+            try:
+                yield
+            finally:
+                self.arrival = lane.gpu, mark(lane.stream)
+
     def await_arrival(self) -> None:
         """Let the current stream wait for the checkpoint. The host goes on."""
         if self.arrival is not None:
@@ -179,12 +199,7 @@ class TeacherBank:
         self._autocasts: dict[int, Autocast] = {}
         """By the id of a kind: under which its halves have been tried."""
         may_halve = halves and bool(names) and precision == "float32" and not tries_means
-        spare = spare_beside(student) if may_halve else None
-        self._spare_bytes = _UNLIMITED_BYTES if spare is None else spare
-        if may_halve:  # so that all ranks come to the same verdicts
-            self._spare_bytes = self._ranks.min_max(self._spare_bytes)[0]
-        self._claimed_bytes: dict[str, int] = {}
-        """By teacher: what the checkpoint that has last passed `check` will add once it is loaded."""
+        self._room = HalvedRoom(student, self._ranks, halves=may_halve)
         self.teachers: dict[str, Teacher] = {}
         for name in names:
             if on_host and name not in models:
@@ -195,13 +210,9 @@ class TeacherBank:
             )
             kind = Kind.of(models[name]) if name in models else self._kind
             assert kind is not None, "there is a teacher"
-            self.teachers[name] = Teacher(part, kind, packed, _halves=Halves(part if may_halve else None))
+            halved = self._room.halve(name, part) if may_halve else Halves()
+            self.teachers[name] = Teacher(part, kind, packed, _halves=halved)
             compile_parts_like(models.get(name, student).module, part.module)
-        self._wide_bytes = sum(
-            teacher_bytes(each.part, precision) + each.halves.saved_bytes()
-            for each in self.teachers.values()
-            if may_halve and each.is_allocated
-        )
         self._slots = dict(self.teachers)
         if tries_means and names:
             self._slots[MEAN] = self._hollow_slot()
@@ -269,7 +280,7 @@ class TeacherBank:
         kind = self.teachers[name].kind
         kind.schema.check(reference.schema)
         self._require_indices(kind, reference)
-        self._claim_room(name, reference)
+        self._room.claim(name, reference.tensors)
 
     def _require_indices(self, kind: Kind, reference: Reference) -> None:
         state = self.student.integers() if kind.indices and kind is self._kind else kind.indices
@@ -283,21 +294,6 @@ class TeacherBank:
                     f"the buffer {name!r} has values that it cannot have, judging by this site's: if it holds something "
                     "about a site's own data, such as counts, register it with persistent=False at all sites"
                 )
-
-    def _claim_room(self, name: str, reference: Reference) -> None:
-        halves = self.teachers[name]._halves  # no numbers are read, so nothing waits for an arrival
-        self._claimed_bytes.pop(name, None)
-        if more_bytes := halves.saved_bytes(but=halves.fitting(reference.tensors)):
-            if self._needed_bytes() + sum(self._claimed_bytes.values()) + more_bytes > self._spare_bytes:
-                raise NoRoomError(
-                    f"its matrices in float32 take {more_bytes / 1e9:.3g} GB more, for which {self.device} has no room: let "
-                    "that site send them in 16 bits, or lower codistillation.teacher_precision here"
-                )
-            self._claimed_bytes[name] = more_bytes
-
-    def _needed_bytes(self) -> int:
-        """By the teachers at rest, if they may be halved."""
-        return self._wide_bytes - sum(each._halves.saved_bytes() for each in self.teachers.values())
 
     def counters(self) -> list[str]:
         """The integer buffers that training changes, as far as it shows: `check` accepts any values for them."""
@@ -321,7 +317,7 @@ class TeacherBank:
         stays. The reference may then change, unless it is in pinned memory: that is kept, or copied in the background."""
         teacher, start = self.teachers[name], reference.tensors.get(START)
         teacher.halves.admit(reference.tensors)
-        self._claimed_bytes.pop(name, None)
+        self._room.release(name)
         owners = reference.owners if isinstance(reference, SpreadTeacher) else {}
         if teacher.hollow is not None and not (
             teacher.teaches or teacher.is_on_host or self._is_shown(teacher)
@@ -344,25 +340,9 @@ class TeacherBank:
         if teacher.is_allocated and not (teacher.is_on_host and spread):
             # Collectives belong on training's stream, and so does a model that the script may run or that may be freed.
             is_aside = not owners and teacher.hollow is None and not teacher.is_shown
-            with self._beside_training(teacher, reference) if is_aside else contextlib.nullcontext():
-                self._fill(teacher, parts)
+            with teacher.arriving(reference, self._lane) if is_aside else contextlib.nullcontext():
+                teacher.fill(parts)
         teacher.version, teacher.start = version, None if start is None else start.clone()
-
-    @contextlib.contextmanager
-    def _beside_training(self, teacher: Teacher, reference: Reference) -> Iterator[None]:
-        """On a GPU with room, the `reference` goes into the `teacher` on a side stream. Training only waits for that when it
-        needs the teacher, or after its next update."""
-        largest_bytes = max((each.nbytes for each in reference.tensors.values()), default=0)
-        num_bytes = largest_bytes * (_PACKING_COPIES if teacher.packed else 1)
-        if self._lane.gpu is None or not self._lane.pool.claim(num_bytes):
-            yield
-            return
-        packed = (tensor for each in teacher.packed.values() for tensor in each.tensors)
-        with self._lane.after_training(chain(teacher.part.state().values(), packed)):
-            try:
-                yield
-            finally:
-                teacher.arrival = self._lane.gpu, mark(self._lane.stream)
 
     def _is_shown(self, teacher: Teacher) -> bool:
         return self._ranks.min_max(teacher.is_shown)[1] > 0
@@ -402,7 +382,7 @@ class TeacherBank:
         if (held := slot.held) is not None:
             own = [(each, tensor) for each, tensor in held.tensors.items() if each not in held.spread]
             sent = self._distribute(slot, held.tensors, held.spread, into=slot.part) if held.spread else ()
-            self._fill(slot, chain(own, sent))
+            slot.fill(chain(own, sent))
         slot.held, slot.is_on_host = None, False
         return True
 
@@ -420,7 +400,7 @@ class TeacherBank:
         """On any rank: give a teacher on the host a model with weights of its own, if that fits, until `give_back`."""
         teacher = self.teachers[name]
         if not teacher.is_allocated and self._allocate(teacher) and (held := teacher.held) is not None:
-            self._fill(teacher, (each for each in held.tensors.items() if each[0] not in held.spread))
+            teacher.fill(each for each in held.tensors.items() if each[0] not in held.spread)
 
     def give_back(self, name: str) -> None:
         """Free that model, unless it has been put to other use."""
@@ -462,28 +442,9 @@ class TeacherBank:
             return False
         mean = self._slots[MEAN]
         with in_training_mode(self.student.module):
-            self._fill(mean, self.student.state().items())
+            mean.fill(self.student.state().items())
         mean.state = self.teachers[like].state
         return True
-
-    def _fill(self, teacher: Teacher, tensors: Iterable[tuple[str, Tensor]]) -> None:
-        assert teacher.is_allocated, "the weights of a hollow copy may be the student's"
-        with torch.no_grad(), in_training_mode(teacher.part.module):
-            targets = teacher.part.state()
-            for tensor_name, tensor in tensors:
-                if tensor_name not in targets and tensor_name not in teacher.packed:
-                    continue  # it only tells something about the model
-                packed = teacher.packed.get(tensor_name)
-                if packed is None and targets[tensor_name].shape != tensor.shape:
-                    # A buffer that the forward pass has resized: `copy_` needs one of the old shape.
-                    path, _, buffer_name = tensor_name.rpartition(".")
-                    resized = targets[tensor_name].new_empty(tensor.shape)
-                    setattr(teacher.part.module.get_submodule(path), buffer_name, resized)
-                    targets[tensor_name] = resized
-                target = targets[tensor_name] if packed is None else packed
-                # Tensors are mostly fp16: they are copied to the device as they are and cast there. The next delta frame may
-                # change them, unless they are pinned: only then does this not wait for the copy.
-                target.copy_(tensor.to(target.device, non_blocking=tensor.is_pinned()))
 
     @contextlib.contextmanager
     def opened(self, name: str) -> Iterator[dict[str, Tensor]]:
@@ -530,7 +491,7 @@ class TeacherBank:
 
         logits, halved = teacher.halves.try_out(run, go_on)
         self._autocasts[id(teacher.kind)] = autocast_of(self.device)
-        self._keep_halved(alike, halved)
+        self._room.keep_only([each.halves for each in alike], halved)
         teacher.rest()
         is_compiled = self._compiled.follow(student)
         for each in (
@@ -541,13 +502,6 @@ class TeacherBank:
             del logits
             return teacher.halves.run(lambda: self._compiled.run(teacher.part.module, run))
         return run() if logits is None else logits
-
-    def _keep_halved(self, teachers: Collection[Teacher], names: Collection[str]) -> None:
-        """Widen all other matrices of these `teachers` for good, unless `join` has seen no room for that."""
-        if more_bytes := sum(each.halves.saved_bytes(but=names) for each in teachers):
-            require_room(self.student, self._needed_bytes() + more_bytes, self._spare_bytes)
-        for teacher in teachers:
-            teacher.halves.keep_only(names)
 
     def dry_run(self, inputs: Any, name: str, *, follows: bool = True) -> Tensor:
         """The logits of a teacher, whatever its weights are, starting without a state. Its own carried state stays.
