@@ -6,6 +6,7 @@ import contextlib
 import sys
 import threading
 import time
+import traceback
 from collections import Counter
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -13,6 +14,9 @@ from unittest import mock
 
 from gpu import hardware, pretended
 from torch import Tensor
+
+_VALIDATION = "/core/validation/", "/core/codistill/validations.py"
+"""A wait is the validation's if such code has called for it."""
 
 
 class _OfThread(threading.local):
@@ -34,12 +38,9 @@ class BusCounter:
         machine = self._machine
         with self._lock:
             totals = self._counts.copy()
-        num_of_validation = sum("core/validation/" in wait for wait in machine.waits)
         totals.update(
             blocking=machine.num_blocking_bytes,
             in_line=machine.num_default_stream_bytes,
-            waits=len(machine.waits) - num_of_validation,
-            validation_waits=num_of_validation,
             launches=machine.num_launches.total() - machine.num_launches[self._training.name],
             other_ns=time.process_time_ns(),
         )
@@ -65,6 +66,7 @@ class BusCounter:
         with (
             watched(self._machine, "copy", self._note_copy),
             watched(self._machine, "write", self._note_write),
+            watched(self._machine, "wait", self._note_device_wait),
             watched(threading.Condition, "wait", self._note_wait),  # also of events, queues and futures
             watched(threading.Thread, "join", self._note_wait),
             mock.patch.object(
@@ -107,6 +109,12 @@ class BusCounter:
             self._add("host", tensor.numel())
             with self._lock:
                 self.host_writes[hardware._caller()] += tensor.numel()
+
+    def _note_device_wait(self, *_: Any) -> None:
+        if threading.current_thread() is self._training:
+            callers = (frame.f_code.co_filename for frame, _ in traceback.walk_stack(sys._getframe()))
+            is_validation = any(part in caller for caller in callers for part in _VALIDATION)
+            self._add("validation_waits" if is_validation else "waits", 1)
 
     def _note_wait(self, *_: Any) -> None:
         is_start = sys._getframe(3).f_code.co_name == "start"  # a new thread only says that it runs
