@@ -10,6 +10,7 @@ from torch import Tensor
 from benchmarks.cost.bus_counter import BusCounter
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.core.checkpoint.codec import encoder
+from p2pcodistill.core.checkpoint.codec.warm_up import warm_up
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
@@ -95,6 +96,14 @@ def test_the_host_writes_next_to_nothing_of_a_delta_frame(
         member.decode(member.encode(second, 1))
         counts = counter.totals() - before
     assert counts["host"] < 0.1 * NUM_WEIGHTS < counts["down"], counter.host_writes
+
+
+def test_they_need_no_kernel_that_join_has_not_loaded(gpu: Machine, max_weights: int) -> None:
+    warm_up({torch.float32, torch.float16, torch.int8, torch.uint8}, GPU, on_device=False)
+    member, loaded = Member(max_weights, GPU), {*gpu.kernels}
+    for number, own in enumerate(versions(2)):
+        member.decode(member.encode(own, number))
+    assert gpu.kernels - loaded == set()
 
 
 def test_a_chain_that_goes_on_after_a_restart_has_its_reference_in_pinned_memory(gpu: Machine) -> None:
