@@ -219,10 +219,10 @@ def test_files_are_held_against_the_pooled_rows(
     model, new = load_table_model(fitted[0] / "lima"), patients(seed=1)
     model.predict(new)
     assert not caplog.text
-    model.predict(new.assign(age=4 * new["age"]).replace({"east": "ost"}))
+    model.predict(new.assign(age=new["age"] + 2.5 * new["age"].std()).replace({"east": "ost"}))
     assert "'age'" in caplog.text and "category or gap in 'ward'" in caplog.text
     with pytest.raises(DataError, match=r"'age' .* another unit"):
-        model.predict(new.assign(age=12 * new["age"]))
+        model.predict(new.assign(age=2.2 * new["age"]))
 
 
 def test_survival(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
