@@ -9,9 +9,10 @@ from __future__ import annotations
 import math
 from collections.abc import Mapping, Sequence
 
-import numpy as np
 import torch
 from torch import Tensor
+
+from p2pcodistill.core.distributed.allocation import empty_tensor
 
 type Spec = tuple[Sequence[int], torch.dtype]
 """The shape and the dtype of a tensor."""
@@ -20,24 +21,11 @@ HOST = torch.device("cpu")
 """To be named, as the default device may be another."""
 _ALIGNMENT_BYTES = 256
 _MIN_SLAB_BYTES, _MAX_SLAB_BYTES = 1 << 16, 1 << 28
-_HUGE_PAGE_BYTES = 1 << 21
 
 
 def specs_of(tensors: Mapping[str, Tensor]) -> dict[str, Spec]:
     """What it takes to make tensors like these."""
     return {name: (tensor.shape, tensor.dtype) for name, tensor in tensors.items()}
-
-
-def empty_tensor(shape: Sequence[int], dtype: torch.dtype, device: torch.device = HOST) -> Tensor:
-    """Like `torch.empty`. On the CPU, memory for all but small tensors comes from NumPy. PyTorch's way of aligning it leaves
-    holes in the heap, and NumPy asks for huge pages: page faults for small ones would take a tenth of the decoding time."""
-    num_bytes = math.prod(shape) * dtype.itemsize
-    if num_bytes < _MIN_SLAB_BYTES or device.type != "cpu":
-        return torch.empty(shape, dtype=dtype, device=device)
-    alignment = _HUGE_PAGE_BYTES if num_bytes >= _HUGE_PAGE_BYTES else _ALIGNMENT_BYTES
-    memory = np.empty(num_bytes + alignment, np.uint8)
-    start = -memory.ctypes.data % alignment
-    return torch.from_numpy(memory[start : start + num_bytes]).view(dtype).view(shape)
 
 
 def host_copy(tensor: Tensor) -> Tensor:

@@ -19,7 +19,8 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.blocks import Piece, cut_into_pieces, num_blocks
 from p2pcodistill.core.checkpoint.codec.threads import Threads
-from p2pcodistill.core.checkpoint.slabs import HOST, Slabs, Spec, empty_tensor
+from p2pcodistill.core.checkpoint.slabs import HOST, Slabs, Spec
+from p2pcodistill.core.distributed.allocation import empty_tensor
 from p2pcodistill.core.distributed.devices import mark, on_stream
 from p2pcodistill.core.distributed.gpu_memory import SidePool
 

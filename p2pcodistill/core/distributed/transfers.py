@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.slabs import empty_tensor
+from p2pcodistill.core.distributed.allocation import empty_tensor
 from p2pcodistill.core.distributed.devices import gpu_of
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import (

@@ -5,14 +5,16 @@ import itertools
 import pytest
 import torch
 
-from p2pcodistill.core.checkpoint import slabs
-from p2pcodistill.core.checkpoint.slabs import Slabs, empty_tensor, pinned_size
+from p2pcodistill.core.checkpoint.slabs import Slabs, pinned_size
+from p2pcodistill.core.distributed import allocation
+from p2pcodistill.core.distributed.allocation import empty_tensor
 
 DTYPES = (torch.float16, torch.bfloat16, torch.complex128, torch.bool, torch.uint8)
 
 
 def test_large_new_tensors_are_like_any_other(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(slabs, "_HUGE_PAGE_BYTES", 1024)
+    monkeypatch.setattr(allocation, "_SMALL_BYTES", 1024)
+    monkeypatch.setattr(allocation, "_HUGE_PAGE_BYTES", 1024)
     for dtype, shape in itertools.product(DTYPES, ((0, 5), (3,), (1000, 3))):
         tensor = empty_tensor(shape, dtype)
         assert (tensor.shape, tensor.dtype, tensor.is_contiguous()) == (shape, dtype, True)

@@ -40,10 +40,10 @@ from p2pcodistill.core.checkpoint.codec.quantize import (
 )
 from p2pcodistill.core.checkpoint.codec.reference import Reference, checksum_tensors, host_bytes
 from p2pcodistill.core.checkpoint.codec.threads import Job
-from p2pcodistill.core.checkpoint.slabs import empty_tensor
 from p2pcodistill.core.checkpoint.snapshot import Schema
 from p2pcodistill.core.checkpoint.stacks import copy_each
 from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.distributed.allocation import empty_tensor
 from p2pcodistill.core.distributed.shards import Cut
 from p2pcodistill.errors import ChecksumError, MalformedError, NonFiniteError
 

@@ -57,11 +57,11 @@ from p2pcodistill.core.checkpoint.codec.rate import (
     sample_rows,
 )
 from p2pcodistill.core.checkpoint.codec.reference import Reference, checksum_tensors, raw_bytes
-from p2pcodistill.core.checkpoint.slabs import empty_tensor
 from p2pcodistill.core.checkpoint.snapshot import DRAFT_ROUNDING, Snapshot
 from p2pcodistill.core.checkpoint.stacks import alike, copy_each, rows
 from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.core.config.codistillation import FramesConfig
+from p2pcodistill.core.distributed.allocation import empty_tensor
 
 _KEYFRAME_DTYPES = {
     "fp16": torch.float16,
