@@ -85,6 +85,7 @@ class GlobalModel(Collaboration):
         self.interims = Interims(replica, self.syncer)
         self._finisher = Finisher(replica, plan, self.syncer)
         self._final = FinalWeights(part, plan.optimizers)
+        self.syncer.is_schedule_free = self._final.is_schedule_free
         self.endings = [self.finish]
         return context
 
@@ -124,9 +125,8 @@ class GlobalModel(Collaboration):
     def note_held_out_loss(self, loss: float | None) -> None:
         """Write a checkpoint with this loss."""
         if (keeper := self.syncer.keeper(for_loss=self.result is None)) is not None:
-            keeper.save(
-                Notes(val_loss=loss, is_exact=self.interims.has_shown_global_model or self.result is not None)
-            )
+            is_final = self.result is not None and self._final.changed_weight() is None
+            keeper.save(Notes(val_loss=loss, is_exact=self.interims.shows_global_model or is_final))
 
     def step(self, step: int, num_tokens: int | None, *, is_last: bool) -> float:
         if self.plan.budget_tokens and num_tokens is None:
@@ -138,7 +138,7 @@ class GlobalModel(Collaboration):
             coordinator.collect()
             coordinator.greeting.began_at_zero = coordinator.greeting.starts_over = True
             coordinator.greeting.refuse_second_training()
-        self.interims.has_shown_global_model = self._is_finishing = False
+        self._is_finishing = False
         self.syncer.note_update(num_tokens or 0)
         if self.syncer.has_begun:
             self.syncer.exchange_if_due(step)
@@ -184,7 +184,15 @@ class GlobalModel(Collaboration):
         )
         described = None
         if has_start and replica.ranks.rank == 0:
-            described = replica.state.describe(self.syncer.coordinator, self.syncer.unsynced, sharded=sharded)
+            coordinator, unsynced, is_elsewhere = self.syncer.coordinator, self.syncer.unsynced, False
+            if coordinator is not None and unsynced is not None:
+                coordinator.collect()
+                if replica.jumps.review()():
+                    coordinator.drop_jump()
+                is_elsewhere = replica.jumps.is_elsewhere(is_final=False)
+            described = replica.state.describe(
+                coordinator, unsynced, sharded=sharded, is_elsewhere=is_elsewhere
+            )
             described |= replica.constants.state_dict()
         saved = replica.saving.save(described, has_ended=self.syncer.has_published_last, sharded=sharded)
         return saved | {"first_step": self.plan.first_step}
@@ -218,7 +226,10 @@ class GlobalModel(Collaboration):
         if self.syncer.has_begun and not self.syncer.has_published_last and not self.stop_requested:
             replica = self._replica
             # The outer step may need the owners' devices.
-            with awaiting_rank_zero(replica.ranks if replica.owners.is_spread else Ranks(), "publishing"):
+            with (
+                awaiting_rank_zero(replica.ranks if replica.owners.is_spread else Ranks(), "publishing"),
+                replica.jumps.as_trained(),
+            ):
                 self.syncer.exchange(is_final=True, is_alone=not self._is_finishing)
             self.syncer.has_published_last = True
             if why := wrong_length_warning(step, self.plan.num_steps):
@@ -246,12 +257,14 @@ class GlobalModel(Collaboration):
     def after_finish(self) -> None:
         if not self.stop_requested:
             self._final.remember()
+            self._replica.jumps.close()
 
     def close(self) -> None:
         if sys.exception() is None and (warning := self._final.late_change()):
             self._replica.context.warn(warning)
         if self._finisher.has_begun and self.stop_requested and (keeper := self.syncer.keeper()) is not None:
             keeper.save()  # the stop came while the site waited for the others
+        self._replica.jumps.close()
         self._replica.saving.close()
         self.syncer.close()
         if self.stop_requested and self.result is None and self.syncer.coordinator is not None:

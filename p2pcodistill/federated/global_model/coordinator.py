@@ -168,13 +168,18 @@ class Coordinator:
         *,
         is_final: bool,
         measured_again: frozenset[int],
+        has_jumped: Callable[[], bool],
     ) -> None:
         """Subtract the global model from the copied weights of these `turns`, and pass this pseudo-gradient to the member.
-        The correction does not follow the global model in the turns that will be `measured_again`."""
+        The correction does not follow the global model in the turns that will be `measured_again`. Weights that
+        `has_jumped` finds fault with have no pseudo-gradient."""
         member = self.member
         correction = self.correction
         pseudo_gradient_N = correction.subtract_global_model(turns)
-        if correction.replaces:  # these steps went on from weights that had diverged
+        if has_jumped():
+            self.drop_jump()
+            pseudo_gradient_N = correction.subtract_global_model(turns)
+        if correction.replaces:  # these steps went on from weights that had diverged, or jumped
             exponents_N = None
         correction.stop_following(measured_again)
         if self.mismatches is not None:
@@ -190,6 +195,14 @@ class Coordinator:
         self._changed.add(member.roster.site)
         if self._background is not None and turns != member.owners.all_turns:
             self._changed |= self.listener.listen()  # the next turn may be due before a job can do that
+
+    def drop_jump(self) -> None:
+        """The script has gone back to earlier weights, so the global model replaces them."""
+        self.correction.replace()
+        self.member.warn(
+            "the script has put other weights into the model, such as those of its best epoch. That is no training, so the "
+            "global model replaces them, and the updates since the last exchange are lost: leave that out"
+        )
 
     # --- orders ------------------------------------------------------------------------------------------------------
 

@@ -86,7 +86,7 @@ class RolledBack(Event, name="rolled-back"):
 
 class SetbackFound(Event, name="setback-found"):
     """The validation `loss` of the global model is far above the `best_loss`, which this `checkpoint` had. Without a
-    checkpoint, it no longer is."""
+    checkpoint, both are losses of the site's own weights. Without a `best_loss`, the setback is over."""
 
     checkpoint: str = ""
     best_loss: float | None = None

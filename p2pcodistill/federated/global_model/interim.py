@@ -36,8 +36,8 @@ class Interims:
 
     def __init__(self, replica: Replica, syncer: Syncer) -> None:
         self._replica, self._syncer = replica, syncer
-        self.has_shown_global_model = False
-        """Whether the model has held the global weights since the last update."""
+        self.shows_global_model = False
+        """Whether the script is within `global_weights`."""
 
     def at(self, step: int, *, is_urgent: bool) -> Interim | None:
         """On rank 0, if the model is not sharded: the global model with all members' work up to `step`. None while some of
@@ -92,7 +92,6 @@ class Interims:
         await_all_ranks(replica.ranks, advice, replica.context.warn)
         if (coordinator := self._syncer.coordinator) is not None:
             coordinator.collect()
-        self.has_shown_global_model = True
         vector_N = weights.paired(empty(weights.held.num_weights))
         buffers = {name: tensor.clone() for name, tensor in replica.state.start.buffers.items()}
         if coordinator is not None:
@@ -103,7 +102,12 @@ class Interims:
         with constants.writing(), weights.kept():
             weights.write_with_buffers(weights.from_owners(vector_N), buffers)
             constants.put_back()
-            yield
+            replica.jumps.note("seen")
+            self.shows_global_model = True
+            try:
+                yield
+            finally:
+                self.shows_global_model = False
 
 
 def _owes_exchange(metadata: Metadata, ahead: float) -> bool:

@@ -66,7 +66,7 @@ class GlobalModelState:
             case TroublesChanged():
                 self.troubles = event.troubles
             case SetbackFound():
-                self.setback = event if event.checkpoint else None
+                self.setback = event if event.checkpoint or event.best_loss is not None else None
 
     def in_words(self, site: str) -> list[str]:
         """What holds for `site` now: whom it waits for or leaves out, and how it has ended."""
@@ -159,6 +159,12 @@ def event_in_words(event: Event, site: str) -> str | None:
             return f"trains on from {start}, to which the run has been rolled back{rate}"
         case SetbackFound(checkpoint, float(best_loss), loss):
             size = "that is not finite" if loss is None or not math.isfinite(loss) else f"of {loss:.3f}"
+            if not checkpoint:
+                return (
+                    f"has measured a validation loss {size} on its own weights, far above their best of {best_loss:.3f}. "
+                    "To choose a checkpoint to go back to, see `p2pcodistill checkpoints --help`. Log val_loss within "
+                    "codistiller.global_weights() to have the best one named"
+                )
             return (
                 f"has measured a validation loss {size}, far above the global model's best of {best_loss:.3f}. To "
                 f"go back to that checkpoint: p2pcodistill continue FILE --from {checkpoint}"

@@ -52,6 +52,7 @@ class Syncer:
         self._has_rest = False
         """Whether the last exchange has left out fragments that have unsynced updates."""
         self._interval = Interval()
+        self.is_schedule_free: Callable[[], bool] = lambda: False
 
     def connect(
         self, correction_N: Tensor, background: Background | None, coordinator: Coordinator | None
@@ -62,6 +63,8 @@ class Syncer:
     def note_update(self, num_tokens: int) -> None:
         """The weights have had an update on so many tokens."""
         self._replica.saving.advance()
+        if self.has_begun:
+            self._replica.jumps.note("update")
         self._replica.constants.after_update(functools.partial(self._replica.weights.read, None))
         if self.coordinator is not None:
             self.coordinator.has_batches = self._teacher.has_batches
@@ -155,7 +158,7 @@ class Syncer:
         deals = is_alone and owners.is_spread and not replica.part.is_sharded
         is_collective = replica.reads_on_all_ranks and not deals
         turns = turns or owners.all_turns
-        interval = self._interval
+        interval, is_updated = self._interval, self.unsynced is not None
         self._interval = Interval()
         self._due = frozenset()
         self._has_rest = turns != owners.all_turns
@@ -189,6 +192,7 @@ class Syncer:
         if is_collective:
             wants_importance, pending = replica.ranks.broadcast_object([wants_importance, pending])
         excess = frozenset(pending)
+        has_jumped = self._review_jumps(is_final=is_final and is_updated)
         exponents_N = None
         if wants_importance and self._plan.optimizers is not None:
             exponents_N = owners.pair(weights.new_vector(owners.size, torch.int8))
@@ -206,6 +210,7 @@ class Syncer:
                 exponents_N,
                 is_final=is_final,
                 measured_again=excess,
+                has_jumped=has_jumped,
             )
             if in_background and self._background is not None:
                 self._background.start(job)
@@ -217,6 +222,14 @@ class Syncer:
             read(excess)
             if coordinator is not None and not coordinator.member.has_diverged:
                 coordinator.correction.subtract_global_model(excess)
+
+    def _review_jumps(self, *, is_final: bool) -> Callable[[], bool]:
+        """See `Jumps.review`. After the last update, nothing but a schedule-free optimizer may change the weights."""
+        jumps = self._replica.jumps
+        if not is_final or self.coordinator is None:
+            return jumps.review()
+        has_jumped = jumps.review()() or jumps.is_elsewhere(is_final=not self.is_schedule_free())
+        return lambda: has_jumped
 
     def sync(self, *, waits: bool = False) -> None:
         """Apply pending outer steps on all ranks. This is skipped while the background thread works, unless it `waits`."""
@@ -251,6 +264,8 @@ class Syncer:
             with replica.constants.writing():
                 weights.subtract(weights.from_owners(self._correction_N, orders.subtracts, as_shards=True))
             weights.barrier()
+        if orders.replaces or orders.subtracts:
+            replica.jumps.note("written")
         if coordinator is not None and (orders.replaces or orders.subtracts):
             coordinator.correction.clear(replica.owners.all_turns if orders.replaces else orders.subtracts)
         if orders.loads_teacher:

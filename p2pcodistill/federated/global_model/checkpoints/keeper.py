@@ -225,7 +225,9 @@ class Keeper:
         found = SetbackFound()
         seen = sorted([*self._thinned, *listed], key=lambda each: (each.manifest.position, each.time_unix_s))
         if (pair := setback(seen, self._final_digest)) is not None:
-            found = SetbackFound(pair[0].digest, pair[0].notes.val_loss, pair[1].notes.val_loss)
+            best, last = (each.notes for each in pair)
+            # The loss of the site's own weights says nothing of the checkpoint that was written with it.
+            found = SetbackFound(pair[0].digest if best.is_exact else "", best.val_loss, last.val_loss)
         if found != self._setback:
             self._setback = found
             self._member.report(found)

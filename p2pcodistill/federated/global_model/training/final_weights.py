@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from torch import Tensor
 
 from p2pcodistill.core.checks.replicas import sample_of
@@ -21,11 +23,21 @@ class FinalWeights:
     def settle_optimizers(self) -> None:
         """After the last update: call `eval` of schedule-free optimizers. That moves the weights by the site's own state,
         but only once, so the script's own call then leaves the final weights alone."""
+        for optimizer in self._schedule_free():
+            optimizer.eval()
+
+    def is_schedule_free(self) -> bool:
+        """Whether an optimizer moves the weights when its mode changes."""
+        return bool(self._schedule_free())
+
+    def _schedule_free(self) -> list[Any]:
         own = {id(weight) for weight in self._part.parameters().values()}
-        for optimizer in self._optimizers().each:
-            updated = (id(weight) for group in optimizer.param_groups for weight in group["params"])
-            if hasattr(optimizer, "eval") and not own.isdisjoint(updated):
-                optimizer.eval()
+        return [
+            each
+            for each in self._optimizers().each
+            if hasattr(each, "eval")
+            and any(id(weight) in own for group in each.param_groups for weight in group["params"])
+        ]
 
     def remember(self) -> None:
         """The model is now the one that all sites end with."""
@@ -35,19 +47,23 @@ class FinalWeights:
             if weight.requires_grad and name not in self._part.local and _has_numbers(weight)
         }
 
-    def late_change(self) -> str | None:
-        """A warning, once, if the final weights have been changed at this rank. Casting them is no change."""
-        final, self._final = self._final, {}
-        for name, (weight, sample) in final.items():
+    def changed_weight(self) -> str | None:
+        """One of the final weights that has been changed at this rank. Casting them is no change."""
+        for name, (weight, sample) in self._final.items():
             if (
                 _has_numbers(weight)
                 and (sample_of(to_local(weight)) - sample.to(weight.dtype)).abs().max() > 0
             ):
-                return (
-                    f"the script has changed {name!r} after `finish`, so what it has saved since is not the global model: "
-                    "save right after `finish`, and load no moving average or best checkpoint in between"
-                )
+                return name
         return None
+
+    def late_change(self) -> str | None:
+        """A warning, once, if there is a `changed_weight`."""
+        name, self._final = self.changed_weight(), {}
+        return name and (
+            f"the script has changed {name!r} after `finish`, so what it has saved since is not the global model: "
+            "save right after `finish`, and load no moving average or best checkpoint in between"
+        )
 
 
 def _has_numbers(weight: Tensor) -> bool:

@@ -18,6 +18,7 @@ from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.series import ContributionFollower
 from p2pcodistill.federated.global_model.training.constants import Constants
+from p2pcodistill.federated.global_model.training.jumps import Jumps
 from p2pcodistill.federated.global_model.training.saving import Saving
 from p2pcodistill.federated.global_model.training.site_state import SiteState
 from p2pcodistill.federated.global_model.training.weights import Weights
@@ -35,6 +36,7 @@ class Replica:
         self.link = cast("MemberExchange", context.exchange)
         self.part = part = context.teachers.student
         self.constants = Constants(part, context.warn)
+        self.jumps = Jumps(part, context.ranks.world_size, judges=context.ranks.rank == 0)
         self.layout = layout = Layout(part.read(), num_members)
         self.owners = owners = self._make_owners()
         if self.ranks.world_size > 1 and (gpu := owners.lane.gpu) is not None:

@@ -47,10 +47,10 @@ class SiteState:
             context.warn(warning)
 
     def describe(
-        self, coordinator: Coordinator | None, unsynced: Interval | None, *, sharded: bool
+        self, coordinator: Coordinator | None, unsynced: Interval | None, *, sharded: bool, is_elsewhere: bool
     ) -> dict[str, Any]:
         """On rank 0: the state as plain data and spread vectors. `unsynced` has the updates since the last exchange, and
-        is None if the site has contributed all that it has learnt."""
+        is None if the site has contributed all that it has learnt. A model that `is_elsewhere` does not show them."""
         if coordinator is not None:
             coordinator.collect()
         state: dict[str, Any] = {
@@ -67,12 +67,14 @@ class SiteState:
             state["gone"] = coordinator.gone
             saved = Saved(member.own, before=member.partitions.before, outer=member.steps.outer_state())
             state["own"] = saved.state_dict() | {
-                "unpublished": self._describe_unpublished(coordinator, unsynced, sharded=sharded)
+                "unpublished": self._describe_unpublished(
+                    coordinator, unsynced, sharded=sharded, is_elsewhere=is_elsewhere
+                )
             }
         return state
 
     def _describe_unpublished(
-        self, coordinator: Coordinator, unsynced: Interval | None, *, sharded: bool
+        self, coordinator: Coordinator, unsynced: Interval | None, *, sharded: bool, is_elsewhere: bool
     ) -> dict[str, Any] | None:
         """The pseudo-gradient since the last exchange, which only the training checkpoint saves from a crash."""
         owners = self._owners
@@ -81,7 +83,9 @@ class SiteState:
         if unsynced is None:
             return None
         interval = unsynced._asdict()
-        if coordinator.correction.replaces:  # training has diverged
+        if (
+            coordinator.correction.replaces or is_elsewhere
+        ):  # training has diverged, or the weights have jumped
             return interval | {"progress": owners.zeros(torch.float32)}
         aligned = coordinator.correction.synced_weights()
         if self._is_sharded or (sharded and owners.is_spread):
