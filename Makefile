@@ -66,6 +66,7 @@ soak: $(TEST_READY) ## all fault scenarios, 2,000 random histories of a global m
 	PYTHONPATH=tests $(BIN)/python -m histories 0 500 --attempts
 	PYTHONPATH=tests $(BIN)/python -m histories 0 500 --global-attempts
 	PYTHONPATH=tests $(BIN)/python -m histories 0 300 --cross-site
+	PYTHONPATH=tests $(BIN)/python -m histories 0 300 --habits
 	$(BIN)/python tests/soak.py $(ARGS)
 
 check: $(READY) site ## format, lint, types, layers, and the manual's site

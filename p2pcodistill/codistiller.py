@@ -77,8 +77,11 @@ class Codistiller(CoreCodistiller):
             self.context,
             self._result_spec,
             self._collaboration.attempt,
+            self._planned_steps,
             has_consensus=testing.has_consensus,
         )
+        if self._global is not None:
+            self._global.finished_step = self.kept.earlier_step
         averaging = next((each for each in self._strategies if isinstance(each, Averaging)), None)
         made = WriteAndTest(
             self.context,
@@ -91,6 +94,11 @@ class Codistiller(CoreCodistiller):
         )
         self._tester, self._cross_site = made.tester, made.cross_site
         return made
+
+    def _step(self, num_tokens: int | None, *, is_last: bool) -> None:
+        super()._step(num_tokens, is_last=is_last)
+        if self._global is None or self._global.has_counted:
+            self.kept.note_update(self.num_steps, may_repeat=self._global is None)
 
     def __reduce__(self) -> tuple[Any, ...]:
         """A finished codistiller is pickled as an idle one, without the teachers or anything else of the run."""
@@ -110,6 +118,10 @@ class Codistiller(CoreCodistiller):
     def only_tests(self) -> bool:
         """Whether the site trains nothing. Its script then calls `finish` right after `join`."""
         return self._cross_site is not None and self._cross_site.only_tests
+
+    @property
+    def _owes_steps(self) -> bool:
+        return super()._owes_steps and not self.only_tests
 
     @property
     def _may_only_teach(self) -> bool:

@@ -142,12 +142,6 @@ class LateFailureError(GroupError):
     """The script has failed after its `finish`. No restart may train over that result."""
 
 
-class UnfinishedError(GroupError):
-    """The script has exited with 0 in the middle of its training. The node keeps that status."""
-
-    exit_status = 0
-
-
 class MachineError(UserError):
     """The machine failed, for example a disk or the network. Another start may help, as after any crash."""
 

@@ -22,7 +22,7 @@ from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.config.site import identity_file_of
 from p2pcodistill.core.node.process import Node
 from p2pcodistill.core.node.workers.supervise import StopSwitch
-from p2pcodistill.core.runfolder import BASELINE_FOLDER, RunPaths, is_locked, lock_folder
+from p2pcodistill.core.runfolder import BASELINE_FOLDER, KEPT_MODEL_FILE, RunPaths, is_locked, lock_folder
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.state.ending import ending_of, shows_finish
@@ -39,6 +39,7 @@ from p2pcodistill.report.site_baseline import (
 from p2pcodistill.report.site_result import site_warnings
 from p2pcodistill.report.terminal.last_screen import LastScreen
 from p2pcodistill.report.terminal.view import make_view
+from p2pcodistill.results.writing import retire
 
 
 class ScriptBaseline:
@@ -152,14 +153,17 @@ class ScriptBaseline:
         return status
 
     def _clear_folder(self) -> None:
-        """An earlier baseline was stopped, has failed, or is that of a shorter run. That of an earlier attempt is kept."""
+        """An earlier baseline was stopped, has failed, or is that of a shorter run. One with a result is kept."""
         set_outdated_aside(self._run.path)
         if entries(self._folder):
             if not mirrored(self._folder, Path("/")).exists():
                 raise RunFolderError(
                     f"{self._folder} holds other files: move them away, and run the command again"
                 )
-            shutil.rmtree(self._folder)
+            if (self._folder / KEPT_MODEL_FILE).exists():
+                retire(self._folder)
+            else:
+                shutil.rmtree(self._folder)
 
     def _originals(self) -> Originals:
         return originals_of(self._config, self._base_folder)

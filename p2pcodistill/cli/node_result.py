@@ -15,7 +15,7 @@ from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE
 from p2pcodistill.core.words import whole
 from p2pcodistill.report.federation import read_overview
 from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.report.model_files import model_lines, task_model_lines, unsaved_lines
+from p2pcodistill.report.model_files import earlier_lines, model_lines, task_model_lines, unsaved_lines
 from p2pcodistill.report.part import estimates_of
 from p2pcodistill.report.site_baseline import baseline_lines, compare_with_baseline
 from p2pcodistill.report.site_result import figure_lines, gain_lines, site_warnings
@@ -55,6 +55,8 @@ def show_result(
     if state.unsaved_model is not None and not config.uses_task:  # which has a file of its own
         headline = [*unsaved_lines(folder, state, config.run if config.consortium is None else None)]
         warnings = [each for each in warnings if not each.endswith(whole(state.unsaved_model.why))]
+    if result or headline:
+        (result or headline).extend(earlier_lines(folder, state))
     try:
         LastScreen(tables, result, warnings, [_folder_line(config, folder)], headline).show(
             sys.stdout, sys.stderr

@@ -1,11 +1,12 @@
 """How far a site's run has come, and what follows from that. The run folder, the ending and the supervisor ask here.
 
-    NEW ── a step, or anything sent ──> BEGUN ── near the planned length ──> ADVANCED ── the last step ──> TRAINED
-                                          └──────── finish() or close(), unless a stop or an error came first ───┘
+    NEW ── a step, or anything sent ──> BEGUN ── the last declared step ───────────────────────────> TRAINED
+                                          └───── finish() or close(), unless a stop or an error came first ───┘
 
     TRAINED ── finish() is through, and no stop came first ──> FINISHED
 
 A NEW run binds nothing, a TRAINED one has a result that no stop takes away, and no error makes a FINISHED one train again.
+A script that has trained has to say that it is through, by `finish` or `close`.
 `after_exit` says what the node does once the workers have gone. Nothing here does I/O.
 """
 
@@ -17,18 +18,17 @@ from typing import Literal, NamedTuple, TypeAlias
 
 from p2pcodistill.core.telemetry.records import CORE_EVENTS, Record
 
-NEAR_END_SHARE = 0.1
+_MAX_EXCESS = 0.1
 """A script may miscount its steps by this share of them."""
 _BINDING_EVENTS = ("frame-published", "part-published", "sum-served", "sum-taken", "state-saved")
 """Something has left the site, or is ready to. The last one sums up a long log, whose beginning may be gone."""
 
 
 class RunState(Enum):
-    """See the module. A run of unknown length is ADVANCED from the start, since it may end at any step."""
+    """See the module."""
 
     NEW = auto()
     BEGUN = auto()
-    ADVANCED = auto()
     TRAINED = auto()
     FINISHED = auto()
 
@@ -57,17 +57,15 @@ def is_new(log: Iterable[Record]) -> bool:
 
 def after_step(done_share: float | None, *, is_last: bool = False) -> RunState:
     """The state after this share of the planned length, if there is one. A plan that is far exceeded says nothing."""
-    if is_last or (done_share is not None and 1 <= done_share <= 1 + NEAR_END_SHARE):
-        return RunState.TRAINED
-    is_far = done_share is not None and done_share < 1 - NEAR_END_SHARE
-    return RunState.BEGUN if is_far else RunState.ADVANCED
+    is_trained = is_last or (done_share is not None and 1 <= done_share <= 1 + _MAX_EXCESS)
+    return RunState.TRAINED if is_trained else RunState.BEGUN
 
 
 def after_loop(state: RunState, *, is_stopped: bool, has_failed: bool = False) -> RunState:
     """The state once the script calls `finish` or `close`. It may end its training whenever it likes."""
     if state in (RunState.TRAINED, RunState.FINISHED):
         return state
-    return RunState.BEGUN if has_failed else state if is_stopped else RunState.TRAINED
+    return RunState.BEGUN if has_failed or is_stopped else RunState.TRAINED
 
 
 def after_exit(state: RunState, status: int, *, is_stopped: bool, would_repeat: bool) -> Exit:

@@ -16,6 +16,8 @@
   training/          training checkpoints, from which restarted workers resume
     set-aside/       what training had left whenever it began again; only the user deletes this
   kept-model.safetensors  the result, for `p2pcodistill.load_weights`
+  earlier-results/   results whose place a later one has taken (results/writing.py); only the user deletes this
+  interrupted-model.safetensors  the weights at a KeyboardInterrupt
   exports.json       where a library's trainer has saved the result in its own format
   model.safetensors  the final model of a built-in task
   model/             the final model instead, if a pretrained one was fine-tuned: a folder for `from_pretrained`
@@ -62,6 +64,8 @@ SCENARIO_FILE = "scenario.toml"
 STUDY_FILE = "study.json"
 """Likewise, in the folder of a study."""
 KEPT_MODEL_FILE = "kept-model.safetensors"
+INTERRUPTED_MODEL_FILE = "interrupted-model.safetensors"
+EARLIER_FOLDER = "earlier-results"
 CONSENSUS_FILE = "consensus.safetensors"
 OWN_MODEL_FILE = "own-model.safetensors"
 OWN_PROGRESS_FOLDER = "own-model"
@@ -71,7 +75,13 @@ RECOMMENDATION_FILE = "recommendation.json"
 PREDICTIONS_FILE = "predictions.safetensors"
 _TRAINING = "training"
 _SAVED_MODELS = ("model", "model.safetensors", KEPT_MODEL_FILE, GLOBAL_MODEL_FILE, "own-model*")
-_OF_A_BEGUN_RUN = (*_SAVED_MODELS, "training/step-*[1-9]*", "training/added-*", "checkpoints/*")
+_OF_A_BEGUN_RUN = (
+    *_SAVED_MODELS,
+    EARLIER_FOLDER,
+    "training/step-*[1-9]*",
+    "training/added-*",
+    "checkpoints/*",
+)
 _OF_A_START = ("training/*", "vocabulary.json", "token-ids", "classes-from-label2id")
 """What the workers may derive from their settings before the first step."""
 _KNOWN_BY = {
@@ -84,7 +94,7 @@ _KNOWN_BY = {
 _WRITTEN = (
     *_SAVED_MODELS,
     *(*_KNOWN_BY, BASELINE_FOLDER, "outbox", "checkpoints/*.part", "cross-site", "token-ids", "link"),
-    *(EVENTS_FILE, "group.json", "group*.log", "group-*", "model*.part", "earlier-model.safetensors"),
+    *(EVENTS_FILE, "group.json", "group*.log", "group-*", EARLIER_FOLDER, INTERRUPTED_MODEL_FILE),
     *(START_FILE, CONSENSUS_FILE, RECOMMENDATION_FILE, PREDICTIONS_FILE, f"own-{PREDICTIONS_FILE}"),
     *("vocabulary.json", "evaluation.json", "site-intercepts.json", "table1.csv", "table1.html"),
 )
@@ -212,34 +222,18 @@ class RunPaths:
         return Path(tempfile.mkdtemp(prefix=time.strftime("%Y%m%d-%H%M%S-"), dir=self.aside))
 
     def set_aside(self, *also: Path) -> Path | None:
-        """Move the training checkpoints, and `also` these paths, into a new folder of `aside`. The saved models stay in
-        use until new ones replace them, so they are linked there. Returns that folder, if one was needed. Raises OSError."""
-        moved = sorted(
-            {*self.training.glob("step-*"), self.training / OWN_PROGRESS_FOLDER, *also} - {self.aside}
-        )
-        linked = [path for pattern in _SAVED_MODELS for path in self.path.glob(pattern)]
-        if not (found := [path for path in (*linked, *moved) if path.exists()]):
+        """Move the training checkpoints, and `also` these paths, into a new folder of `aside`. Returns that folder, if one
+        was needed. Raises OSError."""
+        moved = {*self.training.glob("step-*"), self.training / OWN_PROGRESS_FOLDER, *also} - {self.aside}
+        if not (found := sorted(filter(Path.exists, moved))):
             return None
         folder = self.new_aside_folder()
         (folder / _TRAINING).mkdir(FOLDER_MODE)
         for path in found:
-            target = folder / path.relative_to(self.path)
-            if path in moved:
-                shutil.move(path, target)
-            elif path.is_dir():
-                shutil.copytree(path, target, copy_function=_link)
-            else:
-                _link(path, target)
+            shutil.move(path, folder / path.relative_to(self.path))
         for changed in (folder / _TRAINING, folder, self.aside, self.training):
             sync(changed)
         return folder
-
-
-def _link(source: Path | str, target: Path | str) -> None:
-    try:
-        os.link(source, target)
-    except OSError:  # not every file system has hard links
-        shutil.copy2(source, target)
 
 
 class RunFolder(RunPaths):

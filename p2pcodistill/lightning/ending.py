@@ -14,6 +14,7 @@ from typing import Any
 from lightning.pytorch import Callback, LightningModule, Trainer
 from lightning.pytorch.callbacks import ModelCheckpoint
 from lightning.pytorch.loggers.logger import DummyLogger, Logger
+from lightning.pytorch.plugins import AsyncCheckpointIO
 from lightning.pytorch.utilities import CombinedLoader
 from torch import Tensor
 
@@ -32,7 +33,8 @@ from p2pcodistill.own_model.own_training import (
     shift_last_bias,
     student_of,
 )
-from p2pcodistill.own_model.recommendation import forget_unless_for
+from p2pcodistill.own_model.recommendation import retire_unless_for
+from p2pcodistill.results.writing import staged_as, write_result
 
 OWN_MODEL_NAME = "own-model"
 _FIGURES = ("callback_metrics", "logged_metrics", "progress_bar_metrics")
@@ -51,7 +53,7 @@ def save_results(trainer: Trainer, pl_module: LightningModule) -> None:
         return
     own_path, file = path.with_stem(OWN_MODEL_NAME), path.with_name(RECOMMENDATION_FILE)
     if (finished := codistiller.global_model) is not None:
-        forget_unless_for(finished.digest, file, own_path)
+        retire_unless_for(finished.digest, file, own_path)
     save_last(trainer)
     if finished is not None:
         describe_global_model(path.parent, finished)
@@ -156,7 +158,22 @@ class _OwnLoop:
         pass
 
     def save(self) -> None:
-        self._trainer.save_checkpoint(self._path, weights_only=True)
+        strategy = self._trainer.strategy
+        given = strategy.checkpoint_io
+
+        def write(staged: Path) -> None:
+            strategy.barrier()  # each rank may write a shard
+            self._trainer.save_checkpoint(staged, weights_only=True)
+
+        if isinstance(given, AsyncCheckpointIO):  # the file has to be there before it is put in place
+            strategy.checkpoint_io = given.checkpoint_io
+        try:
+            if self._trainer.is_global_zero:
+                write_result(self._path, write)
+            else:
+                write(staged_as(self._path))
+        finally:
+            strategy.checkpoint_io = given
 
     def measure(self) -> Measured:
         codistiller, self._module.codistiller = self._module.codistiller, idle_codistiller()

@@ -9,14 +9,13 @@ from collections.abc import Callable, Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.files.atomic import write_durably
-from p2pcodistill.core.files.foreign import move_aside
 from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE, RECOMMENDATION_FILE
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.own_model.events import ModelsCompared
+from p2pcodistill.results.writing import retire
 
 _VERSION = 1
 
@@ -47,19 +46,15 @@ def forget(*paths: Path) -> None:
             path.unlink(missing_ok=True)
 
 
-def forget_unless_for(digest: str, file: Path, *paths: Path, is_run_folder: bool = False) -> None:
-    """`forget` the recommendation in `file` and the own model at `paths`, unless they belong to the global model with this
-    `digest`. Without a recommendation, as earlier releases left them, they belong to the one that is saved beside them.
-    If there is none either, they are the user's, unless their folder `is_run_folder`, and only get other names."""
+def retire_unless_for(digest: str, file: Path, *paths: Path) -> None:
+    """Among a trainer's files: `retire` the models at `paths` and their recommendation in `file`, unless they belong to the
+    global model with this `digest`. Without a recommendation, they belong to the one that is described there."""
     try:
         made_for = json.loads(file.read_bytes())["global_model_digest"]
     except OSError, ValueError, KeyError, TypeError, RecursionError:
-        made_for = digest_in(file.with_name("model"), file.parent, *paths)
-    if not made_for and not is_run_folder:
-        for path in filter(Path.exists, (file, *paths)):
-            warn(f"{path} is not from a run, so it is now {move_aside(path)}")
-    elif made_for != digest:
-        forget(file, *paths)
+        made_for = digest_in(file.parent, *paths)
+    if made_for != digest:
+        retire(*paths, file)
 
 
 def find_recommended(run_folder: Path) -> Path:

@@ -9,10 +9,18 @@ from typing import Any
 
 from p2pcodistill.assembly.exports import read_exports
 from p2pcodistill.assembly.state import SiteState, read_state
-from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE, RunPaths
-from p2pcodistill.core.words import next_run_name, whole
+from p2pcodistill.core.runfolder import (
+    BASELINE_FOLDER,
+    EARLIER_FOLDER,
+    EVENTS_FILE,
+    INTERRUPTED_MODEL_FILE,
+    RunPaths,
+)
+from p2pcodistill.core.words import counted, next_run_name, whole
 from p2pcodistill.report.sample import lone_advice
-from p2pcodistill.results.events import EARLIER_MODEL_FILE
+from p2pcodistill.results.writing import earlier_results
+
+_MAX_EARLIER = 6
 
 
 def model_lines(folder: Path, state: SiteState, entry: Mapping[str, Any] | None) -> Iterator[str]:
@@ -64,8 +72,25 @@ def unsaved_lines(folder: Path, state: SiteState, run: str | None) -> Iterator[s
     else:
         resumes = "start this command again, if the script resumes from its checkpoint, or else "
         yield f"Unless the script has saved the model itself, correct that, and {resumes * state.has_checkpoints}{anew}."
-    if (earlier := folder / EARLIER_MODEL_FILE).is_file():
-        yield f"The model of an earlier ending is in {_short(earlier)}"
+
+
+def earlier_lines(folder: Path, state: SiteState) -> Iterator[str]:
+    """The earlier results in the run `folder`, and beside the models that a trainer has saved."""
+    step = state.kept_model.step if state.kept_model else state.step
+    homes = dict.fromkeys(
+        each.resolve() for each in (folder, *(each.parent for each in read_exports(folder, step).values()))
+    )
+    for home in homes:
+        found = earlier_results(home)
+        if (num_more := len(found) - _MAX_EARLIER) > 0:
+            yield f"{counted(num_more, 'earlier result')} more: see {_short(home / EARLIER_FOLDER)}"
+        for each in found[-_MAX_EARLIER:]:
+            words = (
+                "The weights of an interrupted training are"
+                if each.name == INTERRUPTED_MODEL_FILE
+                else "An earlier result is"
+            )
+            yield f"{words} in {_short(each)}"
 
 
 def task_model_lines(folder: Path, state: SiteState, task: str) -> list[str]:

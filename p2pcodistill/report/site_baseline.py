@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-import shutil
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -18,6 +17,7 @@ from p2pcodistill.report.against_alone import against_alone, verdict_lines
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.results.events import LONE, ModelTested
+from p2pcodistill.results.writing import retire
 
 _DONE_FILE = "steps-of-the-run"
 _UNCHECKED = (
@@ -35,7 +35,7 @@ def set_outdated_aside(run_folder: Path) -> None:
     run, folder = RunPaths(run_folder), run_folder / BASELINE_FOLDER
     lone = SiteHistory.read(folder / EVENTS_FILE)
     if lone.start_unix_s and _is_of_earlier_attempt(lone, SiteHistory.read(run.events)):
-        shutil.move(folder, run.new_aside_folder())
+        retire(folder)
 
 
 def _is_of_earlier_attempt(lone: SiteHistory, history: SiteHistory) -> bool:

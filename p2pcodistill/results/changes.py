@@ -73,17 +73,6 @@ class Changes:
         self._ranks = ranks if has_shards(model) else Ranks()
         self.start = self._checksums(model, lambda _, tensor: not tensor.requires_grad)
         """Training checkpoints keep this, since a resumed script may load its weights before it joins."""
-        buffers = {} if ranks.rank else transient_buffers(model)
-        self._transient = {name: (each.dtype, checksum_of(each)) for name, each in buffers.items()}
-
-    def changed_transients(self, model: nn.Module) -> list[str]:
-        """On rank 0: the non-persistent buffers that have changed in this launch, other than by a cast."""
-        start = self._transient
-        return [
-            name
-            for name, each in transient_buffers(model).items()
-            if name not in start or (start[name][0] == each.dtype and start[name][1] != checksum_of(each))
-        ]
 
     def unchanged(self, model: nn.Module) -> set[str]:
         """The names of the tensors that are as at the start, in the model or a copy of it."""

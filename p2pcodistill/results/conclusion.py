@@ -54,9 +54,20 @@ class WriteAndTest(Conclusion):
         """The node of a global model holds all that the model is made of."""
         return self.cross_site is not None and self._global is None and self.cross_site.recall(step)
 
-    def restore(self, step: int, *, has_updated: bool) -> bool:
+    def restore(self, step: int) -> bool:
         """See `Conclusion`."""
-        return self._kept.restore(step, has_updated=has_updated)
+        return self._kept.restore(step, self._global_digest)
+
+    def save_interrupted(self, step: int) -> None:
+        """See `Conclusion`."""
+        self._kept.save_interrupted(step)
+
+    @property
+    def _global_digest(self) -> str | None:
+        """See `KeptModel.is_given_again`."""
+        if self._global is None:
+            return None
+        return self._global.result.digest if self._global.result else ""
 
     def diverged(self) -> list[str]:
         """See `Conclusion`."""
@@ -68,11 +79,12 @@ class WriteAndTest(Conclusion):
 
     def write(self, step: int, *, has_changed: bool, is_partial: bool) -> bool:
         """See `Conclusion`. A built-in task has written its model already."""
-        if self._kept.step != step and not (self.only_tests or self._kept.spares_trained(step)):
+        kept, digest = self._kept, self._global_digest
+        if kept.step != step and not self.only_tests:
             with awaiting_rank_zero(self._context.ranks):
-                self._kept.save(
-                    step, has_changed=has_changed, is_global=self._global is not None and not is_partial
-                )
+                if not kept.spares(step, digest, has_changed=has_changed):
+                    is_global = digest is not None and not is_partial
+                    kept.save(step, has_changed=has_changed, is_global=is_global, global_digest=digest or "")
         return self._kept.is_fixed
 
     def test(self, step: int) -> Iterator[None]:

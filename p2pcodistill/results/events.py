@@ -9,7 +9,7 @@ from p2pcodistill.core.telemetry.event import Event
 
 DIGEST_CHARS = 16
 EARLIER_MODEL_FILE = "earlier-model.safetensors"
-"""In a run folder: the kept model of an earlier ending, until a later one has been written."""
+"""In a run folder: where releases up to 0.12.0 have left the kept model if they could not write a later one."""
 OWN, MEMBER, CONSENSUS, GLOBAL, LONE = KINDS = ("own", "member", "consensus", "global", "lone")
 """The kinds of tested models: the one that this site has kept, the one that another member has kept, the mean of these, the
 global model, and the one that this site has trained alone."""

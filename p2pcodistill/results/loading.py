@@ -13,7 +13,7 @@ from typing import Literal
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.core.checkpoint.snapshot import own_state, own_tensors, unwrap
+from p2pcodistill.core.checkpoint.snapshot import own_names, own_state, own_tensors, unwrap
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.whole import fill
 from p2pcodistill.core.models.copying import in_training_mode
@@ -67,7 +67,7 @@ class _Loading:
 
     def __init__(self, module: nn.Module, file: WeightsFile, kept: WeightsFile | None) -> None:
         self._own = own = dict(own_tensors(module))
-        self._transient, self._path = transient_buffers(module), file.path
+        self._module, self._transient, self._path = module, transient_buffers(module), file.path
         self._header = header = (kept or file).header
         renamed: dict[str, str] = {}
         if not file.tensors.keys() <= own.keys():  # a `state_dict` may have names of its own
@@ -80,6 +80,7 @@ class _Loading:
         given = {renamed.get(name, name): each for name, each in file.tensors.items()}
         given = {aliases.get(name, name): each for name, each in given.items()}
         self._stored = ({} if kept is None else kept.tensors) | given
+        self._buffers = {name: self._stored.pop(name) for name in header.buffers if name in self._stored}
         self._sources = {name: name for name in self._stored} | aliases
         self._left_out: dict[str, Fingerprint | tuple[float, ...] | None] = header.unchanged | header.left_out
         if not {*aliases.values()} <= self._stored.keys():
@@ -116,6 +117,7 @@ class _Loading:
         with torch.inference_mode():
             for name, source in self._sources.items():
                 fill(self._own[name], self._stored[source])
+        self._load_buffers()
         if spared := self._spared & self._own.keys():
             warn(
                 f"{self._path} has no {some_of(spared)}, so these stay as they are: they were local or frozen, and may "
@@ -124,9 +126,24 @@ class _Loading:
         told, own = self._header.transient, self._transient
         if other := [name for name in told.keys() & own if not self._is_same(own[name], told[name])]:
             warn(
-                f"the non-persistent {some_of(other)} had other values at the end of the run, and no file holds them: if "
-                "predictions depend on them, set them yourself"
+                f"the non-persistent {some_of(other)} had other values throughout the run: if predictions depend on them, "
+                f"{_AS_AT_JOIN}"
             )
+
+    def _load_buffers(self) -> None:
+        """Those that are not persistent may have grown in training, or have been made there."""
+        own_name = own_names(self._module)
+        parts = {own_name(f"{path}._".lstrip("."))[:-1]: part for path, part in self._module.named_modules()}
+        for name, stored in self._buffers.items():
+            own, last = self._transient.get(name), name.rpartition(".")[2]
+            if own is not None and is_writable(own) and own.shape == stored.shape:
+                with torch.inference_mode():
+                    fill(own, stored)
+            elif (part := parts.get(name.removesuffix(last))) is not None and name not in self._own:
+                like = next(iter(self._own.values()), None) if own is None else own
+                values = stored.tensor().to("cpu" if like is None or like.is_meta else like.device)
+                vars(part).pop(last, None)  # such as a None in its place
+                part.register_buffer(last, values, persistent=False)
 
     def _require_places(self) -> None:
         own, path, sources = self._own, self._path, self._sources

@@ -20,6 +20,7 @@ from p2pcodistill.core.words import some_of
 from p2pcodistill.errors import ConfigError, MalformedError, RunFolderError
 from p2pcodistill.results.events import EARLIER_MODEL_FILE
 from p2pcodistill.results.weights import WeightsFile, digest_of
+from p2pcodistill.results.writing import earlier_results
 
 _FILES = {
     "kept": (KEPT_MODEL_FILE, "whose script has called finish()"),
@@ -38,10 +39,11 @@ def open_result(path: Path, which: str) -> tuple[WeightsFile, WeightsFile | None
     name, condition = _FILES[which]
     found = path if path.is_file() else path / name
     if not found.is_file():
-        earlier = (path if path.name == KEPT_MODEL_FILE else found).with_name(EARLIER_MODEL_FILE)
-        if which != "consensus" and earlier.is_file():
+        folder = (path if path.name == KEPT_MODEL_FILE else found).parent
+        names = (found.name, EARLIER_MODEL_FILE) if which != "consensus" else (found.name,)
+        if earlier := [each for each in earlier_results(folder) if each.name in names]:
             raise RunFolderError(
-                f"the last finish() has left no {KEPT_MODEL_FILE}: for the model of an earlier one, give {earlier}"
+                f"the last finish() has left no {found.name}: for the model of an earlier one, give {earlier[-1]}"
             )
         raise RunFolderError(f"there is no {found}: give the run folder of a finished run {condition}")
     file = WeightsFile(found)
@@ -68,7 +70,7 @@ def open_result(path: Path, which: str) -> tuple[WeightsFile, WeightsFile | None
 
 
 def _is_of_earlier_ending(consensus: WeightsFile) -> bool:
-    """As after a full disk, which has taken neither the last kept model nor the last consensus."""
+    """As after a full disk under 0.12.0, which has taken neither the last kept model nor the last consensus."""
     told = consensus.header
     with contextlib.suppress(MalformedError):
         earlier = WeightsFile(consensus.path.with_name(EARLIER_MODEL_FILE)).header

@@ -73,12 +73,19 @@ class Header(StrictModel, extra="ignore"):
     """The updates of each site whose weights it holds."""
     attempt: int = 0
     """Of a kept model: the number of the attempt that has made it; 0 if that is not known."""
+    program: str = ""
+    planned_steps: int = 0
+    """The digest of that launch's script and arguments, and the length that it has declared. Older files lack both."""
+    global_digest: str = ""
+    """That of the global model which it holds, if that is known."""
+    buffers: tuple[str, ...] = ()
+    """Those of its tensors that are non-persistent buffers."""
     unchanged: dict[str, tuple[float, ...]] = Field(default_factory=dict)
     """What 0.9.0 has in place of `left_out`: a few numbers of each."""
     left_out: dict[str, Fingerprint | None] = Field(default_factory=dict)
     """Of a kept model: its other tensors; None for a packed one. Like the next two, this is in no file that travels."""
     transient: dict[str, Fingerprint | None] = Field(default_factory=dict)
-    """Its non-persistent buffers."""
+    """Its other non-persistent buffers."""
     local: tuple[str, ...] | None = None
     """The names of its local tensors."""
     pairs: tuple[str, ...] = ()

@@ -16,7 +16,6 @@ from transformers.trainer_utils import sort_checkpoints
 from p2pcodistill.assembly.exports import Export, note_export
 from p2pcodistill.assembly.this_site import read_simulation
 from p2pcodistill.codistiller import Codistiller
-from p2pcodistill.core.files.foreign import move_aside
 from p2pcodistill.core.runfolder import RECOMMENDATION_FILE
 from p2pcodistill.core.strategies.divergence import may_checkpoint
 from p2pcodistill.federated.global_model.description import describe_global_model
@@ -31,13 +30,13 @@ from p2pcodistill.own_model.own_training import (
     shift_last_bias,
     student_of,
 )
-from p2pcodistill.own_model.recommendation import forget, forget_unless_for
+from p2pcodistill.own_model.recommendation import forget, retire_unless_for
+from p2pcodistill.results.writing import staged_as, write_result
 from p2pcodistill.transformers.checkpoints import is_of_site, is_replaceable
 from p2pcodistill.transformers.logits import fit_to_copy
 from p2pcodistill.transformers.trials import on_trial, replaced
 
 OWN_MODEL_FOLDER, GLOBAL_MODEL_FOLDER, FINAL_MODEL_FOLDER = "own-model", "global-model", "final-model"
-_OWN_MARK = ".p2pcodistill"
 
 
 def end_training(trainer: Any) -> None:
@@ -119,7 +118,10 @@ def _save_final_weights(trainer: Any) -> None:
         may_replace and not is_doomed and is_replaceable(checkpoint, last.parent, trainer.codistillation_site)
     )
     if context.ranks.broadcast_object(may_replace):
-        _save_as(trainer, staged := last.with_name("_final-weights"))
+        staged = last.with_name("_final-weights")
+        if args.should_save:
+            forget(staged)  # whatever a kill has left
+        trainer.save_weights(str(staged))
         if args.should_save:
             for file in sorted(each for each in staged.rglob("*") if each.is_file()):
                 os.renames(file, checkpoint / file.relative_to(staged))  # the folder goes with its last file
@@ -128,13 +130,7 @@ def _save_final_weights(trainer: Any) -> None:
         export(trainer, "kept", checkpoint)
     else:
         folder = last.with_name(f"{'_' if args.push_to_hub else ''}{FINAL_MODEL_FOLDER}")
-        if args.should_save and folder.exists() and not (folder / _OWN_MARK).exists():
-            context.warn(
-                f"{folder} is not from a run, so it is now {move_aside(folder)}", topic="foreign folder"
-            )
         _save_as(trainer, folder)
-        if args.should_save:
-            (folder / _OWN_MARK).touch()
         context.warn(f"no checkpoint has the final weights: load {folder}", topic="checkpoint")
         export(trainer, "kept", folder)
     context.ranks.barrier()  # the script may load it on any rank
@@ -150,7 +146,7 @@ def _end_at_home(trainer: Any, global_loss: float) -> None:
     if not may_checkpoint(codistiller.context):
         return
     if digest:
-        forget_unless_for(digest, file, folder, global_folder)
+        retire_unless_for(digest, file, folder, global_folder)
     if not codistiller.own_model_share:
         return
     # The script only saves the global model when `train` returns, which an error or the end of the job may prevent.
@@ -171,13 +167,17 @@ def _end_at_home(trainer: Any, global_loss: float) -> None:
 
 def _save_as(trainer: Any, folder: Path, finished: GlobalModelFinished | None = None) -> None:
     """Save the model as it is now, and describe it if it is the `finished` global one. `folder` is never half written."""
-    partial = folder.with_name(f"_{folder.name.lstrip('_')}.part")
-    trainer.save_weights(str(partial))
-    if trainer.args.should_save:
+
+    def write(staged: Path) -> None:
+        trainer.save_weights(str(staged))
         if finished is not None:
-            describe_global_model(partial, finished)
-        forget(folder)
-        partial.replace(folder)
+            describe_global_model(staged, finished)
+
+    if trainer.args.should_save:
+        folder.parent.mkdir(parents=True, exist_ok=True)
+        write_result(folder, write)
+    else:
+        trainer.save_weights(str(staged_as(folder)))
 
 
 class _OwnLoop:

@@ -43,7 +43,7 @@ FRAMES = 'Traceback (most recent call last):\n  File "t.py", line 1, in <module>
 def quick_cards(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(process, "keep_freed_buffers", lambda: None)
     monkeypatch.setattr(
-        supervise.Supervisor, "_state_at_exit", lambda *_: RunState.ADVANCED
+        supervise.Supervisor, "_state_at_exit", lambda *_: RunState.TRAINED
     )  # no script joins
     monkeypatch.setattr(cards, "MIN_INTERVAL_S", 0.05)
     monkeypatch.setattr(cards, "INTERVAL_PER_MEMBER_S", 0.0)

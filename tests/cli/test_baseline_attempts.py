@@ -118,7 +118,7 @@ def test_a_new_attempt_gets_a_new_baseline_and_the_old_one_is_kept(
     assert has_verdict() == (False, False) and baseline.is_all_that_is_left()
     asyncio.run(baseline.conclude())
     assert has_verdict() == (True, True) and len(lone_runs) == 2
-    assert [path.read_bytes() for path in RUN.glob("training/set-aside/*/baseline/events.jsonl")] == [old]
+    assert [path.read_bytes() for path in RUN.glob("earlier-results/*/baseline/events.jsonl")] == [old]
 
 
 @pytest.mark.usefixtures("lone_runs")
@@ -136,7 +136,7 @@ def test_without_the_flag_no_lone_model_of_an_earlier_attempt_stays_in_place(
     peer = f"tokyo=tcp://127.0.0.1:1#{Identity.generate().public}"
     assert main(["node", "--name", "berlin", "--peer", peer, "--script", "train.py"]) == 0
     assert (RUN / "baseline").exists() == begun.is_resumed
-    assert any(RUN.glob("training/set-aside/*/baseline")) != begun.is_resumed
+    assert any(RUN.glob("earlier-results/*/baseline")) != begun.is_resumed
 
 
 @pytest.mark.usefixtures("lone_runs")

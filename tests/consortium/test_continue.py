@@ -125,8 +125,10 @@ def test_beginning_again_deletes_nothing(tmp_path: Path) -> None:
             file.unlink(missing_ok=True)
             file.write_text(str(stage))
         Attempts(paths).enter(stage)
-    assert paths.model.exists()
-    for name in names:
+    assert (
+        paths.model.exists() and (tmp_path / "model/weights").exists()
+    )  # until a new result takes their place
+    for name in names[:2]:
         assert sorted(file.read_text() for file in paths.aside.glob(f"*/{name}")) == ["2", "3"]
 
 

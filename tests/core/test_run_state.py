@@ -17,7 +17,7 @@ from p2pcodistill.core.telemetry.state.saving import read_state_of
 from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.errors import RunFolderError
 
-NEW, BEGUN, ADVANCED, TRAINED, FINISHED = RunState
+NEW, BEGUN, TRAINED, FINISHED = RunState
 FIRST = {"run": "trial", "name": "berlin", "group": {"num_ranks": 2}, "codistillation": {"weight": 1.0}}
 CORRECTED = FIRST | {"group": {"num_ranks": 1}}
 
@@ -27,11 +27,11 @@ CORRECTED = FIRST | {"group": {"num_ranks": 1}}
     [
         (0, BEGUN),
         (0.8, BEGUN),
-        (0.95, ADVANCED),
+        (0.95, BEGUN),
         (1, TRAINED),
         (1.01, TRAINED),
-        (2, ADVANCED),
-        (None, ADVANCED),
+        (2, BEGUN),
+        (None, BEGUN),
     ],
 )
 def test_steps_lead_to_a_trained_run_only_if_the_plan_holds(share: float | None, state: RunState) -> None:
@@ -41,14 +41,14 @@ def test_steps_lead_to_a_trained_run_only_if_the_plan_holds(share: float | None,
 
 def test_only_a_script_that_ends_by_its_own_choice_is_trained_early() -> None:
     assert after_loop(BEGUN, is_stopped=False) is TRAINED
-    assert after_loop(ADVANCED, is_stopped=True) is ADVANCED
-    assert after_loop(ADVANCED, is_stopped=False, has_failed=True) is BEGUN
+    assert after_loop(BEGUN, is_stopped=True) is BEGUN
+    assert after_loop(BEGUN, is_stopped=False, has_failed=True) is BEGUN
     assert after_loop(TRAINED, is_stopped=True, has_failed=True) is TRAINED
 
 
 def test_a_status_of_0_does_not_finish_a_run_that_has_only_begun() -> None:
     exits = [after_exit(state, 0, is_stopped=False, would_repeat=False) for state in RunState]
-    assert exits == ["unfinished", "unfinished", "finished", "finished", "finished"]
+    assert exits == ["unfinished", "unfinished", "finished", "finished"]
     assert after_exit(BEGUN, 0, is_stopped=True, would_repeat=False) == "stopped"
     assert after_exit(BEGUN, 1, is_stopped=False, would_repeat=False) == "crashed"
     assert after_exit(BEGUN, 1, is_stopped=True, would_repeat=True) == "failed"

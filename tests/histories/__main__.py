@@ -4,6 +4,7 @@ PYTHONPATH=tests python -m histories 0 2000       a failure prints its seed, and
 PYTHONPATH=tests python -m histories 17 18 --tell     also what the sites say
 PYTHONPATH=tests python -m histories 0 1000 --averaging     sites with `--average --wait`, in place of a global model
 PYTHONPATH=tests python -m histories 0 1000 --attempts     such sites that also abort, and start again
+PYTHONPATH=tests python -m histories 0 1000 --habits       scripts whose habits endanger their results
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 import torch
-from histories import checking, drawing, playing
+from histories import checking, drawing, habits, playing
 from histories.averaging import attempts, cross_site
 from histories.averaging import checking as averaging_checking
 from histories.averaging import drawing as averaging_drawing
@@ -59,6 +60,7 @@ WAYS = {
     "attempts": ATTEMPTS,
     "global-attempts": GLOBAL_ATTEMPTS,
     "cross-site": CROSS_SITE,
+    "habits": Way(habits.draw, habits.Play, habits.broken, habits.notes),
 }
 
 

@@ -60,8 +60,8 @@ async def test_a_neighbour_waits_through_all_attempts_that_leave_no_result(sites
     await lagos.until("group-joined")
     attempts = [
         ("never joins", 2, "never joined"),
-        ("caught", 0, "no result"),
-        ("exits", 0, "no result"),
+        ("caught", 2, "no result"),
+        ("exits", 2, "no result"),
         ("known", 2, "instead of logits"),
     ]
     for number, (what, status, told) in enumerate(attempts, 1):

@@ -72,5 +72,5 @@ async def test_members_of_an_earlier_version_finish_their_global_model_and_go_ba
     digests = {site.all("global-model-finished")[-1]["digest"] for site in made}
     assert len(digests) == 1 and first["digest"] not in digests
     (aside,) = (folder / "training/set-aside").iterdir()
-    assert (aside / "model" / weights.name).read_bytes() == weights.read_bytes()
+    assert (folder / "earlier-results/1/model" / weights.name).read_bytes() == weights.read_bytes()
     assert (aside / "training/step-00000100").is_dir()

@@ -60,7 +60,7 @@ def test_the_file_says_what_it_is_and_holds_what_has_changed(tmp_path):
     assert (file.header.kind, file.header.run, file.header.steps) == ("kept", "trial", {"a": 2})
     assert [name for name in file.names if "norm" not in name] == ["average.weight", "head.weight"]
     torch.testing.assert_close(load_weights(build(), tmp_path).state_dict(), site.model.state_dict())
-    assert [*tmp_path.iterdir()] == [tmp_path / FILE]
+    assert (load_weights(build(), tmp_path / "earlier-results/1").head.weight == 2).all()
 
 
 def test_a_script_that_skips_its_training_leaves_the_result_as_it_is(tmp_path):
@@ -143,15 +143,15 @@ def test_a_mishap_leaves_the_earlier_file_and_lets_the_script_go_on(tmp_path, mo
     if mishap in patches:
         monkeypatch.setattr(*patches[mishap])
     site.train(3.0 if mishap in patches else math.nan).finish()
-    assert [each.read_bytes() for each in tmp_path.iterdir()] == [earlier]
+    assert [each.read_bytes() for each in tmp_path.rglob("*") if each.is_file()] == [earlier]
     assert mishap in site.said(WorkerWarned)[-1].why
     assert site.said(ModelNotSaved)[-1].has_diverged == (mishap == "diverged")
     monkeypatch.undo()
-    with pytest.raises(RunFolderError, match=r"earlier-model\.safetensors"):
+    with pytest.raises(RunFolderError, match=f"earlier-results/1/{FILE}"):
         load_weights(build(), tmp_path)
-    assert (load_weights(build(), tmp_path / "earlier-model.safetensors").head.weight == 2).all()
     site.train(4.0).finish()
-    assert [*tmp_path.iterdir()] == [tmp_path / FILE]
+    assert (load_weights(build(), tmp_path / "earlier-results/1" / FILE).head.weight == 2).all()
+    assert (load_weights(build(), tmp_path).head.weight == 4).all()
 
 
 @pytest.mark.parametrize("is_there", [False, True])
@@ -220,8 +220,9 @@ def test_the_built_in_trainer_writes_it_too_although_it_runs_no_exit_functions(t
 
 def test_a_restart_that_ends_with_the_same_model_needs_no_room(tmp_path, monkeypatch):
     Site(tmp_path).train().finish()
+    again = Site(tmp_path).train()
     limit_disk(monkeypatch, tmp_path, MODEL_BYTES)
-    assert Site(tmp_path).train().finish().said(ModelSaved)
+    assert again.finish().said(ModelSaved)
     assert [*tmp_path.iterdir()] == [tmp_path / FILE]
 
 

@@ -194,19 +194,15 @@ def test_packed_weights_cause_no_refusal(tmp_path):
     assert (load_weights(other, tmp_path).head.weight == 2).all()
 
 
-def test_non_persistent_buffers_that_training_has_changed_are_named(tmp_path, caplog):
+def test_non_persistent_buffers_that_were_built_otherwise_are_named(tmp_path, caplog):
     model, other = build(), build()
     for each in (model, other):
         for name in ("counts", "table"):
             each.register_buffer(name, torch.ones(3), persistent=False)
-    site = Site(tmp_path, model).train()
     model.counts += 1
-    (warning,) = site.finish().said(WorkerWarned)
-    caplog.clear()
+    assert not Site(tmp_path, model).train().finish().said(WorkerWarned)
     load_weights(other, tmp_path)
-    assert all(
-        "non-persistent 'counts'" in told and "table" not in told for told in (warning.why, caplog.text)
-    )
+    assert "non-persistent 'counts'" in caplog.text and "table" not in caplog.text
 
 
 def test_a_consensus_names_the_local_tensors_that_it_cannot_load_and_what_it_cannot_check(tmp_path, caplog):
@@ -223,6 +219,12 @@ def test_a_consensus_names_the_local_tensors_that_it_cannot_load_and_what_it_can
 def test_the_consensus_of_an_earlier_ending_is_not_handed_out_in_silence(tmp_path):
     end(a := Member(tmp_path, "a", members="ab").train(), Member(tmp_path, "b", members="ab").train())
     a.train().codistiller.finish()
+    with pytest.raises(RunFolderError, match="earlier-results/1/consensus"):
+        load_weights(network(), tmp_path / "a", "consensus")
+    load_weights(network(), tmp_path / "a/earlier-results/1", "consensus")
+    shutil.move(
+        tmp_path / "a/earlier-results/1/consensus.safetensors", tmp_path / "a"
+    )  # where 0.12.0 has left it
     with pytest.raises(RunFolderError, match="another ending"):
         load_weights(network(), tmp_path / "a", "consensus")
     load_weights(network(), tmp_path / "a/consensus.safetensors")
@@ -232,6 +234,9 @@ def test_nor_is_it_if_the_last_ending_has_left_no_file_at_all(tmp_path):
     end(a := Member(tmp_path, "a", members="ab").train(), Member(tmp_path, "b", members="ab").train())
     a.train().model[0].bias.data.fill_(math.nan)
     a.codistiller.finish()
+    earlier = tmp_path / "a/earlier-results/1"  # 0.12.0 has left these in the run folder
+    shutil.move(earlier / "consensus.safetensors", tmp_path / "a")
+    shutil.move(earlier / FILE, tmp_path / "a/earlier-model.safetensors")
     with pytest.raises(RunFolderError, match="earlier ending"):
         load_weights(network(), tmp_path / "a", "consensus")
     load_weights(network(), tmp_path / "a/consensus.safetensors")

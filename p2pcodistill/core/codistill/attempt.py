@@ -73,6 +73,16 @@ class Attempt:
         return not self.is_changed and (self.has_made() if self.is_resumed else has_crashed)
 
     @property
+    def program(self) -> str:
+        """The digest of this launch's script and arguments; empty if it is not known."""
+        return self._exchange.program if self._exchange else ""
+
+    @property
+    def has_finished(self) -> bool:
+        """Whether the run has finished before."""
+        return self._inbox is not None and self._inbox().run_finished is not None
+
+    @property
     def is_complete(self) -> bool:
         """Whether the run has finished before, and no member has anything to add."""
         finished = self._inbox().run_finished if self._inbox else None

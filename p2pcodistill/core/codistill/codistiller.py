@@ -15,6 +15,7 @@ import atexit
 import contextlib
 import os
 import sys
+import threading
 import time
 from collections.abc import Iterator, Mapping
 from typing import Any, Self
@@ -49,6 +50,12 @@ _POLL_GROWTH = 1.05
 _MAX_POLL_S = 0.1
 
 
+def _errors() -> list[BaseException]:
+    """The exception that is being handled, and the one with which the interpreter is exiting."""
+    fatal = None if threading.main_thread().is_alive() else getattr(sys, "last_value", None)
+    return [each for each in (sys.exception(), fatal) if each is not None]
+
+
 class CoreCodistiller:
     """One student's side of codistillation. `p2pcodistill.Codistiller` adds the methods of the features.
 
@@ -61,7 +68,9 @@ class CoreCodistiller:
         given = Options(**options)
         self._exchange, self._run, self._sleep = given.exchange, given.run, given.sleep
         self._num_steps = 0
-        self._has_ended = False
+        self._has_ended = self._has_failed = False
+        self._known_errors = _errors()
+        self._pid = os.getpid()
         self._finished_in: int | None = None  # the process that has called `finish`
         self.exchange_s = 0.0
         """Seconds that the training thread has spent on the exchange: averaging, copying snapshots, agreeing, swapping
@@ -108,7 +117,9 @@ class CoreCodistiller:
     def _note_progress(self, *, is_last: bool = False) -> None:
         of_all = self._collaboration.progress
         self.ending.note_progress(
-            self._progress.known_share(self._num_steps) if of_all is None else of_all, is_last=is_last
+            self._num_steps,
+            self._progress.known_share(self._num_steps) if of_all is None else of_all,
+            is_last=is_last,
         )
 
     def _make_conclusion(self) -> Conclusion:
@@ -283,6 +294,7 @@ class CoreCodistiller:
         self._stopwatch.switch("training")
         self.reporter.begin()
         self._num_steps += 1
+        self._known_errors = _errors()
         self.ending.note_update()
         num_tokens = self._progress.end_update(num_tokens, self._ranks)
         for check in self._checks:
@@ -421,8 +433,11 @@ class CoreCodistiller:
         tries the final mean and publishes the result, or says why it cannot. After a stop, nothing waits, and only a site
         that has made all of its steps writes its model.
 
-        A site that calls this without any update only teaches: it offers its model as it is, and learns from nobody.
-        That does not hold after a stop, or with `only_tests`, sums or a global model.
+        While an exception is under way, as in a `finally`, this acts as `close` does, unless all declared steps are made.
+        After a KeyboardInterrupt or SystemExit, it first saves the weights as `interrupted-model.safetensors`.
+
+        A site that has declared no length, and calls this without any update, only teaches: it offers its model as it is,
+        and learns from nobody. That does not hold after a stop, or with `only_tests`, sums or a global model.
 
         If the site has used `validate`, or the weights change here, the final model's loss is logged, unless the script has
         logged one for these weights.
@@ -434,10 +449,31 @@ class CoreCodistiller:
                 that make the global model much worse at this site are named. A score, for which higher is better, decides
                 nothing.
             has_trainer: Only for the package's own integrations, which save their checkpoints before the result is written.
+
+        Raises:
+            ConfigError: The script has declared steps, and has made none.
         """
+        if self._has_failed:
+            return
+        if (error := self._new_error()) is not None and not self._collaboration.is_trained:
+            self._has_failed = True
+            try:
+                if not isinstance(error, Exception):
+                    self.ending.save_interrupted(self._num_steps)
+            finally:
+                self.close()
+            return
         self._check_call("finish")
         if not self._collaboration.has_start:  # there has been no update
             self.poll()
+        if self._owes_steps:
+            self.wait()  # a global model may have the site's steps already, or no budget left
+            self._stop_vote.poll()
+            if self._owes_steps and not self.is_held:
+                raise ConfigError(
+                    "the script has declared the length of its training, and calls finish() without any step: does its "
+                    "loader have fewer rows than one batch? A site that only teaches passes neither num_steps nor num_tokens"
+                )
         if not self._num_steps and self._may_only_teach:
             self._stop_vote.poll()
             if not self.stop_requested:
@@ -446,16 +482,34 @@ class CoreCodistiller:
         self.wait()
         self._finished_in = os.getpid()
 
+    def _new_error(self) -> BaseException | None:
+        """The exception that has ended the loop. One in whose handler the script has trained has not."""
+        return next((each for each in _errors() if not any(each is old for old in self._known_errors)), None)
+
+    @property
+    def _owes_steps(self) -> bool:
+        """Whether the site has declared a length, has made no step, and has no reason for that."""
+        if self._num_steps or not self.is_connected or self.stop_requested:
+            return False
+        is_declared = self.has_budget or self._progress.planned_steps > 0
+        return (
+            is_declared
+            and not self._collaboration.published_steps
+            and (self._collaboration.progress or 0) < 1
+        )
+
     @property
     def _may_only_teach(self) -> bool:
         """Whether a `finish` without any update has no other meaning at this site."""
         return self.is_connected
 
     def close_at_exit(self) -> None:
-        """For `atexit`: `close`, if the script has called `finish`, and has not failed since."""
+        """For `atexit`: `close`, if the script has called `finish` or has stopped for SIGTERM, and has not failed since."""
         if hasattr(sys, "last_value"):
             return
-        if self._finished_in == os.getpid():
+        if self._finished_in == os.getpid() or (
+            preemption.is_signalled() and self.stop_requested and self._pid == os.getpid()
+        ):
             self.close()
         elif not self.stop_requested:
             self.report(StepsCounted(self._num_steps, 0.0, 0.0, 0.0))
@@ -655,11 +709,12 @@ class CoreCodistiller:
         """
         atexit.unregister(self.close_at_exit)
         self._start.stop_watching()
-        error = sys.exception()
+        error = self._new_error()
         has_failed = error is not None and not (isinstance(error, SystemExit) and not error.code)
+        has_failed |= self._has_failed or self._owes_steps
         if not self.validations.is_closed:
             self.ending.leave_loop(has_failed=has_failed)
-        if sys.exception() is None and not self.stop_requested:
+        if error is None and not self.stop_requested:
             self.validations.settle(self._num_steps)
             if not self.validations.is_closed:
                 for check in self._checks:

@@ -53,9 +53,12 @@ class Conclusion:
         """Load the weights that an interrupted ending has chosen after this step, and return whether there are any."""
         return False
 
-    def restore(self, step: int, *, has_updated: bool) -> bool:
-        """Load the result if the run has finished after this step before, and return whether it has."""
+    def restore(self, step: int) -> bool:
+        """Load the result if the run has finished before and this launch has only repeated it, and return whether it has."""
         return False
+
+    def save_interrupted(self, step: int) -> None:
+        """Keep the weights of a training that the user has interrupted, under another name than a result's."""
 
     def diverged(self) -> list[str]:
         """On rank 0: the members that are known to have ended without last weights."""
@@ -101,16 +104,20 @@ class Ending:
         self._is_unpublished = self._has_trainer = self._has_changed = self._has_updated = False
         self._ended_step: int | None = None  # a restart from its weights does not choose again
         self._concluded_step: int | None = None
-        self._state = RunState.NEW
+        self._state = self._told = RunState.NEW
+        self._is_open = (
+            False  # whether the script has trained, or has declared steps, and has yet to leave its loop
+        )
         self._tell: Callable[[RunState], None] = lambda _: None
 
     def tell_states(self, tell: Callable[[RunState], None]) -> None:
-        """Call `tell` with the state of the run, now and whenever it changes."""
+        """Call `tell` with the state in which an exit would leave the run, now and whenever that changes."""
         self._tell = tell
-        tell(self._state)
+        tell(self._told)
 
-    def note_progress(self, done_share: float | None, *, is_last: bool = False) -> None:
-        """So much of the planned length is done, if that is known."""
+    def note_progress(self, step: int, done_share: float | None, *, is_last: bool = False) -> None:
+        """The site has made `step` updates, which is so much of the planned length, if that is known."""
+        self._is_open = step > 0 or done_share == 0
         self._enter(after_step(done_share, is_last=is_last))
 
     def note_update(self) -> None:
@@ -119,15 +126,21 @@ class Ending:
 
     def leave_loop(self, *, has_failed: bool = False) -> None:
         """The script makes no more updates."""
-        self._enter(
-            after_loop(self._state, is_stopped=self._collaboration.stop_requested, has_failed=has_failed)
-        )
+        state = after_loop(self._state, is_stopped=self._collaboration.stop_requested, has_failed=has_failed)
+        self._is_open = state is RunState.BEGUN
+        self._enter(state)
 
     def _enter(self, state: RunState) -> None:
-        if state is not self._state:
-            self._state = state
-            self._collaboration.is_trained = state in (RunState.TRAINED, RunState.FINISHED)
-            self._tell(state)
+        self._state = state
+        self._collaboration.is_trained = state in (RunState.TRAINED, RunState.FINISHED)
+        told = state if state is RunState.FINISHED else RunState.BEGUN if self._is_open else RunState.TRAINED
+        if told is not self._told:
+            self._told = told
+            self._tell(told)
+
+    def save_interrupted(self, step: int) -> None:
+        """See `Conclusion`."""
+        self._conclusion.save_interrupted(step)
 
     @property
     def is_cut_short(self) -> bool:
@@ -215,8 +228,10 @@ class Ending:
         collaboration = self._collaboration
         may_recall = self._concluded_step is None and not collaboration.stop_requested
         is_recalled = may_recall and self._conclusion.recall(step)
-        if may_recall and not (is_recalled or self._has_trainer or collaboration.endings):
-            is_recalled = self._conclusion.restore(step, has_updated=self._has_updated)
+        # A trainer that has made no update has resumed with its result, in its own form.
+        may_restore = may_recall and has_script and (self._has_updated or not self._has_trainer)
+        if may_restore and not (is_recalled or collaboration.endings):
+            is_recalled = self._conclusion.restore(step)
         if is_recalled:
             self._note_final(step)
         if self._ended_step == step and not collaboration.endings:
@@ -235,6 +250,8 @@ class Ending:
             while (has_changed := self.combine(evaluate, step)) is None:
                 collaboration.give_up(self._conclusion.diverged())
                 yield
+            if may_restore and collaboration.endings and not collaboration.stop_requested:
+                self._conclusion.restore(step)  # for the tensors that are the site's own
             if has_script:
                 collaboration.after_finish()
         if self.is_cut_short:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -16,9 +15,3 @@ def require_room(folder: Path, patterns: Iterable[str]) -> None:
             raise RunFolderError(
                 f"{path} would be replaced, and is not from p2pcodistill: move it away, or choose another folder"
             )
-
-
-def move_aside(path: Path) -> Path:
-    """Give `path` a free name beside it, and return that. Raises OSError."""
-    names = (path.with_stem(f"{path.stem}-earlier-{number}") for number in itertools.count(1))
-    return path.rename(next(name for name in names if not name.exists()))

@@ -402,6 +402,9 @@ class GroupExchange(RankExchange):
     MachineError if the node does not answer.
     """
 
+    is_unfinished = False
+    """Whether the script still owes its training, or the end of that."""
+
     def __init__(
         self,
         node: LaunchSpec | Attachment,
@@ -517,7 +520,9 @@ class GroupExchange(RankExchange):
                 with contextlib.suppress(OSError):
                     self._terminated_path.touch(FILE_MODE)
         self._close(
-            _failure(sys.exception()) or ("has stopped, as it was asked to" if self._stop_requested else "")
+            _failure(sys.exception())
+            or ("has stopped, as it was asked to" if self._stop_requested else "")
+            or ("has ended without finishing its training" if self.is_unfinished else "")
         )
 
     def _close_at_exit(self) -> None:

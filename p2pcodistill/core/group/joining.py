@@ -199,6 +199,8 @@ def _leaving(reached: LaunchSpec | Attachment, why: str) -> Iterator[None]:
 
 
 def _tell_state(launch: LaunchSpec | None, exchange: GroupExchange, ranks: Ranks, state: RunState) -> None:
+    """The `state` in which an exit would leave the run."""
+    exchange.is_unfinished = state is RunState.BEGUN
     if state is RunState.FINISHED:
         with awaiting_rank_zero(ranks):  # any rank may fail in its next line
             exchange.record_finish()

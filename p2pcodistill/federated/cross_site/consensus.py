@@ -6,6 +6,7 @@ in one way. So all get the same bits.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain, combinations
 from pathlib import Path
@@ -19,6 +20,7 @@ from p2pcodistill.core.checkpoint.near_starts import NearStarts
 from p2pcodistill.core.distributed.whole import Whole
 from p2pcodistill.errors import MalformedError, NonFiniteError
 from p2pcodistill.results.weights import Header, WeightsFile, save
+from p2pcodistill.results.writing import write_result
 
 
 def plain_mean(tensors: Iterable[Tensor]) -> Tensor:
@@ -71,7 +73,7 @@ def save_consensus(files: Mapping[str, WeightsFile], path: Path) -> WeightsFile:
     run = max(header.run for header in headers.values())
     header = Header(digest="0", kind="consensus", run=run, steps=steps, members=members)
     try:
-        save(mean, header, path, with_digest=True)
+        write_result(path, functools.partial(save, mean, header, with_digest=True))
         return WeightsFile(path)
     except NonFiniteError as error:
         raise MalformedError(f"the mean of {error}") from None

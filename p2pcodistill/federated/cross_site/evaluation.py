@@ -44,6 +44,7 @@ from p2pcodistill.results import weights
 from p2pcodistill.results.events import CONSENSUS, GLOBAL, MEMBER
 from p2pcodistill.results.testing import DIVERGED, Tester
 from p2pcodistill.results.weights import Header, WeightsFile
+from p2pcodistill.results.writing import retire
 
 _NOT_ARRIVED = (
     "its weights have not come: it lacks --cross-site, has stopped, or is only linked through such members"
@@ -282,7 +283,7 @@ class CrossSite:
         members, path = with_common_start(files, near), self._folder.consensus
         try:
             if len(members) < 2:
-                path.unlink(missing_ok=True)  # that of a shorter run
+                retire(path)  # that of a shorter run
                 if is_expected:
                     self._context.warn(
                         "there is no consensus model: no other model has come that was averaged from this start"

@@ -8,6 +8,7 @@ finishing   ends with the model that the members confirm
 
 from __future__ import annotations
 
+import math
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -18,6 +19,7 @@ from p2pcodistill.core.codistill.attempt import Attempt
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.selection import Predictions
 from p2pcodistill.core.config.codistillation import CodistillationConfig
+from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.distributed.meeting import awaiting_rank_zero
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.local import has_local_head
@@ -61,6 +63,12 @@ class GlobalModel(Collaboration):
         """On rank 0: whether the site's data are known to differ from those that it has trained on."""
         self.repeats_from_zero = False
         """Whether a library's loop begins at step 0, whatever has been published; set it before the first `poll`."""
+        self.finished_step = 0
+        """On rank 0: the step of the site's last result, if it has one."""
+        self.has_counted = False
+        """Whether an update of this launch has gone into the weights from which the site contributes."""
+        self._first_update = 0
+        self._repeats_until: float | None = None
         self._began_at_zero = False
         self._is_finishing = False
         """Whether all ranks are in `finish`. Otherwise, rank 0 may be the only one that publishes."""
@@ -139,13 +147,42 @@ class GlobalModel(Collaboration):
             coordinator.greeting.began_at_zero = coordinator.greeting.starts_over = True
             coordinator.greeting.refuse_second_training()
         self._is_finishing = False
+        self._first_update = self._first_update or step
+        if self.syncer.has_begun and step <= self._last_repeated():
+            if step == self._repeats_until:  # the next update has to begin with the global model
+                self.syncer.hold()
+            self.poll()
+            return time.perf_counter() - start_s
         self.syncer.note_update(num_tokens or 0)
         if self.syncer.has_begun:
+            self.has_counted = True
             self.syncer.exchange_if_due(step)
         else:  # this update was made without the others' contributions, and is replaced by them
             self.poll()
         self.syncer.exchange_if_stopped()
         return time.perf_counter() - start_s
+
+    def _last_repeated(self) -> float:
+        """A member that has published its last contribution may resume an earlier training checkpoint. Its updates up to
+        this step are in the model already. If the run has finished, the same script with the same plan adds none at all,
+        wherever it stops this time."""
+        if self._repeats_until is None:
+            until: float = 0
+            if (coordinator := self.syncer.coordinator) is not None and self.syncer.orders.step:
+                coordinator.collect()
+                last = max(self.syncer.orders.step, self.finished_step - self.plan.first_step)
+                if coordinator.member.own.metadata.is_final and self._first_update <= last:
+                    is_same = (
+                        self.attempt.has_finished and not self.attempt.is_changed and self.plan.num_steps
+                    )
+                    until = math.inf if is_same else last
+                    note(
+                        f"this site's training has ended after step {last}, so updates that repeat it do not count"
+                    )
+            self._repeats_until = (
+                self._replica.ranks.broadcast_object(until) if self.syncer.orders.step else 0
+            )
+        return self._repeats_until
 
     # --- starts and restarts ------------------------------------------------------------------------------------------
 

@@ -49,8 +49,8 @@ def add_commands(commands: Commands) -> None:
     action.add_argument(
         "--erase",
         choices=("revoked", "abandoned", "set-aside"),
-        help="delete the checkpoints that are listed as such, or the folder training/set-aside; `revoked` deletes that "
-        "folder, too",
+        help="delete the checkpoints that are listed as such, or the folders training/set-aside and earlier-results; "
+        "`revoked` deletes these folders, too",
     )
     parser.add_argument("--out", metavar="FOLDER", type=Path, help="a new folder for the exported model")
     parser.set_defaults(call=_checkpoints)
@@ -70,7 +70,7 @@ class GlobalModelHooks(CommandHooks):
 
 
 def _checkpoints(options: argparse.Namespace) -> int:
-    from p2pcodistill.core.runfolder import RunPaths
+    from p2pcodistill.core.runfolder import EARLIER_FOLDER, RunPaths
     from p2pcodistill.federated.global_model.checkpoints.retention import always_kept, unabandoned
     from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStore
     from p2pcodistill.federated.global_model.rules import recorded_rollback
@@ -111,12 +111,16 @@ def _checkpoints(options: argparse.Namespace) -> int:
     erased = [digest for digest in remarks if options.erase in remarks[digest]]
     for digest in erased:
         store.remove(digest)
-    aside = [run.aside] if options.erase != "abandoned" and run.aside.exists() else []
+    aside = [
+        each
+        for each in (run.aside, run.path / EARLIER_FOLDER)
+        if options.erase != "abandoned" and each.exists()
+    ]
     for folder in (*aside, *store.folder.glob("*.part")):
         shutil.rmtree(folder)
     tell(
-        f"Erased {len(erased)} checkpoint(s){f' and {run.aside}' if aside else ''}. Exports and what a script or a job has "
-        "saved are yours to delete. A saved model stays until the run ends with a new one."
+        f"Erased {len(erased)} checkpoint(s){''.join(f' and {each}' for each in aside)}. Exports and what a script or a job "
+        f"has saved are yours to delete. The present model stays, and moves to {EARLIER_FOLDER}/ once the run has a new one."
     )
     return 0
 

@@ -19,7 +19,6 @@ from p2pcodistill.federated.sums.events import RowsLacking
 from p2pcodistill.federated.sums.head import Head
 from p2pcodistill.metrics.scores import FEW_ROWS
 from p2pcodistill.training.trainer.home.own_loop import keep_logit_shift
-from p2pcodistill.training.trainer.home.verdict import forget_own_model
 from p2pcodistill.training.trainer.learner import Learner
 from p2pcodistill.training.trainer.model_file import folder_of, save_model, save_predictions
 
@@ -33,6 +32,7 @@ class Ending:
     def __init__(self, learner: Learner, codistiller: Codistiller, *, is_rank_zero: bool) -> None:
         self._learner, self._codistiller, self._is_rank_zero = learner, codistiller, is_rank_zero
         self._path = learner.spec.model_path
+        self._has_draft = False  # a final mean, or the head from sums, may follow the model of the last step
 
     def measure_held_out_loss(self) -> float:
         """The loss by which means of weights are tried, and members are named as harmful."""
@@ -54,8 +54,9 @@ class Ending:
         if not self._is_rank_zero:
             return
         learner, finished = self._learner, self._codistiller.global_model
-        forget_own_model(self._path.parent, unless_for=finished.digest if finished else None)
-        save_model(model, self._path, learner.offers.save_folder)
+        self._has_draft = save_model(
+            model, self._path, learner.offers.save_folder, replaces_draft=self._has_draft
+        )
         save_predictions(learner.predict(model), self._path.with_name(PREDICTIONS_FILE))
         if finished is not None:
             keep_logit_shift(learner.spec, finished.digest, self._codistiller.logit_shift)

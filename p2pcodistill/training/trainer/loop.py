@@ -351,11 +351,15 @@ class Training:
         if self.saves_model:
             self.ending.save_results(self.state.kept_model)
 
-    def write_kept_model(self) -> None:
+    def write_kept_model(self, *, replaces_draft: bool = False) -> None:
         """Write the file that `load_weights` reads."""
         is_global = self.codistiller.has_global_model
         self.codistiller.kept.save(
-            self.state.step, is_global=is_global, model=self.state.kept_model, spec=self.spec.result
+            self.state.step,
+            is_global=is_global,
+            model=self.state.kept_model,
+            spec=self.spec.result,
+            replaces_draft=replaces_draft,
         )
 
     def another(self, spec: GroupSpec, join: Join) -> Training:

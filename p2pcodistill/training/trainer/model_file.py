@@ -5,7 +5,6 @@ Its predictions on held-out examples are kept there too, so that models can be c
 
 from __future__ import annotations
 
-import shutil
 from pathlib import Path
 
 import torch
@@ -13,13 +12,11 @@ from safetensors.torch import save, save_file
 from torch import nn
 
 from p2pcodistill.core.checkpoint.snapshot import Schema, take_snapshot
-from p2pcodistill.core.diagnostics import warn
-from p2pcodistill.core.files.atomic import replacing, sync, write_durably
+from p2pcodistill.core.files.atomic import replacing, write_durably
 from p2pcodistill.core.files.private import FOLDER_MODE, make_private
-from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE, RunPaths
 from p2pcodistill.errors import GroupError
+from p2pcodistill.results.writing import write_result
 from p2pcodistill.training.tasks.base import Predictions, SaveFolder
-from p2pcodistill.training.tasks.model_folder import TASK_FILE
 
 
 def require_writable(schema: Schema) -> None:
@@ -35,32 +32,21 @@ def require_writable(schema: Schema) -> None:
             ) from None
 
 
-def save_model(model: nn.Module, path: Path, save_folder: SaveFolder | None) -> None:
-    """Write `model` to `path`, a safetensors file. With `save_folder`, it becomes a folder of the same name, without the
-    suffix; a model that `keeps_weights_file` becomes both. An earlier folder with files of the user's is set aside."""
-    if save_folder is None or getattr(model, "keeps_weights_file", False):
-        save_model_file(model, path)
-    if save_folder is None:
-        return
-    folder = path.with_suffix("")
-    partial = folder.with_name(f"{folder.name}.part")
-    shutil.rmtree(partial, ignore_errors=True)
-    partial.mkdir(FOLDER_MODE)
-    save_folder(model, partial)
-    make_private(partial)
-    for written in partial.rglob("*"):
-        if written.is_file():
-            sync(written)
-    old, new = _names_in(folder), _names_in(partial)
-    if folder.is_symlink() or old - {GLOBAL_MODEL_FILE} - new or (old and TASK_FILE in new - old):
-        aside = folder.rename(RunPaths(folder.parent).new_aside_folder() / folder.name)
-        warn(f"{folder} had files that are no part of the new model, so it is now {aside}")
-    shutil.rmtree(folder, ignore_errors=True)
-    partial.replace(folder)
+def save_model(
+    model: nn.Module, path: Path, save_folder: SaveFolder | None, *, replaces_draft: bool = False
+) -> bool:
+    """Write `model` to `path`, a safetensors file, as `write_result` does. With `save_folder`, it becomes a folder of the
+    same name, without the suffix; a model that `keeps_weights_file` becomes both."""
 
+    def write(staged: Path) -> None:
+        if save_folder is None or getattr(model, "keeps_weights_file", False):
+            save_model_file(model, staged)
+        if save_folder is not None:
+            (folder := staged.with_suffix("")).mkdir(FOLDER_MODE)
+            save_folder(model, folder)
+            make_private(folder)
 
-def _names_in(folder: Path) -> set[str]:
-    return {str(path.relative_to(folder)) for path in folder.rglob("*")}
+    return write_result(path, write, replaces_draft=replaces_draft)
 
 
 def saved_as(path: Path) -> Path:

@@ -13,7 +13,7 @@ from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.runfolder import RunFolder
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.errors import RunFolderError
-from p2pcodistill.own_model.recommendation import forget_unless_for
+from p2pcodistill.own_model.recommendation import retire_unless_for
 from p2pcodistill.report.results import require_room_for_report
 from p2pcodistill.training.data.writing import write_table
 from p2pcodistill.training.trainer.model_file import save_model
@@ -69,25 +69,24 @@ def test_in_a_folder_that_existed_all_that_is_new_is_private_and_the_rest_stays(
 
 
 @pytest.mark.parametrize("names", [("notes.txt", "p2pcodistill.json"), ("inner/weights.bin",)])
-def test_a_models_folder_is_only_deleted_if_it_is_an_earlier_save(
-    tmp_path: Path, names: tuple[str, ...]
-) -> None:
+def test_a_models_folder_with_files_of_the_users_is_kept(tmp_path: Path, names: tuple[str, ...]) -> None:
     for name in names:
         put(tmp_path / "model" / name, "mine")
     for _ in range(2):
         save_model(nn.Linear(1, 1), tmp_path / "model.safetensors", save_weights)
-    (aside,) = tmp_path.glob("training/set-aside/*/model")
+    (aside,) = tmp_path.glob("earlier-results/*/model")
     assert (aside / names[0]).read_text() == "mine"
 
 
 def test_a_trainers_folder_keeps_the_users_own_model(tmp_path: Path) -> None:
     places = tmp_path / "recommendation.json", tmp_path / "own-model", tmp_path / "global-model"
     put(tmp_path / "own-model/weights.pt")
-    forget_unless_for("new", *places)
+    retire_unless_for("new", *places)
     put(tmp_path / "own-model/weights.pt")
     put(tmp_path / "global-model/global-model.json", json.dumps({"digest": "old"}))
-    forget_unless_for("new", *places)
-    assert [path.name for path in tmp_path.iterdir()] == ["own-model-earlier-1"]
+    retire_unless_for("new", *places)
+    kept = [str(path.relative_to(tmp_path / "earlier-results")) for path in sorted(tmp_path.glob("*/*/*"))]
+    assert kept == ["1/own-model", "2/global-model", "2/own-model"]
 
 
 def test_a_report_replaces_no_summary_of_the_users(tmp_path: Path) -> None:

@@ -33,7 +33,6 @@ from p2pcodistill.own_model.own_training import Measured
 from p2pcodistill.own_model.recommendation import find_recommended
 from p2pcodistill.training.trainer.home import baseline
 from p2pcodistill.training.trainer.home.after_run import finish_at_home
-from p2pcodistill.training.trainer.home.verdict import forget_own_model
 from p2pcodistill.training.trainer.loop import Training
 
 
@@ -116,18 +115,22 @@ def test_an_own_model_without_a_recommendation_stays_as_long_as_its_global_model
     assert weights(tmp_path / "own-model") == before
     for step in (tmp_path / "training").glob("step-*"):
         shutil.rmtree(step)
+    assert not (tmp_path / "earlier-results").exists()
     run(site(tmp_path, seed=1), share=0.0)
-    assert not (tmp_path / "own-model").exists()
+    assert (
+        not (tmp_path / "own-model").exists() and weights(tmp_path / "earlier-results/1/own-model") == before
+    )
+    assert weights(tmp_path / "earlier-results/1/model") != weights(tmp_path / "model")
 
 
-def test_a_stored_recommendation_is_followed_and_keeps_its_own_model(tmp_path: Path) -> None:
+def test_a_stored_recommendation_is_followed(tmp_path: Path) -> None:
     shutil.copy(Path(__file__).with_name("stored-recommendation.json"), tmp_path / "recommendation.json")
     stored = json.loads((tmp_path / "recommendation.json").read_text())
     for name in ("model", "own-model"):
         (tmp_path / name).mkdir()
-    forget_own_model(tmp_path, unless_for=(digest := stored.pop("global_model_digest")))
+    digest = stored.pop("global_model_digest")
     (tmp_path / "model/global-model.json").write_text(json.dumps({"digest": digest}))
-    assert find_recommended(tmp_path) == tmp_path / "own-model" and (tmp_path / "own-model").exists()
+    assert find_recommended(tmp_path) == tmp_path / "own-model"
     assert stored.keys() - {"version"} == {field.name for field in fields(ModelsCompared)}
 
 
@@ -247,14 +250,16 @@ def test_a_kill_while_the_best_baseline_is_saved_does_not_lose_it(
     whole = overfitting_site(tmp_path / "whole")
     cut = overfitting_site(tmp_path / "cut", checkpoint_interval_steps=2)
     saves, save_model = [], baseline.save_model
-    monkeypatch.setattr(baseline, "save_model", lambda *given: (saves.append(1), save_model(*given)))
+    monkeypatch.setattr(
+        baseline, "save_model", lambda *given, **keys: saves.append(1) or save_model(*given, **keys)
+    )
     expected = run(whole, share=None)[-1].losses["lone"]
 
-    def die_at_the_best(*given: Any) -> None:
+    def die_at_the_best(*given: Any, **keys: Any) -> bool:
         saves.pop()
         if not saves:
             raise KeyboardInterrupt
-        save_model(*given)
+        return save_model(*given, **keys)
 
     monkeypatch.setattr(baseline, "save_model", die_at_the_best)
     with pytest.raises(KeyboardInterrupt):

@@ -29,7 +29,7 @@ from p2pcodistill.core.telemetry.node_events import (
 )
 from p2pcodistill.core.telemetry.records import CORE_EVENTS
 from p2pcodistill.core.telemetry.training_events import WarningWithdrawn, WorkerWarned
-from p2pcodistill.errors import CrashLoopError, GroupError, MachineError, UnfinishedError
+from p2pcodistill.errors import CrashLoopError, GroupError, MachineError
 
 HANG_CHECK_INTERVAL_S = 1.0
 STALL_TOLD_S = 90.0
@@ -161,7 +161,7 @@ class GroupEnd(NamedTuple):
     were_starting: bool = False
     exception: str | None = None
     library_error: str | None = None
-    state: RunState = RunState.ADVANCED
+    state: RunState = RunState.TRAINED
     """How far workers have come that have finished, or have exited with 0."""
 
 
@@ -227,7 +227,7 @@ class Supervisor:
             return RunState.FINISHED
         if self._has_to_join and not self._has_joined:
             return RunState.NEW
-        return RunState.BEGUN if spec.unfinished_path.exists() else RunState.ADVANCED
+        return RunState.BEGUN if spec.unfinished_path.exists() else RunState.TRAINED
 
     def _unfinished(self, state: RunState, last_line: str) -> GroupError:
         said = f". The last line of {self._log_path}: {last_line}" if last_line else ""
@@ -236,9 +236,9 @@ class Supervisor:
                 "the script has exited, but never joined the exchange, so there is no result: let it call "
                 f"p2pcodistill.join(model), and start it again{said}"
             )
-        return UnfinishedError(
-            "warning: the script has exited in the middle of its training, so there is no result: correct it, and run the "
-            f"same command again. If it stops early on purpose, let it call finish(){said}"
+        return GroupError(
+            "the script has exited without finishing its training, so there is no result: correct it, and run the same "
+            f"command again. After its last step, it has to call finish(), and not while it handles an error{said}"
         )
 
     def _launch_advice(self, end: GroupEnd) -> str:
@@ -261,8 +261,8 @@ class Supervisor:
         is anyone to wait for. Workers that have run for long (STEADY_S) start counting their restarts again from zero.
         Workers that have to `begin_again` are launched anew after that call, unless they gave the same reason the last time.
 
-        Raises GroupError if a rank met a problem that only the user can fix, UnfinishedError if the script has left its
-        training unfinished, and MachineError if workers cannot be killed.
+        Raises GroupError if a rank met a problem that only the user can fix or the script has left its training
+        unfinished, and MachineError if workers cannot be killed.
         After `max_restarts` restarts, raises MachineError if the machine was at fault the last time, and otherwise
         CrashLoopError, with the end of their log.
         """

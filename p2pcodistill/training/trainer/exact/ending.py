@@ -33,7 +33,7 @@ from p2pcodistill.training.tasks.table.review import Review
 from p2pcodistill.training.trainer.ending import finished_by_sums
 from p2pcodistill.training.trainer.exact.home import ExactHome, keep_other_sites, save_folder
 from p2pcodistill.training.trainer.exact.summing import Summed
-from p2pcodistill.training.trainer.home.verdict import announce, forget_own_model
+from p2pcodistill.training.trainer.home.verdict import announce
 from p2pcodistill.training.trainer.model_file import saved_as
 
 if TYPE_CHECKING:
@@ -66,7 +66,6 @@ class ExactEnding:
         """Write and report all results, and yield now and then. Raises OSError."""
         spec, found, summed, report = self._spec, self._study, self._summed, self._training.report
         rows, folder = self._rows, spec.model_path.parent
-        forget_own_model(folder, unless_for=self._digest)
         save_folder(spec.model_path, rows, self._summary, self._write)
         places = f"model/{COEFFICIENTS_FILE}, model/{FOREST_FILE}, {TABLE_ONE_FILE} and {TABLE_ONE_PAGE}"
         report(TaskDescribed([f"has fitted a {self._summary}", f"its run folder has {places}"]))

@@ -26,6 +26,7 @@ from p2pcodistill.migrations.run_folder import MOVED_FOLDERS
 from p2pcodistill.own_model.events import BaselineAdvanced
 from p2pcodistill.own_model.own_training import Measured
 from p2pcodistill.own_model.recommendation import forget
+from p2pcodistill.results.writing import retire
 from p2pcodistill.training.data.inventory import digest_of_data
 from p2pcodistill.training.tasks.base import pinned
 from p2pcodistill.training.trainer.home.verdict import measure
@@ -100,7 +101,8 @@ def _forget_if_of_other_rows(learner: Learner) -> None:
     if _are_same(noted := _noted_rows(spec), digest):
         return
     if noted is not None:  # earlier releases noted neither rows nor losses
-        forget(spec.training_folder / BASELINE_FOLDER, spec.model_path.parent / BASELINE_FOLDER)
+        retire(spec.model_path.parent / BASELINE_FOLDER)
+        forget(spec.training_folder / BASELINE_FOLDER)
     write_durably(spec.training_folder / _ROWS_FILE, digest.encode())
 
 
@@ -158,7 +160,7 @@ class _Best:
     """Keeps the best model so far at `path`, and its figures beside the checkpoints. Only rank 0 does anything."""
 
     def __init__(self, alone: Training, path: Path) -> None:
-        self._alone, self._path = alone, path
+        self._alone, self._path, self._has_draft = alone, path, False
         self._file = alone.learner.spec.training_folder / _BEST_FILE
         self.measured = _read(self._file) if path.exists() or path.with_suffix("").exists() else None
 
@@ -169,8 +171,10 @@ class _Best:
         measured = measure(learner, model)
         if measured.loss < (math.inf if self.measured is None else self.measured.loss):
             self._file.unlink(missing_ok=True)  # a kill must not leave it with another model
-            save_model(model, self._path, learner.offers.save_folder)
-            self._alone.write_kept_model()
+            self._has_draft = save_model(
+                model, self._path, learner.offers.save_folder, replaces_draft=self._has_draft
+            )
+            self._alone.write_kept_model(replaces_draft=self._has_draft)
             self._write(measured)
             self.measured = measured
 

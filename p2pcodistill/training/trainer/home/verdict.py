@@ -12,7 +12,6 @@ from torch import nn
 from p2pcodistill.core.runfolder import (
     BASELINE_FOLDER,
     OWN_MODEL_FILE,
-    PREDICTIONS_FILE,
     RECOMMENDATION_FILE,
     RunPaths,
 )
@@ -21,7 +20,7 @@ from p2pcodistill.metrics.paired import RowLosses
 from p2pcodistill.own_model.choice import GLOBAL, LONE, OWN, compare_models
 from p2pcodistill.own_model.events import ModelsCompared
 from p2pcodistill.own_model.own_training import Measured
-from p2pcodistill.own_model.recommendation import forget, forget_unless_for, recommend
+from p2pcodistill.own_model.recommendation import recommend
 from p2pcodistill.training.config.common_keys import HasLabels
 from p2pcodistill.training.data.examples import spread_evenly
 from p2pcodistill.training.trainer.learner import Learner
@@ -103,19 +102,3 @@ def announce(
     files = model_paths(run_folder) | ({GLOBAL: global_model} if global_model else {})
     places = {name: saved_as(file) for name, file in files.items()}
     recommend(choice, run_folder / RECOMMENDATION_FILE, places, digest, report)
-
-
-def forget_own_model(run_folder: Path, *, unless_for: str | None = None) -> None:
-    """Remove the own model and the recommendation from `run_folder`, `unless_for` is the digest of the global model
-    that they were made for. Call it before a global model is saved there."""
-    own, file = run_folder / OWN_MODEL_FILE, run_folder / RECOMMENDATION_FILE
-    paths = (
-        own,
-        own.with_suffix(""),
-        own.with_suffix(f".{PRIVATE_NOTICE_FILE}"),
-        run_folder / f"own-{PREDICTIONS_FILE}",
-    )
-    if unless_for is None:
-        forget(file, *paths)
-    else:
-        forget_unless_for(unless_for, file, *paths, is_run_folder=True)

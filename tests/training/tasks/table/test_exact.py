@@ -32,12 +32,12 @@ from p2pcodistill.federated.global_model.status import GlobalModelState, shortfa
 from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.federated.sums.own_parts import OwnParts
 from p2pcodistill.federated.sums.summing import SumSetup
+from p2pcodistill.own_model.recommendation import forget
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.exact_student import ExactStudent
 from p2pcodistill.training.commands.describe import print_table_one
 from p2pcodistill.training.trainer.exact.fit import ExactFit, run_exactly
-from p2pcodistill.training.trainer.home.verdict import forget_own_model
 from p2pcodistill.training.trainer.loop import Training
 
 pytestmark = pytest.mark.usefixtures("shared_plots")
@@ -598,7 +598,7 @@ def test_the_command_makes_the_own_model_that_the_node_would_have_made(
     (lima / "group.json").write_text(spec.model_dump_json())
     files = [lima / "recommendation.json", *(lima / "own-model").iterdir()]
     made = [file.read_bytes() for file in files]
-    forget_own_model(lima)
+    forget(lima / "own-model", lima / "recommendation.json")
 
     assert own_model(lima) == 0 and "use the own model" in capsys.readouterr().out
     assert [file.read_bytes() for file in files] == made

@@ -1,0 +1,35 @@
+"""Scripts whose habits endanger their results: some random histories, and that each check can fail."""
+
+import pytest
+from histories import habits
+from histories.habits import Habit, History
+
+from p2pcodistill.core.codistill.codistiller import CoreCodistiller
+from p2pcodistill.federated.global_model.collaboration import GlobalModel
+from p2pcodistill.federated.global_model.training.jumps import Trail
+from p2pcodistill.results import writing
+from p2pcodistill.results.kept import KeptModel
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_a_history(seed: int) -> None:
+    assert habits.broken(habits.Play(habits.draw(seed))) == {}
+
+
+@pytest.mark.parametrize(
+    ("check", "way", "kinds", "mutation"),
+    [
+        ("lost", "teachers", ["longer"], (writing, "retire", lambda _: None)),
+        ("again", "average", ["again"], (KeptModel, "_is_final", lambda *_: False)),
+        ("again", "global", ["again"], (GlobalModel, "_last_repeated", lambda _: 0)),
+        ("failed", "teachers", ["finally", "crash"], (CoreCodistiller, "_new_error", lambda _: None)),
+        ("empty", "teachers", ["empty"], (CoreCodistiller, "_owes_steps", False)),
+        ("interrupt", "global", ["finally", "interrupt"], (KeptModel, "save_interrupted", lambda *_: None)),
+        ("taken back", "global", ["overwrite"], (Trail, "is_jump", lambda *_, **__: False)),
+    ],
+)
+def test_each_check_can_fail(monkeypatch, check, way, kinds, mutation) -> None:
+    history = History(way, ("a", "b"), 23, 15, tuple(Habit("a", kind, 6) for kind in kinds))
+    assert habits.broken(habits.Play(history)) == {}
+    monkeypatch.setattr(*mutation)
+    assert check in habits.broken(habits.Play(history))
