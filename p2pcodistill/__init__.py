@@ -19,6 +19,7 @@ The source begins with `core`, which knows none of the other packages; docs/expl
 from __future__ import annotations
 
 import importlib
+import os
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
@@ -79,6 +80,11 @@ __all__ = [
     "run_site",
     "site",
 ]
+
+
+# The rank of a node or of a job, whose loaders may start their workers before `join`.
+if not os.environ.keys().isdisjoint(("P2PCODISTILL_GROUP", "P2PCODISTILL_NODE")):
+    importlib.import_module("p2pcodistill.core.distributed.loader_workers").protect_workers()
 
 
 def __getattr__(name: str) -> object:

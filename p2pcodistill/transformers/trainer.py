@@ -55,7 +55,7 @@ from p2pcodistill.transformers.head import TrainerHead
 from p2pcodistill.transformers.label_shift import correction, count_classes, has_plain_loss, is_classifier
 from p2pcodistill.transformers.logits import depends_on, fit_to_copy, inner_model, observed
 from p2pcodistill.transformers.rates import Rates
-from p2pcodistill.transformers.sigterm import protect_workers, replace_jit_checkpoint
+from p2pcodistill.transformers.sigterm import replace_jit_checkpoint
 from p2pcodistill.transformers.trials import copied, past_wrappers, replaced
 
 
@@ -292,13 +292,6 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
     def _counts_tokens(self) -> bool:
         """Examples only count where the site's share or the budget needs them."""
         return self._tokens.has_sequences or self.codistiller.has_global_model or self.codistiller.has_budget
-
-    def get_train_dataloader(self) -> Any:
-        """The trainer's loader, whose workers outlast a scheduler's SIGTERM."""
-        loader = super().get_train_dataloader()
-        if self.codistillation_site:
-            protect_workers(loader)
-        return loader
 
     def _load_best_model(self) -> None:
         if self.codistiller.has_global_model:

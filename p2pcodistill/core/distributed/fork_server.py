@@ -1,27 +1,35 @@
 """Keeps a scheduler's SIGTERM from ending the fork server of `multiprocessing`, without which a loader's workers exit.
 
-`preemption.listen` has that server import this module. In other processes, the import does nothing.
+`loader_workers` has that server import this module. In a server or a worker that was there before, it runs this file. In
+other processes, the import does nothing.
 """
 
 from __future__ import annotations
 
-import os
+import multiprocessing.util
 import signal
 import sys
 
+from p2pcodistill.core.distributed.loader_workers import WorkerLoop, protect_this_worker
+
 
 def _outlast_sigterm() -> None:
-    """The server still ends with its rank. Its children get the signal back, also one that comes right after the fork."""
-    server_pid, former = os.getpid(), signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    """The server still ends with its rank. Children that are no workers get the signal back, also one that has come since
+    the fork."""
+    former = signal.signal(signal.SIGTERM, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
 
-    def in_child() -> None:
-        if os.getppid() == server_pid:
+    def in_child(_: object) -> None:
+        is_worker = isinstance(getattr(multiprocessing.current_process(), "_target", None), WorkerLoop)
+        if not is_worker and signal.SIGTERM in signal.pthread_sigmask(signal.SIG_BLOCK, ()):
             signal.signal(signal.SIGTERM, former)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGTERM})
 
-    os.register_at_fork(after_in_child=in_child)
+    multiprocessing.util.register_after_fork(multiprocessing.util, in_child)
 
 
-if any("from multiprocessing.forkserver import main" in word for word in sys.orig_argv):
+if multiprocessing.parent_process() is not None:
+    if "__spec__" not in globals():  # it is run, and not imported
+        protect_this_worker()
+elif any("from multiprocessing.forkserver import main" in word for word in sys.orig_argv):
     _outlast_sigterm()

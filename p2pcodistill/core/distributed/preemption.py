@@ -3,16 +3,13 @@ to stop (see `stopping`)."""
 
 from __future__ import annotations
 
-import multiprocessing.forkserver
 import os
 import signal
 import threading
 from types import FrameType
 
 from p2pcodistill.core.diagnostics import warn
-
-_PRELOADED = (f"{__package__}.fork_server", "torch")
-"""If a worker imported torch itself, SIGTERM could end it through the threads that this starts."""
+from p2pcodistill.core.distributed.loader_workers import protect_earlier_workers, protect_workers
 
 
 class _Listener:
@@ -40,8 +37,12 @@ def listen() -> None:
     is_free = signal.getsignal(signal.SIGTERM) in (signal.SIG_DFL, signal.SIG_IGN, _disregard)
     if is_free and threading.current_thread() is threading.main_thread():
         signal.signal(signal.SIGTERM, _Listener())
-    preloaded = multiprocessing.forkserver._forkserver._preload_modules  # type: ignore[attr-defined]
-    multiprocessing.set_forkserver_preload([*dict.fromkeys([*preloaded, *_PRELOADED])])
+    if not protect_earlier_workers():
+        warn(
+            "SIGTERM would end the workers of a loader, and this rank before it has saved, since they were started before "
+            "p2pcodistill was imported: import it at the top of the script"
+        )
+    protect_workers()
 
 
 def stop_listening() -> None:
@@ -82,19 +83,4 @@ os.register_at_fork(after_in_child=_stop_listening_in_child)
 
 
 def outlast_sigterm(worker_id: int = 0) -> None:
-    """The `worker_init_fn` of a `DataLoader` whose workers only obey a SIGTERM that their own rank sends.
-
-    A scheduler signals all processes of a job, and a worker that dies raises an error in its rank before that has saved.
-    Does nothing on macOS, which does not tell who has sent a signal.
-    """
-    rank = multiprocessing.parent_process()  # the system's parent may be a fork server
-    if rank is None or not hasattr(signal, "sigwaitinfo"):
-        return
-
-    def end_with_rank() -> None:
-        while signal.sigwaitinfo({signal.SIGTERM}).si_pid != rank.pid:
-            pass
-        os._exit(0)
-
-    signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
-    threading.Thread(target=end_with_rank, name="sigterm", daemon=True).start()
+    """A `worker_init_fn` that earlier manuals asked for. It has nothing left to do: see `loader_workers`."""

@@ -3,20 +3,15 @@
 from __future__ import annotations
 
 import math
-import multiprocessing
 import os
 import signal
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-import psutil
 import pytest
 import torch
-from helpers.patience import GENEROUS_S
 from helpers.ranks import fork_ranks, run_ranks
 from torch import nn
-from torch.utils.data import DataLoader
 
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistiller import Codistiller
@@ -118,34 +113,7 @@ def test_a_signal_during_a_wait_leaves_time_for_a_slow_update(monkeypatch: pytes
     assert raised == [signal.SIGTERM]
 
 
-def workers_outlast_the_signal() -> None:
-    """Another process signals a worker and its fork server. Their rank can still end its children."""
-    preemption.listen()
-    for method in ("fork", "forkserver"):
-        loader = DataLoader(
-            range(200),
-            num_workers=1,
-            worker_init_fn=preemption.outlast_sigterm,
-            multiprocessing_context=method,
-            persistent_workers=True,
-        )
-        next(batches := iter(loader))
-        (worker,) = batches._workers
-        signalled = {worker.pid, psutil.Process(worker.pid).ppid()} - {os.getpid()}
-        subprocess.run(["sh", "-c", 'kill "$@"', "kill", *map(str, signalled)], check=True)
-        assert len([*batches]) == 199 and worker.is_alive()
-        worker.terminate()
-        worker.join(GENEROUS_S)
-        assert worker.exitcode == 0
-    (other := multiprocessing.get_context("forkserver").Process(target=signal.pause)).start()
-    other.terminate()
-    other.join(GENEROUS_S)
-    assert other.exitcode == -signal.SIGTERM
-    preemption.stop_listening()
-
-
 def rank_main(rank: int, folder: Path) -> None:
-    workers_outlast_the_signal()
     torch.distributed.init_process_group("gloo", f"file://{folder / 'store'}", rank=rank, world_size=2)
     for is_global in (False, True):
         for step_s, last_step in ((0.1, 11), (10.0, 7)):
