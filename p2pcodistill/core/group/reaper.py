@@ -5,6 +5,8 @@
 The node holds the other end of the guard's standard input. When that pipe closes, because the node has closed it or has died
 (even by kill -9), the guard kills the whole process tree below it and exits. When the command ends by itself, the guard
 kills any processes that it has left behind, and exits with the command's status (128 + signal if a signal ended it).
+
+The command's output passes through the guard, so that a log on a full disk loses lines instead of failing a `print`.
 """
 
 from __future__ import annotations
@@ -17,12 +19,16 @@ import signal
 import subprocess
 import sys
 import termios
+import threading
 from pathlib import Path
 
 from p2pcodistill.core.group.orphans import adopt_orphans, die_with_parent, kill_descendants
 from p2pcodistill.errors import MachineError
 
 KILLED_STATUS = 128 + signal.SIGKILL
+_LAST_OUTPUT_S = 5.0
+"""The output ends with the last of the command's processes, unless one has handed it to a stranger."""
+_CHUNK_BYTES = 1 << 16
 
 
 def main(command: list[str]) -> int:
@@ -47,17 +53,39 @@ def main(command: list[str]) -> int:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         die_with_parent(guard_pid)
 
-    child = subprocess.Popen(command, stdin=subprocess.DEVNULL, preexec_fn=in_child)
+    output_read, output_write = os.pipe()
+    child = subprocess.Popen(
+        command, stdin=subprocess.DEVNULL, stdout=output_write, stderr=output_write, preexec_fn=in_child
+    )
+    os.close(output_write)
+    # On a thread, since a disk that hangs must not keep the guard from killing.
+    (copying := threading.Thread(target=_copy_output, args=(output_read,), daemon=True)).start()
+    status = _await_end(child.pid, wake_read)
+    kill_descendants()
+    copying.join(_LAST_OUTPUT_S)
+    return status
+
+
+def _copy_output(source: int) -> None:
+    num_lost_bytes = 0
+    while chunk := os.read(source, _CHUNK_BYTES):
+        with contextlib.suppress(OSError):
+            if num_lost_bytes:
+                os.write(1, f"\n--- {num_lost_bytes} bytes of output could not be written here\n".encode())
+                num_lost_bytes = 0
+            while chunk:
+                chunk = chunk[os.write(1, chunk) :]
+        num_lost_bytes += len(chunk)
+
+
+def _await_end(child_pid: int, wake_read: int) -> int:
     while True:
         readable, _, _ = select.select([sys.stdin.fileno(), wake_read], [], [])
         if sys.stdin.fileno() in readable and not os.read(sys.stdin.fileno(), 1):
-            kill_descendants()
             return KILLED_STATUS
         if wake_read in readable:
             os.read(wake_read, 4096)
-            status = _reap(child.pid)
-            if status is not None:
-                kill_descendants()
+            if (status := _reap(child_pid)) is not None:
                 return status if status >= 0 else 128 - status
 
 

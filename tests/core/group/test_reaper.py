@@ -115,3 +115,29 @@ guard = [sys.executable, "-m", "p2pcodistill.core.group.reaper", sys.executable,
 sys.exit(subprocess.Popen(guard, stdin=os.pipe()[0], process_group=0).wait())
 """
     assert subprocess.run([sys.executable, "-c", node], timeout=GENEROUS_S, check=False).returncode == 7
+
+
+def test_a_log_without_room_fails_no_print_and_goes_on_once_it_has_room(tmp_path: Path) -> None:
+    """The command lifts the guard's limit on the size of files, once the guard has read more than a pipe holds."""
+    command = """
+import os, resource
+limits = resource.prlimit(os.getppid(), resource.RLIMIT_FSIZE)
+resource.prlimit(os.getppid(), resource.RLIMIT_FSIZE, (100, limits[1]))
+resource.setrlimit(resource.RLIMIT_FSIZE, (100, limits[1]))
+for step in range(100_000):
+    print("step", step, flush=True)
+resource.prlimit(os.getppid(), resource.RLIMIT_FSIZE, limits)
+print("saved")
+"""
+    guard = [sys.executable, "-m", "p2pcodistill.core.group.reaper", sys.executable, "-c", command]
+    with (
+        (log := tmp_path / "log").open("ab") as out,
+        subprocess.Popen(guard, stdin=subprocess.PIPE, stdout=out) as process,
+    ):
+        assert process.wait(GENEROUS_S) == 0
+    text = log.read_text()
+    assert (
+        text.startswith("step 0\n")
+        and "bytes of output could not be written" in text
+        and text.endswith("saved\n")
+    )
