@@ -28,7 +28,7 @@ shift
 export P2PCODISTILL_NODE=tcp://$SLURMD_NODENAME:5610
 export P2PCODISTILL_JOB_KEY=${site%.toml}.job
 export P2PCODISTILL_RUN_FOLDER=${P2PCODISTILL_RUN_FOLDER:-${site%.toml}-training} # use another one for each run
-p2pcodistill node "$site" --job-key "$P2PCODISTILL_JOB_KEY" && mkdir -p "$P2PCODISTILL_RUN_FOLDER" || exit
+p2pcodistill node "$site" --job-key "$P2PCODISTILL_JOB_KEY" && mkdir -p -m 700 "$P2PCODISTILL_RUN_FOLDER" || exit
 
 # torchrun reads its options from these. Without GPUs, export PET_NPROC_PER_NODE as the number of ranks on each machine.
 export PET_NNODES=$SLURM_JOB_NUM_NODES PET_NPROC_PER_NODE=${PET_NPROC_PER_NODE:-gpu}

@@ -26,7 +26,7 @@ spec:
                 - name: P2PCODISTILL_JOB_KEY
                   value: /etc/p2pcodistill/berlin.job
                 - name: P2PCODISTILL_RUN_FOLDER
-                  value: /training
+                  value: /training/run
               resources:
                 limits:
                   nvidia.com/gpu: 8

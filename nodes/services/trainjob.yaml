@@ -73,4 +73,4 @@ spec:
       - name: P2PCODISTILL_JOB_KEY
         value: /etc/p2pcodistill/berlin.job
       - name: P2PCODISTILL_RUN_FOLDER
-        value: /training
+        value: /training/run

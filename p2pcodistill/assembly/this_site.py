@@ -9,6 +9,7 @@ from pathlib import Path
 from p2pcodistill.core.config.site import RUN_FOLDER_VARIABLE
 from p2pcodistill.core.config.strict import StrictModel
 from p2pcodistill.core.group.job.key import is_in_job, read_job
+from p2pcodistill.core.runfolder import open_job_folder
 from p2pcodistill.errors import ConfigError
 
 NUMBER_VARIABLE = "P2PCODISTILL_SITE_NUMBER"
@@ -26,7 +27,7 @@ class Site:
         number: Its place among the members that train, from 0. Members that only test are numbered after these.
         num_sites: The number of these members.
         seed: The seed of the run, which is `training.seed` in a site's file.
-        folder: Where the script should save its checkpoints and its model.
+        folder: Where the script should save its checkpoints and its model. Only its owner can enter it.
         only_tests: Whether the site trains nothing. Its script then calls `finish` right after `join`.
     """
 
@@ -50,6 +51,7 @@ def site() -> Site:
 
     Raises:
         ConfigError: One of these variables is missing or not valid.
+        RunFolderError: Others can read the folder of a job, and must not be locked out.
 
     Examples:
         ```python
@@ -76,6 +78,8 @@ def site() -> Site:
             raise ConfigError(
                 f"a job has to be told its place among the sites: export {NUMBER_VARIABLE} (from 0) and {NUM_SITES_VARIABLE}"
             )
+        if RUN_FOLDER_VARIABLE in os.environ:
+            open_job_folder(Path(os.environ[RUN_FOLDER_VARIABLE]))
     number, num_sites, seed = (_whole_number(variable, default) for variable, default in told.items())
     only_tests = spec is not None and spec.only_tests
     if number >= num_sites and not only_tests:

@@ -48,7 +48,7 @@ from typing import IO, Any
 
 from p2pcodistill.core.files.atomic import sync, write_durably
 from p2pcodistill.core.files.foreign import require_room
-from p2pcodistill.core.files.private import FOLDER_MODE, make_folder, private
+from p2pcodistill.core.files.private import FOLDER_MODE, close_folder, make_folder, private
 from p2pcodistill.core.run_state import is_new
 from p2pcodistill.core.telemetry.log import read_events
 from p2pcodistill.errors import DataError, DeviceError, FolderInUseError, MachineError, RunFolderError
@@ -150,6 +150,15 @@ def require_own(path: Path, written: Collection[str] = _WRITTEN) -> None:
             name for name, marks in _KNOWN_BY.items() for mark in marks if any(path.glob(f"{name}/{mark}"))
         }
         require_room(path, {*written} - known)
+
+
+def open_job_folder(path: Path) -> None:
+    """Create the folder in which a job saves, or close it to others. Any rank may call this. Raises RunFolderError."""
+    try:
+        make_folder(path)
+        close_folder(path)
+    except OSError as error:
+        raise RunFolderError(f"cannot use the folder {path}: {error.strerror}") from None
 
 
 def is_locked(path: Path) -> bool:
@@ -255,13 +264,14 @@ class RunFolder(RunPaths):
         and is still new, all else may change, too, and what the earlier start has left is set aside.
 
         Raises RunFolderError if another node uses the folder, if this user cannot change it, if it has the user's files
-        under the run's names, or if it belongs to another configuration (naming the first key that differs), and
-        MachineError if its disk is missing.
+        under the run's names, if others can read it and must not be locked out, or if it belongs to another configuration
+        (naming the first key that differs), and MachineError if its disk is missing.
         """
         super().__init__(path)
         try:
             path.mkdir(parents=True, exist_ok=True, mode=0o700)  # it holds the weights of all peers
             require_own(path)
+            close_folder(path)
             self._lock = lock_folder(path, "node")
             try:
                 require_access(path)

@@ -19,6 +19,7 @@ from p2pcodistill.cli.hooks import hooks_of
 from p2pcodistill.cli.site_file import completed
 from p2pcodistill.core.config.site import PeerConfig, identity_file_of, run_folder_of
 from p2pcodistill.core.config.strict import Flags, parse_or_list
+from p2pcodistill.core.files.private import is_to_close
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.node.plan import UNKNOWN_MODEL
 from p2pcodistill.core.node.workers.program import require_program
@@ -193,6 +194,8 @@ def _require_folder(path: Path) -> None:
     """Raise RunFolderError unless this user can use the run folder `path`, or create it."""
     if path.exists():
         require_access(path)
+        with contextlib.suppress(OSError):  # the start names that
+            is_to_close(path)
         return
     parent = next(folder for folder in path.parents if folder.exists())
     if not parent.is_dir() or not os.access(parent, os.W_OK | os.X_OK):

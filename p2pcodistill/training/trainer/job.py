@@ -12,7 +12,7 @@ from p2pcodistill.core.config.strict import defaults_of
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.files.private import FOLDER_MODE
 from p2pcodistill.core.group.job.key import is_in_job
-from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths, require_own, require_same_run
+from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths, open_job_folder, require_own, require_same_run
 from p2pcodistill.errors import ConfigError
 
 
@@ -55,7 +55,7 @@ def _claim_folder(config: NodeConfig, paths: RunPaths) -> None:
         defaults={"task": defaults_of(config.task), "training": defaults_of(config.training)},
         may_change=[f"training.{key}" for key in description["training"] if key.endswith("_interval_steps")],
     )
-    paths.path.mkdir(parents=True, exist_ok=True, mode=0o700)
+    open_job_folder(paths.path)
     paths.training.mkdir(FOLDER_MODE, exist_ok=True)
     if is_news and os.environ.get("RANK", "0") == "0":
         write_durably(paths.path / CONFIG_FILE, (json.dumps(description, indent=2) + "\n").encode())

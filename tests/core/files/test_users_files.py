@@ -3,14 +3,17 @@
 import json
 import os
 import stat
+import struct
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from torch import nn
 
+from p2pcodistill.assembly import this_site
 from p2pcodistill.core.files.private import make_folder
-from p2pcodistill.core.runfolder import RunFolder
+from p2pcodistill.core.runfolder import RunFolder, open_job_folder
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.own_model.recommendation import retire_unless_for
@@ -65,7 +68,69 @@ def test_in_a_folder_that_existed_all_that_is_new_is_private_and_the_rest_stays(
     save_model(nn.Linear(1, 1), folder.model, save_weights)
     folder.close()
     RunFolder(log.parent, RUN).close()
-    assert public(log.parent) == [log] and stat.S_IMODE(log.parent.stat().st_mode) == 0o755
+    assert public(log.parent) == [log] and stat.S_IMODE(log.parent.stat().st_mode) == 0o700
+
+
+@pytest.mark.parametrize("kind", ["working", "home", "sticky", "foreign"])
+def test_an_open_folder_that_is_not_the_runs_alone_is_refused_as_it_is(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    (inner := (folder := tmp_path / "project") / "inner").mkdir(parents=True)
+    if kind == "working":
+        monkeypatch.chdir(inner)
+    elif kind == "home":
+        monkeypatch.setenv("HOME", str(folder))
+    elif kind == "sticky":
+        folder.chmod(0o1777)
+    else:
+        monkeypatch.setattr(os, "geteuid", lambda: folder.stat().st_uid + 1)
+    mode = folder.stat().st_mode
+    for open_it in (lambda: RunFolder(folder, RUN), lambda: open_job_folder(folder)):
+        with pytest.raises(RunFolderError, match=r"others could read.*chmod 700"):
+            open_it()
+    assert folder.stat().st_mode == mode and [*folder.iterdir()] == [inner]
+    folder.chmod(0o700)
+    RunFolder(folder, RUN).close()
+
+
+@pytest.mark.parametrize("is_inherited", [False, True])
+def test_an_account_keeps_its_access_only_if_the_owner_has_let_it_in(
+    tmp_path: Path, is_inherited: bool
+) -> None:
+    RunFolder(folder := tmp_path / "run", RUN).close()
+    no_id = 2**32 - 1
+    entries = [
+        (0x01, 7, no_id),
+        (0x02, 5, os.geteuid()),
+        (0x04, 0, no_id),
+        (0x10, 5, no_id),
+        (0x20, 0, no_id),
+    ]
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHI", *each) for each in entries)
+    try:
+        for name in ("access", "default")[: 1 + is_inherited]:
+            os.setxattr(folder, f"system.posix_acl_{name}", acl)
+    except OSError, AttributeError:
+        pytest.skip("this file system has no access lists")
+    RunFolder(folder, RUN).close()
+    assert stat.S_IMODE(folder.stat().st_mode) == (0o700 if is_inherited else 0o750)
+
+
+@pytest.mark.parametrize("exists", [False, True])
+def test_the_folder_of_a_job_is_private(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, exists: bool
+) -> None:
+    if exists:
+        (tmp_path / "job").mkdir()
+    monkeypatch.setattr(this_site, "read_job", lambda: SimpleNamespace(key=SimpleNamespace(site="berlin")))
+    for name, value in {
+        "NODE": "node",
+        "SITE_NUMBER": 0,
+        "NUM_SITES": 1,
+        "RUN_FOLDER": tmp_path / "job",
+    }.items():
+        monkeypatch.setenv(f"P2PCODISTILL_{name}", str(value))
+    assert stat.S_IMODE(this_site.site().folder.stat().st_mode) == 0o700
 
 
 @pytest.mark.parametrize("names", [("notes.txt", "p2pcodistill.json"), ("inner/weights.bin",)])
