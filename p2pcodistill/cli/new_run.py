@@ -15,6 +15,7 @@ from p2pcodistill.errors import GroupError
 if TYPE_CHECKING:
     from p2pcodistill.assembly.config import NodeConfig
     from p2pcodistill.core.telemetry.node_events import EarlierTrainingFound
+    from p2pcodistill.core.telemetry.records import Record
 
 _REPLACED = ("--run", "--run-folder")
 
@@ -39,13 +40,36 @@ def earlier_training_lines(
     what = "of an earlier attempt, which all sites in it have abandoned"
     if found.changed:
         where = " and ".join("this site" if name == config.name else named(name) for name in found.changed)
-        what = f"from before the script or its arguments changed at {where}"
-    told = f"Warning: the result contains training {what}."
+        what = f"from before the script or its arguments changed at {where}, or a start at step 0 followed Ctrl-C there"
+    return f"Warning: the result contains training {what}. {_clean_start(words, config, base_folder)}".split(
+        "\n"
+    )
+
+
+def tell_what_comes_back(record: Record, words: Sequence[str], config: NodeConfig, base_folder: Path) -> None:
+    """If this is an `EarlierTrainingAhead`, print it with what to type in place of the command with these `words`."""
+    if record.get("event") != "earlier-training-ahead":
+        return
+    why = (
+        "begins at step 0 after Ctrl-C"
+        if record["was_interrupted"]
+        else "has another script or other arguments"
+    )
+    who = " and ".join(map(named, record["holders"])) or "the global model"
+    with contextlib.suppress(OSError):  # nobody reads the output
+        print(
+            f"Warning: this site {why}, but its earlier training will come back from {who}, also that on rows which you "
+            f"have removed or corrected. {_clean_start(words, config, base_folder)}",
+            flush=True,
+        )
+
+
+def _clean_start(words: Sequence[str], config: NodeConfig, base_folder: Path) -> str:
     if config.study is not None:
-        return [f"{told} For a clean start, the lead submits the run again."]
+        return "For a clean start, the lead submits the run again."
     who = "all sites begin" if config.peers else "begin"
-    advice = f"For a clean start, {who} a new run, without the script's old checkpoints. "
-    return f"{told} {advice}{_new_run(words, config, base_folder)}".split("\n")
+    advice = f"For a clean start, {who} a new run, without the script's old checkpoints."
+    return f"{advice} {_new_run(words, config, base_folder)}"
 
 
 def _new_run(words: Sequence[str], config: NodeConfig, base_folder: Path) -> str:

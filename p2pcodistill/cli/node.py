@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.assembly.features import feature, used_by
 from p2pcodistill.cli.hooks import CommandHooks
-from p2pcodistill.cli.new_run import advising_new_run
+from p2pcodistill.cli.new_run import advising_new_run, tell_what_comes_back
 from p2pcodistill.cli.node_ranks import GROUP_KEYS, add_ranks, ranks_in_words, use_device, with_group_flags
 from p2pcodistill.cli.parsing import (
     Commands,
@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from p2pcodistill.core.config.strict import Flags
     from p2pcodistill.core.node.workers.supervise import StopSwitch
     from p2pcodistill.core.telemetry.event import Event
+    from p2pcodistill.core.telemetry.records import Record
 
 _NO_PLUGINS = "PYDANTIC_DISABLE_PLUGINS"
 _KEYS_OF_FLAGS: dict[str, tuple[str, ...]] = {
@@ -260,11 +261,15 @@ def _node(options: argparse.Namespace) -> int:
                     await baseline.train_beside_node(report, stop)
                     screen.enter_context(view)
 
+            def show(record: Record) -> None:
+                view.update(config.run, config.name, record)
+                tell_what_comes_back(record, options.words, config, started_in / base_folder)
+
             node = Node(
                 config,
                 base_folder=started_in / base_folder,
                 features=FEATURES,
-                subscriber=lambda record: view.update(config.run, config.name, record),
+                subscriber=show,
                 reload=reload if options.file else None,
             )
             # A built-in task is only back for its baseline, unless the run is extended. A script may train anew.

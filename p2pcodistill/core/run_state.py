@@ -12,7 +12,7 @@ A script that has trained has to say that it is through, by `finish` or `close`.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from enum import Enum, auto
 from typing import Literal, NamedTuple, TypeAlias
 
@@ -39,6 +39,12 @@ class LastAttempt(NamedTuple):
     number: int
     program: str
     was_stopped: bool
+    was_interrupted: bool = False
+    """Whether Ctrl-C has ended it, which a user presses to correct something."""
+    may_resume: bool = True
+    """False if no launch in this run folder has kept a training checkpoint."""
+    published_steps: Sequence[int] = ()
+    """Those of the site's own checkpoints that the node still holds."""
 
 
 Exit: TypeAlias = Literal["finished", "stopped", "unfinished", "failed", "failed late", "crashed"]

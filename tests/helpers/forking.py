@@ -26,6 +26,7 @@ FORKING = {
         "tests/core/group/test_exchange.py::test_the_node_learns_of_a_mistake",
         "tests/federated/privacy/test_ledger.py",
         "tests/gpu/test_collectives.py",
+        "tests/integration/test_beginning_anew.py",
         "tests/integration/test_behind_nat.py",
         "tests/integration/test_catching_up.py",
         "tests/integration/test_codistillation_tutorial.py",

@@ -6,7 +6,7 @@ the other sites are running (`gossip.attempts`). Only rank 0 matters.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from typing import Any, Literal
 
 from p2pcodistill.core.codistill.exchange import AttemptExchange, Exchange
@@ -25,10 +25,24 @@ class Attempt:
         """0 if it is not known."""
         self.is_resumed = False
         """The same on every rank."""
+        self._is_expected = False
         self.trust(())
+        if self._last is not None and not self._last.may_resume:
+            self.expect_update()
+
+    def expect_update(self) -> None:
+        """The script has loaded whatever it resumes from. If it begins anew to correct something, its user has to hear now
+        that the teachers will hand the earlier training back."""
+        if self._is_expected or self._exchange is None or self._last is None:
+            return
+        self._is_expected = True
+        is_correction = self.is_changed or self._last.was_interrupted
+        if self._teachers and is_correction and not (self.is_resumed or self._has_finished):
+            self._exchange.tell_of_holders(was_interrupted=not self.is_changed)
 
     def begin(self) -> None:
         """The site trains, or has a right to its earlier training. Only the first call counts."""
+        self.expect_update()
         if self._exchange is not None:
             self._exchange.begin_attempt(self.number, is_resumed=self.is_resumed)
 
@@ -66,6 +80,21 @@ class Attempt:
         return self.is_resumed and (number == self.number or not (number and self.number))
 
     @property
+    def published_steps(self) -> Sequence[int]:
+        """Of the checkpoints that earlier launches have sent, as far as the node still holds them."""
+        return self._last.published_steps if self._last else ()
+
+    @property
+    def changes_contribution(self) -> bool:
+        """Whether a changed program comes to a model of all sites that keeps what the last one has trained."""
+        is_refused = self.claim(starts_over=False) == "aborted"
+        return self.is_changed and any(self.published_steps) and not (is_refused or self._has_finished)
+
+    @property
+    def _has_finished(self) -> bool:
+        return self._inbox is not None and self._inbox().run_finished is not None
+
+    @property
     def repeats_last(self) -> bool:
         """Whether the updates of this launch only make up for those of the last one: from its checkpoint, or from step 0
         after a mere crash."""
@@ -101,9 +130,12 @@ class Attempt:
         """What becomes of the last attempt's training in a model of all sites, if no training checkpoint resumes it. A loop
         either `starts_over`, or skips the steps that it has made. What is doubtful stays if another site `is_carried_on`.
 
-        |              | the same program       | a changed one          |
-        | has crashed  | kept                   | doubtful from step 0   |
-        | was stopped  | doubtful from step 0   | aborted                |
+        |                 | the same program       | a changed one          |
+        | has crashed     | kept                   | doubtful from step 0   |
+        | was stopped     | doubtful from step 0   | aborted                |
+        | was interrupted | aborted from step 0    | aborted                |
         """
-        signs = (self._last is not None and self._last.was_stopped, self.is_changed)
+        if self._last is None:
+            return "kept"
+        signs = (self._last.was_stopped, self.is_changed or (starts_over and self._last.was_interrupted))
         return "aborted" if all(signs) else "doubtful" if starts_over and any(signs) else "kept"

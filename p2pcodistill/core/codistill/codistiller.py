@@ -20,6 +20,7 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import Any, Self
 
+import torch
 from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.manifest import Version
@@ -262,6 +263,8 @@ class CoreCodistiller:
             ConfigError: `logits` is no tensor, or a teacher cannot be run on the batch or compared with the student.
             ValueError: The mask has the wrong shape.
         """
+        if not self._num_steps and torch.is_grad_enabled():
+            self._collaboration.attempt.expect_update()
         with self._in_call():
             return self.batches.loss(logits, inputs, targets, mask, self._num_steps)
 

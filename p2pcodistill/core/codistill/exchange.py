@@ -126,6 +126,9 @@ class AttemptExchange(Protocol):
         """Rank 0: from now on, the inbox leaves out the unfinished checkpoints of these `teachers`, until they are known
         to run the attempt that made them."""
 
+    def tell_of_holders(self, *, was_interrupted: bool) -> None:
+        """Rank 0: report `EarlierTrainingAhead` once, as soon as a teacher is known to hold the site's earlier training."""
+
     def begin_attempt(self, number: int, *, is_resumed: bool) -> None:
         """Rank 0, before anything is published: training is under way. The first call counts."""
 

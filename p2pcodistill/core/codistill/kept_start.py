@@ -99,7 +99,7 @@ class KeptStart:
     def _fits(self, frame: StartFrame) -> bool:
         return all(frame.has(*each) for each in self._student.read().tensors.items())
 
-    def before_publishing(self, step: int, run_steps: float, *, is_declined: bool = False) -> None:
+    def before_publishing(self, step: int, run_steps: float, *, is_awaited: bool, is_declined: bool) -> None:
         """On the ranks that publish: let the first chain of this launch begin with the start, unless the student has left
         that far behind. Then the change would cost much of a keyframe, on top of one for students with another start."""
         if self._has_published or self._exchange is None or not self._is_used:
@@ -108,7 +108,7 @@ class KeptStart:
             return
         self._has_published = True
         if step and self._start.is_near(self._student.read()) and self.frame and self._is_start():
-            self._exchange.begin_with(self.frame, run_steps, is_awaited=step == 1)
+            self._exchange.begin_with(self.frame, run_steps, is_awaited=is_awaited)
 
     def close(self, *, has_finished: bool) -> None:
         """Remove the files that no later launch needs. The `frame` can still be read."""

@@ -156,11 +156,8 @@ class Publisher:
         return copies if source is self._model and not source.is_sharded else ()
 
     def _marked(self, snapshot: Snapshot, *, is_last: bool = False) -> Snapshot:
-        """Sites that wait begin with an exchange after one update, and stand still for its keyframes."""
-        start, snapshot = (
-            self._start,
-            replace(snapshot, is_draft=snapshot.step == 1 and not is_last, is_last=is_last),
-        )
+        is_draft = self._config.is_opening(snapshot.step) and not is_last
+        start, snapshot = self._start, replace(snapshot, is_draft=is_draft, is_last=is_last)
         return start.mark(snapshot, is_last=is_last) if self._tells_start else start.limit_error(snapshot)
 
     def _placed(self, snapshot: Snapshot) -> Snapshot:

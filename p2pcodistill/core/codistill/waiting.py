@@ -10,8 +10,8 @@ that is held has told its exact progress, and has a checkpoint that is less than
 that has told less than its own progress or, if it tells none, whose checkpoint is more than an interval behind. So the site
 with the least progress never waits.
 
-A site must not look gone to those that wait for it. So it publishes at the latest after half of its limit, and makes one
-step for that if it is waiting itself.
+A site must not look gone to those that wait for it. So it publishes at the latest after half of its limit, and makes the
+few steps that this needs even if it is waiting itself.
 
 A site that can no longer publish says so, and is not waited for. Nor does it wait.
 """
@@ -41,11 +41,13 @@ _MAX_LEAD_WITH_SIGNS = 2.01
 @dataclass(slots=True)
 class _Silence:
     """The site has `waited_s`, perhaps in several waits, for a teacher to get beyond the `furthest` progress that it has
-    told, or the highest steps that it has announced and that have been loaded."""
+    told, the highest steps that it has announced and that have been loaded, or how far it has come towards its first
+    checkpoint."""
 
     furthest: float | None = None
     announced_step: int = -1
     loaded_step: int = -1
+    opening: float = 0.0
     waited_s: float = 0.0
 
 
@@ -235,11 +237,12 @@ class Waiting:
     def _silence_of(self, name: str) -> _Silence:
         """A peer that keeps restarting has ever newer versions, but makes no progress."""
         known, newest = self._silences.get(name, _Silence()), self._rounds.newest.get(name)
-        loaded = self._bank.versions.get(name)
+        loaded, pace = self._bank.versions.get(name), self._clock.paces.get(name)
         reached = _Silence(
             self._furthest(name),
             max(known.announced_step, -1 if newest is None else newest.step),
             max(known.loaded_step, -1 if loaded is None else loaded.step),
+            max(known.opening, 0.0 if pace is None or pace.published else pace.progress),
         )
         self._silences[name] = known if reached == replace(known, waited_s=0.0) else reached
         return self._silences[name]

@@ -132,6 +132,7 @@ class WithTeachers(Collaboration):
             watch_optimizers(self._named_optimizers) if mixes_weights else lambda: Optimizers([])
         )
         self.run_clock = clock = RunClock(config, self._progress.length, context.clock)
+        clock.earlier_steps = frozenset(context.ranks.broadcast_object([*self.attempt.published_steps]))
         self.rounds = TeacherRounds(
             self._exchange, context.ranks, bank, gate, self._ages, context.limits, clock, strategies
         )
@@ -258,14 +259,18 @@ class WithTeachers(Collaboration):
 
     def step(self, step: int, num_tokens: int | None, *, is_last: bool) -> float:
         """Do what is due after an update. Returns the seconds that it took."""
-        is_due = self.run_clock.exchange_is_due(step) and (is_last or self._deliveries.admits_exchange(step))
+        clock = self.run_clock
+        is_due = clock.exchange_is_due(step, is_last=is_last) and (
+            is_last or self._deliveries.admits_exchange(step)
+        )
         if is_due or self.rounds.may_swap:
             self._wait_for_training()
         start_s = time.perf_counter()
         if self._publisher is not None:
-            self._publisher.update_average(step, self.run_clock.burn_in_steps(step))
+            self._publisher.update_average(step, clock.burn_in_steps(step))
         self.rounds.conclude(step)
         self.attempt.begin()
+        is_due &= is_last or clock.may_publish(step)  # that round may have brought a neighbour's weights
         if is_due:
             self._publish(step, is_last=is_last)
         if self.rounds.has_news or (is_due and self._config.wait_s):  # a checkpoint may have come early
@@ -285,10 +290,17 @@ class WithTeachers(Collaboration):
         with self._bank.student.opened():
             copies = [copy for each in self._strategies for copy in each.keep_copies(step)]
             if self._publisher is not None:
+                may_publish &= is_last or not self._is_too_soon(self._publisher, step)
                 self._offer_start(step, is_declined=not may_publish)
                 self._publisher.position = self.run_clock.position(step, is_last=is_last)
                 self._publisher.publish(step, is_last=is_last, is_declined=not may_publish, copies=copies)
                 self._note_withdrawals(self._publisher, step, is_last=is_last)
+
+    def _is_too_soon(self, publisher: Publisher, step: int) -> bool:
+        """The clock does not hear of what `publish_last` has sent, since rank 0 may be the only one to call that."""
+        return (
+            publisher.last_step is not None and step < publisher.last_step + self._config.min_interval_steps
+        )
 
     def _note_withdrawals(self, publisher: Publisher, step: int, *, is_last: bool) -> None:
         """Tell the students if this site has ceased to publish, or does so again. Tell the user if a teacher has."""
@@ -311,7 +323,7 @@ class WithTeachers(Collaboration):
         step = self._step
         self.sync(step)
         self._deliveries.look(step)
-        if self.run_clock.is_put_off and self._deliveries.is_complete:
+        if self.run_clock.is_put_off and self._deliveries.is_complete and self.run_clock.may_publish(step):
             with self._stopwatch.doing("exchanges"):
                 self._publish(step, is_last=False)
         self._is_held = self._waiting.poll(step, self._waiting.behind(step))
@@ -320,7 +332,9 @@ class WithTeachers(Collaboration):
         """Without early exchanges, a few coarse frames could be most of the run's, so only the first may be one."""
         if self._config.shares_start:
             run_steps = self.run_clock.length(step) if self._config.exchanges_early else 0
-            self._kept_start.before_publishing(step, run_steps, is_declined=is_declined)
+            self._kept_start.before_publishing(
+                step, run_steps, is_awaited=self._config.is_opening(step), is_declined=is_declined
+            )
 
     def _may_publish(self, step: int) -> bool:
         """Ask every strategy, even after one has declined. One that forgets to answer does not decline."""
@@ -367,6 +381,7 @@ class WithTeachers(Collaboration):
         first_step = min(
             round(min(told.progress, 1.0) * length) if told and length else version.step, last_step
         )
+        self.run_clock.note_known(first_step)
         self.rounds.restart(first_step)
         for strategy in self._strategies:
             strategy.restart(first_step, teacher=name)
@@ -391,7 +406,7 @@ class WithTeachers(Collaboration):
         if self._at_end is None and not (self.is_cut_short or self._only_teaches):
             self._deliveries.tell(step, is_last=True)
         self._at_end = self._at_end or (step, self.rounds.newest)
-        if self._publisher is None or (self.is_cut_short and step < self.run_clock.burn_in_steps(step)):
+        if self._publisher is None or (self.is_cut_short and self._keeps_to_itself(self._publisher, step)):
             return 0.0
         self._wait_for_training()
         start_s = time.perf_counter()
@@ -413,6 +428,16 @@ class WithTeachers(Collaboration):
         self._publisher.publish_at_end(step, is_last=is_last)
         self._note_withdrawals(self._publisher, step, is_last=is_last)
         return time.perf_counter() - start_s
+
+    def _keeps_to_itself(self, publisher: Publisher, step: int) -> bool:
+        """Whether a site that is stopped after `step` updates sends nothing more. It may resume, so that is not its last
+        checkpoint."""
+        clock = self.run_clock
+        return (
+            step < clock.burn_in_steps(step)
+            or not clock.may_publish(step)
+            or self._is_too_soon(publisher, step)
+        )
 
     def give_up(self, members: Collection[str]) -> None:
         """See `Collaboration`."""
@@ -459,6 +484,7 @@ class WithTeachers(Collaboration):
     def load_state_dict(self, state: Mapping[str, Any], *, is_same_run: bool) -> None:
         """Wait until the teachers that `state` lists are loaded again."""
         self._is_held, self.run_clock.is_put_off, self.run_clock.published = False, False, None
+        self.run_clock.note_known(state["num_steps"])
         self.run_clock.burn_in_end = state.get("burn_in_end")
         self.run_clock.has_stalled = state.get("has_stalled", False)
         teachers = state.get("teachers", {}) if is_same_run else {}

@@ -23,6 +23,8 @@ FEWEST_EXCHANGES = 15
 """A site that waits stands still for a weak link rather than make fewer, unless it sets `min_exchanges`."""
 CHOSEN_PACE = frozenset({"exchange_interval_steps", "min_exchanges"})
 USUAL_BURN_IN_STEPS = 200
+MIN_INTERVAL_STEPS = 4
+"""The difference of two checkpoints that are one update apart is the gradient of one batch, which shows its rows."""
 
 
 def burn_in_within(default_steps: int, length: float | None) -> int:
@@ -38,7 +40,7 @@ class CodistillationConfig(StrictModel):
     start from its weights and step."""
     shares_initial_weights: bool | None = None
     """Whether neighbours may fetch this site's initial weights, so that those who have the same only get the change.
-    none: only if the site publishes its first update anyway, as with `--average --wait` if the file does not set
+    none: only if the site publishes after its first few updates anyway, as with `--average --wait` if the file does not set
     `exchange_interval_steps`."""
     burn_in_steps: NonNegativeInt = USUAL_BURN_IN_STEPS
     """Steps before distillation starts, as in the paper: early teachers know little, and models should stay diverse. By
@@ -49,15 +51,16 @@ class CodistillationConfig(StrictModel):
     exchange_interval_steps: PositiveInt = 50
     """Steps between published checkpoints. The first one is published at the end of burn-in, if there is any. Setting
     this key also switches the common start off, so that the first checkpoint travels whole, unless
-    `shares_initial_weights = true`."""
+    `shares_initial_weights = true`. At least four updates lie between two checkpoints, except before the last one,
+    unless this key is below 4."""
     wait_s: NonNegativeFloat = 0.0
     """Keep pace with the neighbours: wait for them at the start, when this site is ahead in progress, and for
     their last weights. One that makes no progress for this long is given up. Neighbours learn the site's number of steps.
     0: never wait while training."""
     min_exchanges: NonNegativeInt = 0
-    """Consent to shorten the interval, so that a run has at least this many exchanges. It applies with `wait_s`, and to
-    members of a global model whose numbers of steps differ by an interval or more. With `wait_s` in this table or with
-    `--wait`, the default is 30, unless the file sets `exchange_interval_steps`. 0: never shorten it. A site with
+    """Consent to shorten the interval, down to four steps, so that a run has this many exchanges. It applies with `wait_s`,
+    and to members of a global model whose numbers of steps differ by an interval or more. With `wait_s` in this table or
+    with `--wait`, the default is 30, unless the file sets `exchange_interval_steps`. 0: never shorten it. A site with
     `wait_s` stands still for a weak link to get 15 exchanges, or as many as its file gives here, unless that is 0."""
     weight: NonNegativeFloat | Literal["auto", "fitted"] = "auto"
     """Factor by which the distillation loss is multiplied; the paper uses 1. `fitted`: each teacher gets the weight that it
@@ -163,6 +166,16 @@ class CodistillationConfig(StrictModel):
     def fewest_exchanges(self) -> int:
         """The exchanges for which a site with `wait_s` stands still."""
         return ("min_exchanges" in self.model_fields_set and self.min_exchanges) or FEWEST_EXCHANGES
+
+    @property
+    def min_interval_steps(self) -> int:
+        """The updates that lie at least between two checkpoints that leave, and before the first of a launch. Only the last
+        checkpoint of training may follow sooner."""
+        return min(MIN_INTERVAL_STEPS, self.exchange_interval_steps)
+
+    def is_opening(self, step: int) -> bool:
+        """Whether a checkpoint of `step` has learnt next to nothing. Sites that wait stand still for it."""
+        return 0 < step <= (self.min_interval_steps if self.wait_s else 1)
 
     @property
     def exchanges_early(self) -> bool:

@@ -71,6 +71,8 @@ class Attempts:
         self.proven: dict[str, tuple[int, ...]] = {}
         """For each teacher of which anything is known: the first and last incarnation of the attempt that it is running or
         has finished; empty if there is no proof of either."""
+        self.holding: dict[str, int] = {}
+        """For each proven teacher that has learnt from this site: the site's oldest incarnation in its weights."""
         self._update()
 
     # --- this site's ranks -------------------------------------------------------------------------------------------
@@ -90,9 +92,10 @@ class Attempts:
         self._own.launch()
         self.stop()
 
-    def stop(self, *, on_purpose: bool = False) -> None:
+    def stop(self, *, on_purpose: bool = False, is_interrupt: bool = False) -> None:
         """The ranks have ended."""
         self._own.was_stopped |= on_purpose and self._own.has_begun
+        self._own.was_interrupted |= is_interrupt and self._own.has_begun
         self._is_running = False
         self._update()
 
@@ -177,6 +180,11 @@ class Attempts:
         self.proven = {
             name: standing[:2] if standing.has_finished or message.num_hops is not None else ()
             for name, (message, standing, _) in teachers.items()
+        }
+        self.holding = {
+            name: source.oldest
+            for name, each in teachers.items()
+            if self.proven[name] and (source := each.standing.sources.get(role.name))
         }
         self._own.absorb({name: each.standing for name, each in teachers.items()})
         if (standing := self._own.standing) is not None:

@@ -195,6 +195,8 @@ class RanksStopped(Event):
     """The ranks have ended before their training was over, `on_purpose` if the node has got a signal."""
 
     on_purpose: bool = False
+    is_interrupt: bool = False
+    """Whether the user has pressed Ctrl-C."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -315,8 +315,8 @@ class Gossip:
                 return self._sharing.stop_fetching()
             case events.RanksReported(AttemptBegun() | TeacherSwapped() as reported):
                 self.attempts.observe(reported, self.incarnation)
-            case events.RanksStopped(on_purpose):
-                self.attempts.stop(on_purpose=on_purpose)
+            case events.RanksStopped(on_purpose, is_interrupt):
+                self.attempts.stop(on_purpose=on_purpose, is_interrupt=is_interrupt)
             case events.PeerOpened(peer):
                 return self._sessions.open(peer, now_s)
             case events.PeerClosed(peer, why):

@@ -28,7 +28,8 @@ _MARK_CHARS = 8
 
 class Source(NamedTuple):
     """The `oldest` incarnation of a member that has trained the weights. As far as is known, its present attempt has `begun`
-    with this one, and it has last `changed` its script or arguments with that one (0: never)."""
+    with this one, and it has last `changed` its script or arguments with that one (0: never). To begin anew after Ctrl-C
+    counts as such a change, since the node sees neither data nor imported files."""
 
     oldest: int
     begun: int = 0
@@ -87,6 +88,7 @@ class Provenance:
         self._marks: list[str] = [*record.get("marks", ())] or [secrets.token_hex(_MARK_CHARS // 2)]
         """That of this folder, and those of lost folders whose run it carries on."""
         self.was_stopped = bool(record.get("was_stopped"))
+        self.was_interrupted = bool(record.get("was_interrupted"))
         self._attempts = {
             number: Standing.decode(bytes.fromhex(body)) for number, body in record.get("own", ())
         }
@@ -97,16 +99,18 @@ class Provenance:
     def to_record(self) -> dict[str, Any]:
         """Plain data for the store."""
         attempts = [[number, standing.encode().hex()] for number, standing in self._attempts.items()]
-        return {"program": self._program, "own": attempts, "marks": [*self._marks]} | (
-            {"was_stopped": True} if self.was_stopped else {}
-        )
+        endings = {"was_stopped": self.was_stopped, "was_interrupted": self.was_interrupted}
+        record = {"program": self._program, "own": attempts, "marks": [*self._marks]}
+        return record | {key: True for key, holds in endings.items() if holds}
 
     @property
     def last(self) -> LastAttempt | None:
         """Of the last launch that has trained."""
         if not self._attempts:
             return None
-        return LastAttempt(next(reversed(self._attempts)), self._program, self.was_stopped)
+        return LastAttempt(
+            next(reversed(self._attempts)), self._program, self.was_stopped, self.was_interrupted
+        )
 
     @property
     def standing(self) -> Standing | None:
@@ -125,7 +129,8 @@ class Provenance:
         """The ranks, which publish under `incarnation`, have begun to train."""
         last, site = self.standing, self._site
         changed = 0 if last is None else last.sources[site].changed
-        if last is not None and attempt.program != self._program:
+        is_correction = attempt.program != self._program or (self.was_interrupted and not attempt.is_resumed)
+        if last is not None and is_correction:
             changed = incarnation
         resumed = self._attempts.pop(attempt.number, None)
         if resumed is None or not attempt.is_resumed:
@@ -137,7 +142,8 @@ class Provenance:
         self._attempts[attempt.number] = Standing(
             first, incarnation, False, sources, {**resumed.folders, site: self._marks[0]}
         )
-        self._program, self.has_begun, self.was_stopped = attempt.program, True, False
+        self._program, self.has_begun = attempt.program, True
+        self.was_stopped = self.was_interrupted = False
 
     def renumber(self, incarnation: int) -> bool:
         """Returns whether this launch has changed to `incarnation`, as it does if peers remember those of a lost store."""

@@ -76,7 +76,12 @@ from p2pcodistill.core.series.encoding import Series
 from p2pcodistill.core.series.following import EarlierChain, Follower
 from p2pcodistill.core.series.teachers import TeacherFragments
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.training_events import AttemptBegun, OnlyTeaches
+from p2pcodistill.core.telemetry.training_events import (
+    AttemptBegun,
+    EarlierTrainingAhead,
+    OnlyTeaches,
+    TrainingInterrupted,
+)
 
 if TYPE_CHECKING:
     from p2pcodistill.core.group.job.broadcast import FrameBroadcast
@@ -143,6 +148,8 @@ class RankExchange:
         self._doubted: Collection[str] = ()
         self._proven: dict[str, tuple[int, ...]] = {}  # the last proof of each teacher holds for this launch
         self._begun: AttemptBegun | None = None
+        self._holders: tuple[str, ...] = ()
+        self._ahead: EarlierTrainingAhead | None = None  # until it has holders
         self._stop_requested = self._has_recovered = False
         self._run_finished: RunFinished | None = None
         self._pace: bytes | None = None
@@ -192,6 +199,18 @@ class RankExchange:
     def doubt(self, teachers: Collection[str]) -> None:
         """See `AttemptExchange`."""
         self._doubted = frozenset(teachers)
+
+    def tell_of_holders(self, *, was_interrupted: bool) -> None:
+        """See `AttemptExchange`."""
+        self._ahead = EarlierTrainingAhead([], was_interrupted)
+        self._tell_ahead()
+
+    def _tell_ahead(self) -> None:
+        with self._lock:
+            ahead, holders = self._ahead, self._holders
+            self._ahead = None if holders else ahead
+        if ahead is not None and holders:
+            self.report(replace(ahead, holders=[*holders]))
 
     def begin_attempt(self, number: int, *, is_resumed: bool) -> None:
         """See `AttemptExchange`."""
@@ -343,6 +362,7 @@ class RankExchange:
             case AttemptsKnown():
                 with self._lock:
                     self._note_proofs(order)
+                self._tell_ahead()
             case KeyframeWanted():
                 self._sender.want_keyframe()
             case CopyWanted():
@@ -375,6 +395,7 @@ class RankExchange:
 
     def _note_proofs(self, known: AttemptsKnown) -> None:
         self._proven = {name: span or self._proven.get(name, ()) for name, span in known.proven.items()}
+        self._holders = known.holders
 
     def _note(self, known: VersionKnown) -> None:
         version = Version(known.incarnation, known.step)
@@ -534,6 +555,9 @@ class GroupExchange(RankExchange):
         atexit.unregister(self._close_at_exit)
         if os.getpid() != self._pid:
             return  # a forked child has none of the threads to wait for, and link and outbox are its parent's
+        error = sys.exception() or getattr(sys, "last_value", None)
+        if isinstance(error, KeyboardInterrupt) and not self._has_finished:
+            self.report(TrainingInterrupted())
         if not isinstance(self._link, RankLink | None):
             is_hasty = bool(why_unfinished) and not self._has_finished
             self._end_threads(CLOSE_TIMEOUT_S if is_hasty else RETURN_TIMEOUT_S)

@@ -115,6 +115,8 @@ class AttemptsKnown:
     incarnation: int
     proven: dict[str, tuple[int, ...]]
     last: LastAttempt | None = None
+    holders: tuple[str, ...] = ()
+    """The proven teachers that have learnt from an earlier launch of this site."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -370,9 +372,9 @@ def _read_offer(*fields: Any) -> Offer:
     return offer
 
 
-def _read_attempts(incarnation: int, proven: Any, last: Any) -> AttemptsKnown:
+def _read_attempts(incarnation: int, proven: Any, last: Any, holders: Any) -> AttemptsKnown:
     spans = {name: tuple(span) for name, span in dict(proven).items()}
-    return AttemptsKnown(incarnation, spans, LastAttempt(*last) if last else None)
+    return AttemptsKnown(incarnation, spans, LastAttempt(*last) if last else None, tuple(holders))
 
 
 def _check_types(message: RankMessage | NodeMessage) -> None:

@@ -18,6 +18,7 @@ import asyncio
 import contextlib
 import functools
 import os
+import signal
 import time
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
@@ -68,7 +69,12 @@ from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.state.ending import ending_of, shows_finish
 from p2pcodistill.core.telemetry.state.saving import read_state_of, saved
 from p2pcodistill.core.telemetry.state.site import CoreState
-from p2pcodistill.core.telemetry.training_events import AttemptBegun, OnlyTeaches, TeacherSwapped
+from p2pcodistill.core.telemetry.training_events import (
+    AttemptBegun,
+    OnlyTeaches,
+    TeacherSwapped,
+    TrainingInterrupted,
+)
 from p2pcodistill.core.transport.buffers import keep_freed_buffers
 from p2pcodistill.core.transport.sockets import Timing
 from p2pcodistill.core.transport.zeromq import ZeroMQTransport
@@ -402,7 +408,9 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
             raise
         site = self._site
         if self._stop.is_pressed and not (finished or shows_finish(self.state)):
-            await site.feed(gossip.RanksStopped(on_purpose=True))
+            await site.feed(
+                gossip.RanksStopped(on_purpose=True, is_interrupt=self._stop.signal is signal.SIGINT)
+            )
         await _until(self._stop.at_once, site.signer.drained())
         for service in self._services:  # before the others hear that this site has finished, and leave
             await service.finish(self)
@@ -481,7 +489,8 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
         offers = self._site.offers
         known = (*offers.known(), *offers.loose(self._site.role.name))
         finished = self._site.run_finished(self.state.refused_step)
-        return Welcome(offers.newest(), known, void, finished, self._site.attempts_known())
+        attempts = self._site.attempts_known(may_resume=self.state.has_checkpoints)
+        return Welcome(offers.newest(), known, void, finished, attempts)
 
     async def _hear(self, message: RankNews) -> None:
         match message:
@@ -490,6 +499,8 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
                 event = self._features.state_type.event_types.from_record(record)
                 if isinstance(event, AttemptBegun | OnlyTeaches | TeacherSwapped):
                     await self._site.feed(gossip.RanksReported(event))
+                elif isinstance(event, TrainingInterrupted):
+                    await self._site.feed(gossip.RanksStopped(on_purpose=True, is_interrupt=True))
             case FrameReady() | ReferenceReady():
                 self._site.signer.submit(message, self._folder.outbox / Path(message.path).name)
             case ChainBroken():

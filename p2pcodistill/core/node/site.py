@@ -163,7 +163,7 @@ class Site:
         )
         self._finished_teachers: tuple[str, ...] = ()
         self._told_links: LinksKnown | None = None
-        self._told_proven = self.gossip.attempts.proven
+        self._told_attempts = self.gossip.attempts.proven, self.gossip.attempts.holding
         self._told_of_finish_by = ""
         self._series_bytes: dict[str, int] = {}  # by origin: the size of its checkpoints in fp16
         self._fitting: set[str] = set()  # those of these origins for which the store has room
@@ -183,9 +183,15 @@ class Site:
         why = f"{run_named(role.run)} has finished before{where}"
         return RunFinished(why, "" if role.has_lead else next_run_name(role.run), is_complete, refused_step)
 
-    def attempts_known(self) -> AttemptsKnown:
+    def attempts_known(self, *, may_resume: bool = True) -> AttemptsKnown:
         """What ranks have to know of their own attempt and of their teachers'."""
-        return AttemptsKnown(self.gossip.incarnation, self.gossip.attempts.proven, self.gossip.attempts.last)
+        attempts, incarnation = self.gossip.attempts, self.gossip.incarnation
+        if (last := attempts.last) is not None:
+            own = self._store.frames(self.role.name)
+            steps = sorted({each.version.step // each.signed.manifest.stride for each in own})
+            last = last._replace(may_resume=may_resume, published_steps=steps)
+        holders = tuple(name for name, oldest in attempts.holding.items() if oldest < incarnation)
+        return AttemptsKnown(incarnation, attempts.proven, last, holders)
 
     # --- what happens to it ------------------------------------------------------------------------------------------
 
@@ -310,8 +316,8 @@ class Site:
                     world.transport.send(action.peer, action.lane, action.payload)
                 else:
                     events += await self.perform(action)
-        if self.gossip.attempts.proven != self._told_proven:
-            self._told_proven = self.gossip.attempts.proven
+        if (attempts := (self.gossip.attempts.proven, self.gossip.attempts.holding)) != self._told_attempts:
+            self._told_attempts = attempts
             await world.ranks.send(self.attempts_known())
         if (pacing := self.gossip.pacing).own is not None:
             links = LinksKnown(dict(pacing.paces), pacing.students, pacing.lacking, pacing.fetching)

@@ -5,6 +5,7 @@ taken to make as many steps as this site. Unless they say otherwise, all figures
 
 There are three intervals. The *usual* one follows from the length of the run. The *planned* one is shorter at the start,
 since a run may stop long before its length. The *real* one is longer while a weak link or host puts exchanges off.
+Whatever asks for an exchange, it waits until the weights have had `min_interval_steps` updates that no neighbour knows.
 """
 
 from __future__ import annotations
@@ -60,9 +61,12 @@ class RunClock:
         """See `note_round`."""
         self.has_stalled = False
         """Whether the site's validation loss has risen, from one logged figure to the next or from one fit to the next."""
+        self.earlier_steps: frozenset[int] = frozenset()
+        """Those at which earlier launches have published. This one may repeat their updates exactly."""
         self._shortest: dict[str, float] = {}  # outlasts a teacher's connection
         self._first = 0.0  # the progress at the first exchange
         self._stretched = 0.0  # the last interval, if its exchange was put off
+        self._known_step = 0  # the last one whose weights a neighbour may have
 
     def is_assumed(self, step: int) -> bool:
         """Whether the length of the run is unknown."""
@@ -109,14 +113,17 @@ class RunClock:
         interval = self._config.exchange_interval_steps / length
         if self._goes_by_progress:
             longest = max([interval, *(each.interval for each in self.told.values())])
-            interval = max(1 / max(self._config.min_exchanges, round(1 / longest)), 1 / length)
+            interval = max(1 / max(self._config.min_exchanges, round(1 / longest)), self._own_shortest(step))
         return min(interval, 1.0)
 
+    def _own_shortest(self, step: int) -> float:
+        return self._config.min_interval_steps / self.length(step)
+
     def _shortest_interval(self, step: int, usual: float) -> float:
-        """One step of the site with the fewest, and at most the `usual` interval."""
+        """The shortest that the site with the fewest steps can follow, and at most the `usual` interval."""
         if not self._config.exchanges_early:
             return usual
-        return min(usual, max([1 / self.length(step), *self._shortest.values()]))
+        return min(usual, max([self._own_shortest(step), *self._shortest.values()]))
 
     def planned_interval(self, step: int) -> float:
         """Early exchanges need a teacher that takes part in them."""
@@ -137,19 +144,35 @@ class RunClock:
         num_steps = round(self.real_interval(step) * self.length(step), 6)
         return num_steps if self._goes_by_progress else max(num_steps, self._config.exchange_interval_steps)
 
-    def exchange_is_due(self, step: int) -> bool:
+    def note_known(self, step: int) -> None:
+        """Neighbours may have the weights that the site has after `step` updates: it has taken them from one, or from the
+        training checkpoint of an earlier launch."""
+        self._known_step = step
+
+    def may_publish(self, step: int) -> bool:
+        """Whether the weights are enough updates away from all that neighbours know."""
+        least, earlier = self._config.min_interval_steps, self.earlier_steps
+        is_apart = step in earlier or earlier.isdisjoint(range(step - least + 1, step + least))
+        return is_apart and step >= self._known_step + least
+
+    def exchange_is_due(self, step: int, *, is_last: bool = False) -> bool:
         """Whether to publish after `step` updates. A site that waits begins with an exchange, once burn-in is over."""
-        if self.is_put_off:
+        if not (is_last or self.may_publish(step)):
+            return False
+        if self.is_put_off or self.owes_first(step):
             return True
         burn_in_steps = self.burn_in_steps(step)
-        if not self._config.wait_s or step < burn_in_steps:
-            return exchange_is_due(self._config, step, burn_in_steps)
-        if self.published is None or self.owes_exchange:
-            return True
-        if not self._goes_by_progress:
-            return exchange_is_due(self._config, step, burn_in_steps)
-        # Progress goes back if the run turns out to be longer.
-        return self._slot(self.progress(step), step) != self._slot(self.published, step)
+        if self._config.wait_s and step >= burn_in_steps and self.published is not None:
+            if self.owes_exchange:
+                return True
+            if self._goes_by_progress:  # progress goes back if the run turns out to be longer
+                return self._slot(self.progress(step), step) != self._slot(self.published, step)
+        first = step if self.may_publish(step - 1) else self._known_step + 1  # it may have come too soon
+        return any(exchange_is_due(self._config, each, burn_in_steps) for each in range(first, step + 1))
+
+    def owes_first(self, step: int) -> bool:
+        """Whether the site makes the first exchange of its launch as soon as it may."""
+        return self._config.wait_s > 0 and self.published is None and step >= self.burn_in_steps(step)
 
     def _slot(self, progress: float, step: int) -> float:
         return _slot_of(progress, self.planned_interval(step))
@@ -186,6 +209,7 @@ class RunClock:
         self.is_put_off = False
         self.published, self.owes_exchange = self.progress(step), False
         self._published_s = self._now_s()
+        self.note_known(step)
 
     @property
     def is_sign_of_life_due(self) -> bool:

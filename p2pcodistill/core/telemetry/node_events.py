@@ -31,8 +31,9 @@ class NodeStarted(Event, name="node-started"):
 
 
 class EarlierTrainingFound(Event, name="earlier-training-found"):
-    """The site's weights contain training from before these members `changed` their script or its arguments. It
-    `is_abandoned` if all members that have trained the weights have begun anew since. This replaces the last such event."""
+    """The site's weights contain training from before these members `changed` their script or its arguments, or began
+    anew after Ctrl-C. It `is_abandoned` if all members that have trained the weights have begun anew since. This replaces
+    the last such event."""
 
     changed: list[str]
     is_abandoned: bool

@@ -386,6 +386,18 @@ class AttemptBegun(Event, name="attempt-begun"):
     program: str
 
 
+class EarlierTrainingAhead(Event, name="earlier-training-ahead"):
+    """A launch begins at step 0 with another script or other arguments, or else because it `was_interrupted` by Ctrl-C. The
+    site's earlier training will come back from these `holders`; without any, from the global model."""
+
+    holders: list[str]
+    was_interrupted: bool
+
+
+class TrainingInterrupted(Event, name="training-interrupted"):
+    """Ctrl-C has reached the ranks themselves, as it does in a job."""
+
+
 class TrainingRefused(Event, name="training-refused"):
     """A training that needs a new run has been stopped after `step` updates, of which its script may have saved a
     checkpoint."""

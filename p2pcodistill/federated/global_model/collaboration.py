@@ -25,6 +25,7 @@ from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.local import has_local_head
 from p2pcodistill.core.strategies.base import Context, Evaluate, Strategy
 from p2pcodistill.core.strategies.counts import UNCOUNTED_TOKENS
+from p2pcodistill.core.telemetry.training_events import EarlierTrainingAhead
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.checkpoints.store import Notes
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
@@ -88,6 +89,8 @@ class GlobalModel(Collaboration):
             plan.describe()  # without the counts of its classes
         self._replica = replica = Replica(context, 1 + len(self._roster.others))
         self.attempt = Attempt(replica.link)
+        if self.attempt.changes_contribution:
+            context.report(EarlierTrainingAhead([], was_interrupted=False))
         self.launcher = Launcher(self._config, self._roster, plan, replica, self.checkpoint_folder)
         self.syncer = Syncer(replica, plan, self._teacher, self.stop_vote)
         self.interims = Interims(replica, self.syncer)

@@ -63,6 +63,8 @@ class Orders:
     """Whether the updates since the last exchange count for nothing."""
     replaces: bool = False
     """Whether the global model replaces the weights, as at the start."""
+    restores: list[int] | None = None
+    """The `Interval` of a training checkpoint's updates that the weights then get back, as they were too few to leave."""
     loads_teacher: bool = False
     logit_shift: list[float] | None = None
     """The new correction for label shift, if it has changed."""
@@ -119,6 +121,10 @@ class Coordinator:
         self._changed: set[str] = set()
         self._standing_in: frozenset[int] = frozenset()
         """The turns whose weights still hold their whole last pseudo-gradient."""
+        self._restored_N: Tensor | None = None
+        """The pseudo-gradient that the orders `restores`."""
+        self._num_buffer_steps = 0
+        """The updates since the buffers last left. They travel with every turn."""
         self._far_ahead: list[str] = []
         self._teaching: dict[str, float] = {}
         """The members that teach instead of training along, each with its share in that."""
@@ -182,6 +188,11 @@ class Coordinator:
         if correction.replaces:  # these steps went on from weights that had diverged, or jumped
             exponents_N = None
         correction.stop_following(measured_again)
+        self._num_buffer_steps += interval.num_steps
+        if is_final or self._num_buffer_steps >= self._context.config.min_interval_steps:
+            self._num_buffer_steps = 0
+        else:
+            buffers = member.own.buffers
         if self.mismatches is not None:
             self.mismatches.note_interval(pseudo_gradient_N, interval)
         if self.keeper is not None and not (is_final or member.stop_requested):
@@ -220,11 +231,21 @@ class Coordinator:
         if (interval_steps := self._interval_steps()) != member.own.metadata.interval_steps:
             member.tell(interval_steps=interval_steps)
         is_held = self._pauses.must_wait(interval)
-        if self._contributor.catch_up():
-            resets_optimizer |= self._recover()
-            self._changed.add(member.roster.site)
-            is_held = self._pauses.must_wait(Interval())
-        orders = Orders(is_held, member.own.metadata.step, drops_interval=drops_interval)
+        restores = None
+        if (saved := self._contributor.take_unpublished()) is not None:
+            if saved.interval.num_steps >= self._context.config.min_interval_steps:
+                self._contributor.catch_up(saved)
+                resets_optimizer |= self._recover()
+                self._changed.add(member.roster.site)
+            else:
+                self._restored_N, interval, restores = (
+                    saved.pseudo_gradient_N,
+                    saved.interval,
+                    [*saved.interval],
+                )
+                correction.replace()
+            is_held = self._pauses.must_wait(interval if restores else Interval())
+        orders = Orders(is_held, member.own.metadata.step, drops_interval=drops_interval, restores=restores)
         orders.interval_steps = interval_steps
         orders.progress = self.pace.progress(interval)
         orders.due = due | self.pace.due_turns(interval) if may_correct else due
@@ -266,6 +287,11 @@ class Coordinator:
                 told = [replace(metadata, weight=weights[name]) for name, metadata in metadata_of.items()]
                 orders.logit_shift = label_shift(self._class_counts, told).tolist()
         return orders
+
+    def fill_weights(self) -> None:
+        """Fill the correction with the weights by which the orders `replaces` the model's."""
+        restored_N, self._restored_N = self._restored_N, None
+        self.correction.fill_base(plus_N=restored_N)
 
     def _interval_steps(self) -> int:
         """An outer optimizer's rate suits the file's interval, and its shares go by the tokens in one."""

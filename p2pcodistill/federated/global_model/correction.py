@@ -79,6 +79,11 @@ class CorrectionVector:
         self._wait()
         model.fill(self.vector_N)
 
+    def add(self, values_N: Tensor) -> None:
+        """After `fill`: add to all of it."""
+        for piece in self._owners.pieces(self._owners.all_turns):
+            self.vector_N[piece].add_(values_N[piece])
+
     def synced_weights(self, model: Sum, excess: frozenset[int]) -> SyncedWeights:
         """See `Correction`."""
         self._wait()
@@ -156,9 +161,11 @@ class Correction:
         """Fill the vector with the global model, in place of any excess; `without` the contribution of one member."""
         self._each(self._vector.fill, self._known.sum(without))
 
-    def fill_base(self) -> None:
-        """Likewise with the `base`."""
+    def fill_base(self, plus_N: Tensor | None = None) -> None:
+        """Likewise with the `base`, and perhaps a pseudo-gradient on top of it."""
         self._each(self._vector.fill, self.base())
+        if plus_N is not None:
+            self._each(self._vector.add, plus_N)
 
     def synced_weights(self) -> SyncedWeights:
         """What the weights would be without their pseudo-gradient, until the global model or the correction changes."""

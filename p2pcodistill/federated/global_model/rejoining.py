@@ -29,14 +29,13 @@ class Rejoining:
         if has_steps or has_saved_steps:
             attempt.resume_last()
         if has_steps and not has_saved_steps:
-            claim = attempt.claim(starts_over=True)
-            if claim == "aborted":
+            if attempt.claim(starts_over=False) == "aborted":
                 self._report(TrainingRefused(0))
                 raise AbortedAttemptError(
                     "this site was stopped, and comes with another script or other arguments",
                     "restore the earlier command, or let all sites go on with `p2pcodistill continue`",
                 )
-            self._is_open = has_finished or claim != "kept"
+            self._is_open = has_finished or attempt.claim(starts_over=True) != "kept"
         if not self._is_open:
             attempt.begin()
 
@@ -46,7 +45,14 @@ class Rejoining:
         if not (self._is_open and (starts_over or goes_on)):
             return False
         attempt = self._attempt
-        if attempt.claim(starts_over=starts_over) == "kept" or attempt.is_carried_on(trained):
+        claim = attempt.claim(starts_over=starts_over)
+        if claim == "aborted":
+            self._report(TrainingRefused(0))
+            raise AbortedAttemptError(
+                "this site was stopped with Ctrl-C, and begins at step 0 again",
+                "let its loop use codistiller.updates(), or let all sites go on with `p2pcodistill continue`",
+            )
+        if claim == "kept" or attempt.is_carried_on(trained):
             self._is_open = False
             attempt.begin()
             return False

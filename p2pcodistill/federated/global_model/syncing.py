@@ -53,6 +53,8 @@ class Syncer:
         """Whether the last exchange has left out fragments that have unsynced updates."""
         self._interval = Interval()
         self.is_schedule_free: Callable[[], bool] = lambda: False
+        self._num_unsynced = [0] * replica.owners.num_turns
+        """The updates of each turn that no other member knows."""
 
     def connect(
         self, correction_N: Tensor, background: Background | None, coordinator: Coordinator | None
@@ -70,9 +72,17 @@ class Syncer:
             self.coordinator.has_batches = self._teacher.has_batches
         self.has_published_last = False
         self._interval = self._interval.after_update(num_tokens)
+        self._num_unsynced = [each + 1 for each in self._num_unsynced]
+
+    @property
+    def _may_leave(self) -> frozenset[int]:
+        """The turns whose pseudo-gradient is a sum over enough batches."""
+        least = self._replica.context.config.min_interval_steps
+        return frozenset(turn for turn, each in enumerate(self._num_unsynced) if each >= least)
 
     def exchange_if_due(self, step: int) -> None:
-        """An exchange that finds the background busy is put off until that is free, but by no more than an interval."""
+        """An exchange that finds the background busy is put off until that is free, but by no more than an interval. One
+        that comes too soon after the last is put off, too."""
         self._note_direction(step)
         context, ending = self._replica.context, self._turns_ending_at(step)
         is_overdue = bool(ending & self._due)
@@ -82,7 +92,11 @@ class Syncer:
         )
         if is_awaited or context.ranks.world_size == 1 or step % context.config.agreement_interval_steps == 0:
             self.sync(waits=is_overdue)
-        if self._due and not (self.orders.is_busy or self._stop_vote.is_carried):
+        if (
+            self._due
+            and self._due <= self._may_leave
+            and not (self.orders.is_busy or self._stop_vote.is_carried)
+        ):
             self.exchange(self._due, in_background=self._background is not None)
             if self._background is None:
                 self.sync()
@@ -119,13 +133,13 @@ class Syncer:
         """Once, so that a restart loses nothing. The request may also come while the site waits for others.
 
         A loop that goes on no longer keeps pace with them, and its owner may have given it up. So its further updates stay
-        `unsynced`, and only count if a training checkpoint with them is resumed.
+        `unsynced`, and only count if a training checkpoint with them is resumed. So do updates that are too few to leave.
         """
         if self._has_stopped or not self._stop_vote.is_carried:
             return
         self._has_stopped = True
-        if self.unsynced is not None:
-            self.exchange()
+        if self.unsynced is not None and (turns := self._may_leave):
+            self.exchange(turns)
         if (keeper := self.keeper()) is not None:
             keeper.save()
         if self.coordinator is not None:
@@ -148,7 +162,7 @@ class Syncer:
     ) -> None:
         """Contribute what the fragments of these `turns` have learnt since their last time.
 
-        Without `turns`, training stops or ends, and all are contributed. If it `is_alone`, rank 0 does not count on the
+        Without `turns`, training ends, and all are contributed. If it `is_alone`, rank 0 does not count on the
         other ranks to make this call, unless the model is sharded. It then sends its own weights to their owners.
         """
         replica = self._replica
@@ -162,6 +176,7 @@ class Syncer:
         self._interval = Interval()
         self._due = frozenset()
         self._has_rest = turns != owners.all_turns
+        self._num_unsynced = [0 if turn in turns else each for turn, each in enumerate(self._num_unsynced)]
         self.orders.is_busy |= in_background
         if coordinator is None and not is_collective:
             return
@@ -248,7 +263,7 @@ class Syncer:
             self._has_rest = False
         if orders.replaces:
             if coordinator is not None:
-                coordinator.correction.fill_base()
+                coordinator.fill_weights()
             with replica.constants.writing():
                 weights.write(self._filled_weights())
             if not self.has_begun:
@@ -258,6 +273,12 @@ class Syncer:
                 if coordinator is not None:
                     self._tell_of_lost_local(orders.step, coordinator.member.origin.checkpoint)
                 replica.state.own = None
+            if orders.restores is not None:
+                self._interval, self._has_rest = Interval(*orders.restores), True
+        if orders.replaces or orders.drops_interval:
+            self._num_unsynced = [0 if orders.restores is None else orders.restores[0]] * len(
+                self._num_unsynced
+            )
         if orders.resets_optimizer:
             self._recover()
         if orders.subtracts:  # here, the outer steps reach the weights

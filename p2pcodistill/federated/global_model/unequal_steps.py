@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from p2pcodistill.core.checks.run_length import FAR_OFF
-from p2pcodistill.core.config.codistillation import USUAL_MIN_EXCHANGES
+from p2pcodistill.core.config.codistillation import MIN_INTERVAL_STEPS, USUAL_MIN_EXCHANGES
 from p2pcodistill.federated.global_model.contribution import Metadata
 
 
@@ -18,13 +18,13 @@ def common_interval(
 ) -> int:
     """The steps between the exchanges of the member `own`, whose file has this `interval_steps`.
 
-    If the members' runs differ by an interval or more, it exchanges at least `min_exchanges` times. What a peer tells
-    cannot make it send more than that.
+    If the members' runs differ by an interval or more, it exchanges `min_exchanges` times, if it has the steps for that.
+    What a peer tells cannot make it send more than that.
     """
     lengths = [each.num_steps for each in (own, *_training(others))]
     if not (min_exchanges and min(lengths)) or max(lengths) - min(lengths) < interval_steps:
         return interval_steps
-    return min(interval_steps, -(-own.num_steps // min_exchanges))
+    return min(interval_steps, max(MIN_INTERVAL_STEPS, -(-own.num_steps // min_exchanges)))
 
 
 def _training(members: Collection[Metadata]) -> list[Metadata]:

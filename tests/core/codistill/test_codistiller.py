@@ -388,8 +388,8 @@ def test_a_resumed_student_goes_on_with_its_average(exchange: ScriptedExchange) 
     restarted = ScriptedExchange()
     resumed = joined(model, restarted, AVERAGED)
     resumed.load_state_dict(codistiller.state_dict())
-    step_with_weights(resumed, model, [3.0])
-    assert restarted.published[0].tensors["weight"].unique().tolist() == [2.0]
+    step_with_weights(resumed, model, [3.0, 4.0])
+    assert restarted.published[0].tensors["weight"].unique().tolist() == [3.0]
 
 
 def test_without_students_nothing_is_averaged(exchange: ScriptedExchange) -> None:

@@ -53,7 +53,7 @@ class Launch:
         if self.resumed is not None:
             self.start.load_state_dict(self.resumed.start.state_dict())
         self.kept.settle(is_resumed=self.resumed is not None)
-        self.kept.before_publishing(5, 100)
+        self.kept.before_publishing(5, 100, is_awaited=False, is_declined=False)
 
     def hold_start(self, start: StartFrame | None) -> None:
         self.held = start

@@ -198,6 +198,22 @@ def test_resuming_an_earlier_attempt_brings_back_what_that_had_learnt() -> None:
         assert own.finding.changed == changed
 
 
+@pytest.mark.parametrize(
+    ("ending", "is_resumed", "changed"),
+    [({}, False, ["berlin"]), ({}, True, []), ({"was_interrupted": False}, False, [])],
+)
+def test_step_0_after_ctrl_c_counts_as_a_change(
+    ending: dict[str, bool], is_resumed: bool, changed: list[str]
+) -> None:
+    stored = json.loads((GOLDEN / "interrupted-attempt.json").read_bytes())
+    own = Provenance("berlin", ["berlin", "tokyo"], stored | ending)
+    assert (own.to_record() == stored) == (not ending)
+    own.begin(AttemptBegun(3 if is_resumed else 4, is_resumed, "script"), 4)
+    own.load("tokyo", 1)
+    own.absorb({"tokyo": Standing(1, 1, False, {"tokyo": Source(1, 1), "berlin": Source(3, 3)})})
+    assert own.finding.changed == changed and not own.last.was_interrupted
+
+
 _PLAIN = st.recursive(st.none() | st.booleans() | st.integers(-1, 2**64 - 1) | st.text(max_size=3), st.lists)
 
 

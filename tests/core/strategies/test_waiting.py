@@ -130,12 +130,12 @@ class Run:
 
 
 def test_sites_of_unequal_length_and_speed_exchange_equally_often_and_take_every_mean() -> None:
-    lengths = {"a": 300, "b": 150, "c": 60, "d": 90}
-    run = Run(lengths, {"a": 0.1, "b": 0.05, "c": 0.1, "d": 0.25})
+    lengths = {"a": 600, "b": 300, "c": 120, "d": 240}
+    run = Run(lengths, {"a": 0.05, "b": 0.025, "c": 0.05, "d": 0.1})
     for name, length in lengths.items():
-        usual = {1, *range(length // 30, length + 1, length // 30), length + 1}
+        usual = {4, *range(length // 30, length + 1, length // 30), length + 1}
         early = {*run.published(name)} - usual
-        assert usual <= {*run.published(name)} and max(early) < length * 4 / 30
+        assert usual <= {*run.published(name)} and max(early, default=0) < length * 4 / 30
         leads = [each.step / length - each.progress for each in run.told(name, ProgressTold)]
         assert max(leads) < 1.1 / 30 and not run.given_up(name)
         unjudged = [each for each in run.told(name, WeightsAveraged) if each.chosen_by == "rule"]
@@ -145,21 +145,21 @@ def test_sites_of_unequal_length_and_speed_exchange_equally_often_and_take_every
 
 
 def test_a_long_run_follows_the_fewer_exchanges_of_a_short_one() -> None:
-    config = {"exchange_interval_steps": 4, "min_exchanges": 10}
-    run = Run({"a": 400, "b": 60}, **config)
-    assert len(run.published("a")) == len(run.published("b")) == 2 + 60 // 4
+    config = {"exchange_interval_steps": 8, "min_exchanges": 10}
+    run = Run({"a": 400, "b": 120}, **config)
+    assert len(run.published("a")) == len(run.published("b")) == 2 + 120 // 8
 
 
 def test_an_interval_that_the_file_sets_is_kept_and_no_site_waits_in_vain() -> None:
     run = Run({"a": 200, "b": 50}, exchange_interval_steps=25, wait_s=4 * WAIT_S)  # no sign of life is due
-    assert run.published("b") == [1, 25, 50, 51] and len(run.published("a")) == 10
+    assert run.published("b") == [4, 25, 50, 51] and len(run.published("a")) == 10
     assert not run.given_up("a") and not run.given_up("b")
 
 
 def test_plain_codistillation_keeps_pace_after_unequal_fractions_of_burn_in() -> None:
     run = Run({"a": 600, "b": 60}, averaging_share=0.0, weight=1.0, burn_in_steps=30)
     assert run.published("a")[0] == run.published("b")[0] == 30
-    assert run.told("b", ProgressTold)[-1].progress > 0.9 and not run.given_up("a") and not run.given_up("b")
+    assert run.told("b", ProgressTold)[-1].progress >= 0.9 and not run.given_up("a") and not run.given_up("b")
 
 
 def test_the_limit_only_counts_while_a_neighbour_makes_no_progress() -> None:
@@ -168,7 +168,7 @@ def test_the_limit_only_counts_while_a_neighbour_makes_no_progress() -> None:
 
 
 def test_a_neighbour_whose_interval_outlasts_the_limit_is_kept_and_its_signs_of_life_bring_no_means() -> None:
-    run = Run({"a": 150, "b": 10}, {"a": 0.5, "b": 0.5}, min_exchanges=10)
+    run = Run({"a": 150, "b": 40}, {"a": 0.5, "b": 0.125}, min_exchanges=10)
     assert len(run.published("a")) > 20 and not run.given_up("b")
     assert 5 <= len([each for each in run.told("b", WeightsAveraged) if each.chosen_by == "rule"]) <= 8
 
@@ -194,7 +194,7 @@ def test_a_latecomer_catches_up_and_halts_nobody() -> None:
     faults = [{"kind": "join", "sites": ("b",), "at_s": WAIT_S + 15}]
     run = Run({"a": 300, "b": 300}, faults=faults, own_seeds=True)
     assert [each.phase for each in run.told("a", TeachersAwaited)] == ["start", "end"]
-    assert run.given_up("a") == ["b"] and run.told("b", WeightsAdopted)[0].step == 1
+    assert run.given_up("a") == ["b"] and run.told("b", WeightsAdopted)[0].step == 4
     assert run.told("a", FinalMeanTried)[0].teachers == ["b"]
 
 
@@ -231,7 +231,8 @@ def test_a_request_to_stop_ends_a_wait(exchange: ScriptedExchange) -> None:
 
     config = CodistillationConfig(wait_s=1e9, burn_in_steps=0)
     site = Codistiller(nn.Linear(3, 4), config, exchange=exchange, teachers=[{"tokyo": 1.0}], sleep=sleep)
-    site.step()
+    for _ in range(4):
+        site.step()
     assert site.stop_requested and len(pauses) == 3
 
 

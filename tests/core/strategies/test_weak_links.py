@@ -68,7 +68,7 @@ def test_a_site_stands_still_for_its_fewest_exchanges_and_says_early_for_how_lon
     assert fewest <= len(run.published("a")) <= fewest + 2 and not run.given_up("a")
     told = run.told("a", WorkerWarned | TeacherSwapped)
     [warned] = run.told("a", WorkerWarned)
-    assert told[told.index(warned) - 1].step <= 1 + 150 / 5 and "min_exchanges" in warned.why
+    assert told[told.index(warned) - 1].step <= 4 + 150 / 5 and "min_exchanges" in warned.why
     cost_s = int(re.search(r"link to b .* about (\d+) (s|min)", warned.why)[1]) * (
         60 if " min " in warned.why else 1
     )
@@ -77,15 +77,15 @@ def test_a_site_stands_still_for_its_fewest_exchanges_and_says_early_for_how_lon
 
 def test_a_long_wait_for_the_first_checkpoint_is_blamed_on_the_link() -> None:
     for mbit, expected in ((None, []), (WEAKER / 4, ["waits for b to send a first, whole checkpoint"])):
-        waits = Run({"a": 5, "b": 5}, mbit=mbit, wait_s=600.0).told("a", TeachersAwaited)
-        lines = [awaited_in_words(each, is_brief=True) for each in waits if each.step == 1]
+        waits = Run({"a": 8, "b": 8}, mbit=mbit, wait_s=600.0).told("a", TeachersAwaited)
+        lines = [awaited_in_words(each, is_brief=True) for each in waits if each.step == 4]
         assert lines == [
             "waits for b to send a first checkpoint",
             *(f"{each} over a slow link" for each in expected),
         ]
 
 
-def test_only_the_checkpoint_of_the_first_update_is_a_draft(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_the_first_checkpoint_is_a_draft(monkeypatch: pytest.MonkeyPatch) -> None:
     drafts, encode = set(), FrameEncoder.encode
 
     def note(encoder: FrameEncoder, snapshot: Snapshot, sink: BinaryIO) -> EncodedFrame:
@@ -93,8 +93,8 @@ def test_only_the_checkpoint_of_the_first_update_is_a_draft(monkeypatch: pytest.
         return encode(encoder, snapshot, sink)
 
     monkeypatch.setattr(FrameEncoder, "encode", note)
-    Run({"a": 4, "b": 4})
-    assert sorted(drafts)[:3] == [(1, True), (2, False), (3, False)]
+    Run({"a": 12, "b": 12})
+    assert sorted(drafts)[:3] == [(4, True), (8, False), (12, False)]
 
 
 @pytest.mark.parametrize("plans", [1, 100])
@@ -104,7 +104,7 @@ def test_no_frame_may_take_longer_than_the_site_has_trained(
     allowed_s: list[float] = []
     monkeypatch.setattr(RankExchange, "allow_frames", lambda _self, time_s, _bytes: allowed_s.append(time_s))
     Run({"a": 60, "b": 60}, STEP_S, plans=plans, wait_s=600.0)
-    assert allowed_s[0] <= 2 * STEP_S
+    assert allowed_s[0] == pytest.approx(4 * STEP_S)
     assert 0.7 < max(allowed_s) / (60 * STEP_S * min(1, plans / 15)) <= 1.01
 
 
@@ -171,9 +171,9 @@ def test_nor_can_it_in_a_run_that_stops_early(wait_s: float, monkeypatch: pytest
 
 
 def test_a_run_that_stops_early_has_exchanged_and_is_told() -> None:
-    run = Run({"a": 160, "b": 16}, plans=125)
+    run = Run({"a": 160, "b": 64}, plans=125)
     gaps = itertools.pairwise(run.published("a"))
-    assert all(later - step <= max(10, step / 4 + 1) for step, later in gaps)  # one step of b is ten of a
+    assert all(later - step <= max(10, step / 4 + 1) for step, later in gaps)  # four steps of b are ten of a
     assert min(num_means(run, name) for name in "ab") >= 9
     [warned] = run.told("a", WorkerWarned)
     assert "160 of 20000" in warned.why and "num_steps=" in warned.why
@@ -194,7 +194,7 @@ def test_a_run_that_stops_early_on_a_weak_link_is_told_why_it_has_few_exchanges(
 
 def test_a_file_that_sets_its_interval_gets_no_early_exchanges() -> None:
     run = Run({"a": 60, "b": 60}, plans=100, exchange_interval_steps=50, min_exchanges=30, wait_s=600.0)
-    assert run.published("a")[:3] == [1, 50, 60]
+    assert run.published("a")[:3] == [4, 50, 60]
 
 
 def test_a_run_that_goes_on_far_beyond_its_length_is_told_once() -> None:
@@ -219,7 +219,7 @@ def test_exchanges_go_on_when_the_run_turns_out_to_be_longer() -> None:
     for step in filter(clock.exchange_is_due, range(1, 61)):
         clock.note_exchange(step)
         steps.append(step)
-    assert steps[-5:] == [28, 30, 40, 50, 60]
+    assert steps[-5:] == [28, 32, 40, 50, 60]
 
 
 @pytest.mark.parametrize(

@@ -376,7 +376,7 @@ def test_weights_are_averaged_with_those_of_a_teacher_in_fragments(share: float 
 def test_a_teacher_in_fragments_tells_its_progress() -> None:
     run = Run(table={"wait_s": 60.0}).go(4.0, "ab")
     assert run.nodes["a"].store.chain("b")[-1].part is Part.RECORD
-    assert [round(120 * event.progress) for event in run.of(ProgressTold, "a")][:3] == [1, 4, 8]
+    assert [round(120 * event.progress) for event in run.of(ProgressTold, "a")][:3] == [4, 8, 12]
 
 
 @pytest.mark.parametrize("shape", [(WIDTH + 1,), (WIDTH, 5), (WIDTH, 3), (4,)])

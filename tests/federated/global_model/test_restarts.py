@@ -96,11 +96,33 @@ def test_a_site_that_is_stopped_while_it_waits_publishes_its_last_steps() -> Non
     members = Members()
     for name in "bc":
         members.launch(name).codistiller.wait()
-    student = members.launch("a", wait_s=600.0, sleep=lambda _s: members.orders.update(stop_requested=True))
+    student = members.launch(
+        "a", wait_s=600.0, max_lead_intervals=0.5, sleep=lambda _s: members.orders.update(stop_requested=True)
+    )
     while student.update():
         pass
     assert INTERVAL_STEPS < student.num_updates < 2 * INTERVAL_STEPS
     assert members.published_step("a") == student.num_updates
+
+
+@pytest.mark.parametrize(("stop_step", "published"), [(2, [0, 10]), (12, [0, 10, 20]), (18, [0, 10, 18, 22])])
+def test_updates_that_are_too_few_to_leave_at_a_stop_leave_with_later_ones(
+    stop_step: int, published: list[int]
+) -> None:
+    members, steps = Members(), {0}
+    student = members.launch("a")
+    for step in range(1, stop_step + 1):
+        members.orders["stop_requested"] = step == stop_step
+        student.update()
+        steps.add(members.published_step("a"))
+    members.orders.clear()
+    resumed = members.resume("a", copy.deepcopy(student.codistiller.state_dict()))
+    resumed.codistiller.wait()
+    torch.testing.assert_close(resumed.model.state_dict(), student.model.state_dict(), atol=1e-2, rtol=0)
+    while resumed.update():
+        steps.add(members.published_step("a"))
+    assert sorted(steps)[: len(published)] == published
+    assert members.published_step("a") == NUM_STEPS == stop_step + resumed.num_updates
 
 
 def ignore_stop(student: Student) -> None:

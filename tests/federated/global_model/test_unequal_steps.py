@@ -57,7 +57,7 @@ def warnings_of(run: Run, site: str, key: str = "num_steps") -> list[str]:
     ("num_steps", "intervals"),
     [
         ((780, 420, 180, 120), [26, 14, 6, 4]),
-        ((10_000, 1000, 10), [50, 34, 1]),
+        ((10_000, 1000, 10), [50, 34, 4]),
         ((300, 300), [50, 50]),
         ((300, 310), [50, 50]),
         ((780, 120, 0), [50, 50, 50]),
@@ -96,7 +96,7 @@ def test_unequal_members_exchange_equally_often_and_end_with_one_model() -> None
 def test_without_consent_members_keep_their_interval_and_hear_once_of_the_key() -> None:
     run = train({"a": 150, "b": 50})
     assert [len(run.of(FramePublished, name)) for name in "ab"] == [5, 3]
-    for name, interval_steps in (("a", 5), ("b", 2)):
+    for name, interval_steps in (("a", 5), ("b", 4)):
         (warning,) = warnings_of(run, name, "codistillation.min_exchanges = 30")
         assert "--wait" in warning
         assert f"an update every {interval_steps} steps" in warning

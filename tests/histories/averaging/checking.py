@@ -16,6 +16,7 @@ from p2pcodistill.errors import SecondTrainingError
 
 _MIN_EXCHANGES, _MIN_EXCHANGES_ON_WEAK_LINKS = 30, 15
 _MAX_LEAD_EXCHANGES = 2
+_MIN_UPDATES = 4
 _RECONNECT_S = 30.0
 """After a fault, a link may need so long to be open again."""
 
@@ -32,7 +33,7 @@ def broken(play: Play) -> dict[str, str]:
     for launch in play.launches:
         checks = (_weights, _old_waits) if launch.site == play.history.old else (_weights, _waits, _pace)
         for check, evidence in itertools.chain(
-            *(each(play, launch) for each in (*checks, attempts.failures))
+            *(each(play, launch) for each in (*checks, _batches, attempts.failures))
         ):
             found.setdefault(check, f"{launch.site}, launched at {launch.begin_s:.1f} s, {evidence}")
     return found
@@ -65,6 +66,16 @@ def _weights(play: Play, launch: Launch) -> _Failures:
         # A site that does not wait is meant to go on averaging with the last weights of a faster one.
         if count > 1 and not (launch.site == play.history.old and _is_last(play, *checkpoint)):
             yield "once", f"has taken {checkpoint} {count} times"
+
+
+def _batches(play: Play, launch: Launch) -> _Failures:
+    """No checkpoint but the last may show fewer updates than the site's file has asked for."""
+    history, first = play.history, launch.updates[0][1] - 1 if launch.updates else 0
+    sent = {event.step for _, event in launch.events if event.name == "frame-published"}
+    steps = sorted(step for step in sent if first < step < history.site(launch.site).num_steps)
+    for earlier, later in itertools.pairwise([first, *steps]):
+        if later - earlier < min(_MIN_UPDATES, history.interval_steps or _MIN_UPDATES):
+            yield "batch", f"sends step {later} right after step {earlier}"
 
 
 def _is_last(play: Play, teacher: str, _incarnation: int, step: int) -> bool:
@@ -196,12 +207,12 @@ def _pace(play: Play, launch: Launch) -> _Failures:
         return
     lengths = {name: site.num_steps for name, site in zip(history.names, history.sites, strict=True)}
     fewest = _MIN_EXCHANGES_ON_WEAK_LINKS if history.thin or history.latency_ms > 100 else _MIN_EXCHANGES
-    interval = max(1 / fewest, (history.interval_steps or 1) / min(lengths.values()))
+    interval = max(1 / fewest, (history.interval_steps or _MIN_UPDATES) / min(lengths.values()))
     for theirs in (each for each in play.launches if each.site in play.topology.teachers_of(launch.site)):
         for at_s, step in launch.updates:
             num_theirs = sum(then_s <= at_s for then_s, _ in theirs.updates)
             lead = (step - 1) / lengths[launch.site] - num_theirs / lengths[theirs.site]
-            if lead > _MAX_LEAD_EXCHANGES * interval:
+            if step > _MIN_UPDATES and lead > _MAX_LEAD_EXCHANGES * interval:
                 yield "pace", f"is {lead:.0%} of the run ahead of {theirs.site} at {at_s:.1f} s"
         if launch.end_s is not None and launch.end_s < theirs.updates[-1][0] and not history.has_own_seeds:
             yield "pace", f"ends before the last update of {theirs.site}"

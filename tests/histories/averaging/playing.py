@@ -52,6 +52,7 @@ _TOLD = (
     "worker-warned",
     "earlier-training-found",
     "attempt-begun",
+    "frame-published",
 )
 
 

@@ -14,9 +14,9 @@ from p2pcodistill.core.telemetry.node_events import EarlierTrainingFound
 
 PAIR = History((Site(12, 1.0),) * 2, graph="pair", wait_s=40.0)
 SAVING = PAIR._replace(sites=(Site(12, 1.0, save_steps=2),) * 2)
-THREE = PAIR._replace(sites=(Site(12, 1.0),) * 3, graph="ring")
+THREE = PAIR._replace(sites=(Site(48, 0.25),) * 3, graph="ring")
 BOTH = (Abort("a", 4, 1, changes=True), Abort("b", 4, 4, changes=True))
-ONE_BY_ONE = (Abort("a", 2, 0.5), Abort("b", 4, 0.5))
+ONE_BY_ONE = PAIR._replace(sites=(Site(48, 0.25),) * 2, aborts=(Abort("a", 2, 0.5), Abort("b", 4, 0.5)))
 FAR = History((Site(20, 1.0),) * 5, wait_s=40.0, aborts=(Abort("a", 6, 0.5, changes=True),))
 
 
@@ -49,7 +49,7 @@ def test_sites_that_have_both_aborted_begin_as_in_a_new_run(averages: bool, wait
     for launch in last.values():
         assert {maker for _, maker in attempts.loaded(play, launch)} == {*last.values()} - {launch}
         assert min(launch.contained) > 1 and told(launch) == ([], False)
-    assert not wait_s or last["a"].updates[1][0] > last["b"].begin_s
+    assert not wait_s or last["a"].updates[2][0] > last["b"].begin_s
 
 
 def test_what_a_third_site_passes_on_of_an_aborted_attempt_is_left_aside() -> None:
@@ -92,7 +92,7 @@ def test_a_site_loses_no_time_with_a_neighbour_that_has_not_aborted(
 ) -> None:
     play, last = played(history)
 
-    assert first_load(play, last["a"], "b")[0] <= last["a"].updates[0][0] + 0.5
+    assert first_load(play, last["a"], "b")[0] <= last["a"].updates[1][0] + 0.5
     assert told(last["a"]) == told(last["b"]) == ([], False)
 
 
@@ -125,7 +125,7 @@ def test_the_checkpoints_from_which_a_neighbour_has_resumed_count_once_it_runs()
             PAIR._replace(aborts=(Abort("a", 3, 1, changes=True),)), (["a"], False), id="handed back"
         ),
         pytest.param(FAR, (["a"], False), id="beyond the neighbours"),
-        pytest.param(PAIR._replace(aborts=ONE_BY_ONE), ([], True), id="one by one"),
+        pytest.param(ONE_BY_ONE, ([], True), id="one by one"),
         pytest.param(
             PAIR._replace(aborts=(*BOTH, Abort("a", 11, 1))), ([], False), id="crash after a clean start"
         ),
@@ -152,7 +152,7 @@ def test_a_site_that_learns_from_an_aborted_attempt_is_found(monkeypatch: pytest
     ("history", "finding", "check"),
     [
         (FAR, ([], False), "earlier"),
-        (PAIR._replace(aborts=ONE_BY_ONE), ([], False), "earlier"),
+        (ONE_BY_ONE, ([], False), "earlier"),
         (PAIR._replace(aborts=BOTH), (["a"], False), "false alarm"),
         (PAIR._replace(aborts=BOTH), ([], True), "false alarm"),
     ],

@@ -12,6 +12,7 @@ from histories.drawing import Fault
 from p2pcodistill.core.codistill import waiting
 from p2pcodistill.core.codistill.teacher_rounds import TeacherRounds
 from p2pcodistill.core.codistill.waiting import Waiting
+from p2pcodistill.core.config import codistillation
 from p2pcodistill.core.gossip.fetching.transfers import Transfers
 from p2pcodistill.core.strategies.averaging import trials
 from p2pcodistill.core.strategies.averaging.moves import Origin
@@ -20,7 +21,7 @@ from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import SecondTrainingError
 
-PAIR = History((Site(10, 0.1), Site(10, 1.0)), graph="pair")
+PAIR = History((Site(40, 0.025), Site(40, 0.25)), graph="pair")
 LEAVER = PAIR._replace(faults=(Fault("leave", "b", 2.2),))
 THIN = History((Site(30, 0.1),) * 2, graph="pair", thin="b", frame_s=1.2)
 SECOND = PAIR._replace(again=(Again("a", 1.0), Again("b", 2.0, has_new_folder=True)))
@@ -108,6 +109,12 @@ def test_a_site_that_runs_ahead_is_found(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(Waiting, "behind", lambda *_: [])
 
     assert [*broken(Play(PAIR))] == ["pace"]
+
+
+def test_checkpoints_that_show_single_batches_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(codistillation, "MIN_INTERVAL_STEPS", 1)
+
+    assert "batch" in broken(Play(PAIR))
 
 
 def test_a_checkpoint_that_counts_twice_is_found(monkeypatch: pytest.MonkeyPatch) -> None:

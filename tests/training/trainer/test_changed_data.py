@@ -162,7 +162,11 @@ def test_a_packed_table_in_a_folder_may_grow(tmp_path: Path) -> None:
 def test_what_0_12_0_has_stored_of_an_attempt_and_its_data(tmp_path: Path) -> None:
     stored = json.loads(Path(__file__).with_name("stored-attempts.json").read_bytes())
     own, state = Provenance("berlin", ["berlin"], stored["attempts"]), CoreState()
-    assert own.last == (3, "script", True) and own.standing and own.standing.folders == {"berlin": "0123abcd"}
+    assert (
+        own.last[:4] == (3, "script", True, False)
+        and own.standing
+        and own.standing.folders == {"berlin": "0123abcd"}
+    )
     assert state.update(stored["event"]) and state.is_fixed
     assert Header.model_validate(stored["header"]).attempt == 3
     (tmp_path / "rows.csv").write_text(ROWS)

@@ -71,7 +71,8 @@ class Averaging(Strategy):
     def after_sync(self, step: int) -> None:
         link = self._context.link
         if self._trials is not None and link is not None and self._final_mean is None:
-            self._trials.origins.note_announced(link.newest, step)
+            if not link.run_clock.owes_first(step):  # until then, there is no snapshot to compare them with
+                self._trials.origins.note_announced(link.newest, step)
             if self._has_updated:
                 self._trials.advance(step)
         if self._roles is not None:

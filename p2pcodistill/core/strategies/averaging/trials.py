@@ -232,6 +232,8 @@ class MeanTrials:
         """A faster site that waits for this one sends its checkpoint first. That is kept for the student's next exchange,
         so that both take the mean of the same two checkpoints."""
         clock = self._clock
+        if clock.owes_first(step):
+            return True
         if clock.published is None or not self._config.wait_s or name not in clock.told:
             return False
         last = clock.exchanged
@@ -455,6 +457,7 @@ class MeanTrials:
         if proposal.action in _ADOPTIONS:
             is_worse = loss is not None and own_loss is not None and loss >= own_loss
             self._setback = (name, step) if is_worse else None
+            self._clock.note_known(step)
             self._begin_anew(proposal, loss if chosen_by == "validation" else None)
             self._report(WeightsAdopted(step, name, *version, loss, own_loss))
         else:
@@ -466,7 +469,7 @@ class MeanTrials:
             )
 
     def _begin_anew(self, adoption: _Proposal, loss: float | None) -> None:
-        """The student has a teacher's weights, and passes their start on at once if its neighbours are waiting."""
+        """The student has a teacher's weights, and passes their start on as soon as it may if its neighbours are waiting."""
         self.origins.forget_snapshots()
         self._link.start.adopt(adoption.start, self._student.read())
         self._first_loss, self._clock.owes_exchange = loss, True

@@ -12,6 +12,7 @@ import math
 from dataclasses import dataclass, field, replace
 from typing import ClassVar, Literal, TypeAlias
 
+from p2pcodistill.core.config.codistillation import MIN_INTERVAL_STEPS
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import (
     AdmissionAwaited,
@@ -469,7 +470,9 @@ class CoreState:
     def state_in_words(self) -> str:
         """`state` for people. To them, a site only trains once it has told of a step."""
         is_starting = not self.step or (
-            self.wait is not None and self.wait.phase in ("start", "keyframe") and self.step == 1
+            self.wait is not None
+            and self.wait.phase in ("start", "keyframe")
+            and self.step <= MIN_INTERVAL_STEPS
         )
         return "starting" if self.state == "training" and is_starting else self.state
 

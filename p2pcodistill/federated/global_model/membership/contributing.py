@@ -16,6 +16,7 @@ from p2pcodistill.federated.global_model.membership.pauses import Pauses
 from p2pcodistill.federated.global_model.membership.publishing import Publisher
 from p2pcodistill.federated.global_model.pace import Pace
 from p2pcodistill.federated.global_model.rebalancing import age_warning
+from p2pcodistill.federated.global_model.resuming import Unpublished
 from p2pcodistill.federated.global_model.states import State, Trigger
 from p2pcodistill.federated.global_model.steps import Peers
 from p2pcodistill.federated.global_model.work import Interval
@@ -74,20 +75,25 @@ class Contributor:
         self._pace.end_exchange(turns)
         self._pauses.report_troubles()
 
-    def catch_up(self) -> bool:
-        """Contribute what is `unpublished`, once the members are known with whom it is shared. Returns whether it did."""
+    def take_unpublished(self) -> Unpublished | None:
+        """What a training checkpoint has yet to contribute, once the members are known with whom it is shared."""
         member = self._member
         if member.unpublished is None or member.state is not State.TRAINING:
-            return False
+            return None
         saved, member.unpublished = member.unpublished, None
-        self._open_turns = turns = member.owners.all_turns
+        self._open_turns = member.owners.all_turns
+        return saved
+
+    def catch_up(self, saved: Unpublished) -> None:
+        """Contribute that at once."""
+        member = self._member
+        turns = member.owners.all_turns
         self.contribute(
             PseudoGradient(saved.pseudo_gradient_N, turns, saved.buffers), saved.interval, is_final=False
         )
         self._pace.on_caught_up()
         if member.owners.num_turns > 1:  # later exchanges only replace one turn at a time
             member.partitions.set_aside()
-        return True
 
     def _close_turns(self, turns: frozenset[int], interval: Interval) -> frozenset[int]:
         """Returns those of the `turns` that have had updates since their last exchange."""
