@@ -87,5 +87,5 @@ async def test_a_changed_script_hears_that_the_global_model_keeps_what_has_crash
     await berlin.start()
     await berlin.until("earlier-training-ahead")
     (sites.folder / "before-0").unlink()
-    assert (await berlin.wait(), await lagos.wait()) == (0, 0), berlin.log() + lagos.log()
+    assert await berlin.wait() == 0 and await lagos.wait() == 0, berlin.log() + lagos.log()
     assert "come back from the global model" in (sites.folder / "berlin.log").read_text()

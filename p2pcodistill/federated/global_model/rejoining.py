@@ -39,9 +39,10 @@ class Rejoining:
         if not self._is_open:
             attempt.begin()
 
-    def holds(self, trained: Collection[str], *, starts_over: bool, goes_on: bool) -> bool:
-        """Whether the site has to wait for a sign of the members that have `trained`. Its loop either `starts_over`, or
-        `goes_on` from the published steps, or has yet to show which. Raises AbortedAttemptError."""
+    def holds(self, trained: Collection[str], *, is_coming: bool, starts_over: bool, goes_on: bool) -> bool:
+        """Whether the site has to wait for a sign of the members that have `trained`, or because the contribution of
+        another `is_coming`. Its loop either `starts_over`, or `goes_on` from the published steps, or has yet to show which.
+        Raises AbortedAttemptError."""
         if not (self._is_open and (starts_over or goes_on)):
             return False
         attempt = self._attempt
@@ -57,7 +58,7 @@ class Rejoining:
             attempt.begin()
             return False
         self._until_s = self._until_s or self._clock() + PATIENCE_S
-        if trained and self._clock() < self._until_s:
+        if (trained or is_coming) and self._clock() < self._until_s:
             return True
         self._report(TrainingRefused(0))
         raise AbortedAttemptError(

@@ -149,8 +149,13 @@ class Greeting:
 
     def awaits_members(self, *, goes_on: bool) -> bool:
         """See `Rejoining.holds`."""
-        trained = [name for name, told in self._member.others.items() if told.step]
-        return self._rejoining.holds(trained, starts_over=self.starts_over, goes_on=goes_on)
+        member = self._member
+        trained = [name for name, told in member.others.items() if told.step]
+        unread = {*member.roster.others} - member.others.keys()
+        is_coming = any(map(member.arrivals.is_newer_coming, unread))
+        return self._rejoining.holds(
+            trained, is_coming=is_coming, starts_over=self.starts_over, goes_on=goes_on
+        )
 
     def _resume_outer(self, saved: Saved) -> None:
         member = self._member
