@@ -37,7 +37,7 @@ class Attempt:
             return
         self._is_expected = True
         is_correction = self.is_changed or self._last.was_interrupted
-        if self._teachers and is_correction and not (self.is_resumed or self._has_finished):
+        if self._teachers and is_correction and not (self.is_resumed or self.has_finished):
             self._exchange.tell_of_holders(was_interrupted=not self.is_changed)
 
     def begin(self) -> None:
@@ -88,11 +88,7 @@ class Attempt:
     def changes_contribution(self) -> bool:
         """Whether a changed program comes to a model of all sites that keeps what the last one has trained."""
         is_refused = self.claim(starts_over=False) == "aborted"
-        return self.is_changed and any(self.published_steps) and not (is_refused or self._has_finished)
-
-    @property
-    def _has_finished(self) -> bool:
-        return self._inbox is not None and self._inbox().run_finished is not None
+        return self.is_changed and any(self.published_steps) and not (is_refused or self.has_finished)
 
     @property
     def repeats_last(self) -> bool:

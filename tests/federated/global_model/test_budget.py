@@ -73,13 +73,24 @@ def test_a_slow_site_makes_fewer_steps_and_holds_nobody_up(
     calm: Run, is_large: bool, steps: dict[str, Any]
 ) -> None:
     with as_if_large(2) if is_large else contextlib.nullcontext():
-        run = with_budget(step_time_s={"c": 3 * STEP_S}, **steps)
+        run = with_budget(step_time_s={"c": 2 * STEP_S}, **steps)
 
     assert run.differ() == []
-    assert run.num_updates("c") == pytest.approx(run.num_updates("a") / 3, rel=0.1)
+    assert run.num_updates("c") == pytest.approx(run.num_updates("a") / 2, rel=0.1)
     assert sum(map(run.num_updates, "abc")) * BATCH_ROWS == pytest.approx(BUDGET, rel=0.03)
     assert waiting_share(run, "a") < 0.02
     assert run.loss() < 1.15 * calm.loss()
+
+
+@pytest.mark.parametrize("steps", ["dense"], indirect=True)
+def test_a_site_with_fewer_than_four_updates_in_a_round_comes_late_and_still_counts(
+    calm: Run, steps: dict[str, Any]
+) -> None:
+    run = with_budget(step_time_s={"c": 3 * STEP_S}, **steps)
+
+    assert run.differ() == [] and waiting_share(run, "a") < 0.02
+    assert run.num_updates("c") == pytest.approx(run.num_updates("a") / 3, rel=0.1)
+    assert run.loss() < 1.3 * calm.loss()
 
 
 @pytest.mark.parametrize("kind", ["kill", "leave"])

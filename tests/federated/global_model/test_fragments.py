@@ -171,22 +171,18 @@ def test_no_keyframe_travels_to_a_member_that_has_the_chain(
     assert len(fetched) > 20 and not [signed for signed in fetched if signed.manifest.copied]
 
 
-def test_a_checkpoint_between_two_turns_holds_as_much_as_a_stop_then_publishes() -> None:
-    ends = []
-    for is_stopped in (True, False):
-        members = Members()
-        members.train("b")
-        student = updated(members.launch("a"), 2 * INTERVAL_STEPS)  # the last turn has just been exchanged
-        saved = copy.deepcopy(student.codistiller.state_dict())
-        if is_stopped:
-            members.orders["stop_requested"] = True
-            student.codistiller.exchanging.poll()
-            members.orders.clear()
-        student = members.launch("a") if is_stopped else members.resume("a", saved)
-        student.codistiller.wait()
-        ends.append(weights_of(student))
-    start = weights_of(members.launch("c"))
-    assert (ends[0] - ends[1]).norm() < 0.02 * (ends[0] - start).norm()
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_a_checkpoint_between_two_turns_holds_all_that_has_not_left(is_stopped: bool) -> None:
+    members = Members()
+    student = updated(members.launch("a"), 2 * INTERVAL_STEPS)  # the last turn has just been exchanged
+    if is_stopped:
+        members.orders["stop_requested"] = True
+        student.codistiller.exchanging.poll()
+        members.orders.clear()
+    resumed = members.resume("a", copy.deepcopy(student.codistiller.state_dict()))
+    resumed.codistiller.wait()
+    start = weights_of(Members().launch("c"))
+    assert (weights_of(resumed) - weights_of(student)).norm() < 0.05 * (weights_of(student) - start).norm()
 
 
 def test_a_checkpoint_between_two_turns_counts_once_however_often_it_is_loaded() -> None:

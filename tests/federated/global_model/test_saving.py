@@ -242,8 +242,12 @@ def test_a_distributed_checkpoint_of_0_3_0_loads_as_it_is(kind: str, tmp_path: P
 
 @pytest.mark.parametrize("is_converted", [False, True])
 @pytest.mark.parametrize("version", ["0.3.0", "0.4.0"])
-def test_stored_states_resume_as_they_did(version: str, is_converted: bool, tmp_path: Path) -> None:
-    """Each file has the state of a `small_site` after five steps, and the weights to which that version has resumed it."""
+def test_stored_states_resume_as_they_did(
+    version: str, is_converted: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each file has the state of a `small_site` after five steps, and the weights to which that version has resumed it.
+    That contributed the fifth step at once."""
+    monkeypatch.setattr("p2pcodistill.core.config.codistillation.MIN_INTERVAL_STEPS", 1)
     stored = torch.load(Path(__file__).with_name(f"stored-state-{version}.pt"), weights_only=True)
     if is_converted:
         dcp.save(stored, checkpoint_id=tmp_path)

@@ -83,7 +83,7 @@ def test_a_member_that_stops_far_before_its_planned_steps_is_told(min_exchanges:
 
 
 def test_unequal_members_exchange_equally_often_and_end_with_one_model() -> None:
-    run = train({"a": 150, "b": 60, "c": 30}, min_exchanges=30)
+    run = train({"a": 240, "b": 180, "c": 120}, min_exchanges=30)
     # Besides 30 exchanges, each publishes a greeting, and confirms the model once or twice.
     assert {len(run.of(FramePublished, name)) for name in "abc"} <= {32, 33}
     assert [
