@@ -12,7 +12,6 @@ import math
 from dataclasses import dataclass, field, replace
 from typing import ClassVar, Literal, TypeAlias
 
-from p2pcodistill.core.config.codistillation import MIN_INTERVAL_STEPS
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import (
     AdmissionAwaited,
@@ -74,6 +73,8 @@ from p2pcodistill.core.telemetry.training_events import (
 )
 from p2pcodistill.core.words import printable, whole
 
+_OPENING_STEPS = 4
+"""A site that waits for its neighbours from the start makes so many steps first."""
 State: TypeAlias = Literal[
     "waiting",
     "starting",
@@ -470,9 +471,7 @@ class CoreState:
     def state_in_words(self) -> str:
         """`state` for people. To them, a site only trains once it has told of a step."""
         is_starting = not self.step or (
-            self.wait is not None
-            and self.wait.phase in ("start", "keyframe")
-            and self.step <= MIN_INTERVAL_STEPS
+            self.wait is not None and self.wait.phase in ("start", "keyframe") and self.step <= _OPENING_STEPS
         )
         return "starting" if self.state == "training" and is_starting else self.state
 
