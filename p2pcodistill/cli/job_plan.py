@@ -39,10 +39,13 @@ _HOST_S_PER_WEIGHT = 40e-9
 _HOST_S_PER_FURTHER_MEMBER = 7e-9
 _SPARSE_HOST_S_PER_WEIGHT = 17e-9
 _SPARSE_HOST_S_PER_FURTHER_MEMBER = 1.5e-9
-_CODING_S_PER_WEIGHT = {False: (16e-9, 7e-9), True: (19e-9, 9e-9)}
-"""What it takes to encode the site's own frames, and to decode those of one teacher, by whether sites average."""
-_NODE_S_PER_BYTE = 4e-9
-"""On the node's main thread, for what it sends and for what it receives."""
+_CODING_S_PER_WEIGHT = {False: (9e-9, 4e-9), True: (14e-9, 6e-9)}
+"""What the site's own frames cost their rank, and those of one teacher, by whether sites average. A GPU does the arithmetic.
+Their sum is what `bus_traffic` counts: the time outside of PyTorch, and its bytes on a bus of 25 GB/s. A third of it goes to
+the teacher, as on a CPU."""
+_NODE_S_PER_BYTE = 2e-9
+"""On the node's main thread, for what it sends and for what it receives, on a core that takes over twice as long as that of
+`node_thread`."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -369,7 +369,7 @@ def _job_rows(planned: dict[str, Any], job: Job, step_s: float) -> dict[str, str
     rows = {
         "largest frame": largest,
         "a late start fetches": f"up to {_bytes(planned['keyframe_bytes'])} for each other site that it learns from",
-        "processor time of an exchange": f"{at_ranks}, and {_seconds(planned['node_s'])} at the node",
+        "processor time of an exchange": f"{at_ranks} with a GPU, and {_seconds(planned['node_s'])} at the node",
         "frames of an exchange": f"{job.num_frames:,}, or {at_limit}",
     }
     for each in planned["shortest_intervals"]:

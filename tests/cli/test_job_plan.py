@@ -105,8 +105,8 @@ def test_ranks_that_codistil_share_the_fragments_of_large_teachers(show: Any) ->
 
 
 def test_averaging_takes_larger_frames_and_the_slowest_stage_sets_the_interval(show: Any) -> None:
-    def planned(*flags: Any) -> dict[str, Any]:
-        return json.loads(show("pair", "--parameters", 7e9, "--json", *flags)[1])
+    def planned(*flags: Any, graph: str = "pair") -> dict[str, Any]:
+        return json.loads(show(graph, "--parameters", 7e9, "--json", *flags)[1])
 
     plain, averaged = planned("--ranks", 8), planned("--ranks", 8, "--average")
     assert averaged["checkpoint_bytes"] == pytest.approx(7e9 / 8 * (13.8 + 39 * 3.4) / 40)
@@ -115,10 +115,13 @@ def test_averaging_takes_larger_frames_and_the_slowest_stage_sets_the_interval(s
     for way in ("ddp", "fsdp2"):
         more_bytes = memory[way]["host_all_ranks_bytes"] - without[way]["host_all_ranks_bytes"]
         assert more_bytes == (2 * 4 + 2) * 7e9
+    (fast,) = planned("--average", "--ranks", 64, "--link-mbit", 10_000, graph="ring:4")["job"][
+        "shortest_intervals"
+    ]
+    assert fast["limited_by"] == "node"
     for flags, limit in (
         (("--average", "--ranks", 8, "--link-mbit", 100), "link"),
         (("--average", "--ranks", 1, "--link-mbit", 1000), "ranks"),
-        (("--average", "--ranks", 64, "--link-mbit", 10_000), "node"),
         (("--ranks", 64, "--link-mbit", 10_000), "frames"),
     ):
         job = planned(*flags)["job"]
