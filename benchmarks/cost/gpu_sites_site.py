@@ -175,6 +175,7 @@ def _stand_in(training: _Training) -> None:
             training.update()
         codistiller.step()
         time.sleep(max(0.0, end_s - time.perf_counter()))
+    codistiller.close()
 
 
 def main(size: Size, num_rows: int) -> None:

@@ -111,7 +111,9 @@ def test_a_script_that_can_only_codistil_is_still_compared(tmp_path: Path) -> No
 
 def test_a_script_that_never_takes_the_global_model_is_compared_without_it(tmp_path: Path) -> None:
     (tmp_path / "seen.txt").write_text("by hand")
-    script = SCRIPT.replace("codistiller.finish()", "codistiller.log(val_loss=validate(model))")
+    script = SCRIPT.replace(
+        "codistiller.finish()", "codistiller.log(val_loss=validate(model)), codistiller.close()"
+    )
     run = simulate(tmp_path, script, "--", "seen.txt")
     assert run.returncode == 0, run.stderr
     assert "arm global-model is left out" in run.stdout and "never took the global model" in run.stdout

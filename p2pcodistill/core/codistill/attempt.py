@@ -105,7 +105,7 @@ class Attempt:
     @property
     def has_finished(self) -> bool:
         """Whether the run has finished before."""
-        return self._inbox is not None and self._inbox().run_finished is not None
+        return (self._inbox().run_finished if self._inbox else None) is not None
 
     @property
     def is_complete(self) -> bool:

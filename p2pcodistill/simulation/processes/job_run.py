@@ -204,8 +204,7 @@ class JobRun:
             if not site.is_expected_to_end:
                 self._read_events()
                 # A node that has finished also complains if nothing came of the exchange. The report says so.
-                has_failed = status != 0 or (name in self._crashes and self._crashes[name].is_unfinished)
-                if has_failed and not (status == UserError.exit_status and name in self._ended):
+                if status != 0 and not (status == UserError.exit_status and name in self._ended):
                     if name in self._crashes:
                         raise GroupError(script_failure(self._job, site.place, self._crashes[name]))
                     raise GroupError(failure(self._job, site.place, describe_exit(status)))
