@@ -508,7 +508,7 @@ def test_a_crash_after_the_model_was_written_is_repaired(
     crashed = in_folder(spec, tmp_path / "crashed")
     num_crashes = 0
 
-    def crash(*_arguments: object) -> None:
+    def crash(*_arguments: object, **_keys: object) -> None:
         nonlocal num_crashes
         num_crashes += 1
         raise Crash
