@@ -111,4 +111,4 @@ def test_the_ranks_of_a_kubeflow_job_find_their_node_their_key_and_a_lasting_fol
     assert not secret["defaultMode"] & 0o077
     made = f"kubectl create secret generic {secret['secretName']} --from-file={key.name}"
     assert made in (ROOT / "nodes/services/job-node.yaml").read_text()
-    assert "persistentVolumeClaim" in mounted[given[RUN_FOLDER_VARIABLE]]
+    assert "persistentVolumeClaim" in mounted[given[RUN_FOLDER_VARIABLE].rpartition("/")[0]]

@@ -243,7 +243,7 @@ def write_node_files(
         for site, identity, address in zip(job.sites, identities, addresses, strict=True)
     ]
     for site, place in zip(job.sites, files, strict=True):
-        place.run_folder.mkdir(parents=True, exist_ok=True)
+        place.run_folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         config = _node_config(site, members, job, scenario, folder, dialled)
         table = config.model_dump(mode="json", exclude_none=True, exclude_unset=scenario.has_script)
         place.node_file.write_text(_toml(table), encoding="utf-8")

@@ -26,5 +26,5 @@ def add_impostor(place: NodeFiles, *, port: int) -> NodeFiles:
     twin = NodeFiles(name, place.node_file.with_name(f"{name}.toml"), place.run_folder.with_name(name))
     table = load_toml(place.node_file) | {"listen": loopback(port), "run_folder": f"../{name}"}
     twin.node_file.write_text(tomli_w.dumps(table), encoding="utf-8")
-    twin.run_folder.mkdir()
+    twin.run_folder.mkdir(mode=0o700)
     return twin
