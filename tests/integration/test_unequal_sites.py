@@ -15,7 +15,7 @@ if int(os.environ.get("WORLD_SIZE", 1)) > 1:
     trained = torch.nn.parallel.DistributedDataParallel(model)
 def loss_of(model, rows):
     return torch.nn.functional.binary_cross_entropy_with_logits(model(rows), (rows.sum(1, True) > 0).float())
-held_out, num_steps = torch.randn(200, 8), [150, 60][site.number]
+held_out, num_steps = torch.randn(200, 8), [300, 120][site.number]
 codistiller = p2pcodistill.join(trained, validate=lambda model: loss_of(model, held_out), num_steps=num_steps)
 torch.manual_seed(10 + rank)
 for _ in range(num_steps):
@@ -46,8 +46,8 @@ async def test_a_short_site_waits_for_a_long_one_that_starts_late(sites, monkeyp
     await lagos.until("teachers-awaited")
     await berlin.start(*flags)
     assert (await berlin.wait(), await lagos.wait()) == (0, 0), berlin.log() + lagos.log()
-    assert min(each["step"] for site in (berlin, lagos) for each in site.all("weights-adopted")) <= 12
-    for site, length, their_length in ((berlin, 150, 60), (lagos, 60, 150)):
+    assert min(each["step"] for site in (berlin, lagos) for each in site.all("weights-adopted")) <= 24
+    for site, length, their_length in ((berlin, 300, 120), (lagos, 120, 300)):
         means = [each for each in site.all("weights-averaged") if each["chosen_by"] == "rule"]
         # Some 17 exchanges follow the common start. A neighbour's next checkpoint can overtake every second one.
         assert len(means) >= 8

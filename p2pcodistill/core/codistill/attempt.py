@@ -18,7 +18,7 @@ class Attempt:
 
     def __init__(self, exchange: Exchange | None = None, teachers: Collection[str] = ()) -> None:
         self._exchange: AttemptExchange | None = exchange if isinstance(exchange, AttemptExchange) else None
-        self._inbox = exchange and exchange.inbox
+        self._inbox = None if exchange is None else exchange.inbox
         self._teachers = frozenset(teachers)
         self._last: LastAttempt | None = self._exchange.last_attempt if self._exchange else None
         self.number: int = self._exchange.attempt if self._exchange else 0
@@ -27,8 +27,12 @@ class Attempt:
         """The same on every rank."""
         self._is_expected = False
         self.trust(())
-        if self._last is not None and not self._last.may_resume:
+        if not self._may_resume:
             self.expect_update()
+
+    @property
+    def _may_resume(self) -> bool:
+        return self._last is None or self._last.may_resume
 
     def expect_update(self) -> None:
         """The script has loaded whatever it resumes from. If it begins anew to correct something, its user has to hear now

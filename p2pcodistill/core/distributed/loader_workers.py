@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import gc
+import importlib
 import multiprocessing.connection
 import multiprocessing.forkserver
 import multiprocessing.popen_fork
@@ -62,8 +63,8 @@ def protect_workers() -> None:
         if popen.wait(_END_WAIT_S) is None:
             popen.kill()
 
-    BaseProcess.start = start_protected  # type: ignore[method-assign]
-    multiprocessing.popen_fork.Popen.terminate = terminate_protected  # type: ignore[method-assign]
+    BaseProcess.start = start_protected  # type: ignore[method-assign, assignment]
+    multiprocessing.popen_fork.Popen.terminate = terminate_protected  # type: ignore[method-assign, assignment]
 
 
 def protect_earlier_workers() -> bool:
@@ -129,8 +130,7 @@ class WorkerLoop:
 
 def protect_this_worker() -> None:
     """On the main thread of a worker, before its loop or within it."""
-    from torch.utils.data._utils import signal_handling
-
+    signal_handling: Any = importlib.import_module("torch.utils.data._utils.signal_handling")
     set_handlers = signal_handling._set_worker_signal_handlers
 
     def set_handlers_but_sigterm() -> None:

@@ -81,7 +81,10 @@ def test_a_checkpoint_during_an_exchange_holds_as_much_as_a_stop_then_publishes(
     (stopped, student), (crashed, twin) = beside_a_finished_member(), beside_a_finished_member()
     updated(student, num_updates).codistiller.publish()
     saved = copy.deepcopy(updated(twin, num_updates).codistiller.state_dict())
-    crashed.resume("a", saved).codistiller.wait()
+    (resumed := crashed.resume("a", saved).codistiller).wait()
+    if num_updates % INTERVAL_STEPS < 4:  # too few to leave before the end
+        assert crashed.published_step("a") == INTERVAL_STEPS
+        resumed.publish()
     assert crashed.published_step("a") == stopped.published_step("a") == num_updates
     found, expected = (
         members.board.newest["a"].tensors["0.weight"].float() for members in (crashed, stopped)
