@@ -29,6 +29,7 @@ _MODULES = (
     "learning.natural_sites",
     "learning.random_jobs",
     "learning.weak_links",
+    "learning.short_runs",
     "learning.photos",
     "learning.versus_torchft",
     "learning.versus_flower",
