@@ -31,7 +31,7 @@ type Arithmetic = Callable[..., Sequence[Tensor]]
 
 HOST_PIECE_BYTES = 1 << 20
 """Of the first operand. What is computed from it fits the last-level cache, and the overhead of each call is small."""
-MIN_GPU_PIECE_ELEMENTS, MAX_GPU_PIECE_ELEMENTS = 1 << 20, 1 << 24
+MIN_GPU_PIECE_ELEMENTS, MAX_GPU_PIECE_ELEMENTS = 1 << 20, 1 << 23
 """On a GPU, it is the number of calls that matters. Within these limits, a model has about `_NUM_PIECES`."""
 _NUM_PIECES = 16
 _WORK_BYTES = 24

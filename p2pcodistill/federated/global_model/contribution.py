@@ -199,11 +199,11 @@ class Layout:
         self.num_weights = sum(self._sizes)
         ends = itertools.pairwise([0, *itertools.accumulate(self._sizes)])
         self.places = {name: slice(*place) for name, place in zip(shapes, ends, strict=True)}
-        self._coarse = [
-            (place, self.dtypes[name])
-            for name, place in self.places.items()
-            if self.dtypes[name].itemsize < 4
-        ]
+        self._coarse: list[tuple[slice, torch.dtype]] = []
+        for dtype, names in itertools.groupby(shapes, self.dtypes.__getitem__):
+            if dtype.itemsize < 4:
+                places = [self.places[name] for name in names]
+                self._coarse.append((slice(places[0].start, places[-1].stop), dtype))
         self.is_exact = not self._coarse
         """Whether the weights can hold any float32."""
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import math
 import statistics
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 import numpy as np
@@ -14,11 +15,16 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.reference import raw_bytes
+from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.core.distributed.calls import remote
+from p2pcodistill.federated.global_model import windows
 from p2pcodistill.federated.global_model.contribution import Contribution
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.shares import capped
-from p2pcodistill.federated.global_model.vectors import Amounts, StoredVector, as_tensor, pieces
+from p2pcodistill.federated.global_model.vectors import Amounts, StoredVector, as_tensor
+from p2pcodistill.federated.global_model.windows import Window
+
+_WHOLE_BITS = 20
 
 
 @remote
@@ -28,16 +34,10 @@ class Term(NamedTuple):
     amounts: Amounts
     factor: float
 
-    def of(self, piece: slice) -> Tensor:
-        """A new tensor with this piece of it, in float32."""
-        values_P = self.amounts[piece].float()
+    def of(self, window: Window) -> Tensor:
+        """A new tensor with this window of it, in float32."""
+        values_P = window.floats(self.amounts)
         return values_P if self.factor == 1 else values_P.mul_(self.factor)
-
-    def add_to(self, sum_P: Tensor, piece: slice) -> Tensor:
-        """Add this piece of it to `sum_P`. Processors only agree on a fused product if it is one with a power of two."""
-        if math.frexp(self.factor)[0] == 0.5:
-            return sum_P.add_(self.amounts[piece].float(), alpha=self.factor)
-        return sum_P.add_(self.of(piece))
 
 
 @remote
@@ -47,15 +47,13 @@ class Sum(NamedTuple):
     start_N: Tensor | StoredVector
     terms: Mapping[str, Term]
 
-    def of(self, piece: slice) -> Tensor:
-        """A new tensor with this piece of it. The order is fixed, so that it has the same bits on every machine."""
+    def of(self, window: Window) -> Tensor:
+        """A new tensor with this window of it. The order is fixed, and no product is fused with a sum, so that it has the
+        same bits on every processor and GPU."""
         if not self.terms:
-            return self.start_N[piece] + 0.0
-        first, *others = self.terms.values()
-        sum_P = first.of(piece)
-        for term in others:
-            term.add_to(sum_P, piece)
-        return sum_P.add_(self.start_N[piece])
+            return window.load(self.start_N) + 0.0
+        terms = (term.of(window) for term in self.terms.values())
+        return functools.reduce(Tensor.add_, terms).add_(window.load(self.start_N))
 
     def at(self, place: slice, where: NDArray[np.int64] | slice) -> Tensor:
         """Some of its numbers within a `place`, with the bits that `of` gives."""
@@ -65,18 +63,17 @@ class Sum(NamedTuple):
             sum_K += torch.from_numpy(term.amounts[place].numpy()[where]).float().mul_(term.factor)
         return sum_K.add_(torch.from_numpy(start_K))
 
-    def fill(self, vector_N: Tensor) -> None:
-        """Write it into this rank's vector."""
-        for piece in pieces(len(vector_N)):
-            vector_N[piece] = self.of(piece)
+    def streamed(self, lane: Lane, place: slice) -> Iterator[Tensor]:
+        """This `place` of it on the host, window by window."""
+        return windows.streamed(lane, place, self.of)
 
     def digests(self, owners: Owners) -> dict[int, str]:
         """Of each of this rank's fragments."""
-        return {index: digest_of(map(self.of, pieces(place))) for index, place in owners.places.items()}
+        return {index: digest_of(self.streamed(owners.lane, place)) for index, place in owners.places.items()}
 
 
 class ContributionSum:
-    """Holds the contributions that count. Their sum is not kept: whoever needs it adds it up piece by piece.
+    """Holds the contributions that count. Their sum is not kept: whoever needs it adds it up window by window.
 
     With `max_share`, a contribution that is longer than that share of all is shortened to it.
     """
@@ -103,7 +100,7 @@ class ContributionSum:
         if not turns:
             return turns
         if self._max_share is not None:
-            self._lengths[member] = _length(contribution.amounts, owners)
+            self._lengths[member] = exact_length(contribution.amounts, owners)
             lengths = self._lengths
             least = statistics.median_high(lengths.values())  # so that most members are never held
             kept = {name: max(least, length) for name, length in capped(lengths, self._max_share).items()}
@@ -131,7 +128,7 @@ class ContributionSum:
         fragments, their own digests stand for the weights."""
         now, owners, ordered = self.sum(), self.owners, [buffers[name] for name in sorted(buffers)]
         if len(owners.rank_of) == 1:
-            return digest_of(map(now.of, pieces(owners.size)), ordered)
+            return digest_of(now.streamed(owners.lane, slice(0, owners.size)), ordered)
         digests = sorted(item for of_rank in owners.each(now.digests, owners) for item in of_rank.items())
         data = bytearray.fromhex("".join(digest for _, digest in digests))
         return digest_of([torch.frombuffer(data, dtype=torch.uint8)], ordered)
@@ -174,24 +171,24 @@ def _differing_turns(owners: Owners, one: Amounts, other: Amounts) -> list[int]:
     ]
 
 
-def _length(amounts: Amounts, owners: Owners) -> float:
+def exact_length(amounts: Amounts, owners: Owners) -> float:
     """The Euclidean norm, with the same bits on every machine and any number of ranks: whole numbers add up in any order."""
-    largest = max(owners.each(_largest, amounts))
+    largest = owners.largest(amounts, owners.all_turns)
     if not largest:
         return 0.0
-    unit = math.ldexp(1.0, math.frexp(largest)[1] - 20)
-    return unit * math.isqrt(sum(owners.each(_whole_squares, amounts, unit)))
+    unit = math.ldexp(1.0, math.frexp(largest)[1] - _WHOLE_BITS)
+    return unit * math.isqrt(sum(owners.each(_whole_squares, owners, amounts, unit)))
 
 
 @remote
-def _largest(amounts: Amounts) -> float:
-    return max((float(amounts[piece].abs().max()) for piece in pieces(len(amounts))), default=0.0)
+def _whole_squares(owners: Owners, amounts: Amounts, unit: float) -> int:
+    def halves(window: Window) -> Tensor:
+        """The sums of the upper and the lower bits, since a window of squares could overflow."""
+        squares_P = window.floats(amounts).mul_(1 / unit).round_().long().square_()
+        return torch.stack([(squares_P >> _WHOLE_BITS).sum(), (squares_P & (1 << _WHOLE_BITS) - 1).sum()])
 
-
-@remote
-def _whole_squares(amounts: Amounts, unit: float) -> int:
-    wholes = (amounts[piece].float().div_(unit).round_().long() for piece in pieces(len(amounts)))
-    return sum(int(whole_P.square_().sum()) for whole_P in wholes)
+    sums = windows.fetched(owners.lane, [slice(0, len(amounts))], halves)
+    return sum((upper << _WHOLE_BITS) + lower for upper, lower in map(Tensor.tolist, sums))
 
 
 def digest_of(*groups: Iterable[Tensor]) -> str:

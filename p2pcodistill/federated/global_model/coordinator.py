@@ -7,6 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from torch import Tensor
+from torch.profiler import record_function
 
 from p2pcodistill.core.codistill.attempt import Attempt
 from p2pcodistill.core.distributed.ranks import Ranks
@@ -181,7 +182,8 @@ class Coordinator:
         `has_jumped` finds fault with have no pseudo-gradient."""
         member = self.member
         correction = self.correction
-        pseudo_gradient_N = correction.subtract_global_model(turns)
+        with record_function("p2pcodistill.pseudo_gradient"):
+            pseudo_gradient_N = correction.subtract_global_model(turns)
         if has_jumped():
             self.drop_jump()
             pseudo_gradient_N = correction.subtract_global_model(turns)

@@ -24,17 +24,18 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.distributed.calls import remote
+from p2pcodistill.federated.global_model import windows
 from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, Sum, Term
 from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.vectors import pieces
+from p2pcodistill.federated.global_model.windows import Window
 
 
 @remote
 class SyncedWeights:
-    """A rank's vector that takes no memory: it is computed when it is read, piece by piece within each turn."""
+    """A rank's vector that takes no memory: it is computed when it is read, window by window within each turn."""
 
-    def __init__(self, owners: Owners, compute: Callable[[slice, int], Tensor]) -> None:
+    def __init__(self, owners: Owners, compute: Callable[[Window, int], Tensor]) -> None:
         self._owners, self._compute = owners, compute
 
     def __getitem__(self, place: slice) -> Tensor:
@@ -50,8 +51,13 @@ class SyncedWeights:
     def fill(self, values: Tensor, start: int = 0) -> None:
         """Write it into `values`, from `start` on."""
         for turn, place in enumerate(self._owners.turns):
-            for piece in pieces(slice(max(start, place.start), min(start + len(values), place.stop))):
-                values[piece.start - start : piece.stop - start] = self._compute(piece, turn)
+            first, end = max(start, place.start), min(start + len(values), place.stop)
+            if first < end:
+                write = functools.partial(self._write, values, start, turn)
+                windows.over(self._owners.lane, [slice(first, end)], write)
+
+    def _write(self, values: Tensor, start: int, turn: int, window: Window) -> None:
+        window.store(values, self._compute(window, turn), start)
 
 
 @remote
@@ -64,51 +70,57 @@ class CorrectionVector:
 
     def subtract_global_model(self, model: Sum, turns: Collection[int]) -> None:
         """Take the global model from these `turns`."""
-        self._wait()
-        for piece in self._owners.pieces(turns):
-            self.vector_N[piece].sub_(self._rounded(model, piece))
+        self._replace(turns, lambda window: window.load(self.vector_N) - self._rounded(model, window))
 
     def zero(self, turns: Collection[int]) -> None:
         """Clear these `turns`."""
-        self._wait()
-        for turn in turns:
-            self.vector_N[self._owners.turns[turn]].zero_()
+        self._replace(
+            turns, lambda window: torch.zeros(window.size, dtype=torch.float32, device=window.device)
+        )
 
     def fill(self, model: Sum) -> None:
         """Replace all of it by the global model."""
-        self._wait()
-        model.fill(self.vector_N)
+        self._replace(self._owners.all_turns, model.of)
 
     def add(self, values_N: Tensor) -> None:
         """After `fill`: add to all of it."""
-        for piece in self._owners.pieces(self._owners.all_turns):
-            self.vector_N[piece].add_(values_N[piece])
+        self._replace(
+            self._owners.all_turns, lambda window: window.load(self.vector_N) + window.load(values_N)
+        )
 
     def synced_weights(self, model: Sum, excess: frozenset[int]) -> SyncedWeights:
         """See `Correction`."""
         self._wait()
 
-        def compute(piece: slice, turn: int) -> Tensor:
-            weights_P = self._rounded(model, piece)
-            return weights_P.add_(self.vector_N[piece]) if turn in excess else weights_P
+        def compute(window: Window, turn: int) -> Tensor:
+            weights_P = self._rounded(model, window)
+            return weights_P.add_(window.load(self.vector_N)) if turn in excess else weights_P
 
         return SyncedWeights(self._owners, compute)
 
     def follow(self, before: Sum, now: Sum, turns: Collection[int], excess: Collection[int]) -> None:
         """In full precision and without a cap, this is one pass over the `turns`, however many members there are."""
-        self._wait()
         changed = [name for name, term in now.terms.items() if term != before.terms.get(name)]
-        for turn in turns:
-            for piece in self._owners.pieces([turn]):
-                if self._held.is_exact:
-                    losses = (_loss(before.terms.get(name), now.terms[name], piece) for name in changed)
-                    loss_P = functools.reduce(Tensor.add_, losses)
-                else:
-                    loss_P = self._rounded(before, piece).sub_(self._rounded(now, piece))
-                (Tensor.add_ if turn in excess else Tensor.copy_)(self.vector_N[piece], loss_P)
 
-    def _rounded(self, model: Sum, piece: slice) -> Tensor:
-        return self._held.round_like_weights(model.of(piece), piece)
+        def loss(window: Window) -> Tensor:
+            if not self._held.is_exact:
+                return self._rounded(before, window).sub_(self._rounded(now, window))
+            losses = (_loss(before.terms.get(name), now.terms[name], window) for name in changed)
+            return functools.reduce(Tensor.add_, losses)
+
+        self._replace({*turns} - {*excess}, loss)
+        self._replace({*turns} & {*excess}, lambda window: loss(window).add_(window.load(self.vector_N)))
+
+    def _replace(self, turns: Collection[int], compute: Callable[[Window], Tensor]) -> None:
+        self._wait()
+        if turns:
+            places = self._owners.places_of(turns)
+            windows.over(
+                self._owners.lane, places, lambda window: window.store(self.vector_N, compute(window))
+            )
+
+    def _rounded(self, model: Sum, window: Window) -> Tensor:
+        return self._held.round_like_weights(model.of(window), window.place)
 
 
 class Correction:
@@ -186,6 +198,6 @@ class Correction:
             self.excess |= followed
 
 
-def _loss(before: Term | None, now: Term, piece: slice) -> Tensor:
+def _loss(before: Term | None, now: Term, window: Window) -> Tensor:
     """How much less a member adds than before."""
-    return now.of(piece).neg_() if before is None else before.of(piece).sub_(now.of(piece))
+    return now.of(window).neg_() if before is None else before.of(window).sub_(now.of(window))

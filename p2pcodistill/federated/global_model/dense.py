@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import copy
+import functools
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
@@ -10,15 +11,15 @@ from typing import TYPE_CHECKING
 
 import torch
 from torch import Tensor
+from torch.profiler import record_function
 
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model import rebalancing
 from p2pcodistill.federated.global_model.absence import Mark, Partitions
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
+from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, digest_of
 from p2pcodistill.federated.global_model.correction import Correction, CorrectionVector
-from p2pcodistill.federated.global_model.guards.intervals import largest_in
 from p2pcodistill.federated.global_model.origin import Origin
 from p2pcodistill.federated.global_model.outer import OuterOptimizer
 from p2pcodistill.federated.global_model.owners import Owners
@@ -26,13 +27,18 @@ from p2pcodistill.federated.global_model.resuming import Saved
 from p2pcodistill.federated.global_model.series import ContributionEncoder
 from p2pcodistill.federated.global_model.shares import Shares
 from p2pcodistill.federated.global_model.steps import OuterSteps, StepPlan
-from p2pcodistill.federated.global_model.vectors import Amounts, StochasticRounding, empty_halves
+from p2pcodistill.federated.global_model.vectors import Amounts, Joined, pieces
+from p2pcodistill.federated.global_model.windows import Window
 
 if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import MemberExchange
 
 
 _MAX_AMOUNT = torch.finfo(torch.float16).max
+_DROPPED_BITS = (1 << 13) - 1
+"""Those of a float32 that float16 lacks."""
+_PLACE_STRIDE, _TIME_STRIDE = 5063, 3393
+"""The golden ratio and the root of two, in units of those bits: their multiples are evenly spread."""
 
 
 class DenseSteps(OuterSteps):
@@ -49,12 +55,15 @@ class DenseSteps(OuterSteps):
     ) -> None:
         self._site = site
         self._config = config
+        self._held = origin.held
         self._owners = owners = origin.owners
         self._exchange = exchange
         self.known = ContributionSum(origin.weights_N, config.max_share, owners)
         self.correction = Correction(self.known, vector)
         self.partitions = Partitions(site, before, config.max_share, owners)
-        self._outer = owners.make(OuterOptimizer, config, origin.held) if config.has_outer_optimizer else None
+        self._outer = (
+            owners.make(OuterOptimizer, config, origin.held, owners) if config.has_outer_optimizer else None
+        )
         self._encoder = ContributionEncoder(
             origin.layout,
             origin.held,
@@ -66,7 +75,7 @@ class DenseSteps(OuterSteps):
     # --- step ----------------------------------------------------------------------------------------------------------
 
     def room(self, own: Contribution, turns: Collection[int]) -> float:
-        return _MAX_AMOUNT - max(self._owners.each(largest_in, self._owners, own.amounts, turns))
+        return _MAX_AMOUNT - self._owners.largest(own.amounts, turns)
 
     def step(self, own: Contribution, plan: StepPlan) -> Contribution:
         owners = self._owners
@@ -80,6 +89,7 @@ class DenseSteps(OuterSteps):
         amounts = owners.make(
             with_step,
             owners,
+            self._held,
             own.amounts,
             self._outer or Shares(own, plan.peers.present, plan.peers.gone, self._config.max_share, owners),
             plan.gradient.values_N,
@@ -133,13 +143,14 @@ class DenseSteps(OuterSteps):
 
     def apply(self, name: str, contribution: Contribution, max_size: float = math.inf) -> frozenset[int]:
         before = self.correction.base()
-        turns = self.known.put(name, contribution)
-        self.correction.follow(before, turns)
+        with record_function("p2pcodistill.sum"):
+            turns = self.known.put(name, contribution)
+            self.correction.follow(before, turns)
         return turns
 
     # --- the momentum --------------------------------------------------------------------------------------------------
 
-    def outer_state(self) -> tuple[Tensor | Amounts, float] | None:
+    def outer_state(self) -> tuple[Tensor | Joined, float] | None:
         return None if self._outer is None else (self._owners.make(self._outer.velocity), self._outer.share)
 
     def resume(self, saved: Saved, own: Contribution, num_lost: int) -> None:
@@ -157,6 +168,7 @@ class DenseSteps(OuterSteps):
 @remote
 def with_step(
     owners: Owners,
+    held: Layout,
     amounts: Amounts,
     outer: OuterOptimizer | Shares,
     pseudo_gradient_N: Tensor,
@@ -174,21 +186,45 @@ def with_step(
     for index, place in owners.places.items():
         if (turn := owners.turn_of[index]) not in turns:
             continue
-        if isinstance(outer, Shares):  # these have a share for each weight
-            steps = outer.step(pseudo_gradient_N, place, factor=factor)
-        else:
-            steps = outer.step(pseudo_gradient_N, place, share=share, factor=factor, rate_scale=rate_scale)
+        grown_F = Joined(*(parts := held.empty(held.fragments[index], torch.float16, owners.lane)))
         own_moves = [move for move in moves if move.turn == turn]
-        grown_F = empty_halves(place.stop - place.start)
-        rounded = StochasticRounding(len(grown_F), num_intervals)
-        for piece, step_P in steps:
-            rebalancing.add_moves(step_P, own_moves, amounts, piece)
-            sum_P = rounded(amounts[piece].float().add_(step_P))
-            grown_F[piece.start - place.start : piece.stop - place.start] = sum_P
-        grown = grown.replaced(place, grown_F)
+        add = functools.partial(_add_step, amounts, own_moves, num_intervals, grown_F, place.start)
+        if isinstance(outer, Shares):  # these have a share for each weight
+            outer.step(pseudo_gradient_N, place, add, factor=factor)
+        else:
+            outer.step(pseudo_gradient_N, place, add, share=share, factor=factor, rate_scale=rate_scale)
+        grown = grown.replaced(place, *parts)
     return grown
+
+
+def _add_step(
+    amounts: Amounts,
+    moves: Sequence[rebalancing.Move],
+    num_intervals: int,
+    grown_F: Joined,
+    start: int,
+    window: Window,
+    step_P: Tensor,
+) -> None:
+    own_P = window.floats(amounts)
+    rebalancing.add_moves(step_P, moves, own_P, window)
+    rounded_P = round_stochastically(own_P.add_(step_P), window.place.start - start, num_intervals)
+    window.store(grown_F, rounded_P, start)
+
+
+def round_stochastically(values_P: Tensor, first: int, num_intervals: int) -> Tensor:
+    """In place, to the precision of float16: the float32 of a fragment from its `first` number on. The result is right on
+    average over the intervals. Rounding to the nearest would drop every step that is less than a two-thousandth of the
+    number to which it is added."""
+    period = min(len(values_P), _DROPPED_BITS + 1)
+    offset = first * _PLACE_STRIDE + num_intervals * _TIME_STRIDE & _DROPPED_BITS
+    places_D = torch.arange(period, dtype=torch.int32, device=values_P.device)
+    dither_D = places_D.mul_(_PLACE_STRIDE).add_(offset).bitwise_and_(_DROPPED_BITS)
+    dither_P = dither_D.repeat(-(-len(values_P) // period))[: len(values_P)]
+    values_P.view(torch.int32).add_(dither_P).bitwise_and_(~_DROPPED_BITS)
+    return values_P
 
 
 @remote
 def _digest_of_turns(owners: Owners, amounts: Amounts, turns: Collection[int]) -> str:
-    return digest_of(amounts[piece] for piece in owners.pieces(turns))
+    return digest_of(amounts[piece] for place in owners.places_of(turns) for piece in pieces(place))

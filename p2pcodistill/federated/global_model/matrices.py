@@ -1,11 +1,18 @@
-"""Which matrices a parameter holds, for the optimizers that orthogonalise them."""
+"""Which matrices a parameter holds, and how the outer optimizers orthogonalise them."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
 
+import torch
+from torch import Tensor
+
 _MIN_EXPERT_WIDTH = 16
+_NEWTON_SCHULZ = (3.4445, -4.775, 2.0315)
+"""Muon's coefficients: five steps take all but the smallest singular values to between 0.7 and 1.2."""
+_NUM_NEWTON_SCHULZ_STEPS = 5
+_MAX_FLOAT32_TERMS = 1 << 20
 
 
 def is_expert_stack(name: str, shape: Sequence[int]) -> bool:
@@ -31,3 +38,27 @@ def as_matrices(name: str, shape: Sequence[int]) -> tuple[int, int, int] | None:
     if len(sizes) <= 1 or 0 in sizes or name.endswith("bias"):
         return None
     return 1, sizes[0], math.prod(sizes[1:])
+
+
+def inner_product(one: Tensor, other: Tensor) -> Tensor:
+    """Summed in float64, piece by piece. In float32, the norm of a large embedding comes out so small that Newton-Schulz
+    diverges."""
+    parts = (torch.split(each.reshape(-1), _MAX_FLOAT32_TERMS) for each in (one, other))
+    return torch.stack([*map(torch.dot, *parts, strict=True)]).sum(dtype=torch.float64)
+
+
+def orthogonalised(matrix: Tensor) -> tuple[Tensor, Tensor]:
+    """A new `matrix` with nearly equal singular values, scaled to be as close to it as possible; and the share of `matrix`
+    that this keeps, along its own direction. Zeros stay zeros."""
+    squares = inner_product(matrix, matrix)
+    is_zero = squares == 0
+    is_tall = matrix.shape[0] > matrix.shape[1]
+    wide = (matrix.T if is_tall else matrix) / squares.sqrt().masked_fill_(is_zero, 1).float()
+    linear, cubic, quintic = _NEWTON_SCHULZ
+    for _ in range(_NUM_NEWTON_SCHULZ_STEPS):
+        gram = wide @ wide.T
+        wide = torch.addmm(wide, torch.addmm(gram, gram, gram, beta=cubic, alpha=quintic), wide, beta=linear)
+    orthogonal = (wide.T if is_tall else wide).contiguous()
+    product = inner_product(orthogonal, matrix)
+    scale = (product / inner_product(orthogonal, orthogonal)).masked_fill_(is_zero, 0)
+    return orthogonal.mul_(scale.float()), (scale * product / squares).masked_fill_(is_zero, 1).float()

@@ -17,164 +17,109 @@ settles within an interval diverges above a rate of 2 (1 + momentum) / (1 + 2 mo
 
 from __future__ import annotations
 
-import contextlib
+import bisect
+import itertools
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.diagnostics import warn
+from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.core.distributed.calls import remote
-from p2pcodistill.core.distributed.devices import on_stream
+from p2pcodistill.federated.global_model import windows
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout
-from p2pcodistill.federated.global_model.matrices import as_matrices
-from p2pcodistill.federated.global_model.vectors import Amounts, pieces, rms, zeros
+from p2pcodistill.federated.global_model.matrices import as_matrices, orthogonalised
+from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.vectors import Amounts, Joined, pieces, zeros
+from p2pcodistill.federated.global_model.windows import Window
 
 CODING_ERROR_SHARE = 0.5
 """The error (rms) that a frame may leave, relative to its step. With error feedback, the next frame carries the residual."""
 _LAST_CODING_ERROR_SHARE = 0.1
-_NEWTON_SCHULZ = (3.4445, -4.775, 2.0315)
-"""Muon's coefficients: five steps take all but the smallest singular values to between 0.7 and 1.2."""
-_NUM_NEWTON_SCHULZ_STEPS = 5
-_MAX_FLOAT32_TERMS = 1 << 20
-
 
 remote(GlobalModelConfig)
-
-
-def inner_product(one: Tensor, other: Tensor) -> float:
-    """Summed in float64, piece by piece. In float32, the norm of a large embedding comes out so small that Newton-Schulz
-    diverges."""
-    parts = (torch.split(each.reshape(-1), _MAX_FLOAT32_TERMS) for each in (one, other))
-    return float(torch.stack([*map(torch.dot, *parts, strict=True)]).sum(dtype=torch.float64))
-
-
-def orthogonalised(matrix: Tensor) -> Tensor:
-    """`matrix` with nearly equal singular values, scaled to be as close to it as possible."""
-    norm = math.sqrt(inner_product(matrix, matrix))
-    if not norm:
-        return matrix
-    is_tall = matrix.shape[0] > matrix.shape[1]
-    wide = (matrix.T if is_tall else matrix) / norm
-    linear, cubic, quintic = _NEWTON_SCHULZ
-    for _ in range(_NUM_NEWTON_SCHULZ_STEPS):
-        gram = wide @ wide.T
-        wide = torch.addmm(wide, torch.addmm(gram, gram, gram, beta=cubic, alpha=quintic), wide, beta=linear)
-    orthogonal = (wide.T if is_tall else wide).contiguous()
-    return orthogonal.mul_(inner_product(orthogonal, matrix) / inner_product(orthogonal, orthogonal))
-
-
-class Devices:
-    """Computes on the GPUs of the parameters in `layout`, in streams beside training; a host is slow at large matrices."""
-
-    def __init__(self, layout: Layout) -> None:
-        self._layout = layout
-        self._streams: dict[torch.device, torch.cuda.Stream] = {}
-
-    def load_kernels(self, function: Callable[[Tensor], Tensor], *, is_flat: bool = False) -> None:
-        """While no rank has returned to the script: run `function` on each shape of the matrices. If its argument
-        `is_flat`, that has all numbers of a parameter.
-
-        CUDA loads a kernel at its first launch, and waits for an idle device to do so. Beside training, this rank may
-        be in a collective that waits for rank 0, while rank 0 waits for the outer step, because it saves.
-        """
-        kinds = {
-            (self._layout.devices[name], (math.prod(stacked),) if is_flat else stacked[1:])
-            for name, shape in self._layout.shapes.items()
-            if (stacked := as_matrices(name, shape)) and self._layout.devices[name].type == "cuda"
-        }
-        for gpu, size in kinds:
-            with contextlib.suppress(torch.OutOfMemoryError), self._beside_training(gpu):  # `run` will tell
-                function(torch.linspace(-1, 1, math.prod(size), dtype=torch.float32, device=gpu).view(size))
-
-    def _beside_training(self, gpu: torch.device) -> contextlib.AbstractContextManager[None]:
-        if gpu not in self._streams:
-            self._streams[gpu] = torch.cuda.Stream(gpu)  # type: ignore[no-untyped-call]
-        return on_stream(self._streams[gpu])
-
-    def run(self, function: Callable[[Tensor], Tensor], values: Tensor, name: str) -> Tensor:
-        """`function` of some `values` that belong to the parameter `name`. They and the result are on the host."""
-        gpu = self._layout.devices[name]
-        if gpu.type != "cuda":
-            return function(values)
-        try:
-            with self._beside_training(gpu):
-                return function(values.to(gpu)).cpu()
-        except torch.OutOfMemoryError:
-            warn(
-                f"the GPU has no room for the outer step of {name!r}, so the host takes it, which is far slower: a smaller "
-                "batch would make room for four float32 copies of that matrix",
-                topic="outer step",
-            )
-        return function(values)
-
-
-def orthogonalise(matrix: Tensor, name: str, devices: Devices) -> float:
-    """In place, for a `matrix` of the parameter `name`. Returns the share of it that is kept, along its own direction."""
-    if not (before := inner_product(matrix, matrix)):
-        return 1.0
-    matrix.copy_(devices.run(orthogonalised, matrix, name))
-    return inner_product(matrix, matrix) / before
-
-
-def in_pieces(step_T: Tensor, place: slice) -> Iterator[tuple[slice, Tensor]]:
-    """The step of the tensor at this `place`, in pieces, each with its own place."""
-    for piece in pieces(len(step_T)):
-        yield slice(place.start + piece.start, place.start + piece.stop), step_T[piece]
 
 
 @remote
 class OuterOptimizer:
     """The momentum of one rank, in float32 on the host. N counts the weights of `layout`, which that rank owns."""
 
-    def __init__(self, config: GlobalModelConfig, layout: Layout) -> None:
-        self._layout, self._is_orthogonal = layout, config.outer_optimizer == "orthogonal"
+    def __init__(self, config: GlobalModelConfig, layout: Layout, owners: Owners) -> None:
+        self._layout, self._lane = layout, owners.lane
+        self._is_orthogonal = config.outer_optimizer == "orthogonal"
         self._learning_rate, self._momentum = config.outer_settings
-        self._velocity_N = zeros(layout.num_weights, torch.float32)
+        self._velocity_N = _zeros(layout, owners.lane)
         self.share = 1.0
         """The site's share in its last step, times the scale of the rate."""
         self._step_sizes: dict[str, float] = {}
-        self._devices = Devices(layout)
-        if self._is_orthogonal:
-            self._devices.load_kernels(orthogonalised)
+        self._names = [name for name, shape in layout.shapes.items() if math.prod(shape)]
+        self._ends = [layout.places[name].stop for name in self._names]
 
     def step(
         self,
         pseudo_gradient_N: Tensor,
         fragment: slice,
+        add: Callable[[Window, Tensor], None],
         *,
         share: float,
         factor: float,
         rate_scale: float = 1.0,
-    ) -> Iterator[tuple[slice, Tensor]]:
-        """What the site adds to its contribution for `factor` times `pseudo_gradient_N`, in pieces, each with its place.
-        Only the tensors within the place of a `fragment` take the step. `rate_scale` multiplies the outer rate."""
+    ) -> None:
+        """`add` the site's step for `factor` times `pseudo_gradient_N` to its contribution, in each window of a `fragment`.
+        `rate_scale` multiplies the outer rate."""
         self.share = share * rate_scale
-        for name, place in self._layout.places_in(fragment).items():
-            direction_T = pseudo_gradient_N[place] * factor
-            stacked = as_matrices(name, self._layout.shapes[name]) if self._is_orthogonal else None
-            if self._is_orthogonal and stacked is None:
-                step_T = direction_T.mul_(share)
-            else:
-                matrices = direction_T.view(stacked) if stacked else ()
-                shortfalls = [self._orthogonalise(matrix, name, rate_scale) for matrix in matrices]
-                velocity_T = self._velocity_N[place].mul_(self._momentum).add_(direction_T)
-                step_T = direction_T.add_(velocity_T, alpha=self._momentum).mul_(
-                    self.share * self._learning_rate
-                )
-                for index, shortfall in enumerate(shortfalls):
-                    if shortfall > 0:
-                        plain = pseudo_gradient_N[place].view(len(shortfalls), -1)[index]
-                        step_T.view(len(shortfalls), -1)[index].add_(plain, alpha=share * factor * shortfall)
-            self._step_sizes[name] = rms(step_T)
-            yield from in_pieces(step_T, place)
-
-    def _orthogonalise(self, matrix: Tensor, name: str, rate_scale: float) -> float:
-        """In place. Returns the share of `matrix` by which steps at a steady pace would then fall short of averaging."""
         gain = rate_scale * self._learning_rate / (1 - self._momentum)
-        return min(1.0, gain) - gain * orthogonalise(matrix, name, self._devices)
+
+        def nesterov(window: Window, direction_P: Tensor) -> Tensor:
+            velocity_P = window.floats(self._velocity_N).mul_(self._momentum).add_(direction_P)
+            window.store(self._velocity_N, velocity_P)
+            return direction_P.add_(velocity_P, alpha=self._momentum).mul_(self.share * self._learning_rate)
+
+        def orthogonal(window: Window, plain_P: Tensor) -> Tensor:
+            name = self._names[bisect.bisect_right(self._ends, window.place.start)]
+            stacked = as_matrices(name, self._layout.shapes[name])
+            assert stacked is not None
+            direction, kept_share = orthogonalised(plain_P.view(stacked[1:]))
+            # By this share, steps at a steady pace would fall short of averaging.
+            shortfall = (min(1.0, gain) - gain * kept_share).clamp_(min=0)
+            return nesterov(window, direction.view(-1)).add_(plain_P.mul_(shortfall), alpha=share)
+
+        def averaged(_: Window, plain_P: Tensor) -> Tensor:
+            return plain_P.mul_(share)
+
+        def taking(rule: Callable[[Window, Tensor], Tensor]) -> Callable[[Window], tuple[int, Tensor]]:
+            def take(window: Window) -> tuple[int, Tensor]:
+                step_P = rule(window, window.load(pseudo_gradient_N) * factor)
+                norms = self._norms(window, step_P)
+                add(window, step_P)
+                return norms
+
+            return take
+
+        if self._is_orthogonal:
+            matrices, others = _cut_at_matrices(self._layout, fragment)
+            norms = windows.whole(self._lane, matrices, taking(orthogonal))
+            norms += windows.over(self._lane, others, taking(averaged))
+        else:
+            norms = windows.over(self._lane, [fragment], taking(nesterov))
+        self._note_sizes(norms)
+
+    def _norms(self, window: Window, step_P: Tensor) -> tuple[int, Tensor]:
+        """The index of the first tensor in the `window`, and the norm of the step of each."""
+        start, stop = window.place.start, window.place.stop
+        first, last = bisect.bisect_right(self._ends, start), bisect.bisect_left(self._ends, stop)
+        sizes = [end - begin for begin, end in itertools.pairwise([start, *self._ends[first:last], stop])]
+        return first, window.fetch(torch.stack(torch._foreach_norm(step_P.split_with_sizes(sizes))))
+
+    def _note_sizes(self, norms: list[tuple[int, Tensor]]) -> None:
+        squares: dict[str, float] = {}
+        for first, norms_T in norms:
+            for index, norm in enumerate(norms_T.tolist(), first):
+                squares[self._names[index]] = squares.get(self._names[index], 0.0) + norm * norm
+        for name, total in squares.items():
+            self._step_sizes[name] = math.sqrt(total / math.prod(self._layout.shapes[name]))
 
     def tolerances(self, *, is_last: bool) -> dict[str, float]:
         """The error (rms) that the frame after the last `step` may leave in each tensor; empty before any step."""
@@ -183,27 +128,46 @@ class OuterOptimizer:
 
     def skip(self, num_intervals: float) -> None:
         """The run has made so many intervals without this site, which makes its momentum as much older."""
-        self._velocity_N.mul_(self._momentum**num_intervals)
+        for part in self._velocity_N.cuts(0, len(self._velocity_N)):
+            part.mul_(self._momentum**num_intervals)
 
-    def velocity(self) -> Tensor:
-        """For a training checkpoint, which also needs the `share`."""
-        return self._velocity_N.view(-1)
+    def velocity(self) -> Tensor | Joined:
+        """For a training checkpoint, which also needs the `share`. One tensor needs no copy there."""
+        parts = self._velocity_N.cuts(0, len(self._velocity_N))
+        return parts[0] if len(parts) == 1 else Joined(*parts)
 
     def resume(
-        self, velocity_N: Tensor | Amounts, share: float, saved: Amounts, own: Amounts, num_lost: int
+        self, velocity_N: Tensor | Joined, share: float, saved: Amounts, own: Amounts, num_lost: int
     ) -> None:
         """Go on from a training checkpoint, in which the site's contribution was `saved`.
 
         If its `own` contribution has grown for `num_lost` intervals since, the mean of those steps takes the place of the
         momentum that the kill has cost: at a steady pace, a step is the velocity times share and rate.
         """
-        self._velocity_N.copy_(velocity_N[0 : len(velocity_N)])
         self.share = share
-        for place in self._layout.places.values() if num_lost > 0 else ():
-            if own.within(place).equals(saved.within(place)):  # its turn had not come again
-                continue
+        for place in self._layout.places.values():
+            has_grown = num_lost > 0 and not own.within(place).equals(saved.within(place))
             for piece in pieces(place):
-                velocity_P = (
-                    own[piece].float().sub_(saved[piece]).div_(num_lost * share * self._learning_rate)
-                )
-                self._velocity_N[piece].lerp_(velocity_P, 1 - self._momentum**num_lost)
+                velocity_P = self._velocity_N[piece].copy_(velocity_N[piece])
+                if has_grown:
+                    lost_P = (
+                        own[piece].float().sub_(saved[piece]).div_(num_lost * share * self._learning_rate)
+                    )
+                    velocity_P.lerp_(lost_P, 1 - self._momentum**num_lost)
+
+
+def _zeros(layout: Layout, lane: Lane) -> Joined:
+    if lane.gpu is None:
+        return Joined(zeros(layout.num_weights, torch.float32))
+    return Joined(*(part.zero_() for part in layout.empty(layout.shapes, torch.float32, lane)))
+
+
+def _cut_at_matrices(layout: Layout, fragment: slice) -> tuple[list[tuple[str, slice]], list[slice]]:
+    """The name and the place of each matrix in a `fragment`, and the places between them."""
+    matrices, others, start = [], [], fragment.start
+    for name, place in layout.places_in(fragment).items():
+        if stacked := as_matrices(name, layout.shapes[name]):
+            matrices += [(name, each) for each in pieces(place, stacked[1] * stacked[2])]
+            others.append(slice(start, place.start))
+            start = place.stop
+    return matrices, [*others, slice(start, fragment.stop)]

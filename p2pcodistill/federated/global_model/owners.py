@@ -21,7 +21,7 @@ from p2pcodistill.core.checkpoint.fragments import turns_of
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.core.series.owners import Owners as FragmentOwners
-from p2pcodistill.federated.global_model import vectors
+from p2pcodistill.federated.global_model import vectors, windows
 from p2pcodistill.federated.global_model.vectors import StoredVector
 
 _BATCH = 1 << 19
@@ -37,7 +37,7 @@ class Vector(Protocol):
 class Owners(FragmentOwners):
     """With the turns of the fragments, and their places in vectors. A rank may keep temporary files in its `folder`.
 
-    All methods but `pieces` are for rank 0.
+    All methods but `places_of` are for rank 0.
     """
 
     def __init__(
@@ -61,9 +61,9 @@ class Owners(FragmentOwners):
         )
         """The place of each turn in this rank's vectors."""
 
-    def pieces(self, turns: Iterable[int]) -> Iterator[slice]:
-        """The pieces of this rank's vectors that belong to these `turns`."""
-        return itertools.chain.from_iterable(vectors.pieces(self.turns[turn]) for turn in sorted(turns))
+    def places_of(self, turns: Iterable[int]) -> list[slice]:
+        """Those of these `turns` in this rank's vectors."""
+        return [self.turns[turn] for turn in sorted(turns)]
 
     def num_weights_in(self, turns: Iterable[int]) -> int:
         """How many weights these `turns` have at all ranks together."""
@@ -71,12 +71,16 @@ class Owners(FragmentOwners):
         places = zip(self.whole_places, self.turn_of, strict=True)
         return sum(place.stop - place.start for place, turn in places if turn in chosen)
 
-    def rms(self, vector_N: Vector, turns: Iterable[int]) -> float:
+    def rms(self, vector_N: windows.Vector, turns: Iterable[int]) -> float:
         """The root mean square of these `turns` of a vector, over all ranks."""
         chosen = [*turns]
         return math.sqrt(
             sum(self.each(_squares, self, vector_N, chosen)) / max(1, self.num_weights_in(chosen))
         )
+
+    def largest(self, vector_N: windows.Vector, turns: Iterable[int]) -> float:
+        """Likewise the largest magnitude. Its numbers have to be finite."""
+        return max(self.each(_largest, self, vector_N, [*turns]))
 
     def new_vector(self, dtype: torch.dtype = torch.float32) -> Tensor:
         """An unfilled vector."""
@@ -140,8 +144,18 @@ def _places(sizes: Iterable[int]) -> list[slice]:
 
 
 @remote
-def _squares(owners: Owners, vector_N: Vector, turns: Sequence[int]) -> float:
-    return vectors.sum_of_squares(vector_N[piece] for piece in owners.pieces(turns))
+def _squares(owners: Owners, vector_N: windows.Vector, turns: Sequence[int]) -> float:
+    return windows.total(
+        owners.lane, owners.places_of(turns), lambda window: window.floats(vector_N).square_()
+    )
+
+
+@remote
+def _largest(owners: Owners, vector_N: windows.Vector, turns: Sequence[int]) -> float:
+    def largest(window: windows.Window) -> Tensor:
+        return window.floats(vector_N).abs_().amax()
+
+    return max(map(float, windows.fetched(owners.lane, owners.places_of(turns), largest)), default=0.0)
 
 
 @remote

@@ -21,6 +21,7 @@ from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model.contribution import Contribution
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.vectors import Amounts
+from p2pcodistill.federated.global_model.windows import Window
 
 HORIZON_INTERVALS = 128
 """A younger contribution is left as it is."""
@@ -83,9 +84,9 @@ def plan(
     return moves, ledger
 
 
-def add_moves(step_P: Tensor, moves: Sequence[Move], own: Amounts, piece: slice) -> None:
-    """Add the `moves` of a site's `own` contribution to this `piece` of its step."""
+def add_moves(step_P: Tensor, moves: Sequence[Move], own_P: Tensor, window: Window) -> None:
+    """Add the `moves` of a site's contribution, which is `own_P` in this `window`, to its step."""
     for move in moves:
-        step_P.add_(move.towards[piece], alpha=move.rate)
+        step_P.add_(window.floats(move.towards), alpha=move.rate)
     if moves:
-        step_P.sub_(own[piece], alpha=sum(move.rate for move in moves))
+        step_P.sub_(own_P, alpha=sum(move.rate for move in moves))

@@ -2,21 +2,26 @@
 
 from __future__ import annotations
 
+import functools
 import math
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import NamedTuple
 
 import torch
 from torch import Tensor
 
 from p2pcodistill.core.distributed.calls import remote
+from p2pcodistill.federated.global_model import windows
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.vectors import Joined, pieces
+from p2pcodistill.federated.global_model.vectors import Joined
+from p2pcodistill.federated.global_model.windows import Window
 
 _MIN_EXCESS = 2
 """Importance stands out from this power of two on; rounding alone makes a difference of one."""
 _LOWEST_EXCESS = torch.iinfo(torch.int8).min
+_CAP_BYTES = 32
+"""What a cap takes for each member and weight of a window."""
 _BIAS = 64
 """What `root_exponents` makes of 1."""
 _EXPONENTS = (-32, 8)
@@ -109,40 +114,52 @@ class Shares:
         max_share: float | None,
         owners: Owners,
     ) -> None:
+        self._owners = owners
         self._own, self._present, self._max_share = _Claim.of(own), [*map(_Claim.of, present)], max_share
         self._step_ratio = _step_ratio([own.metadata, *(other.metadata for other in present)], max_share)
         comparable = filter(self._compares_with, map(_Claim.of, gone))
         self._gone = [(other, _median_excess(self._own, other, owners)) for other in comparable]
 
     def step(
-        self, pseudo_gradient_N: Tensor, place: slice, *, factor: float
-    ) -> Iterator[tuple[slice, Tensor]]:
-        """The share of `factor` times `pseudo_gradient_N` within the `place` of a fragment, piece by piece."""
-        return ((piece, self[piece].mul_(factor).mul_(pseudo_gradient_N[piece])) for piece in pieces(place))
+        self,
+        pseudo_gradient_N: Tensor,
+        fragment: slice,
+        add: Callable[[Window, Tensor], None],
+        *,
+        factor: float,
+    ) -> None:
+        """`add` the share of `factor` times `pseudo_gradient_N` to the contribution, in each window of a `fragment`."""
 
-    def __getitem__(self, piece: slice) -> Tensor:
-        """A new tensor with those of a piece."""
-        ones_P = torch.ones(piece.stop - piece.start, dtype=torch.float32, device="cpu")
+        def take(window: Window) -> None:
+            add(window, self.of(window).mul_(factor).mul_(window.load(pseudo_gradient_N)))
+
+        num_stacked = 0 if self._max_share is None else 1 + len(self._present)
+        windows.over(self._owners.lane, [fragment], take, windows.WORK_BYTES + _CAP_BYTES * num_stacked)
+
+    def of(self, window: Window) -> Tensor:
+        """A new tensor with those of a window."""
+        ones_P = torch.ones(window.size, dtype=torch.float32, device=window.device)
+        excess_of = _Excess(self._own, window)
+        ratios = (
+            (self._size_ratio(other), excess_of(other).float().exp2_() if self._compares_with(other) else 1.0)
+            for other in self._present
+        )
         if self._max_share is None:
-            for other in self._present:
-                ones_P.add_(self._importance_ratio(other, piece), alpha=self._size_ratio(other))
+            for size_ratio, importance_ratio in ratios:
+                ones_P.add_(importance_ratio, alpha=size_ratio)
             share_P = ones_P.reciprocal_()
         else:
-            masses = (
-                ones_P * self._size_ratio(other) * self._importance_ratio(other, piece)
-                for other in self._present
-            )
-            masses_MP = torch.stack([ones_P, *masses])
+            masses_MP = torch.stack([ones_P, *(ones_P * size * importance for size, importance in ratios)])
             masses_MP = masses_MP.minimum(cap_of(masses_MP, self._max_share))
             share_P = masses_MP[0] / masses_MP.sum(dim=0)
         if self._step_ratio != 1:
             share_P.mul_(self._step_ratio).clamp_(max=1.0)
-        return self._beside_gone(share_P, piece) if self._gone else share_P
+        return self._beside_gone(share_P, excess_of) if self._gone else share_P
 
-    def _beside_gone(self, share_P: Tensor, piece: slice) -> Tensor:
+    def _beside_gone(self, share_P: Tensor, excess_of: _Excess) -> Tensor:
         ratio_P = torch.zeros_like(share_P)
         for other, median in self._gone:
-            excess_P = _excess(self._own, other, piece).float().sub_(median)
+            excess_P = excess_of(other).float().sub_(median)
             ratio_P += self._size_ratio(other) * excess_P.exp2() * (excess_P >= _MIN_EXCESS)
         least = 0.0 if self._max_share is None else 1 - self._max_share
         return share_P * (1 / (1 + share_P * ratio_P)).clamp(min=least)
@@ -153,26 +170,30 @@ class Shares:
     def _size_ratio(self, other: _Claim) -> float:
         return other.weight / self._own.weight
 
-    def _importance_ratio(self, other: _Claim, piece: slice) -> Tensor | float:
-        return _excess(self._own, other, piece).float().exp2_() if self._compares_with(other) else 1.0
 
+class _Excess:
+    """By how many powers of two the importance of another member is higher than the `own`, in a `window`."""
 
-def _excess(own: _Claim, other: _Claim, piece: slice) -> Tensor:
-    """By how many powers of two the importance of `other` is higher."""
-    return other.importance_N[piece].clamp(*_EXPONENTS).sub_(own.importance_N[piece])
+    def __init__(self, own: _Claim, window: Window) -> None:
+        self._window = window
+        self._own_P = functools.cache(functools.partial(window.load, own.importance_N))
+
+    def __call__(self, other: _Claim) -> Tensor:
+        return self._window.load(other.importance_N).clamp(*_EXPONENTS).sub_(self._own_P())
 
 
 def _median_excess(own: _Claim, other: _Claim, owners: Owners) -> int:
-    counts = torch.tensor(owners.each(_count_excess, own, other), device="cpu").sum(0)
+    counts = torch.tensor(owners.each(_count_excess, owners, own, other), device="cpu").sum(0)
     return _LOWEST_EXCESS + int((2 * counts.cumsum(0) < owners.num_weights).sum())
 
 
 @remote
-def _count_excess(own: _Claim, other: _Claim) -> list[int]:
-    counts = torch.zeros(-2 * _LOWEST_EXCESS, dtype=torch.int64, device="cpu")
-    for piece in pieces(len(other.importance_N)):
-        counts += _excess(own, other, piece).int().sub_(_LOWEST_EXCESS).bincount(minlength=len(counts))
-    return [*counts.tolist()]
+def _count_excess(owners: Owners, own: _Claim, other: _Claim) -> list[int]:
+    def count(window: Window) -> Tensor:
+        return _Excess(own, window)(other).int().sub_(_LOWEST_EXCESS).bincount(minlength=-2 * _LOWEST_EXCESS)
+
+    none = torch.zeros(-2 * _LOWEST_EXCESS, dtype=torch.int64, device="cpu")
+    return [*sum(windows.fetched(owners.lane, [slice(0, owners.size)], count), none).tolist()]
 
 
 def _step_ratio(metadata_of: Sequence[Metadata], max_share: float | None) -> float:

@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator
 
 import torch
 from torch import Tensor
+from torch.profiler import record_function
 
 from p2pcodistill.core.checkpoint.fragments import turns_between
 from p2pcodistill.core.distributed.stopping import StopVote
@@ -165,78 +166,82 @@ class Syncer:
         Without `turns`, training ends, and all are contributed. If it `is_alone`, rank 0 does not count on the
         other ranks to make this call, unless the model is sharded. It then sends its own weights to their owners.
         """
-        replica = self._replica
-        coordinator = self.coordinator
-        weights = replica.weights
-        owners = replica.owners
-        deals = is_alone and owners.is_spread and not replica.part.is_sharded
+        replica, coordinator = self._replica, self.coordinator
+        deals = is_alone and replica.owners.is_spread and not replica.part.is_sharded
         is_collective = replica.reads_on_all_ranks and not deals
-        turns = turns or owners.all_turns
-        interval, is_updated = self._interval, self.unsynced is not None
-        self._interval = Interval()
-        self._due = frozenset()
-        self._has_rest = turns != owners.all_turns
-        self._num_unsynced = [0 if turn in turns else each for turn, each in enumerate(self._num_unsynced)]
+        turns, is_updated = turns or replica.owners.all_turns, self.unsynced is not None
+        interval = self._end_interval(turns)
         self.orders.is_busy |= in_background
         if coordinator is None and not is_collective:
             return
-
-        def read(chosen: frozenset[int], *, minus: bool = False) -> dict[str, Tensor]:
-            """Copy the weights into the correction. Returns the model's buffers, unless it takes a difference."""
-            if deals:
-                owners.each(weights.wait)
-                weights.deal_own(self._correction_N, chosen, minus=minus)
-                return {} if minus else weights.read(None)
-            buffers = {}
-            if minus:
-                weights.read_minus(self._correction_N, chosen)
-            else:
-                buffers = weights.read(self._correction_N, chosen)
-            weights.barrier()
-            return buffers
-
         replica.part.check_frozen()
-        wants_importance = False
-        pending: list[int] = []
-        if coordinator is not None:
-            coordinator.collect()
-            if interval.num_steps:
-                coordinator.member.plan(max(0, self._plan.num_steps - self._plan.first_step))
-            wants_importance = coordinator.member.wants_importance and not is_final
-            pending = [*coordinator.correction.excess & turns]
-        if is_collective:
-            wants_importance, pending = replica.ranks.broadcast_object([wants_importance, pending])
-        excess = frozenset(pending)
+        wants_importance, excess = self._needs(interval, turns, is_collective=is_collective)
         has_jumped = self._review_jumps(is_final=is_final and is_updated)
-        exponents_N = None
-        if wants_importance and self._plan.optimizers is not None:
-            exponents_N = owners.pair(weights.new_vector(owners.size, torch.int8))
-            weights.read_exponents(self._plan.optimizers, exponents_N, turns)
+        exponents_N = self._read_importance(turns) if wants_importance and not is_final else None
         # Usually there is no excess. Early frames leave some, and so does the end, when other ranks can no longer sync.
         if excess:
-            read(excess, minus=True)
-        buffers = read(turns - excess)
+            self._read(excess, deals=deals, minus=True)
+        with record_function("p2pcodistill.read_weights"):
+            buffers = self._read(turns - excess, deals=deals)
         if coordinator is not None:
-            job = functools.partial(
-                coordinator.contribute,
-                interval,
-                turns,
-                buffers,
-                exponents_N,
-                is_final=is_final,
-                measured_again=excess,
-                has_jumped=has_jumped,
-            )
+            job = functools.partial(coordinator.contribute, interval, turns, buffers, exponents_N)
+            job = functools.partial(job, is_final=is_final, measured_again=excess, has_jumped=has_jumped)
             if in_background and self._background is not None:
                 self._background.start(job)
             else:
                 job()
         if excess:  # the weights still hold it, but the correction has lost it
             if is_collective:
-                weights.barrier()
-            read(excess)
+                replica.weights.barrier()
+            self._read(excess, deals=deals)
             if coordinator is not None and not coordinator.member.has_diverged:
                 coordinator.correction.subtract_global_model(excess)
+
+    def _end_interval(self, turns: frozenset[int]) -> Interval:
+        interval, self._interval = self._interval, Interval()
+        self._due = frozenset()
+        self._has_rest = turns != self._replica.owners.all_turns
+        self._num_unsynced = [0 if turn in turns else each for turn, each in enumerate(self._num_unsynced)]
+        return interval
+
+    def _needs(
+        self, interval: Interval, turns: frozenset[int], *, is_collective: bool
+    ) -> tuple[bool, frozenset[int]]:
+        """Once the member is free: whether it wants the importance, and which of these `turns` have an excess."""
+        wants_importance, excess = False, list[int]()
+        if (coordinator := self.coordinator) is not None:
+            coordinator.collect()
+            if interval.num_steps:
+                coordinator.member.plan(max(0, self._plan.num_steps - self._plan.first_step))
+            wants_importance, excess = (
+                coordinator.member.wants_importance,
+                [*coordinator.correction.excess & turns],
+            )
+        if is_collective:
+            wants_importance, excess = self._replica.ranks.broadcast_object([wants_importance, excess])
+        return wants_importance, frozenset(excess)
+
+    def _read_importance(self, turns: frozenset[int]) -> Tensor | None:
+        if self._plan.optimizers is None:
+            return None
+        weights, owners = self._replica.weights, self._replica.owners
+        exponents_N = owners.pair(weights.new_vector(owners.size, torch.int8))
+        weights.read_exponents(self._plan.optimizers, exponents_N, turns)
+        return exponents_N
+
+    def _read(self, turns: frozenset[int], *, deals: bool, minus: bool = False) -> dict[str, Tensor]:
+        """Copy the weights into the correction. Returns the model's buffers, unless it takes a difference."""
+        weights, buffers = self._replica.weights, {}
+        if deals:
+            self._replica.owners.each(weights.wait)
+            weights.deal_own(self._correction_N, turns, minus=minus)
+            return {} if minus else weights.read(None)
+        if minus:
+            weights.read_minus(self._correction_N, turns)
+        else:
+            buffers = weights.read(self._correction_N, turns)
+        weights.barrier()
+        return buffers
 
     def _review_jumps(self, *, is_final: bool) -> Callable[[], bool]:
         """See `Jumps.review`. After the last update, nothing but a schedule-free optimizer may change the weights."""
@@ -282,8 +287,8 @@ class Syncer:
         if orders.resets_optimizer:
             self._recover()
         if orders.subtracts:  # here, the outer steps reach the weights
-            with replica.constants.writing():
-                weights.subtract(weights.from_owners(self._correction_N, orders.subtracts, as_shards=True))
+            with replica.constants.writing(), record_function("p2pcodistill.correct_weights"):
+                weights.subtract(self._correction_N, orders.subtracts)
             weights.barrier()
         if orders.replaces or orders.subtracts:
             replica.jumps.note("written")

@@ -1,7 +1,7 @@
 """Flat vectors with one number for each trained weight, and where they are kept.
 
-Such a vector may have billions of numbers. So all arithmetic goes through it in pieces that stay in the processor's cache,
-and makes no temporary of its size. N counts all numbers, and P those of a piece.
+Such a vector may have billions of numbers. So all arithmetic goes through it in pieces, the `windows`, and makes no
+temporary of its size. N counts all numbers, and P those of a piece.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import functools
 import itertools
 import math
 import mmap
+import os
 import tempfile
 import weakref
 from collections.abc import Iterable, Iterator
@@ -30,19 +31,16 @@ PIECE = 1 << 17
 LARGE = 10_000_000
 """From this many weights on, a copy of them is worth avoiding, and a pass over them is too slow for the training thread."""
 _MAPPED_BYTES = 1 << 20
-_DROPPED_BITS = (1 << 13) - 1
-"""Those of a float32 that float16 lacks."""
-_PLACE_STRIDE, _TIME_STRIDE = 5063, 3393
-"""The golden ratio and the root of two, in units of those bits: their multiples are evenly spread."""
 
 _idle: collections.deque[NDArray[Any]] = collections.deque(maxlen=4)
 """About the fragments of one sync."""
 
 
-def pieces(extent: int | slice) -> Iterator[slice]:
-    """The pieces of a vector of this size, or of this place in a vector."""
+def pieces(extent: int | slice, size: int | None = None) -> Iterator[slice]:
+    """The pieces of a vector of this extent, or of this place in a vector. By default, they fit a processor's cache."""
     first, end = (0, extent) if isinstance(extent, int) else (extent.start, extent.stop)
-    return (slice(start, min(end, start + PIECE)) for start in range(first, end, PIECE))
+    size = size or PIECE
+    return (slice(start, min(end, start + size)) for start in range(first, end, size))
 
 
 def is_large(size: int) -> bool:
@@ -104,21 +102,6 @@ def rms(values_N: Tensor | Joined | StoredVector) -> float:
     return math.sqrt(squares / max(1, len(values_N)))
 
 
-class StochasticRounding:
-    """Rounds to float16 so that the result is right on average over the `turn`s. Rounding to the nearest would drop every
-    step that is less than a two-thousandth of the number to which it is added."""
-
-    def __init__(self, size: int, turn: int) -> None:
-        places_P = torch.arange(min(size, PIECE), dtype=torch.int32, device="cpu")
-        offset = turn * _TIME_STRIDE & _DROPPED_BITS
-        self._dither_P = places_P.mul_(_PLACE_STRIDE).add_(offset).bitwise_and_(_DROPPED_BITS)
-
-    def __call__(self, values_P: Tensor) -> Tensor:
-        """`values_P`, a piece in float32, rounded in place."""
-        values_P.view(torch.int32).add_(self._dither_P[: len(values_P)]).bitwise_and_(~_DROPPED_BITS)
-        return values_P
-
-
 class Joined:
     """A vector that never changes. It consists of flat `parts`, which may be the tensors of a decoder, and which its
     versions share."""
@@ -137,22 +120,26 @@ class Joined:
         index = bisect.bisect_right(self._starts, piece.start) - 1
         if index < len(self._parts) and piece.stop <= self._starts[index + 1]:
             return self._parts[index][piece.start - self._starts[index] : piece.stop - self._starts[index]]
-        cuts = self._cuts(piece.start, piece.stop) or [self._parts[0][:0]]
+        cuts = self.cuts(piece.start, piece.stop) or [self._parts[0][:0]]
         return cuts[0] if len(cuts) == 1 else torch.cat(cuts)
 
-    def _cuts(self, start: int, stop: int) -> list[Tensor]:
+    def cuts(self, start: int, stop: int) -> list[Tensor]:
+        """The numbers from `start` up to `stop`, in the parts that have any."""
         starts = self._starts
-        within = range(bisect.bisect_right(starts, start) - 1, bisect.bisect_left(starts, stop))
-        cuts = (self._parts[i][max(0, start - starts[i]) : stop - starts[i]] for i in within)
+        first, end = bisect.bisect_right(starts, start) - 1, bisect.bisect_left(starts, stop)
+        cuts = [*self._parts[first:end]]
+        if cuts:
+            cuts[-1] = cuts[-1][: stop - starts[end - 1]]
+            cuts[0] = cuts[0][start - starts[first] :]
         return [cut for cut in cuts if len(cut)]
 
     def within(self, place: slice) -> Joined:
         """The numbers at this `place`, in the same memory."""
-        return Joined(*self._cuts(place.start, place.stop))
+        return Joined(*self.cuts(place.start, place.stop))
 
-    def replaced(self, place: slice, values: Tensor) -> Self:
+    def replaced(self, place: slice, *values: Tensor) -> Self:
         """A vector with these `values` at this `place`, which shares the other numbers."""
-        return type(self)(*self._cuts(0, place.start), values, *self._cuts(place.stop, len(self)))
+        return type(self)(*self.cuts(0, place.start), *values, *self.cuts(place.stop, len(self)))
 
     def is_same_memory(self, other: Joined) -> bool:
         """Whether both have the same parts."""
@@ -161,9 +148,8 @@ class Joined:
 
     def equals(self, other: Joined) -> bool:
         """Whether all numbers are the same."""
-        return self.is_same_memory(other) or all(
-            torch.equal(self[piece], other[piece]) for piece in pieces(len(self))
-        )
+        places = itertools.starmap(slice, itertools.pairwise(sorted({*self._starts, *other._starts})))
+        return self.is_same_memory(other) or all(torch.equal(self[place], other[place]) for place in places)
 
 
 @remote
@@ -196,15 +182,13 @@ class Amounts(Joined):
 
 
 class StoredVector:
-    """A vector in a file of `folder`. The file has no name, so it goes with this process, however that ends.
-    For one thread at a time."""
+    """A vector in a file of `folder`. The file has no name, so it goes with this process, however that ends."""
 
     def __init__(self, values_N: Tensor | Iterable[Tensor], folder: Path) -> None:
         """The values may come in parts, of which there is at least one. Raises OSError."""
         self._file = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115
         weakref.finalize(self, _close, self._file)
         self.write([values_N] if isinstance(values_N, Tensor) else values_N)
-        self._piece_P = torch.empty(PIECE, dtype=self._dtype, device="cpu").numpy()
 
     def write(self, parts: Iterable[Tensor]) -> None:
         """Fill it. If that is done again, the size and the dtype have to stay. Raises OSError."""
@@ -220,11 +204,15 @@ class StoredVector:
         return self._size
 
     def __getitem__(self, piece: slice) -> Tensor:
-        """One of the `pieces`, until the next is read. Raises OSError."""
-        values_P = self._piece_P[: piece.stop - piece.start]
-        self._file.seek(piece.start * values_P.itemsize)
-        self._file.readinto(values_P.data)
-        return torch.from_numpy(values_P)
+        return self.read(piece)
+
+    def read(self, piece: slice, *, is_pinned: bool = False) -> Tensor:
+        """A new tensor with one of the `pieces`. Raises OSError."""
+        values_P = torch.empty(
+            piece.stop - piece.start, dtype=self._dtype, device="cpu", pin_memory=is_pinned
+        )
+        os.preadv(self._file.fileno(), [values_P.numpy().data], piece.start * values_P.itemsize)
+        return values_P
 
     def mapped(self) -> Tensor:
         """All of it, read when it is used."""

@@ -23,6 +23,7 @@ from p2pcodistill.federated.global_model.shares import (
     root_exponents,
 )
 from p2pcodistill.federated.global_model.vectors import Amounts
+from p2pcodistill.federated.global_model.windows import Window
 from p2pcodistill.federated.global_model.work import Work
 
 
@@ -38,7 +39,7 @@ def contribution(weight: float, importance: list[int] | None = None, **metadata:
 
 
 def share_of(own: Contribution, others: list[Contribution]) -> torch.Tensor:
-    return Shares(own, others, [], None, Owners([3]))[slice(0, 3)]
+    return Shares(own, others, [], None, Owners([3])).of(Window(slice(0, 3)))
 
 
 def test_metadata_survives_its_encoding_and_fields_of_later_versions() -> None:

@@ -14,8 +14,9 @@ from federated.global_model.test_restarts import Members
 from benchmarks.sites.as_if_large import as_if_large
 from p2pcodistill.core.telemetry.training_events import TeacherSwapped
 from p2pcodistill.federated.global_model import vectors
+from p2pcodistill.federated.global_model.dense import round_stochastically
 from p2pcodistill.federated.global_model.events import ContributionLeftOut
-from p2pcodistill.federated.global_model.vectors import Amounts, StochasticRounding, StoredVector, pieces
+from p2pcodistill.federated.global_model.vectors import Amounts, StoredVector, pieces
 
 DELAY_STEPS = 3
 
@@ -173,7 +174,7 @@ def test_memory_is_used_again_once_nothing_refers_to_it() -> None:
 def test_steps_that_are_too_small_for_float16_add_up() -> None:
     amounts_P = torch.tensor([1.0, -1.0, 0.01]).half()
     for turn in range(1000):
-        amounts_P = StochasticRounding(3, turn)(amounts_P.float() + torch.tensor([1e-4, 1e-4, 0.0])).half()
+        amounts_P = round_stochastically(amounts_P.float() + torch.tensor([1e-4, 1e-4, 0.0]), 0, turn).half()
     assert amounts_P.tolist() == pytest.approx([1.1, -0.9, 0.01], rel=0.005)
 
 

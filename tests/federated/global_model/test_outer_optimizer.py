@@ -15,7 +15,9 @@ from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
 from p2pcodistill.federated.global_model.events import GlobalModelFinished, MembersGivenUp
-from p2pcodistill.federated.global_model.outer import OuterOptimizer, inner_product, orthogonalised
+from p2pcodistill.federated.global_model.matrices import inner_product, orthogonalised
+from p2pcodistill.federated.global_model.outer import OuterOptimizer
+from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.stepping import Stepper
 from p2pcodistill.federated.global_model.vectors import Amounts
 from p2pcodistill.federated.global_model.work import Work, interval_sizes
@@ -23,10 +25,20 @@ from p2pcodistill.federated.global_model.work import Work, interval_sizes
 LAYOUT = Layout(ModelPart(make_model()).read())
 
 
+def optimizer_of(config: GlobalModelConfig, layout: Layout) -> OuterOptimizer:
+    return OuterOptimizer(config, layout, Owners(layout.fragment_sizes))
+
+
 def step_of(outer: OuterOptimizer, progress_N: Tensor, share: float) -> Tensor:
-    return torch.cat(
-        [piece for _, piece in outer.step(progress_N, slice(0, len(progress_N)), share=share, factor=1.0)]
+    step_N = torch.full_like(progress_N, torch.nan)
+    outer.step(
+        progress_N,
+        slice(0, len(step_N)),
+        lambda window, step_P: window.store(step_N, step_P),
+        share=share,
+        factor=1.0,
     )
+    return step_N
 
 
 @pytest.mark.parametrize("shape", [(24, 64), (64, 24)])
@@ -34,12 +46,12 @@ def test_singular_values_are_evened_out_and_directions_stay(shape: tuple[int, in
     generator = torch.Generator().manual_seed(0)
     left, _, right = torch.linalg.svd(torch.randn(shape, generator=generator), full_matrices=False)
     values = torch.logspace(0, -1.5, 24)
-    even = left.T @ orthogonalised(left * values @ right) @ right.T
+    even = left.T @ orthogonalised(left * values @ right)[0] @ right.T
 
     assert even.diagonal().max() / even.diagonal().min() < 1.8
     assert float(even.diagonal().mean()) == pytest.approx(float(values.mean()), rel=0.15)
     assert (even - even.diagonal().diag()).abs().max() < 1e-4
-    assert not orthogonalised(torch.zeros(shape)).any()
+    assert not orthogonalised(torch.zeros(shape))[0].any()
 
 
 @pytest.mark.parametrize(
@@ -62,7 +74,7 @@ def test_experts_step_alone_convolutions_whole_and_gains_as_vectors(
 ) -> None:
     def step(name: str, pseudo_gradient: Tensor) -> Tensor:
         layout = Layout(ModelPart(torch.nn.ParameterDict({name: pseudo_gradient})).read())
-        outer = OuterOptimizer(GlobalModelConfig(outer_optimizer="orthogonal"), layout)
+        outer = optimizer_of(GlobalModelConfig(outer_optimizer="orthogonal"), layout)
         return step_of(outer, pseudo_gradient.flatten(), share=1.0)
 
     whole = torch.randn(shape, generator=torch.Generator().manual_seed(0))
@@ -74,21 +86,23 @@ def test_experts_step_alone_convolutions_whole_and_gains_as_vectors(
 
 def test_a_matrix_that_moves_in_one_direction_gets_as_far_as_by_averaging() -> None:
     matrix = 1 + 0.1 * torch.randn(256, 64, generator=torch.Generator().manual_seed(0))
-    assert orthogonalised(matrix).mean() < 0.05
+    assert orthogonalised(matrix)[0].mean() < 0.05
     layout = Layout(ModelPart(torch.nn.ParameterDict({"weight": matrix})).read())
-    outer = OuterOptimizer(GlobalModelConfig(outer_optimizer="orthogonal"), layout)
+    outer = optimizer_of(GlobalModelConfig(outer_optimizer="orthogonal"), layout)
     means = [float(step_of(outer, matrix.flatten(), share=0.5).mean()) for _ in range(10)]
     assert means[0] > 0.4 and means[-1] == pytest.approx(0.5, rel=0.1)
 
 
 def test_the_error_of_a_norm_does_not_grow_with_the_matrix() -> None:
     small, large = (torch.full((num_rows, 1024), 0.1) for num_rows in (1024, 16 * 1024))
-    assert inner_product(large, large) == pytest.approx(16 * inner_product(small, small), rel=1e-6)
-    assert inner_product(large, large) == pytest.approx(0.01 * large.numel(), rel=0.02)
+    assert float(inner_product(large, large)) == pytest.approx(
+        16 * float(inner_product(small, small)), rel=1e-6
+    )
+    assert float(inner_product(large, large)) == pytest.approx(0.01 * large.numel(), rel=0.02)
 
 
 def test_gains_and_biases_that_settle_within_an_interval_do_not_overshoot() -> None:
-    outer = OuterOptimizer(GlobalModelConfig(outer_optimizer="orthogonal"), LAYOUT)
+    outer = optimizer_of(GlobalModelConfig(outer_optimizer="orthogonal"), LAYOUT)
     error_N = torch.randn(LAYOUT.num_weights, generator=torch.Generator().manual_seed(0))
     vectors = [place for name, place in LAYOUT.places.items() if len(LAYOUT.shapes[name]) == 1]
     for _ in range(10):
@@ -99,7 +113,7 @@ def test_gains_and_biases_that_settle_within_an_interval_do_not_overshoot() -> N
 
 def test_the_nesterov_steps_of_the_sites_add_up_to_that_of_a_server() -> None:
     config = GlobalModelConfig(outer_optimizer="nesterov", outer_rate=0.7, outer_momentum=0.9)
-    sites = {share: OuterOptimizer(config, LAYOUT) for share in (0.25, 0.75)}
+    sites = {share: optimizer_of(config, LAYOUT) for share in (0.25, 0.75)}
     served_N, summed_N = torch.zeros(LAYOUT.num_weights), torch.zeros(LAYOUT.num_weights)
     server = torch.optim.SGD([served_N], lr=0.7, momentum=0.9, nesterov=True)
     generator = torch.Generator().manual_seed(0)
@@ -118,7 +132,7 @@ def test_the_momentum_survives_a_kill_also_if_frames_are_later_than_the_checkpoi
     config = GlobalModelConfig(outer_optimizer="orthogonal")
     progress_N = 0.01 * torch.randn(LAYOUT.num_weights, generator=torch.Generator().manual_seed(0))
     alive, own = (
-        OuterOptimizer(config, LAYOUT),
+        optimizer_of(config, LAYOUT),
         Contribution(Metadata(), Amounts(torch.zeros(LAYOUT.num_weights).half()), Tensor(), {}),
     )
     for index in range(2 + num_lost):
@@ -126,7 +140,7 @@ def test_the_momentum_survives_a_kill_also_if_frames_are_later_than_the_checkpoi
         own = replace(own, amounts=amounts, metadata=Metadata(num_exchanges=index + 1))
         if index == 1:
             saved, state = own, (alive.velocity().clone(), alive.share)
-    resumed = OuterOptimizer(config, LAYOUT)
+    resumed = optimizer_of(config, LAYOUT)
     resumed.resume(*state, saved.amounts, own.amounts, num_lost)
 
     expected_N = step_of(alive, progress_N, 0.5)

@@ -15,6 +15,7 @@ from p2pcodistill.core.distributed import calls
 from p2pcodistill.errors import ChecksumError
 from p2pcodistill.federated.global_model.contribution_sum import Term
 from p2pcodistill.federated.global_model.vectors import Amounts
+from p2pcodistill.federated.global_model.windows import Window
 
 
 @pytest.fixture(scope="module")
@@ -70,7 +71,7 @@ def test_a_sharded_rank_only_gets_its_shard_of_a_correction(ends: dict) -> None:
 def test_a_call_arrives_with_the_ranks_own_counterpart_in_place_of_a_vector() -> None:
     own, counterpart = Amounts(torch.ones(2).half()), Amounts(torch.full((3,), 2.0).half())
     term = calls.decode(calls.encode(Term(own, 0.5), {id(own): 7}), {7: counterpart})
-    assert term.of(slice(0, 3)).tolist() == [1.0] * 3
+    assert term.of(Window(slice(0, 3))).tolist() == [1.0] * 3
     plain = {"sum": 1 << 80, "turns": frozenset({1}), "place": slice(2, 5), 3: (b"frame", None, [0.5])}
     assert calls.decode(calls.encode(plain, {}), {}) == plain
     assert type(calls.decode(calls.encode(ChecksumError("why"), {}), {})) is ChecksumError

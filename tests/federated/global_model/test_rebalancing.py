@@ -9,8 +9,9 @@ from federated.global_model.labs import BUDGET, STEP_S, train
 from torch import Tensor
 
 from benchmarks.sites.as_if_large import in_fragments
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.federated.global_model import rebalancing
-from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
+from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
 from p2pcodistill.federated.global_model.dense import with_step
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.shares import Shares
@@ -24,7 +25,7 @@ STEP = 0.01
 def tug(num_rounds: int, takes_part: Callable[[int], bool]) -> tuple[float, float]:
     """Two members pull against each other with all of their steps, and b only moves towards a in the rounds in which it
     `takes_part`. Returns the size of a's contribution and that of the sum, in steps."""
-    owners = Owners([SIZE])
+    owners, layout = Owners([SIZE]), Layout(Snapshot(0, {"weight": torch.zeros(SIZE)}, {}))
     pull_N = STEP * torch.randn(SIZE, generator=torch.Generator().manual_seed(0)).sign()
     held = dict.fromkeys(
         "ab",
@@ -42,6 +43,7 @@ def tug(num_rounds: int, takes_part: Callable[[int], bool]) -> tuple[float, floa
             whole = Shares(own, [], [], None, owners)
             amounts = with_step(
                 owners,
+                layout,
                 own.amounts,
                 whole,
                 pull_N,

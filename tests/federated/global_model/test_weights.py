@@ -25,9 +25,9 @@ def test_what_arrives_is_added_to_a_model_that_has_been_moved(published: Publish
         torch.empty(num_weights),
     )
     weights.write(ones.items())
-    weights.subtract(ones.items())
+    weights.subtract(torch.ones(layout.num_weights))
     part.module.double()
-    weights.subtract(ones.items())
+    weights.subtract(torch.ones(layout.num_weights))
     weights.read(found_N)
     assert found_N.tolist() == [-1.0] * num_weights
 
@@ -38,5 +38,5 @@ def test_writing_searches_the_modules_once_and_subtracting_not_at_all() -> None:
     weights, ones = Weights(part, layout), layout.split(torch.ones(9))
     with mock.patch.object(part.module, "named_modules", wraps=part.module.named_modules) as search:
         weights.write(ones.items())
-        weights.subtract(ones.items())
+        weights.subtract(torch.ones(layout.num_weights))
     assert search.call_count == 1

@@ -16,7 +16,6 @@ from p2pcodistill.core.files.atomic import sync, write_whole
 from p2pcodistill.core.files.private import private
 from p2pcodistill.core.group.host_memory import spare_bytes
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.checkpoints.store import (
     BUFFERS_FILE,
     CheckpointStore,
@@ -74,8 +73,8 @@ def _write_fragments(owners: Owners, held: Layout, model: Sum, folder: str) -> d
         path = Path(folder, f"weights-{index:04}.safetensors")
         with open(path, "wb", opener=private) as file:
             file.write(len(header).to_bytes(8, "little") + header)
-            for piece in vectors.pieces(place):
-                file.write(model.of(piece).numpy().data)
+            for weights_P in model.streamed(owners.lane, place):
+                file.write(weights_P.numpy().data)
         files[path.name] = _flushed(path)
     return files
 

@@ -15,7 +15,8 @@ from torch import Tensor
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum
 from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.vectors import Amounts, pieces
+from p2pcodistill.federated.global_model.vectors import Amounts
+from p2pcodistill.federated.global_model.windows import total
 
 MAX_SUSPECTS = 3
 """Each costs an evaluation."""
@@ -42,13 +43,13 @@ def suspects_of(site: str, known: ContributionSum) -> list[str]:
 
 
 def _cosine(own: Amounts, other: Amounts, owners: Owners) -> float:
-    product = sum(owners.each(_product, own, other))
+    product = sum(owners.each(_product, owners, own, other))
     return product and product / (owners.num_weights * owners.rms(own, owners.all_turns) * other.rms)
 
 
 @remote
-def _product(one: Amounts, other: Amounts) -> float:
-    return sum(float(one[piece].float().dot(other[piece].float())) for piece in pieces(len(one)))
+def _product(owners: Owners, one: Amounts, other: Amounts) -> float:
+    return total(owners.lane, owners.turns, lambda window: window.floats(one).mul_(window.floats(other)))
 
 
 def without_absent_classes(class_counts: Sequence[float]) -> Tensor:

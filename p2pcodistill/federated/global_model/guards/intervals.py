@@ -9,13 +9,10 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.codec.measure import find_largest
-from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model.contribution import Metadata
 from p2pcodistill.federated.global_model.guards.soundness import MAX_UNVETTED_RATIO, progress_limit
 from p2pcodistill.federated.global_model.guards.spikes import SpikeGuard, Verdict
 from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.vectors import Amounts
 
 
 @dataclass(frozen=True, slots=True)
@@ -73,7 +70,10 @@ class IntervalJudge:
         """`along` names those of the `others` that train at the same time. No weight's step may exceed `room`."""
         values_N = gradient.values_N
         lengths = {turn: self.owners.rms(values_N, [turn]) for turn in sorted(gradient.turns)}
-        size = lengths[min(lengths)] if len(lengths) == 1 else self.owners.rms(values_N, gradient.turns)
+        squares = sum(
+            length * length * self.owners.num_weights_in([turn]) for turn, length in lengths.items()
+        )
+        size = math.sqrt(squares / max(1, self.owners.num_weights_in(lengths)))
         limit = math.inf  # the first steps before a stop say nothing about an interval
         if metadata.step - self.first_step >= metadata.interval_steps:
             limit = progress_limit(metadata, others.values(), start_rms=self.start_rms)
@@ -97,12 +97,5 @@ class IntervalJudge:
 
     def _fits(self, gradient: PseudoGradient, size: float, room: float) -> bool:
         owners = self.owners
-        if size * math.sqrt(owners.num_weights) < room:
-            return True
-        return max(owners.each(largest_in, owners, gradient.values_N, gradient.turns)) < room
-
-
-@remote
-def largest_in(owners: Owners, vector_N: Tensor | Amounts, turns: Collection[int]) -> float:
-    """At one rank: the largest absolute value in these `turns`."""
-    return max((find_largest(vector_N[piece]) for piece in owners.pieces(turns)), default=0.0)
+        is_small = size * math.sqrt(owners.num_weights) < room
+        return is_small or owners.largest(gradient.values_N, gradient.turns) < room

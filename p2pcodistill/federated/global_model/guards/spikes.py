@@ -24,7 +24,6 @@ from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model.contribution import Layout, Metadata
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, Sum
 from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.vectors import pieces
 from p2pcodistill.federated.global_model.work import Work
 
 CLIP_RATIO = 1.5
@@ -44,8 +43,8 @@ _MIN_COSINES = 5
 _MIN_WATCHED_SHARE = 0.01
 _MIN_WATCHED_WEIGHTS = 2048
 """The cosines of smaller matrices are mostly noise."""
-_SAMPLE = 8192
-"""About so many numbers of each piece of a matrix go into its cosine. They come from all rows: the first ones of a wide
+_SAMPLE = 1 << 15
+"""About so many numbers of a matrix go into its cosine. They come from all rows: the first ones of a wide
 embedding may be a few rare tokens, whose weights do little but decay."""
 
 
@@ -218,14 +217,11 @@ def _cosines(
         least = max(_MIN_WATCHED_WEIGHTS, (name != output_layer) * _MIN_WATCHED_SHARE * owners.num_weights)
         is_watched = len(held.shapes[name]) > 1 and place.stop - place.start >= least
         if is_watched and owners.turns[turn].start <= place.start < owners.turns[turn].stop:
-            own = product = of_weights = 0.0
-            for piece in pieces(place):
-                stride = (piece.stop - piece.start) // _SAMPLE | 1  # odd, to vary the columns
-                sample = slice(None, None, stride)
-                gradient_S = pseudo_gradient_N[piece][sample].double()
-                weights_S = model.at(piece, sample).double()
-                own += float(gradient_S.dot(gradient_S))
-                product += float(gradient_S.dot(weights_S))
-                of_weights += float(weights_S.dot(weights_S))
-            cosines[name] = product and product / math.sqrt(own * of_weights)
+            sample = slice(None, None, (place.stop - place.start) // _SAMPLE | 1)  # odd, to vary the columns
+            gradient_S, weights_S = (
+                pseudo_gradient_N[place][sample].double(),
+                model.at(place, sample).double(),
+            )
+            product = float(gradient_S.dot(weights_S))
+            cosines[name] = product and product / float(gradient_S.norm() * weights_S.norm())
     return cosines

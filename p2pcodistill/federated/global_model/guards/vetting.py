@@ -16,7 +16,9 @@ from p2pcodistill.federated.global_model.contribution_sum import ContributionSum
 from p2pcodistill.federated.global_model.forks import Verdict
 from p2pcodistill.federated.global_model.guards.soundness import size_limit
 from p2pcodistill.federated.global_model.history import Roster, agreed_without, name_of, num_lacking
-from p2pcodistill.federated.global_model.vectors import Amounts, pieces, sum_of_squares
+from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.vectors import Amounts
+from p2pcodistill.federated.global_model.windows import total
 
 REPAIR_WAIT_S = 30.0
 """How long a member is still awaited once its model has been refused: the frames may be outdated, and newer ones fit."""
@@ -193,7 +195,7 @@ class Vetting:
             return None
         owners = self._known.owners
         jump = math.sqrt(
-            sum(owners.each(_squared_distance, arrived.amounts, held.amounts)) / owners.num_weights
+            sum(owners.each(_squared_distance, owners, arrived.amounts, held.amounts)) / owners.num_weights
         )
         if jump <= limit:
             return None
@@ -272,5 +274,7 @@ def told_in_stage(metadata: Metadata, stage: int) -> Metadata:
 
 
 @remote
-def _squared_distance(one: Amounts, other: Amounts) -> float:
-    return sum_of_squares(one[piece].float() - other[piece] for piece in pieces(len(one)))
+def _squared_distance(owners: Owners, one: Amounts, other: Amounts) -> float:
+    return total(
+        owners.lane, owners.turns, lambda window: window.floats(one).sub_(window.floats(other)).square_()
+    )

@@ -6,6 +6,8 @@ import math
 from collections.abc import Sequence
 from dataclasses import replace
 
+from torch.profiler import record_function
+
 from p2pcodistill.federated.global_model.events import ContributionLeftOut
 from p2pcodistill.federated.global_model.guards.intervals import IntervalJudge, Judgement, PseudoGradient
 from p2pcodistill.federated.global_model.guards.spikes import MAX_DROPPED
@@ -54,7 +56,8 @@ class Contributor:
         if gradient.turns:
             level = self._pace.level()
             self._count(interval)
-            judgement = self._judge(gradient, is_final=is_final)
+            with record_function("p2pcodistill.guard"):
+                judgement = self._judge(gradient, is_final=is_final)
             if judgement.factor:
                 self._step(gradient, judgement, level)
             else:
@@ -150,6 +153,7 @@ class Contributor:
             )
             member.warn(warning)
         own = replace(member.own, metadata=member.partitions.count(member.own, absent, level))
-        member.own = member.stepper.step(own, gradient, judgement, Peers(counted, present, gone))
+        with record_function("p2pcodistill.outer_step"):
+            member.own = member.stepper.step(own, gradient, judgement, Peers(counted, present, gone))
         if member.known.is_separable and (advice := age_warning(member.own, member.owners)):
             member.warn(advice)

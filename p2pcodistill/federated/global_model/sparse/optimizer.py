@@ -9,15 +9,19 @@ This error feedback takes the place of the momentum, as in SparseLoCo (arXiv 250
 Most of what a site learns waits in the error for many intervals. So that it does not learn all that again, it trains on
 from the global model plus a multiple of its error, its *lookahead*.
 
-Gains and biases are few, and are averaged in full.
+Gains and biases are few, and are averaged in full. The matrices pass through the device in `windows`. The host only sees a
+sample of each, which gives its threshold, and what is selected. K counts that.
 """
 
 from __future__ import annotations
 
+import bisect
+import contextlib
 import copy
 import functools
+import itertools
 import math
-from collections.abc import Collection
+from collections.abc import Collection, Iterator, Sequence
 
 import numpy as np
 import torch
@@ -26,14 +30,15 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.rate import NUM_SAMPLES, sample_places
 from p2pcodistill.core.distributed.calls import remote
+from p2pcodistill.federated.global_model import windows
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Layout
-from p2pcodistill.federated.global_model.matrices import as_matrices
-from p2pcodistill.federated.global_model.outer import Devices, orthogonalise, orthogonalised
+from p2pcodistill.federated.global_model.matrices import as_matrices, orthogonalised
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.sparse.coding import UNIT, Change, encode_body, rounded, whole
 from p2pcodistill.federated.global_model.sparse.total import Total
-from p2pcodistill.federated.global_model.vectors import Amounts, empty, empty_halves, pieces, zeros
+from p2pcodistill.federated.global_model.vectors import Amounts, Joined, pieces, zeros
+from p2pcodistill.federated.global_model.windows import Window
 
 LOOKAHEAD = {"orthogonal": 1.5, "nesterov": 0.6}
 """The multiple of its error by which a site trains ahead of the global model."""
@@ -46,20 +51,30 @@ _RESOLUTION = 0.5
 """Of the steps of gains and biases, as a share of their size. The error keeps what rounding leaves."""
 
 
-def largest_places(values_T: Tensor, density: float) -> Tensor:
-    """Where the largest `density` of these values are, without any zeros. A sample gives the threshold."""
-    places_S = sample_places(len(values_T), NUM_SAMPLES).to(values_T.device)
-    largest_K = values_T[places_S].abs().topk(math.ceil(density * len(places_S)), sorted=False).values
-    threshold = largest_K.min().clamp(min=torch.finfo(values_T.dtype).tiny)
-    if values_T.device.type != "cpu":
-        return (values_T.abs() >= threshold).nonzero().view(-1)
-    values, least = values_T.numpy(), float(threshold)  # on a host, numpy takes a fraction of the time
-    found = [_true_places(np.abs(values[piece]) >= least) + piece.start for piece in pieces(len(values))]
-    return torch.from_numpy(np.concatenate(found))
+def accumulated(before: Tensor, direction: Tensor, decay: float, factor: float) -> Tensor:
+    """The new error. No product is fused with the sum, so a sample on the host has the bits that a GPU finds."""
+    return (
+        before.to(torch.float32, copy=True).mul_(decay).add_(direction if factor == 1 else direction * factor)
+    )
+
+
+def threshold_of(sample_S: Tensor, density: float) -> Tensor:
+    """The magnitude that the largest `density` of these values reach. Zeros never do."""
+    largest_K = sample_S.abs().topk(math.ceil(density * len(sample_S)), sorted=False).values
+    return largest_K.min().clamp_(min=torch.finfo(sample_S.dtype).tiny)
+
+
+def largest_places(values_P: Tensor, sizes: Sequence[int], thresholds: Sequence[float]) -> Tensor:
+    """Where the values reach the `thresholds` of the tensors with these `sizes`, which lie one after the other."""
+    beyond_P = values_P.abs()
+    torch._foreach_sub_(beyond_P.split_with_sizes(sizes), [*thresholds])
+    if beyond_P.is_cpu:
+        return torch.from_numpy(_true_places(beyond_P.numpy() >= 0))
+    return (beyond_P >= 0).nonzero().view(-1)
 
 
 def _true_places(mask: NDArray[np.bool_]) -> NDArray[np.int64]:
-    """`np.flatnonzero` is slow for a few percent, so this first leaves out the groups of eight that have none."""
+    """On a host, this takes a third of the time of `nonzero`: it first leaves out the groups of eight that have none."""
     if len(mask) % 8:
         return np.flatnonzero(mask)
     groups = mask.view(np.uint64)
@@ -68,25 +83,41 @@ def _true_places(mask: NDArray[np.bool_]) -> NDArray[np.int64]:
     return 8 * kept.take(within >> 3) + (within & 7)
 
 
+def _shortened_orthogonal(matrix: Tensor) -> Tensor:
+    direction, kept_share = orthogonalised(matrix)
+    return direction.mul_((_MAX_KEPT_SHARE / kept_share).clamp_(max=1))
+
+
 @remote
 class SparseOptimizer:
     """The error of one rank, in float16 on the host."""
 
     def __init__(self, config: GlobalModelConfig, layout: Layout, owners: Owners) -> None:
         assert config.density is not None
-        self._layout = layout
-        self._owners = owners
-        self._devices = Devices(layout)
-        self._is_orthogonal = config.outer_optimizer == "orthogonal"
-        self._learning_rate = config.outer_settings[0]
-        self._select = functools.partial(largest_places, density=config.density)
-        self._devices.load_kernels(self._select, is_flat=True)
-        if self._is_orthogonal:
-            self._devices.load_kernels(orthogonalised)
+        self._layout, self._owners, self._lane = layout, owners, owners.lane
+        self._density, self._learning_rate = config.density, config.outer_settings[0]
         self._decay = 1 - _DECAY_PER_DENSITY * config.density
         self._error = Amounts(zeros(layout.num_weights, torch.float16))
-        # For one tensor at a time. New pages would cost more than the arithmetic on them.
-        self._scratch = empty(max(map(math.prod, layout.shapes.values()), default=0))
+        self._matrices = {
+            name: stacked for name, shape in layout.shapes.items() if (stacked := as_matrices(name, shape))
+        }
+        self._direction_T: Tensor | None = None  # of one tensor at a time, if that is orthogonalised
+        if config.outer_optimizer == "orthogonal" and self._matrices:
+            largest = max(self._matrices, key=lambda name: math.prod(self._matrices[name]))
+            [self._direction_T] = layout.empty([largest], torch.float32, self._lane)
+        if self._lane.gpu is not None and self._matrices:
+            self._load_kernels(self._lane.gpu)
+
+    def _load_kernels(self, gpu: torch.device) -> None:
+        """While no rank has returned to the script. CUDA loads a kernel at its first launch, and may wait for an idle device
+        to do so. Later, this rank may be in a collective that waits for rank 0, which waits for the outer step."""
+        shapes = set() if self._direction_T is None else {each[1:] for each in self._matrices.values()}
+        with contextlib.suppress(torch.OutOfMemoryError), self._lane.entered():  # the step will tell
+            ones_P = torch.ones(64, dtype=torch.float32, device=gpu)
+            error_P = accumulated(ones_P.half(), ones_P, self._decay, 0.5)
+            error_P.index_select(0, largest_places(error_P, [32, 32], [0.5, math.inf]) + 1)
+            for shape in shapes:  # cuBLAS has kernels for each
+                _shortened_orthogonal(torch.ones(shape, dtype=torch.float32, device=gpu))
 
     def step(
         self,
@@ -97,57 +128,80 @@ class SparseOptimizer:
         rate_scale: float,
     ) -> dict[int, bytes]:
         """The bodies of this rank's fragments in these `turns`, for `factor` times the pseudo-gradient."""
-        bodies = {}
+        bodies, scale = {}, share * rate_scale * self._learning_rate
         for index, fragment in self._owners.places.items():
             if self._owners.turn_of[index] not in turns:
                 continue
-            changes = []
-            error_F = empty_halves(fragment.stop - fragment.start)
-            for name in self._layout.fragments[index]:
-                place = self._layout.places[name]
-                stacked = as_matrices(name, self._layout.shapes[name])
-                if stacked is None:
-                    error_T = self._accumulated(pseudo_gradient_N[place], factor, place, decay=1.0)
-                    changes.append(_take_all(error_T, share))
-                else:
-                    direction_T = self._direction(pseudo_gradient_N[place], stacked, name)
-                    error_T = self._accumulated(direction_T, factor, place, decay=self._decay)
-                    changes.append(
-                        self._take_largest(error_T, name, share * rate_scale * self._learning_rate)
-                    )
-                error_F[place.start - fragment.start : place.stop - fragment.start] = error_T
-            self._error = self._error.replaced(fragment, error_F)
-            bodies[index] = encode_body(changes)
+            names, changes = self._layout.fragments[index], dict[str, Change]()
+            error_N = self._error.replaced(fragment, *self._layout.empty(names, torch.float16, self._lane))
+            with torch.profiler.record_function("p2pcodistill.select"):
+                for group, direction_N in self._directions(pseudo_gradient_N, names):
+                    for name, places_K, values_K in self._select(group, direction_N, factor, error_N):
+                        changes[name] = _take_largest(
+                            error_N[self._layout.places[name]], places_K, values_K, scale
+                        )
+            for name in names:
+                if name not in changes:
+                    place = self._layout.places[name]
+                    error_T = accumulated(self._error[place], pseudo_gradient_N[place], 1.0, factor)
+                    changes[name] = _take_all(error_T, share)
+                    error_N[place].copy_(error_T)
+            self._error = error_N
+            with torch.profiler.record_function("p2pcodistill.encode"):
+                bodies[index] = encode_body([changes[name] for name in names])
         return bodies
 
-    def _direction(self, pseudo_gradient_T: Tensor, stacked: tuple[int, int, int], name: str) -> Tensor:
-        if not self._is_orthogonal:
-            return pseudo_gradient_T
-        direction_T = self._scratch[: len(pseudo_gradient_T)].copy_(pseudo_gradient_T)
-        for matrix in direction_T.view(stacked):
-            if (kept_share := orthogonalise(matrix, name, self._devices)) > _MAX_KEPT_SHARE:
-                matrix.mul_(_MAX_KEPT_SHARE / kept_share)
-        return direction_T
+    def _directions(
+        self, pseudo_gradient_N: Tensor, names: Sequence[str]
+    ) -> Iterator[tuple[Sequence[str], Tensor | Joined]]:
+        """Some neighbours among these tensors, and a vector that has their directions until the next ones come."""
+        if (direction_T := self._direction_T) is None:
+            yield [name for name in names if math.prod(self._layout.shapes[name])], pseudo_gradient_N
+            return
 
-    def _accumulated(self, direction_T: Tensor, factor: float, place: slice, *, decay: float) -> Tensor:
-        """The error at this `place` with `factor` times the direction, until the next call."""
-        error_T = self._scratch[: len(direction_T)]
-        before_T = self._error[place]
-        for piece in pieces(len(error_T)):
-            torch.add(
-                before_T[piece].float().mul_(decay), direction_T[piece], alpha=factor, out=error_T[piece]
-            )
-        return error_T
+        def orthogonalise(shape: Sequence[int], start: int, window: Window) -> None:
+            matrix = window.load(pseudo_gradient_N).view(shape)
+            window.store(direction_T, _shortened_orthogonal(matrix).view(-1), start)
 
-    def _take_largest(self, error_T: Tensor, name: str, scale: float) -> Change:
-        """Take what is sent from `error_T`, and return `scale` times that."""
-        places = self._devices.run(self._select, error_T, name).numpy()
-        values = error_T.numpy().take(places)
-        signs = np.sign(values)
-        size = whole(scale * float(np.abs(values).mean())) if len(values) else 0
-        if size:
-            error_T.numpy()[places] = values - signs * np.float32(size * UNIT / scale)
-        return Change(size, signs.astype(np.int32), places)
+        for name in filter(self._matrices.__contains__, names):
+            place, shape = self._layout.places[name], self._matrices[name][1:]
+            matrices = [(name, each) for each in pieces(place, math.prod(shape))]
+            windows.whole(self._lane, matrices, functools.partial(orthogonalise, shape, place.start))
+            yield [name], Joined(pseudo_gradient_N[: place.start], direction_T)
+
+    def _select(
+        self, names: Sequence[str], direction_N: Tensor | Joined, factor: float, error_N: Amounts
+    ) -> Iterator[tuple[str, Tensor, Tensor]]:
+        """Write the new error of these neighbours into `error_N`. Yields the places and values of the largest numbers of
+        each matrix."""
+        if self._matrices.keys().isdisjoint(names):
+            return
+        borders = [self._layout.places[names[0]].start, *(self._layout.places[name].stop for name in names)]
+        thresholds = [self._threshold(name, direction_N, factor) for name in names]
+
+        def select(window: Window) -> tuple[Tensor, Tensor]:
+            start, stop = window.place.start, window.place.stop
+            first, end = bisect.bisect_right(borders, start), bisect.bisect_left(borders, stop)
+            sizes = [high - low for low, high in itertools.pairwise([start, *borders[first:end], stop])]
+            error_P = accumulated(window.load(self._error), window.load(direction_N), self._decay, factor)
+            places_K = largest_places(error_P, sizes, thresholds[first - 1 : end])
+            window.store(error_N, error_P)
+            return window.fetch(places_K + start), window.fetch(error_P.index_select(0, places_K))
+
+        found = windows.over(self._lane, [slice(borders[0], borders[-1])], select)
+        places_K, values_K = map(torch.cat, zip(*found, strict=True))
+        cuts = itertools.pairwise(np.searchsorted(places_K.numpy(), borders).tolist())
+        for name, border, (low, high) in zip(names, borders, cuts, strict=False):
+            if name in self._matrices:
+                yield name, places_K[low:high].sub_(border), values_K[low:high]
+
+    def _threshold(self, name: str, direction_N: Tensor | Joined, factor: float) -> float:
+        if name not in self._matrices:
+            return math.inf
+        place = self._layout.places[name]
+        places_S = sample_places(place.stop - place.start, NUM_SAMPLES)
+        before_S, direction_S = (each[place].index_select(0, places_S) for each in (self._error, direction_N))
+        return float(threshold_of(accumulated(before_S, direction_S, self._decay, factor), self._density))
 
     def skip(self, num_intervals: float) -> None:
         """Let the error decay for so many intervals."""
@@ -159,16 +213,30 @@ class SparseOptimizer:
 
     def resume(self, error_N: Tensor | Amounts, num_intervals: float) -> None:
         """Go on from an error that is so many intervals old."""
-        decayed = Amounts(zeros(len(error_N), torch.float16))
-        for place in self._owners.places.values():
-            error_F = empty_halves(place.stop - place.start).copy_(error_N[place])
-            decayed = decayed.replaced(place, error_F.mul_(self._decay ** max(0, num_intervals)))
-        self._error = decayed
+        decay, fragments = self._decay ** max(0, num_intervals), self._owners.places
+        empty = functools.partial(self._layout.empty, dtype=torch.float16, lane=self._lane)
+        decayed_N = Amounts(*(part for index in fragments for part in empty(self._layout.fragments[index])))
+        windows.over(
+            self._lane,
+            fragments.values(),
+            lambda window: window.store(decayed_N, window.floats(error_N).mul_(decay)),
+        )
+        self._error = decayed_N
 
     def forget_staged(self, total: Total) -> None:
         """Right after `resume`: the step that `total` has staged was sent since, and is not to be sent again."""
         for _, name, change in total.take_staged():
             self._error[self._layout.places[name]].numpy()[change.where] = 0
+
+
+def _take_largest(error_T: Tensor, places_K: Tensor, values_K: Tensor, scale: float) -> Change:
+    """Take what is sent of these values from `error_T`, and return `scale` times that."""
+    places, values = places_K.numpy(), values_K.numpy()
+    signs = np.sign(values)
+    size = whole(scale * float(np.abs(values).mean())) if len(values) else 0
+    if size:
+        error_T.numpy()[places] = values - signs * np.float32(size * UNIT / scale)
+    return Change(size, signs.astype(np.int32), places)
 
 
 def _take_all(error_T: Tensor, scale: float) -> Change:

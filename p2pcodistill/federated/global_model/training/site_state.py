@@ -137,7 +137,7 @@ class SiteState:
 
 @remote
 def _subtract(owners: Owners, vector_N: Tensor, other_N: Vector) -> None:
-    for piece in owners.pieces(owners.all_turns):
+    for piece in vectors.pieces(owners.size):
         vector_N[piece].sub_(other_N[piece])
 
 

@@ -36,7 +36,7 @@ class StartWeights:
     def read(cls, context: Context, weights: Weights, owners: Owners) -> StartWeights:
         """On every rank: what the model holds now."""
         samples = Start(context.teachers.student.read())
-        start_N = vectors.empty(owners.size)
+        start_N = (vectors.empty if _belongs_on_disk(owners) else weights.new_vector)(owners.size)
         buffers = weights.read(start_N)
         weights.wait()
         if owners.is_spread:

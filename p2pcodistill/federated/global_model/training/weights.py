@@ -1,7 +1,7 @@
 """Moves a model's trained weights between its devices and the flat vectors of their owners on the host.
 
 This is all that the training thread does with the weights of a large model. It never waits for a GPU here: copies go through
-pinned memory, and whoever uses that memory next has to `wait`.
+pinned memory and its `StandIns` on the device, and whoever uses that memory next has to `wait`.
 """
 
 from __future__ import annotations
@@ -17,8 +17,9 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, own_names
+from p2pcodistill.core.checkpoint.staging import Lane, StandIns
 from p2pcodistill.core.distributed.calls import remote
-from p2pcodistill.core.distributed.devices import on_stream
+from p2pcodistill.core.distributed.devices import mark
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import cut_like, full_tensor, is_sharded, to_local
 from p2pcodistill.core.distributed.transfers import Transfers, split_like
@@ -59,9 +60,8 @@ class Weights:
         self._own: dict[str, Tensor] = {}
         self._checked: Snapshot | None = None
         self._checked_identities: list[int] = []
-        self._split: tuple[Tensor, dict[str, Tensor]] | None = None
-        self._streams: dict[torch.device, torch.cuda.Stream] = {}
-        self._copied: dict[torch.device, torch.cuda.Event] = {}
+        self._lane = Lane(owners.lane.gpu)
+        self._copied: dict[torch.cuda.Stream, torch.cuda.Event] = {}
 
     def new_vector(self, size: int, dtype: torch.dtype = torch.float32) -> Tensor:
         """Unfilled memory on the host, which is pinned if the weights are on a GPU."""
@@ -71,7 +71,7 @@ class Weights:
 
     def wait(self) -> None:
         """Return when all copies are done. From any thread."""
-        for event in self._copied.values():
+        for event in [*self._copied.values()]:
             event.synchronize()
 
     def paired[T](self, value: T) -> T:
@@ -96,7 +96,6 @@ class Weights:
     @torch.no_grad()
     def read(self, vector_N: Tensor | None, turns: Collection[int] | None = None) -> dict[str, Tensor]:
         """Copy the weights into `vector_N`, if there is one. Returns copies of the buffers that travel."""
-        into = {} if vector_N is None else self.held.split(vector_N)
         state = self._state()
         with self._copying():
             buffers = {
@@ -105,10 +104,38 @@ class Weights:
                 )
                 for name in sorted(state.buffers)
             }
-            for name, values in self._at_owners(state.tensors, () if vector_N is None else turns, into):
-                if not (values.is_cpu and values.data_ptr() == into[name].data_ptr()):
-                    into[name].copy_(values, non_blocking=values.is_cuda and into[name].is_pinned())
+            if vector_N is None:
+                return buffers
+            own = self._own_fragments(vector_N, turns)
+            if stand_ins := self._stand_ins(own):
+                own = dict(zip(own, stand_ins.to_write(), strict=True))
+            into = {name: each for index, part in own.items() for name, each in self._split_up(index, part)}
+            for name, values in self._at_owners(state.tensors, turns, into):
+                target = into[name]
+                if (values.device, values.data_ptr()) != (target.device, target.data_ptr()):
+                    target.copy_(
+                        values, non_blocking=values.is_cuda and (target.is_cuda or target.is_pinned())
+                    )
+            if stand_ins:
+                self._copied[self._lane.stream] = stand_ins.download()
         return buffers
+
+    def _own_fragments(self, vector_N: Tensor, turns: Collection[int] | None) -> dict[int, Tensor]:
+        places = self._owners.places
+        return {index: vector_N[places[index]] for index in self._fragments(turns) if index in places}
+
+    def _stand_ins(self, fragments: Mapping[int, Tensor]) -> StandIns | None:
+        """None unless all their weights are on one GPU, and they are pinned."""
+        names = (name for index in fragments for name in self._layout.fragments[index])
+        if {self._layout.devices[name] for name in names} != {self._lane.gpu}:
+            return None
+        is_pinned = all(each.is_pinned() for each in fragments.values())
+        return StandIns(self._lane, [*fragments.values()]) if is_pinned else None
+
+    def _split_up(self, index: int, fragment_F: Tensor) -> Iterator[tuple[str, Tensor]]:
+        return split_like(
+            fragment_F, {name: self._layout.shapes[name] for name in self._layout.fragments[index]}
+        )
 
     @torch.no_grad()
     def read_minus(self, vector_N: Tensor, turns: Collection[int] | None = None) -> None:
@@ -199,19 +226,20 @@ class Weights:
 
     # --- in ----------------------------------------------------------------------------------------------------------
 
-    def from_owners(
-        self, vector_N: Tensor, turns: Collection[int] | None = None, *, as_shards: bool = False
+    def from_owners(self, vector_N: Tensor) -> Iterator[tuple[str, Tensor]]:
+        """On every rank: the tensors in the vectors of all owners. No other rank holds more than a few at a time."""
+        return self._spread(self._own_fragments(vector_N, None), None, as_shards=False)
+
+    def _spread(
+        self, own: Mapping[int, Tensor], turns: Collection[int] | None, *, as_shards: bool
     ) -> Iterator[tuple[str, Tensor]]:
-        """On every rank: the tensors in the vectors of all owners. No other rank holds more than a few at a time. With
-        `as_shards`, a rank may only get its part of each."""
+        """The same for the `own` fragments of some `turns`. With `as_shards`, a rank may only get its part of each."""
         if self._ranks.world_size == 1:
-            if self._split is None or self._split[0] is not vector_N:
-                self._split = vector_N, self.held.split(vector_N)  # takes longer than adding to adapters
-            yield from ((name, self._split[1][name]) for name in self._names(turns))
+            yield from itertools.chain.from_iterable(itertools.starmap(self._split_up, own.items()))
             return
         for index, shapes, place in self._batches(turns):
             owner, size = self._owners.rank_of[index], place.stop - place.start
-            batch = vector_N[self._owners.places[index]][place] if index in self._owners.places else None
+            batch = own[index][place] if index in own else None
             if self._transfers is not None and as_shards and self._part.is_sharded:
                 yield from self._transfers.scatter(batch, shapes, owner)
                 continue
@@ -257,17 +285,22 @@ class Weights:
         try:
             yield
         finally:
-            self._split = None
             copy_into(self._part.state(), own)
 
     @torch.no_grad()
-    def subtract(self, tensors: Iterable[tuple[str, Tensor]]) -> None:
-        """Take the `tensors` from the weights. Each is whole, or this rank's part."""
-        for target, values in self._paired(tensors):
-            if target.device != values.device:
+    def subtract(self, vector_N: Tensor, turns: Collection[int] | None = None) -> None:
+        """On every rank: take these `turns` of the owners' vectors from the weights."""
+        own = self._own_fragments(vector_N, turns)
+        stays_on_gpu = self._ranks.world_size == 1 or self._transfers is not None
+        if stand_ins := stays_on_gpu and self._stand_ins(own):
+            own = dict(zip(own, stand_ins.upload(), strict=True))
+        try:
+            for target, values in self._paired(self._spread(own, turns, as_shards=True)):
                 staged = values.pin_memory() if target.is_cuda and values.is_cpu else values
-                values = staged.to(target.device, non_blocking=target.is_cuda)
-            target.sub_(values)
+                target.sub_(staged.to(target.device, non_blocking=target.is_cuda))
+        finally:
+            if stand_ins:
+                stand_ins.release()
 
     @torch.no_grad()
     def write_running_statistics(self, buffers: Mapping[str, Tensor]) -> None:
@@ -315,24 +348,13 @@ class Weights:
 
     @contextlib.contextmanager
     def _copying(self) -> Iterator[None]:
-        """Copies on a stream of their own, after the updates that are queued and before later ones. Those of a sharded
-        model stay on the stream that gathers it."""
+        """Copies on training's streams, for which `wait` then waits."""
         gpus = self._gpus()
         if self._part.is_sharded and not gpus and torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
             gpus.add(torch.device("cuda", torch.cuda.current_device()))  # offloaded parts are gathered there
-        training = {gpu: torch.cuda.current_stream(gpu) for gpu in gpus}
-        with contextlib.ExitStack() as stack:
-            for gpu in () if self._part.is_sharded else gpus:
-                if gpu not in self._streams:
-                    self._streams[gpu] = torch.cuda.Stream(gpu)  # type: ignore[no-untyped-call]
-                self._streams[gpu].wait_stream(training[gpu])
-                stack.enter_context(on_stream(self._streams[gpu]))
-            yield
-        for gpu, stream in training.items():
-            used = self._streams.get(gpu, stream)
-            # Blocking: the thread that waits leaves its core to training.
-            self._copied[gpu] = used.record_event(torch.cuda.Event(blocking=True))  # type: ignore[no-untyped-call]
-            stream.wait_event(self._copied[gpu])
+        yield
+        for stream in map(torch.cuda.current_stream, gpus):
+            self._copied[stream] = mark(stream)
 
 
 def _dequantized(moment: Any) -> Any:

@@ -17,8 +17,8 @@ from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.history import History
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.sparse import steps
-from p2pcodistill.federated.global_model.sparse.coding import UNIT
-from p2pcodistill.federated.global_model.sparse.optimizer import SparseOptimizer, largest_places
+from p2pcodistill.federated.global_model.sparse.coding import UNIT, decode_body
+from p2pcodistill.federated.global_model.sparse.optimizer import SparseOptimizer
 from p2pcodistill.federated.global_model.sparse.total import Total, add
 from p2pcodistill.federated.global_model.work import Work
 
@@ -80,8 +80,14 @@ def test_weights_that_have_not_moved_stay(name: str) -> None:
 
 def test_a_sample_finds_the_density_of_a_large_matrix_with_unequal_rows() -> None:
     values_T = (noise(0, 1 << 20).view(4096, 256) / torch.arange(1, 4097)[:, None]).view(-1)
+    layout = Layout(ModelPart(nn.Linear(256, 4096, bias=False)).read())
+    config = GlobalModelConfig(outer_optimizer="nesterov", density=0.03)
+    [body] = (
+        SparseOptimizer(config, layout, Owners(layout.fragment_sizes)).step(values_T, [0], 1, 1, 1).values()
+    )
+    [change] = decode_body(body, [len(values_T)])
 
-    assert len(largest_places(values_T, 0.03)) / len(values_T) == pytest.approx(0.03, rel=0.1)
+    assert len(change.multiples) / len(values_T) == pytest.approx(0.03, rel=0.1)
 
 
 def test_what_was_sent_after_the_last_training_checkpoint_is_not_sent_again() -> None:

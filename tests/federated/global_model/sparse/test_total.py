@@ -19,6 +19,7 @@ from p2pcodistill.federated.global_model.sparse.coding import MAX_WHOLE, Change,
 from p2pcodistill.federated.global_model.sparse.entries import Link
 from p2pcodistill.federated.global_model.sparse.total import StepSum, Total, add, stage
 from p2pcodistill.federated.global_model.vectors import Amounts
+from p2pcodistill.federated.global_model.windows import Window
 
 LAYOUT = Layout(ModelPart(nn.Linear(100, 40)).read())
 OWNERS = Owners(LAYOUT.fragment_sizes)
@@ -127,9 +128,11 @@ def test_the_correction_leads_to_the_sum_as_the_weights_round_it(dtype: torch.dt
     correction = Correction(known, vector)
     correction.look_ahead(Term(Amounts(torch.randn(whole.stop).half()), 0.6), [0])
     correction.clear([0])
-    weights_N = correction.base().of(whole).to(dtype).float()
+    weights_N = correction.base().of(Window(whole)).to(dtype).float()
     for seed in range(20):
         stage(OWNERS, known.total, step(seed))
         known.total.add_followed(vector, correction.base(), correction.open([0]))
 
-    torch.testing.assert_close(weights_N - vector.vector_N, correction.base().of(whole).to(dtype).float())
+    torch.testing.assert_close(
+        weights_N - vector.vector_N, correction.base().of(Window(whole)).to(dtype).float()
+    )

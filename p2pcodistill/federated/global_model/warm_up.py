@@ -1,0 +1,66 @@
+"""Loads the kernels of an outer step, before training begins.
+
+CUDA loads a kernel at its first launch, and may wait for an idle device to do so. A rank's device is never idle while it
+waits in a collective for rank 0, which may in turn be waiting for that rank's part of an outer step.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import replace
+
+import torch
+
+from p2pcodistill.core.checkpoint.slabs import HOST
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.federated.global_model.config import GlobalModelConfig
+from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
+from p2pcodistill.federated.global_model.contribution_sum import Sum, Term, exact_length
+from p2pcodistill.federated.global_model.correction import CorrectionVector
+from p2pcodistill.federated.global_model.dense import with_step
+from p2pcodistill.federated.global_model.matrices import as_matrices, orthogonalised
+from p2pcodistill.federated.global_model.outer import OuterOptimizer
+from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.rebalancing import Move
+from p2pcodistill.federated.global_model.shares import Shares
+from p2pcodistill.federated.global_model.vectors import Amounts
+
+_SHAPES = (3,), (96, 128)
+"""A window of them begins off a word's border, and is longer than the period of the rounding's dither."""
+
+
+def warm_up(config: GlobalModelConfig, held: Layout, gpu: torch.device, num_members: int) -> None:
+    """Take the outer steps of a tiny model with the dtypes of the `held` weights."""
+    tensors = {
+        f"{dtype} {shape}": torch.ones(shape, dtype=dtype, device=HOST)
+        for dtype in {*held.dtypes.values()}
+        for shape in _SHAPES
+    }
+    layout = Layout(Snapshot(0, tensors, {}))
+    owners, ones_N = (
+        Owners(layout.fragment_sizes, gpu=gpu),
+        torch.ones(layout.num_weights, device=HOST).float(),
+    )
+    turns, amounts = owners.all_turns, Amounts(ones_N.half())
+    own = Contribution(Metadata(num_steps=1, has_importance=True), amounts, ones_N.to(torch.int8), {})
+    others = [replace(own, metadata=Metadata(num_steps=2)), *[own] * max(1, num_members - 2)]
+    outer: OuterOptimizer | Shares = Shares(own, others, [own], config.max_share, owners)
+    if config.has_outer_optimizer:
+        outer = OuterOptimizer(config, layout, owners)
+    moves = [Move(0, 0.5, amounts)]
+    with_step(
+        owners, layout, amounts, outer, ones_N, turns, share=0.5, factor=0.5, moves=moves, num_intervals=1
+    )
+    exact_length(amounts, owners)
+    owners.rms(ones_N, turns)
+    vector, start = CorrectionVector(layout, owners, ones_N.clone(), lambda: None), Sum(ones_N, {})
+    model = Sum(ones_N, {"dense": Term(amounts, 1.0), "sparse": Term(Amounts(ones_N.int()), 0.5)})
+    vector.zero(turns)
+    vector.subtract_global_model(start, turns)
+    vector.follow(start, model, turns, turns)
+    if config.outer_optimizer == "orthogonal":  # cuBLAS has kernels for each shape
+        for shape in {
+            stacked[1:] for name, each in held.shapes.items() if (stacked := as_matrices(name, each))
+        }:
+            with contextlib.suppress(torch.OutOfMemoryError), owners.lane.entered():  # the step will tell
+                orthogonalised(torch.ones(shape, dtype=torch.float32, device=gpu))

@@ -1,0 +1,131 @@
+"""The way of a rank's vectors through its device.
+
+The vectors stay on the host. All arithmetic on them is a function of one *window*: it loads that place of some vectors,
+computes with tensors alone, and stores or fetches the result. A `Lane` calls it for one window after the other, on the side
+stream of the GPU, or on the host in windows that fit the processor's cache. P counts the numbers of a window.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable, Iterator
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.slabs import HOST
+from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.diagnostics import warn
+from p2pcodistill.federated.global_model import vectors
+from p2pcodistill.federated.global_model.vectors import Joined, StoredVector
+
+type Vector = Tensor | Joined | StoredVector
+
+WORK_BYTES = 48
+"""The most that the work on a window takes for each number, unless it stacks the members."""
+_STREAMED_NUMBERS = 1 << 22
+
+
+class Window:
+    """This `place` of all vectors, on a `device`."""
+
+    def __init__(self, place: slice, device: torch.device = HOST) -> None:
+        self.place, self.device = place, device
+        self.size: int = place.stop - place.start
+        self._is_queued = device != HOST
+        self._read: dict[StoredVector, Tensor] = {}
+        self._stores: list[tuple[list[Tensor], Tensor]] = []
+
+    def load(self, vector_N: Vector) -> Tensor:
+        """The numbers of a vector. They must not be changed: they may be no copy."""
+        if isinstance(vector_N, StoredVector):
+            if vector_N not in self._read:  # waiting for the copy keeps such buffers from piling up
+                self._read[vector_N] = vector_N.read(self.place, is_pinned=self._is_queued).to(self.device)
+            return self._read[vector_N]
+        if not self._is_queued:
+            return vector_N[self.place]
+        parts = _parts(vector_N, self.place)
+        values_P = torch.empty(self.size, dtype=parts[0].dtype, device=self.device)
+        torch._foreach_copy_(values_P.split_with_sizes([*map(len, parts)]), parts, non_blocking=True)
+        return values_P
+
+    def floats(self, vector_N: Vector) -> Tensor:
+        """A new tensor with them, in float32."""
+        return self.load(vector_N).to(torch.float32, copy=True)
+
+    def store(self, vector_N: Tensor | Joined, values_P: Tensor, start: int = 0) -> None:
+        """Write into a vector that begins at `start`, once the work is done. So a window that fails has changed nothing."""
+        parts = _parts(vector_N, slice(self.place.start - start, self.place.stop - start))
+        self._stores.append((parts, values_P.to(parts[0].dtype) if self._is_queued else values_P))
+
+    def fetch(self, values: Tensor) -> Tensor:
+        """A result on the host, which has its values once all windows are done."""
+        return values.to(HOST, non_blocking=self._is_queued)
+
+    def do[T](self, work: Callable[[Window], T]) -> T:
+        """The result of `work`, after its stores."""
+        result = work(self)
+        for parts, values_P in self._stores:
+            torch._foreach_copy_(
+                parts, values_P.split_with_sizes([*map(len, parts)]), non_blocking=self._is_queued
+            )
+        return result
+
+
+def _parts(vector_N: Tensor | Joined, place: slice) -> list[Tensor]:
+    return [vector_N[place]] if isinstance(vector_N, Tensor) else vector_N.cuts(place.start, place.stop)
+
+
+def over[T](
+    lane: Lane, places: Iterable[slice], work: Callable[[Window], T], work_bytes: int = WORK_BYTES
+) -> list[T]:
+    """The results of `work` on the windows of these `places`, in their order. Several may be worked on at a time."""
+
+    def cut(size: int) -> Iterator[tuple[int, slice]]:
+        return ((each.stop - each.start, each) for place in places for each in vectors.pieces(place, size))
+
+    def do(place: slice, device: torch.device | None) -> T:
+        return Window(place, device or HOST).do(work)
+
+    return lane.map(do, cut, vectors.PIECE, work_bytes)
+
+
+def fetched(lane: Lane, places: Iterable[slice], work: Callable[[Window], Tensor]) -> list[Tensor]:
+    """The same for a result that goes to the host."""
+    return over(lane, places, functools.partial(_fetched, work))
+
+
+def _fetched(work: Callable[[Window], Tensor], window: Window) -> Tensor:
+    return window.fetch(work(window))
+
+
+def total(lane: Lane, places: Iterable[slice], work: Callable[[Window], Tensor]) -> float:
+    """The sum of all numbers that `work` gives."""
+    return sum(map(float, fetched(lane, places, lambda window: work(window).sum())))
+
+
+def streamed(lane: Lane, place: slice, work: Callable[[Window], Tensor]) -> Iterator[Tensor]:
+    """The vector that `work` gives at this `place`, of which the host only holds a few windows at a time."""
+    for piece in vectors.pieces(place, None if lane.gpu is None else _STREAMED_NUMBERS):
+        yield from fetched(lane, [piece], work)
+
+
+def whole[T](lane: Lane, places: Iterable[tuple[str, slice]], work: Callable[[Window], T]) -> list[T]:
+    """Like `over`, with one window for each of the `places`, which belong to the parameters with these names. A host is
+    slow at large matrices, so they take any room that the GPU can make."""
+
+    def do(name: str, place: slice) -> T:
+        try:
+            return Window(place, lane.gpu or HOST).do(work)
+        except torch.OutOfMemoryError:
+            if lane.gpu is None:
+                raise
+        warn(
+            f"the GPU has no room for the outer step of {name!r}, so the host takes it, which is far slower: a smaller "
+            "batch would make room for five float32 copies of that matrix",
+            topic="outer step",
+        )
+        return Window(place).do(work)
+
+    with lane.entered():
+        return [do(*each) for each in places]
