@@ -70,7 +70,8 @@ class MemberCapacity(Capacity):
 
     def _pinned_bytes(self, part: ModelPart, ranks: Ranks, local_ranks: range, *, validates: bool) -> float:
         """Each rank's correction is one block of float32, which is rounded up. So are the slabs of each fragment: of all
-        members' contributions and importance, of the version that replaces one, and of the encoder's reference."""
+        members' contributions and importance, of two versions that replace one, of the encoder's reference, and of the
+        momentum."""
         sizes = owned_weights(self._sizes, ranks.world_size)[local_ranks.start : local_ranks.stop]
         num_bytes = 4 * sum(pinned_size(size) - size for size in sizes)
         rank_of = owners_of(fragment_sizes(self._sizes), ranks.world_size)
@@ -78,7 +79,9 @@ class MemberCapacity(Capacity):
             if owner in local_ranks and self._config.density is None:
                 amounts = Slabs({name: ([self._sizes[name]], torch.float16) for name in names})
                 importance = Slabs({"": ([sum(self._sizes[name] for name in names)], torch.int8)})
-                num_bytes += (len(self._others) + 3) * amounts.num_wasted_bytes
+                num_bytes += (
+                    len(self._others) + 4 + 2 * self._config.has_outer_optimizer
+                ) * amounts.num_wasted_bytes
                 num_bytes += (
                     (len(self._others) + 1) * importance.num_wasted_bytes * self._config.tells_importance
                 )
