@@ -1,11 +1,18 @@
 """A real site is stopped, and begins at step 0 again while its neighbour waits."""
 
+import asyncio
+import json
+import os
 import signal
+import sys
 
 import pytest
+from helpers.ports import free_ports
+
+from p2pcodistill.core.group.job.key import JobKey
 
 TRAIN = """
-import pathlib, sys, time, torch, p2pcodistill
+import pathlib, signal, sys, time, torch, p2pcodistill
 site = p2pcodistill.site()
 def pause_at(name):
     if site.name == "berlin" and pathlib.Path(name).exists():
@@ -89,3 +96,22 @@ async def test_a_changed_script_hears_that_the_global_model_keeps_what_has_crash
     (sites.folder / "before-0").unlink()
     assert await berlin.wait() == 0 and await lagos.wait() == 0, berlin.log() + lagos.log()
     assert "come back from the global model" in (sites.folder / "berlin.log").read_text()
+
+
+async def test_ctrl_c_at_a_job_counts_too(sites):
+    interrupted = TRAIN.replace(
+        'pause_at(f"before-{step}")', "step == 9 and signal.raise_signal(signal.SIGINT)"
+    )
+    (sites.folder / "job.py").write_text(interrupted)
+    address = f"tcp://127.0.0.1:{free_ports(1)[0]}"
+    berlin, _ = sites.make("berlin", "lagos", job={"listen": address})
+    JobKey.of(berlin.identity, run="test", site="berlin").save(sites.folder / "job.key")
+    told = {"JOB_KEY": "job.key", "NODE": address, "SITE_NUMBER": "0", "NUM_SITES": "2"}
+    environment = os.environ | {f"P2PCODISTILL_{name}": value for name, value in told.items()}
+    await berlin.start()
+    job = await asyncio.create_subprocess_exec(sys.executable, "job.py", cwd=sites.folder, env=environment)
+    assert await job.wait() != 0
+    await berlin.until("job-awaited", lambda record: "KeyboardInterrupt" in record["why"])
+    berlin.kill(signal.SIGTERM)
+    await berlin.wait()
+    assert json.loads((berlin.run_folder / "store" / "site.json").read_text())["attempts"]["was_interrupted"]
