@@ -63,6 +63,10 @@ class Sum(NamedTuple):
             sum_K += torch.from_numpy(term.amounts[place].numpy()[where]).float().mul_(term.factor)
         return sum_K.add_(torch.from_numpy(start_K))
 
+    def fill(self, owners: Owners, vector_N: Tensor) -> None:
+        """Write it into this rank's vector."""
+        windows.over(owners.lane, owners.turns, lambda window: window.store(vector_N, self.of(window)))
+
     def streamed(self, lane: Lane, place: slice) -> Iterator[Tensor]:
         """This `place` of it on the host, window by window."""
         return windows.streamed(lane, place, self.of)

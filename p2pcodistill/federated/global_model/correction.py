@@ -80,7 +80,8 @@ class CorrectionVector:
 
     def fill(self, model: Sum) -> None:
         """Replace all of it by the global model."""
-        self._replace(self._owners.all_turns, model.of)
+        self._wait()
+        model.fill(self._owners, self.vector_N)
 
     def add(self, values_N: Tensor) -> None:
         """After `fill`: add to all of it."""

@@ -73,7 +73,7 @@ class Interims:
         layout, known, constants = member.origin.layout, member.known, self._replica.constants
         weights = Weights(self._replica.part, layout)
         vector_N = known.owners.new_vector()
-        known.owners.each(known.sum().fill, vector_N)
+        known.owners.each(known.sum().fill, known.owners, vector_N)
         buffers = known.buffers() | constants.own_buffers(member)
         with constants.writing(), weights.kept():
             weights.write((layout.split(as_tensor(known.owners.gathered(vector_N))) | buffers).items())
@@ -96,7 +96,7 @@ class Interims:
         buffers = {name: tensor.clone() for name, tensor in replica.state.start.buffers.items()}
         if coordinator is not None:
             known = coordinator.member.known
-            known.owners.each(known.sum().fill, vector_N)
+            known.owners.each(known.sum().fill, known.owners, vector_N)
             buffers |= known.buffers() | constants.own_buffers(coordinator.member)
         weights.barrier()
         with constants.writing(), weights.kept():

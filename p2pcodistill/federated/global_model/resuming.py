@@ -15,7 +15,7 @@ from p2pcodistill.federated.global_model.absence import Mark
 from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
 from p2pcodistill.federated.global_model.history import MAX_LINEAGE, History, PastStage
 from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.vectors import Amounts
+from p2pcodistill.federated.global_model.vectors import Amounts, Joined
 from p2pcodistill.federated.global_model.work import Interval, Work
 
 _COUNTERS = ("step", "num_exchanges", "largest_progress")
@@ -39,7 +39,7 @@ class Saved:
     own: Contribution
     unpublished: Unpublished | None = None
     before: Mapping[str, Mark] = field(default_factory=dict)
-    outer: tuple[Tensor | Amounts, float] | None = None
+    outer: tuple[Tensor | Joined, float] | None = None
 
     def state_dict(self) -> dict[str, Any]:
         """Plain data and spread vectors, without what is `unpublished`."""

@@ -15,7 +15,7 @@ from p2pcodistill.federated.global_model.contribution_sum import ContributionSum
 from p2pcodistill.federated.global_model.correction import Correction
 from p2pcodistill.federated.global_model.guards.intervals import Judgement, PseudoGradient
 from p2pcodistill.federated.global_model.resuming import Saved
-from p2pcodistill.federated.global_model.vectors import Amounts
+from p2pcodistill.federated.global_model.vectors import Amounts, Joined
 
 
 class Peers(NamedTuple):
@@ -81,7 +81,7 @@ class OuterSteps(ABC):
         """
 
     @abstractmethod
-    def outer_state(self) -> tuple[Tensor | Amounts, float] | None:
+    def outer_state(self) -> tuple[Tensor | Joined, float] | None:
         """For a training checkpoint; see `Saved`."""
 
     @abstractmethod

@@ -41,7 +41,7 @@ def staged(owners: Owners, model: Sum) -> Sum | None:
     if not can_stage(owners):
         return None
     vector_N = owners.new_vector()
-    owners.each(model.fill, vector_N)
+    owners.each(model.fill, owners, vector_N)
     return Sum(vector_N, {})
 
 

@@ -211,7 +211,7 @@ class SparseOptimizer:
         """No later step changes what is returned."""
         return copy.copy(self._error)
 
-    def resume(self, error_N: Tensor | Amounts, num_intervals: float) -> None:
+    def resume(self, error_N: Tensor | Joined, num_intervals: float) -> None:
         """Go on from an error that is so many intervals old."""
         decay, fragments = self._decay ** max(0, num_intervals), self._owners.places
         empty = functools.partial(self._layout.empty, dtype=torch.float16, lane=self._lane)
