@@ -81,6 +81,11 @@ class Syncer:
         least = self._replica.context.config.min_interval_steps
         return frozenset(turn for turn, each in enumerate(self._num_unsynced) if each >= least)
 
+    def _is_ready(self, due: frozenset[int]) -> bool:
+        """Whether the `due` turns can be exchanged now. Until then, the background has to go on listening: a site that is
+        held makes no updates."""
+        return bool(due) and due <= self._may_leave
+
     def exchange_if_due(self, step: int) -> None:
         """An exchange that finds the background busy is put off until that is free, but by no more than an interval. One
         that comes too soon after the last is put off, too."""
@@ -93,11 +98,7 @@ class Syncer:
         )
         if is_awaited or context.ranks.world_size == 1 or step % context.config.agreement_interval_steps == 0:
             self.sync(waits=is_overdue)
-        if (
-            self._due
-            and self._due <= self._may_leave
-            and not (self.orders.is_busy or self._stop_vote.is_carried)
-        ):
+        if self._is_ready(self._due) and not (self.orders.is_busy or self._stop_vote.is_carried):
             self.exchange(self._due, in_background=self._background is not None)
             if self._background is None:
                 self.sync()
@@ -309,7 +310,7 @@ class Syncer:
         if not (waits or self._stop_vote.is_carried) and coordinator.is_busy():
             assert self._background is not None
             self._replica.link.inbox()  # the node takes this for a sign of life
-            if self._due:
+            if self._is_ready(self._due):
                 self._background.is_wanted.set()
             lasting = before.is_held, before.step, before.teaching_share, before.progress
             return Orders(*lasting, before.omits_shift, before.interval_steps, is_busy=True), None
@@ -331,7 +332,7 @@ class Syncer:
         ):
             # Its last frame is later than any checkpoint.
             self._replica.weights.write_running_statistics(member.own.buffers)
-        orders.is_busy = job is not None and not (orders.due or self._stop_vote.is_carried)
+        orders.is_busy = job is not None and not (self._is_ready(orders.due) or self._stop_vote.is_carried)
         return orders, job if orders.is_busy else None
 
     def _tell_of_lost_local(self, step: int, checkpoint: Manifest | None) -> None:
