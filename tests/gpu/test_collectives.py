@@ -4,6 +4,7 @@ import functools
 import os
 import signal
 import sys
+from unittest import mock
 
 import pytest
 import torch
@@ -109,6 +110,17 @@ def save_during_first_outer_step(start):
     script.finish()
 
 
+def correct_weights(start):
+    """With NCCL, an outer step goes from GPU to GPU. With gloo, it passes through the hosts."""
+    found = []
+    for backends in ("cuda:nccl", "cpu:gloo,cuda:gloo"):
+        with mock.patch.object(dist, "get_backend_config", return_value=backends):
+            script = start(interval_steps=NUM_STEPS - 1).train(NUM_STEPS + DELAY_STEPS + 1)
+            found.append([weights.tolist() for weights in script.model.parameters()])
+            script.finish()
+    assert found[0] == found[1]
+
+
 CASES = {
     each.__name__: each
     for each in (stop, publish_on_all_ranks, publish_on_rank_zero, save_during_first_outer_step)
@@ -120,11 +132,15 @@ def test_no_rank_waits_behind_the_collective_of_another(name, tmp_path):
     run_ranks(__file__, tmp_path, name)
 
 
+def test_an_outer_step_reaches_the_weights_alike_with_either_backend(tmp_path):
+    run_ranks(__file__, tmp_path, correct_weights.__name__)
+
+
 def rank_main(rank, folder):
     dist.init_process_group("gloo", init_method=(folder / "store").as_uri(), rank=rank, world_size=2)
     control = dist.new_group(backend="gloo")
     with pretended_cuda(1) as machine, in_fragments(60), as_if_large(DELAY_STEPS):
-        CASES[sys.argv[2]](functools.partial(Script, machine, control))
+        globals()[sys.argv[2]](functools.partial(Script, machine, control))
         assert not machine.intrusions
     dist.barrier(control)
     os._exit(0)

@@ -78,7 +78,7 @@ class Transfers:
         self, batch: Tensor | None, size: int, src: int, dtype: torch.dtype = torch.float32
     ) -> Tensor:
         """On every rank, the flat `batch` of rank `src`, which has this `size`."""
-        batch = self._empty(size, dtype) if batch is None else batch.to(self._device, non_blocking=True)
+        batch = self._empty(size, dtype) if batch is None else self._to_send(batch)
         dist.broadcast(
             batch if dtype == torch.float32 else batch.view(torch.uint8), src
         )  # backends know few dtypes
@@ -97,7 +97,7 @@ class Transfers:
             return split_like(self.broadcast(batch, sum(map(math.prod, shapes.values())), src, dtype), shapes)
         ranks = range(self._world_size)
         sizes = [sum(math.prod(each.shapes[rank]) for each in shards.values()) for rank in ranks]
-        sent = self._empty(0, dtype) if batch is None else batch.to(self._device, non_blocking=True)
+        sent = self._empty(0, dtype) if batch is None else self._to_send(batch)
         if batch is not None and [each.dim for each in shards.values()] != [0]:
             cut = [shards[name].split(tensor) for name, tensor in split_like(sent, shapes)]
             in_order = [pieces[rank].reshape(-1) for rank in ranks for pieces in cut]
@@ -145,7 +145,7 @@ class Transfers:
         if not is_sharded(tensor) or (shards := self._shards[name]) is None:
             return full_tensor(tensor)
         sizes = [math.prod(shape) if self._rank == dst else 0 for shape in shards.shapes]
-        sent = to_local(tensor).to(self._device).reshape(-1)
+        sent = to_local(tensor).to(self.device).reshape(-1)
         if out is not None and (shards.dim, out.device, out.dtype) == (0, sent.device, sent.dtype):
             received = out.view(-1)
         else:
@@ -164,16 +164,20 @@ class Transfers:
         return {name: _shards_of(tensors.get(name), self._world_size) for name in self._names}
 
     @functools.cached_property
-    def _device(self) -> torch.device:
-        """The weights' GPU if the group has NCCL. Weights on the host stay there if the group serves that, too. Otherwise
-        they are offloaded, and FSDP2 itself takes the current device."""
+    def device(self) -> torch.device:
+        """Where tensors travel: on the weights' GPU if the group has NCCL. Weights on the host stay there if the group
+        serves that, too. Otherwise they are offloaded, and FSDP2 itself takes the current device."""
         backends, gpu = dist.get_backend_config(), gpu_of(self._part.module)
         if "cuda:nccl" in backends and (gpu or "cpu:" not in backends):
             return gpu or torch.device("cuda", torch.cuda.current_device())
         return torch.device("cpu")
 
+    def _to_send(self, batch: Tensor) -> Tensor:
+        """A collective on the host would not wait for a copy that is still on its way there."""
+        return batch.to(self.device, non_blocking=self.device.type == "cuda")
+
     def _empty(self, size: int, dtype: torch.dtype = torch.float32) -> Tensor:
-        return empty_tensor([size], dtype, self._device)
+        return empty_tensor([size], dtype, self.device)
 
     def _only(self, rank: int, size: int) -> list[int]:
         return [size if each == rank else 0 for each in range(self._world_size)]

@@ -291,7 +291,9 @@ class Weights:
     def subtract(self, vector_N: Tensor, turns: Collection[int] | None = None) -> None:
         """On every rank: take these `turns` of the owners' vectors from the weights."""
         own = self._own_fragments(vector_N, turns)
-        stays_on_gpu = self._ranks.world_size == 1 or self._transfers is not None
+        stays_on_gpu = self._ranks.world_size == 1 or (
+            self._transfers is not None and self._transfers.device == self._lane.gpu
+        )
         if stand_ins := stays_on_gpu and self._stand_ins(own):
             own = dict(zip(own, stand_ins.upload(), strict=True))
         try:
