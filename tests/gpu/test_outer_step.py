@@ -3,6 +3,7 @@
 import itertools
 from dataclasses import replace
 from typing import Any
+from unittest import mock
 
 import pytest
 import torch
@@ -122,12 +123,20 @@ def test_members_on_a_gpu_and_on_a_cpu_add_up_the_same_bits(way: str) -> None:
 @pytest.mark.parametrize("way", WAYS)
 def test_it_needs_no_kernel_that_has_not_been_loaded(gpu: Machine, way: str, dtype: torch.dtype) -> None:
     on_cpu = Member(way, None, dtype)
-    warm_up(on_cpu.config, on_cpu.layout, GPU, 3)
+    warm_up(on_cpu.config, on_cpu.layout, staging.Lane(GPU), 3)
     loaded, member = {*gpu.kernels}, Member(way, GPU, dtype)
     member.exchange()
     member.exchange()
     member.known.digest({})
     assert gpu.kernels - loaded == set()
+
+
+def test_loading_them_leaves_no_memory_to_a_stream_of_its_own(gpu: Machine) -> None:
+    member = Member("orthogonal", GPU)
+    with mock.patch.object(torch.cuda, "Stream", wraps=torch.cuda.Stream) as new_stream:
+        warm_up(member.config, member.layout, member.owners.lane, 3)
+    assert gpu.kernels
+    new_stream.assert_not_called()
 
 
 @pytest.mark.usefixtures("gpu")

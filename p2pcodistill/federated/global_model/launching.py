@@ -102,8 +102,8 @@ class Launcher:
             state.gone = []
         background = background_for(replica.layout.num_weights, self._config, replica.link)
         buffers, unpublished = state.read_resumed()
-        if replica.owners.is_spread and (gpu := replica.owners.lane.gpu) is not None:
-            warm_up(self._config, weights.held, gpu, 1 + len(self._roster.others))
+        if replica.owners.is_spread and replica.owners.lane.gpu is not None:
+            warm_up(self._config, weights.held, replica.owners.lane, 1 + len(self._roster.others))
         correction_N = replica.owners.pair(weights.new_vector(replica.owners.size))
         vector = weights.paired(CorrectionVector(weights.held, replica.owners, correction_N, weights.wait))
         if replica.ranks.rank != 0:

@@ -13,6 +13,7 @@ import torch
 
 from p2pcodistill.core.checkpoint.slabs import HOST
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
 from p2pcodistill.federated.global_model.contribution_sum import Sum, Term, exact_length
@@ -29,18 +30,17 @@ _SHAPES = (3,), (96, 128)
 """A window of them begins off a word's border, and is longer than the period of the rounding's dither."""
 
 
-def warm_up(config: GlobalModelConfig, held: Layout, gpu: torch.device, num_members: int) -> None:
-    """Take the outer steps of a tiny model with the dtypes of the `held` weights."""
+def warm_up(config: GlobalModelConfig, held: Layout, lane: Lane, num_members: int) -> None:
+    """Take the outer steps of a tiny model with the dtypes of the `held` weights. That is done on the `lane` of the real
+    ones, since no other stream could use the memory that it leaves in PyTorch's cache."""
     tensors = {
         f"{dtype} {shape}": torch.ones(shape, dtype=dtype, device=HOST)
         for dtype in {*held.dtypes.values()}
         for shape in _SHAPES
     }
     layout = Layout(Snapshot(0, tensors, {}))
-    owners, ones_N = (
-        Owners(layout.fragment_sizes, gpu=gpu),
-        torch.ones(layout.num_weights, device=HOST).float(),
-    )
+    owners, ones_N = Owners(layout.fragment_sizes), torch.ones(layout.num_weights, device=HOST).float()
+    owners.lane = lane
     turns, amounts = owners.all_turns, Amounts(ones_N.half())
     own = Contribution(Metadata(num_steps=1, has_importance=True), amounts, ones_N.to(torch.int8), {})
     others = [replace(own, metadata=Metadata(num_steps=2)), *[own] * max(1, num_members - 2)]
@@ -62,5 +62,5 @@ def warm_up(config: GlobalModelConfig, held: Layout, gpu: torch.device, num_memb
         for shape in {
             stacked[1:] for name, each in held.shapes.items() if (stacked := as_matrices(name, each))
         }:
-            with contextlib.suppress(torch.OutOfMemoryError), owners.lane.entered():  # the step will tell
-                orthogonalised(torch.ones(shape, dtype=torch.float32, device=gpu))
+            with contextlib.suppress(torch.OutOfMemoryError), lane.entered():  # the step will tell
+                orthogonalised(torch.ones(shape, dtype=torch.float32, device=lane.gpu))
