@@ -28,7 +28,7 @@ from p2pcodistill.core.checkpoint.blocks import BLOCK_ELEMENTS
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.entries import CODABLE_DTYPES
-from p2pcodistill.core.checkpoint.codec.measure import checksum_tensor, find_largest
+from p2pcodistill.core.checkpoint.codec.measure import checksum_tensor, largest_of_each
 from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS, Alphabet, apply_codes
 from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.core.checkpoint.manifest import Version
@@ -108,7 +108,7 @@ def _moves_alike(alphabet: Alphabet, dtype: torch.dtype, device: torch.device) -
 
 
 def _measure(tensor: Tensor) -> tuple[str, int]:
-    return str(find_largest(tensor)), checksum_tensor(tensor)  # NaN is only equal as text
+    return str(largest_of_each([tensor])), checksum_tensor(tensor)  # NaN is only equal as text
 
 
 def _lane(scale: Scale) -> Lane:

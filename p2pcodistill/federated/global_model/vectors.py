@@ -91,15 +91,10 @@ def trim_heap() -> None:
         ctypes.CDLL(None).malloc_trim(0)
 
 
-def sum_of_squares(parts: Iterable[Tensor]) -> float:
-    """Of all numbers in these pieces."""
-    return sum(float(part_P.dot(part_P)) for part_P in map(Tensor.float, parts))
-
-
 def rms(values_N: Tensor | Joined | StoredVector) -> float:
     """The root mean square; 0 of nothing."""
-    squares = sum_of_squares(values_N[piece] for piece in pieces(len(values_N)))
-    return math.sqrt(squares / max(1, len(values_N)))
+    parts = (values_N[piece].float() for piece in pieces(len(values_N)))
+    return math.sqrt(sum(float(part_P.dot(part_P)) for part_P in parts) / max(1, len(values_N)))
 
 
 class Joined:

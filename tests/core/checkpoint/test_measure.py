@@ -13,12 +13,15 @@ from p2pcodistill.core.checkpoint import staging
 from p2pcodistill.core.checkpoint.codec.measure import (
     checksum_each,
     checksum_tensor,
-    find_largest,
     largest_of_each,
 )
 from p2pcodistill.core.checkpoint.codec.reference import raw_bytes
 
 FLOATS = [torch.float16, torch.bfloat16, torch.float32, torch.float64, torch.float8_e4m3fn, torch.float8_e5m2]
+
+
+def find_largest(tensor: torch.Tensor) -> float:
+    return largest_of_each([tensor])[0]
 
 
 @pytest.fixture(autouse=True)

@@ -51,11 +51,6 @@ def _largest_of_blocks(values_BE: Tensor) -> tuple[Tensor]:
     return ((wide_BE.view(words) & torch.iinfo(words).max).amax(1).view(wide_BE.dtype),)
 
 
-def find_largest(tensor: Tensor) -> float:
-    """The same for one tensor."""
-    return largest_of_each([tensor])[0]
-
-
 def require_finite(tensors: Mapping[str, Tensor], lane: Lane | None = None) -> dict[str, float]:
     """The largest magnitude of each. Raises NonFiniteError, naming the tensor, if a value is NaN or infinite."""
     found = dict(zip(tensors, largest_of_each(tensors.values(), lane), strict=True))
