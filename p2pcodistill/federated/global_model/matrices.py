@@ -55,9 +55,10 @@ def orthogonalised(matrix: Tensor) -> tuple[Tensor, Tensor]:
     is_tall = matrix.shape[0] > matrix.shape[1]
     wide = (matrix.T if is_tall else matrix) / squares.sqrt().masked_fill_(is_zero, 1).float()
     linear, cubic, quintic = _NEWTON_SCHULZ
-    for _ in range(_NUM_NEWTON_SCHULZ_STEPS):
-        gram = wide @ wide.T
-        wide = torch.addmm(wide, torch.addmm(gram, gram, gram, beta=cubic, alpha=quintic), wide, beta=linear)
+    with torch.autocast(matrix.device.type, enabled=False):  # a small model's step runs within the script's
+        for _ in range(_NUM_NEWTON_SCHULZ_STEPS):
+            gram = wide @ wide.T
+            wide = wide.addmm(gram.addmm(gram, gram, beta=cubic, alpha=quintic), wide, beta=linear)
     orthogonal = (wide.T if is_tall else wide).contiguous()
     product = inner_product(orthogonal, matrix)
     scale = (product / inner_product(orthogonal, orthogonal)).masked_fill_(is_zero, 0)

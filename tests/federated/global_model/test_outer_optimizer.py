@@ -54,6 +54,14 @@ def test_singular_values_are_evened_out_and_directions_stay(shape: tuple[int, in
     assert not orthogonalised(torch.zeros(shape))[0].any()
 
 
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_a_step_within_the_autocast_of_a_script_is_the_same(dtype: torch.dtype) -> None:
+    config, progress_N = GlobalModelConfig(outer_optimizer="orthogonal"), torch.randn(LAYOUT.num_weights)
+    with torch.autocast("cpu", dtype):
+        step_N = step_of(optimizer_of(config, LAYOUT), progress_N, 0.5)
+    assert torch.equal(step_N, step_of(optimizer_of(config, LAYOUT), progress_N, 0.5))
+
+
 @pytest.mark.parametrize(
     ("name", "shape", "like"),
     [
