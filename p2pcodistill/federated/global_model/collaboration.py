@@ -256,11 +256,21 @@ class GlobalModel(Collaboration):
 
     def before_finish(self) -> None:
         if not self.stop_requested:
-            self._final.settle_optimizers()
             self.syncer.has_published_last = self._replica.ranks.broadcast_object(
                 self.syncer.has_published_last
             )
+            self._settle_optimizers()
             self._is_finishing = True
+
+    def _settle_optimizers(self) -> None:
+        """The average of a schedule-free optimizer lies back on the trail, but is no jump."""
+        jumps, is_as_left = self._replica.jumps, False
+        if self._final.is_schedule_free() and self.syncer.unsynced and not self.syncer.has_published_last:
+            self._final.unsettle_optimizers()
+            is_as_left = jumps.is_as_left()
+        self._final.settle_optimizers()
+        if is_as_left:
+            jumps.note("settled")
 
     def publish_last(self, step: int, *, has_changed: bool) -> float:
         if self.syncer.has_begun and not self.syncer.has_published_last and not self.stop_requested:

@@ -6,6 +6,7 @@ import pickle
 from pathlib import Path
 
 import pytest
+import schedulefree
 import torch
 import torch.distributed as dist
 from helpers.ranks import fork_ranks, run_ranks
@@ -122,6 +123,71 @@ def test_a_training_checkpoint_with_earlier_weights_holds_no_training():
     ]
     marks, _ = train(habit, faults)
     assert saved and marks[0] >= 0.99 * train()[0][0]
+
+
+class Regression:
+    """The sites' optima differ, so each interval takes a site along nearly the same path."""
+
+    def __init__(self, name, join, make_optimizer, num_steps, num_rows, before_finish):
+        number = NAMES.index(name)
+        self.generator, self.num_rows = torch.Generator().manual_seed(number), num_rows
+        self.inputs = torch.randn(512, 10, generator=self.generator)
+        self.targets = (
+            self.inputs @ torch.linspace(-1, 1, 10)
+            + (2 * number - 1) * (0.5 + 0.3 * self.inputs[:, 0])
+            + 0.3 * torch.randn(512, generator=self.generator)
+        )
+        torch.manual_seed(0)
+        self.model, self.num_steps, self.before_finish = nn.Linear(10, 1), num_steps, before_finish
+        self.start = copy.deepcopy(self.model.state_dict())
+        self.optimizer = make_optimizer(self.model.parameters())
+        self.codistiller = join(
+            self.model, outputs="none", weight=1, num_steps=num_steps, optimizer=self.optimizer
+        )
+
+    def update(self):
+        rows = torch.randperm(512, generator=self.generator)[: self.num_rows]
+        self.optimizer.zero_grad()
+        nn.functional.mse_loss(self.model(self.inputs[rows])[:, 0], self.targets[rows]).backward()
+        self.optimizer.step()
+        self.codistiller.step()
+        if self.codistiller.num_steps < self.num_steps:
+            return True
+        self.before_finish(self)
+        self.codistiller.finish()
+        return False
+
+
+def has_alarm(make_optimizer, num_steps, num_rows, before_finish=lambda _: None):
+    events = []
+    Copies(
+        build_topology("full", NAMES),
+        lambda name, join: Regression(name, join, make_optimizer, num_steps, num_rows, before_finish),
+        codistillation=CodistillationConfig(),
+        global_model=GlobalModelConfig(),
+        on_event=lambda _s, _site, event: events.append(event),
+    ).run()
+    return any(isinstance(each, WorkerWarned) and "best epoch" in each.why for each in events)
+
+
+def test_the_large_update_after_an_outer_step_is_no_jump():
+    assert not has_alarm(lambda weights: torch.optim.SGD(weights, lr=0.1), 250, 512)
+
+
+@pytest.mark.parametrize(
+    ("before_finish", "is_jump"),
+    [
+        (lambda _: None, False),
+        (lambda site: site.optimizer.eval(), False),
+        (lambda site: (site.optimizer.eval(), load(site.model, site.start)), True),
+    ],
+)
+def test_the_average_of_a_schedule_free_optimizer_is_no_jump(before_finish, is_jump):
+    def make_optimizer(weights):
+        (optimizer := schedulefree.AdamWScheduleFree(weights, lr=0.02)).train()
+        return optimizer
+
+    assert has_alarm(make_optimizer, 320, 64, before_finish) == is_jump
 
 
 def test_a_pickle_of_the_model_needs_no_p2pcodistill():

@@ -26,6 +26,12 @@ class FinalWeights:
         for optimizer in self._schedule_free():
             optimizer.eval()
 
+    def unsettle_optimizers(self) -> None:
+        """Undo a call of `eval` by the script."""
+        for optimizer in self._schedule_free():
+            if hasattr(optimizer, "train"):
+                optimizer.train()
+
     def is_schedule_free(self) -> bool:
         """Whether an optimizer moves the weights when its mode changes."""
         return bool(self._schedule_free())

@@ -32,12 +32,14 @@ _MIN_SIZE = 2.0
 _MAX_MISS = 0.4
 """It ends within this share of the way to earlier weights. Lookahead, which goes half of the way, is training."""
 _MAX_POINTS = 512
+_MIN_ROUNDING = 1e-6
 _COPY_SHARE = 0.25
 """Of the host's spare memory, for the weights that a script is about to replace."""
 
 type Point = NDArray[np.float64]
-type Kind = Literal["update", "written", "seen"]
-"""A sample is of the weights after an update, of those that the global model has written, or of some that were elsewhere."""
+type Kind = Literal["update", "written", "settled", "seen"]
+"""A sample is of the weights after an update, of those that the global model has written, of those that a schedule-free
+optimizer has made of them, or of some that were elsewhere."""
 
 
 class Trail:
@@ -50,6 +52,9 @@ class Trail:
         ] = []  # since the last write; going back to these only undoes the site's own updates
         self._seen: list[Point] = []
         self._sizes: deque[float] = deque(maxlen=_NUM_RECENT)
+        self._first_sizes: deque[float] = deque(maxlen=_NUM_RECENT)
+        """Of the updates that followed a write. Where the sites' data differ, these are the largest, and each interval may
+        take nearly the same path as the last."""
 
     def extend(self, kind: Kind, point: Point) -> bool:
         """Returns whether the weights have jumped back to get there."""
@@ -58,23 +63,29 @@ class Trail:
         if kind == "seen":
             self._seen = [*self._seen[-_NUM_RECENT:], point]
             return False
-        has_jumped = kind == "update" and self.is_jump(point)
+        is_first = len(self._since) == 1
+        usual = max(self._first_sizes, default=0.0) if is_first else 0.0
+        has_jumped = kind == "update" and self.is_jump(point, usual=usual)
         if kind == "written":
             self._earlier, self._since = _thinned([*self._earlier, *self._since]), []
         elif self._since and not has_jumped:
             self._sizes.append(float(np.linalg.norm(point - self._since[-1])))
+            if is_first:
+                self._first_sizes.append(self._sizes[-1])
         self._since.append(point)
         self._since = _thinned(self._since)
         return has_jumped
 
-    def is_jump(self, point: Point, *, is_final: bool = False, rounding: float = 0.0) -> bool:
+    def is_jump(
+        self, point: Point, *, is_final: bool = False, rounding: float = 0.0, usual: float = 0.0
+    ) -> bool:
         """Whether `point` lies back on the trail. If no update can explain it, as it `is_final`, it may lie anywhere, unless
-        it is within the `rounding` of a cast."""
+        it is within the `rounding` of a cast. An update may be as large as a recent one, or as the `usual` size."""
         if not (self._since and self._sizes):
             return False
         last = self._since[-1]
         size = np.linalg.norm(point - last)
-        if not size > _MIN_SIZE * max(self._sizes) + rounding * np.linalg.norm(last):
+        if not size > _MIN_SIZE * max(usual, *self._sizes) + rounding * np.linalg.norm(last):
             return False
         own_miss = np.linalg.norm(np.stack(self._since) - point, axis=1).min()
         if is_final:
@@ -149,6 +160,14 @@ class Jumps:
         return self._trail.is_jump(
             sample.cpu().numpy().astype(np.float64), is_final=is_final, rounding=rounding
         )
+
+    def is_as_left(self) -> bool:
+        """Whether the weights are those of the last sample, but for rounding."""
+        weights = self._present()
+        if (now := self._sample(weights)) is None or self._last is None:
+            return False
+        rounding = max(_MIN_ROUNDING, *(torch.finfo(each.dtype).eps for each in weights.values()))
+        return bool(now.dist(self._last.to(now.device)) <= rounding * now.norm())
 
     @contextlib.contextmanager
     def as_trained(self) -> Iterator[None]:
