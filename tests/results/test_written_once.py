@@ -148,7 +148,7 @@ def test_a_script_may_train_while_it_handles_an_exception(tmp_path):
         assert Site(tmp_path).train().finish().codistiller.ending.is_finished
 
 
-@pytest.mark.parametrize("length", [{"num_steps": 5}, {"num_tokens": 50}])
+@pytest.mark.parametrize("length", [{"num_steps": 5}, {"num_tokens": 50}, {"num_steps": 0}])
 def test_a_script_that_makes_none_of_its_steps_has_failed(tmp_path, length):
     site, told = Site(tmp_path, **length), []
     site.codistiller.ending.tell_states(told.append)

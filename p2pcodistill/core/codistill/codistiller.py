@@ -495,6 +495,7 @@ class CoreCodistiller:
         if self._num_steps or not self.is_connected or self.stop_requested:
             return False
         is_declared = self.has_budget or self._progress.planned_steps > 0
+        is_declared |= self._progress.has_given_steps and self._may_only_teach
         return (
             is_declared
             and not self._collaboration.published_steps

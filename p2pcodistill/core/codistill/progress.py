@@ -19,6 +19,8 @@ class Progress:
     def __init__(self, num_steps: int | None = None, num_tokens: int | None = None) -> None:
         """Raises ConfigError for a `num_tokens` that is no count."""
         self._num_steps = self._given_steps = num_steps
+        self.has_given_steps = num_steps is not None
+        """Whether the script has told `join` its steps. Those of a loader without any batch are 0."""
         self.budget_tokens = tokens_of(num_tokens)
         """The tokens after which training ends; 0 if steps end it."""
         self.num_tokens = 0

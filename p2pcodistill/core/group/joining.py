@@ -145,9 +145,10 @@ def join(
         require_same(ranks, described)
         validate = options.get("validate")
         options["validate"] = common_function(ranks, "validate", validate, is_sharded=has_shards(model))
+        has_steps = ranks.min_max(int(num_steps is not None))[1]
         num_steps = common_count(ranks, "num_steps", steps_of(num_steps))
         num_tokens = common_count(ranks, "num_tokens", tokens_of(num_tokens))
-        options["progress"] = Progress(num_steps, num_tokens)
+        options["progress"] = Progress((num_steps or 0) if has_steps else None, num_tokens)
         extension.agree(ranks, num_steps, num_tokens)
     if isinstance(reached, Attachment) and reached.spec.codistillation.local:  # a job only hears of them now
         with _leaving(reached, "has a model that codistillation.local does not fit"):
