@@ -147,9 +147,15 @@ class Regression:
 
     def update(self):
         rows = torch.randperm(512, generator=self.generator)[: self.num_rows]
-        self.optimizer.zero_grad()
-        nn.functional.mse_loss(self.model(self.inputs[rows])[:, 0], self.targets[rows]).backward()
-        self.optimizer.step()
+
+        def closure():
+            self.optimizer.zero_grad()
+            (
+                loss := nn.functional.mse_loss(self.model(self.inputs[rows])[:, 0], self.targets[rows])
+            ).backward()
+            return loss
+
+        self.optimizer.step(closure)
         self.codistiller.step()
         if self.codistiller.num_steps < self.num_steps:
             return True
@@ -172,6 +178,10 @@ def has_alarm(make_optimizer, num_steps, num_rows, before_finish=lambda _: None)
 
 def test_the_large_update_after_an_outer_step_is_no_jump():
     assert not has_alarm(lambda weights: torch.optim.SGD(weights, lr=0.1), 250, 512)
+
+
+def test_a_solver_that_returns_to_the_sites_optimum_in_one_update_does_not_jump():
+    assert not has_alarm(torch.optim.LBFGS, 300, 512)
 
 
 @pytest.mark.parametrize(

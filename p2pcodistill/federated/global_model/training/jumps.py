@@ -19,11 +19,14 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 from torch import Tensor, nn
+from torch.optim import LBFGS
+from torch.utils.hooks import RemovableHandle
 
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.group.host_memory import spare_bytes
 from p2pcodistill.core.models.copying import on_host
 from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.strategies.optimizers import Optimizers, watch_optimizers
 
 _NUM_TENSORS, _NUM_NUMBERS = 6, 32
 _NUM_RECENT = 16
@@ -37,9 +40,9 @@ _COPY_SHARE = 0.25
 """Of the host's spare memory, for the weights that a script is about to replace."""
 
 type Point = NDArray[np.float64]
-type Kind = Literal["update", "written", "settled", "seen"]
-"""A sample is of the weights after an update, of those that the global model has written, of those that a schedule-free
-optimizer has made of them, or of some that were elsewhere."""
+type Kind = Literal["update", "solved", "written", "settled", "seen"]
+"""A sample is of the weights after an update or after a solver's step, of those that the global model has written, of those
+that a schedule-free optimizer has made of them, or of some that were elsewhere."""
 
 
 class Trail:
@@ -114,12 +117,16 @@ class Jumps:
         self._pending: list[tuple[Kind, Tensor]] = []
         self._last: Tensor | None = None
         self._trained: dict[str, Tensor] = {}  # what `load_state_dict` has replaced since the last update
-        self._hook: Any = None
+        self._hooks: list[RemovableHandle] = []
+        self._stepped: Callable[[], Optimizers] | None = watch_optimizers(None)
 
     def note(self, kind: Kind) -> None:
         """Sample the weights as they are now, without waiting for their device."""
         if self._watched is None:
             self._watch()
+        if kind == "update" and self._stepped is not None:
+            stepped, self._stepped = self._stepped(), None
+            self._watch_solvers(stepped)
         if (sample := self._sample(self._watched or {})) is None:
             return
         if self._judges:
@@ -183,8 +190,8 @@ class Jumps:
 
     def close(self) -> None:
         """Leave the model as it was."""
-        if self._hook is not None:
-            self._hook.remove()
+        while self._hooks:
+            self._hooks.pop().remove()
         self._trained = {}
 
     def _swap(self) -> None:
@@ -220,7 +227,15 @@ class Jumps:
         self._watched = {names[index]: weights[names[index]] for index in chosen}
         self._shapes = {name: to_local(each).shape for name, each in self._watched.items()}
         with contextlib.suppress(RuntimeError):  # TorchScript takes no hooks
-            self._hook = self._part.module.register_load_state_dict_pre_hook(_LoadHook(self))  # type: ignore[no-untyped-call]
+            self._hooks.append(self._part.module.register_load_state_dict_pre_hook(_LoadHook(self)))  # type: ignore[no-untyped-call]
+
+    def _watch_solvers(self, stepped: Optimizers) -> None:
+        """One step of L-BFGS may lead back to the site's optimum. So only what happens between its steps is judged."""
+        watched = {*map(id, (self._watched or {}).values())}
+        for each in stepped.each:
+            if isinstance(each, LBFGS) and not watched.isdisjoint(map(id, each.param_groups[0]["params"])):
+                self._hooks.append(each.register_step_pre_hook(lambda *_: self.note("update")))
+                self._hooks.append(each.register_step_post_hook(lambda *_: self.note("solved")))
 
     def _weights(self) -> dict[str, Tensor]:
         travelling = self._part.names
