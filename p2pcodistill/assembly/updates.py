@@ -26,7 +26,7 @@ class Updates:
 
     def __init__(self, codistiller: Codistiller, step: int, num_steps: int | None) -> None:
         self._codistiller, self._step = codistiller, step
-        codistiller.plan_steps(num_steps if num_steps and num_steps > 0 else None)
+        codistiller.plan_steps(num_steps if num_steps is not None and num_steps >= 0 else None)
         if codistiller.exchanging is not None:
             codistiller.exchanging.repeats_from_zero = not (step or codistiller.has_budget)
         codistiller.wait()

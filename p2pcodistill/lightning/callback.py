@@ -390,7 +390,7 @@ def _site_of(trainer: Trainer) -> dict[str, Any]:
 def _num_steps_of(trainer: Trainer) -> int | None:
     num_steps = trainer.estimated_stepping_batches
     has_one = len(trainer.optimizers) == 1  # Lightning counts the steps of all
-    return int(num_steps) if has_one and 0 < num_steps < math.inf else None
+    return int(num_steps) if has_one and 0 <= num_steps < math.inf else None
 
 
 def _is_last_step(trainer: Trainer) -> bool:

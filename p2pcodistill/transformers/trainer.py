@@ -454,7 +454,9 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
             advice="give the trainer an eval_dataset with labels",
         )
         with fit_to_copy(self.model):
-            self.codistilled_updates = Updates(self.codistiller, self.state.global_step, self.state.max_steps)
+            self.codistilled_updates = Updates(
+                self.codistiller, self.state.global_step, self.state.max_steps or None
+            )
         self._tokens = TokenCount(self.get_tp_size() * self.get_cp_size())
         if self.codistiller.has_budget:
             self._budget = Budget(self, self.codistiller)

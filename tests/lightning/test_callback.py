@@ -116,6 +116,20 @@ def test_a_step_for_each_update_and_none_is_lost_by_a_stop(
     assert not hasattr(model, "codistiller"), "it could not be copied or saved with the model"
 
 
+@pytest.mark.filterwarnings("ignore:.*length.* is zero")
+def test_a_loader_without_any_batch_is_no_finished_training(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    trainer = make_trainer(exchange := ScriptedExchange(), tmp_path, monkeypatch, max_epochs=2)
+    with pytest.raises(ConfigError, match="without any step"):
+        trainer.fit(
+            Classifier(),
+            DataLoader(torch.eye(3), batch_size=4, drop_last=True),
+            DataLoader(torch.eye(3), batch_size=3),
+        )
+    assert not exchange.published
+
+
 def test_a_stop_at_the_last_step_leaves_a_finished_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -20,7 +20,7 @@ class Progress:
         """Raises ConfigError for a `num_tokens` that is no count."""
         self._num_steps = self._given_steps = num_steps
         self.has_given_steps = num_steps is not None
-        """Whether the script has told `join` its steps. Those of a loader without any batch are 0."""
+        """Whether the script or its trainer has told its steps. Those of a loader without any batch are 0."""
         self.budget_tokens = tokens_of(num_tokens)
         """The tokens after which training ends; 0 if steps end it."""
         self.num_tokens = 0
@@ -37,6 +37,7 @@ class Progress:
     def plan(self, num_steps: int | None) -> None:
         """A trainer has found out how many updates it makes, perhaps anew. What the script has told `join` stands."""
         self._num_steps = self._given_steps or num_steps
+        self.has_given_steps |= num_steps is not None
         vars(self).pop("planned_steps", None)
 
     def length(self, step: int) -> float | None:
