@@ -12,7 +12,7 @@ AVERAGE = {"codistillation": {"averaging_share": "auto"}}
 
 @pytest.mark.parametrize(
     ("tables", "num_blocks_bytes"),
-    [({}, 4 + 3 * 2 + 1), (AVERAGE, 3 * 4 + 3 * 2 + 1), ({"global_model": {}}, 4 + 4 * 2 + 2)],
+    [({}, 4 + 3 * 2 + 1), (AVERAGE, 3 * 4 + 3 * 2 + 1), ({"global_model": {}}, 4 + 5 * 2 + 2)],
     ids=[
         "a snapshot, three references and codes",
         "also a second snapshot and a backup",
