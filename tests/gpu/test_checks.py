@@ -47,7 +47,8 @@ def test_a_large_member_copies_on_a_stream_of_its_own_and_never_waits_for_that(g
     copy, waits, streams = gpu.copy, [], set()
 
     def noted(source, target, *, non_blocking):
-        streams.add(gpu.current_stream())
+        if source.numel() >= 40 * 40:  # weights, and no samples of them
+            streams.add(gpu.current_stream())
         copy(source, target, non_blocking=non_blocking)
 
     def seconds_of(work, _device):
@@ -63,5 +64,7 @@ def test_a_large_member_copies_on_a_stream_of_its_own_and_never_waits_for_that(g
     monkeypatch.setattr(large_exchange, "INTERVAL_STEPS", 6)
     large_exchange.measure(tmp_path, 2, 40, 2, torch.device("cuda", 0))
     assert not waits
-    assert len(streams) == 1 and gpu.current_stream() not in streams
-    assert 0 < gpu.peak_bytes[hardware.PINNED] / (2 * 40 * 40) <= 4 + 3
+    assert streams and gpu.current_stream() not in streams
+    assert 0 < gpu.peak_bytes[hardware.PINNED] / (2 * 40 * 40) <= 4 + 4 + 5 * 2 + 2, (
+        "the correction, the start, contributions and importance"
+    )

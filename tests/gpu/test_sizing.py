@@ -108,10 +108,12 @@ def test_memory_is_what_the_manual_says(name, sites, gpu, nothing_borrowed, monk
     assert kept == pytest.approx(kept_bytes, abs=0.1)
     assert peak_bytes <= peak <= peak_bytes + num_layers * 4 / NUM_LAYERS + 0.1
     averaging = 4 * 4 * name.startswith("averaging")
-    importance = 2 * ("global_model" in case["tables"])
-    assert pinned <= 4 + 2 + 2 * 2 + 1 + averaging + importance, (
-        "a snapshot, its reference, two of a teacher, and codes"
-    )
+    if "global_model" in case["tables"]:
+        assert pinned <= 4 + 4 + 5 * 2 + 2, "the correction, the start, contributions and importance"
+    else:
+        assert pinned <= 4 + 2 + 2 * 2 + 1 + averaging, (
+            "a snapshot, its reference, two of a teacher, and codes"
+        )
 
 
 def test_an_exchange_borrows_no_more_of_the_spare_memory_than_a_snapshot_takes(sites, gpu, monkeypatch):

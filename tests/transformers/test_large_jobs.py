@@ -40,7 +40,8 @@ def test_sigterm_ends_with_a_checkpoint_of_that_step_and_is_not_published_as_fin
     assert trainer.codistiller.stop_requested and [path.name for path in tmp_path.iterdir()] == [
         "checkpoint-3"
     ]
-    assert (members.metadata_in("berlin").step, members.metadata_in("berlin").is_final) == (3, False)
+    # One update is less than an interval, so it stays in the training checkpoint.
+    assert (members.metadata_in("berlin").step, members.metadata_in("berlin").is_final) == (2, False)
 
     trainer = make_trainer(tmp_path, BERLIN, max_steps=6)
     trainer.train(resume_from_checkpoint=True)

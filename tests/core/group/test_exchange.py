@@ -323,7 +323,7 @@ def test_a_script_that_just_ends_has_handed_over_what_it_published(
 ) -> None:
     result = run_script(USER_SCRIPT, launch(spec))
     assert (result.returncode, result.stderr) == (0, "")
-    stub_node.wait_for(lambda: bool(stub_node.frames) and stub_node.frames[-1].step == 10)
+    stub_node.wait_for(lambda: bool(stub_node.frames) and stub_node.frames[-1].step == 8)
 
 
 FORKING_SCRIPT = """

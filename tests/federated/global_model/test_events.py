@@ -280,7 +280,7 @@ def test_a_script_that_makes_no_step_after_a_revocation_gets_no_model(
     monkeypatch.setattr(Student, "update", lambda student: student.codistiller.finish())
     consortium.copies.revoke("c")
     consortium.settle()
-    assert all(consortium.outcomes[name].said == Naming("no member", "step") for name in "abd")
+    assert all(consortium.outcomes[name].said == Naming("without any step") for name in "abd")
 
 
 def test_the_running_statistics_of_a_dead_member_are_left_out() -> None:

@@ -150,7 +150,7 @@ def test_a_run_reports_its_events_and_leaves_a_model(spec: GroupSpec, run: Any, 
     assert all(event.distillation_loss is None for event in measured)
     published = [frame.step for frame in stub_node.frames]
     skipped = [event.step for event in events if isinstance(event, SnapshotSkipped)]
-    assert sorted(published + skipped) == [2, 5, 10, 12] and published[-1] == 12, "the last step is published"
+    assert sorted(published + skipped) == [4, 8, 12] and published[-1] == 12, "the last step is published"
     assert isinstance(stub_node.messages[-1], Left), "everything was handed over before the end"
     load_model(LSTMModel(spec.task), spec.model_path)
 
