@@ -42,8 +42,8 @@ def test_each_arm_learns() -> None:
     given = job, deal(job, Path(), 0), 0
     found = random_jobs.baselines(*given) | random_jobs.together(*given)
     assert all(fmean(each["errors"][0]) < 0.6 for each in found.values())
-    assert len({tuple(each["losses"]) for each in found.values()}) == 6
-    assert found["codistilled"]["errors"] == found["alone"]["errors"]  # its teachers are still waiting
+    assert len({tuple(each["losses"]) for each in found.values()}) == 7
+    assert found["codistilled"]["losses"][1] < found["alone"]["losses"][1]
     lone = found["alone"]["passes"]
     assert found["equal"]["passes"] == lone and found["tuned"]["passes"][0] > 1.5 * lone[0]
     assert found["averaged"]["passes"][0] > lone[0]
@@ -96,7 +96,7 @@ def test_the_table_counts_clear_changes() -> None:
 
 
 def test_a_small_site_gains_by_training_all_architectures() -> None:
-    job = replace(TINY, num_rows=(120, 20), num_steps=60)
+    job = replace(TINY, num_rows=(120, 20), num_steps=120)
     alone, taught, averaged = (architectures.measure(job, Path(), 0, arm) for arm in architectures.ARMS)
     assert averaged["own"][1] < 0.8 * alone["own"][1] and taught["own"] != alone["own"]
     assert alone["work"] == [1, 1] and 1 < taught["work"][0] < 2 <= averaged["work"][0]

@@ -47,7 +47,7 @@ def test_a_large_member_copies_on_a_stream_of_its_own_and_never_waits_for_that(g
     copy, waits, streams = gpu.copy, [], set()
 
     def noted(source, target, *, non_blocking):
-        if source.numel() >= 40 * 40:  # weights, and no samples of them
+        if source.numel() >= 40 * 40 and source.is_floating_point():  # weights, and no samples or importance
             streams.add(gpu.current_stream())
         copy(source, target, non_blocking=non_blocking)
 

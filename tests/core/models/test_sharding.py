@@ -270,7 +270,7 @@ def the_ranks_own_losses_give_one_weight() -> None:
 
         run.codistiller.context.judge.serve(validate=validate, advice="")
         run.codistiller.step()
-        assert run.codistiller.context.fit.weights == {"tokyo": 1.0}
+        assert run.codistiller.context.fit.weights == {"tokyo": 0.25}, "the most that so few rows give"
         run._advance(tokens)
 
 
