@@ -10,6 +10,8 @@ The sites train in the named ways, or else in all of the job's, with an upload o
 the same start and on the same batches, and alone for `longer`: for as many steps as give it the work of the dearest way.
 All take the learning rate that suits a lone site. With the word `search`, a lone site only tries that rate, half of it
 and twice it, and gives its validation loss as the figure `price_tried`.
+The weight decay is 0.1, except in `scarce`. There, every arm tries three with the first seed, and keeps the one with the
+lowest mean validation loss for all seeds. The field `decay` gives it, and `tried` has those losses.
 
 - The figure is the work: the rows that have gone through the model and its copies, against those alone. A training row
   counts three times.
@@ -24,8 +26,9 @@ import itertools
 import json
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from statistics import fmean
 from typing import Any, TypeAlias
@@ -63,6 +66,9 @@ class Job:
     num_steps: int = 1000
     num_sites: int = 2
     ways: tuple[str, ...] = (*WAYS,)
+    decay: float = 0.1
+    other_decays: tuple[float, ...] = ()
+    """Further weight decays that every arm tries."""
 
     @property
     def sizes(self) -> tuple[int, int, int]:
@@ -77,7 +83,7 @@ class Job:
 
 JOBS = {
     "text": Job(16_000, 0.004),
-    "scarce": Job(920, 0.008),
+    "scarce": Job(920, 0.008, other_decays=(0.3, 0.9)),
     "photos": Job(2000, 0.016, is_text=False),
     "long": Job(64_000, 0.004, num_steps=4000, ways=("averaged",)),
     "three": Job(920, 0.008, num_sites=3, ways=("codistilled",)),
@@ -106,7 +112,7 @@ def deal(folder: Path, rows: dict[str, Any], job: Job, seed: int) -> list[Path]:
     for index, (site, hand) in enumerate(zip(job.sites, hands, strict=True)):
         parts = zip(PARTS, np.split(hand, np.cumsum(job.sizes[:-1])), strict=True)
         arrays = {part + suffix: array[own] for part, own in parts for suffix, array in rows.items()}
-        settings = {"num_steps": job.num_steps, "rate": job.rate, "seed": seed}
+        settings = {"num_steps": job.num_steps, "rate": job.rate, "decay": job.decay, "seed": seed}
         np.savez(folder / f"{site}.npz", **arrays, **settings, batch_seed=100 * seed + index)
     return [folder / f"{site}.json" for site in job.sites]
 
@@ -146,17 +152,27 @@ def _against(sites: Sites, lone: Sites) -> dict[str, Any]:
     return {key: [round(each[key], 4) for each in found] for key in found[0]}
 
 
-def measure(rows: dict[str, Any], job: Job, seed: int) -> Iterator[tuple[str, dict[str, Any]]]:
-    """Each arm's name, and each of its figures for each site."""
-    lone, most_work = alone(rows, job, seed), 1.0
-    yield "alone", _against(lone, lone)
+def measure(
+    rows: dict[str, Any], job: Job, seed: int, chosen: dict[str, float]
+) -> Iterator[tuple[str, dict[str, Any]]]:
+    """Each arm's name, and each of its figures for each site. An arm that has not `chosen` its weight decay yet does so."""
+
+    def best(arm: str, job: Job, train: Callable[..., Sites]) -> tuple[Sites, dict[str, Any]]:
+        decays = [chosen[arm]] if arm in chosen else [job.decay, *job.other_decays]
+        runs = {decay: train(rows, replace(job, decay=decay), seed) for decay in decays}
+        losses = {decay: fmean(site["val_loss"] for site in sites) for decay, sites in runs.items()}
+        chosen[arm] = min(losses, key=losses.__getitem__)
+        tried = {f"{decay:g}": round(loss, 4) for decay, loss in losses.items()}
+        return runs[chosen[arm]], {"decay": chosen[arm], "tried": tried}
+
+    (lone, search), most_work = best("alone", job, alone), 1.0
+    yield "alone", _against(lone, lone) | search
     for way in job.ways:
-        yield way, (each := _against(together(rows, job, seed, way), lone))
+        sites, search = best(way, job, partial(together, way=way))
+        yield way, (each := _against(sites, lone) | search)
         most_work = max(most_work, fmean(each["work"]))
-    yield (
-        "longer",
-        _against(alone(rows, replace(job, num_steps=round(most_work * job.num_steps)), seed), lone),
-    )
+    sites, search = best("longer", replace(job, num_steps=round(most_work * job.num_steps)), alone)
+    yield "longer", _against(sites, lone) | search
 
 
 def _search(rows: dict[str, Any], name: str, seed: int) -> None:
@@ -180,13 +196,14 @@ def main(arguments: list[str]) -> None:
     if len(kinds := {JOBS[name].is_text for name in names}) != 1:
         raise UserError(f"after the data, name jobs that are all on text or all on photos: {', '.join(JOBS)}")
     rows = read_rows(source, is_text=kinds.pop())
+    chosen: dict[str, dict[str, float]] = {name: {} for name in names}
     for seed, name in itertools.product(seeds or [0], names):
         if "search" in words:
             _search(rows, name, seed)
             continue
         job = replace(JOBS[name], ways=tuple(word for word in words if word in WAYS) or JOBS[name].ways)
         on = f"{job.num_sites} sites, {job.num_steps} steps at a rate of {job.rate:g}, {job.num_rows} rows a site"
-        for arm, each in measure(rows, job, seed):
+        for arm, each in measure(rows, job, seed, chosen[name]):
             work, case = round(fmean(each["work"]), 4), f"{name}-{arm} seed {seed}"
             print_figure("price", work, "of the work alone", on=on, case=case, **each)
 

@@ -28,14 +28,14 @@ class PriceSite:
         with np.load(result.with_suffix(".npz")) as stored:
             self._parts = {part: _tensors(stored[part], stored.get(f"{part}_labels")) for part in PARTS}
             self._num_steps, seed = int(stored["num_steps"]), int(stored["seed"])
-            self._learning_rate = float(stored["rate"])
+            self._learning_rate, decay = float(stored["rate"]), float(stored["decay"])
             self._generator = torch.Generator().manual_seed(int(stored["batch_seed"]))
         torch.manual_seed(seed)
         inputs = self._parts["training"][0]
         self._is_text = not inputs.is_floating_point()
         self._work, self._batch_size = Work(), 16 if self._is_text else 32
         self.model = self._work.watch(Transformer() if self._is_text else cifar10.network(inputs.shape[-1]))
-        self._optimizer = torch.optim.AdamW(self.model.parameters(), weight_decay=0.1, fused=True)
+        self._optimizer = torch.optim.AdamW(self.model.parameters(), weight_decay=decay, fused=True)
 
     def loss(self, model: nn.Module, part: str = "validation") -> Tensor:
         """The mean over the rows of this `part`."""

@@ -52,6 +52,32 @@ def test_a_teacher_in_each_step_adds_a_third_to_the_work(tmp_path: Path) -> None
     assert 1.25 < site.train(student)["passes"] / lone_passes < 1.35  # the first steps have no teacher yet
 
 
+def test_each_arm_keeps_the_decay_that_validates_best_with_the_first_seed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    def train(rows: object, job: price.Job, seed: int, way: str = "") -> price.Sites:
+        val_loss = abs(job.decay - (0.3 if way else 0.9) * (1 - seed))
+        return [{"val_loss": val_loss, "loss": 1 + job.decay, "passes": 1, "thread_s": 1}]
+
+    monkeypatch.setattr(price, "alone", train)
+    monkeypatch.setattr(price, "together", train)
+    job, chosen = price.Job(100, 0.01, ways=("averaged",), other_decays=(0.3, 0.9)), {}
+    for seed in (0, 1):
+        found = dict(price.measure(TEXT, job, seed, chosen))
+        assert [each["decay"] for each in found.values()] == [0.9, 0.3, 0.9]
+        assert found["averaged"]["gain"] == pytest.approx([1 - 1.3 / 1.9], abs=1e-4)
+        assert all(len(each["tried"]) == (1 if seed else 3) for each in found.values())
+
+
+def test_the_decay_reaches_the_optimizer(tmp_path: Path) -> None:
+    norms = []
+    for decay in (0.1, 10.0):
+        (result, _) = price.deal(tmp_path, TEXT, price.Job(40, 0.01, num_steps=2, decay=decay), 0)
+        (site := PriceSite(result)).train()
+        norms.append(sum(each.detach().norm() for each in site.model.parameters()))
+    assert norms[1] < 0.95 * norms[0]
+
+
 def test_sites_on_photos_run_at_real_nodes() -> None:
     labels = np.arange(3200) % 10
     rows = {
@@ -59,7 +85,7 @@ def test_sites_on_photos_run_at_real_nodes() -> None:
         "_labels": labels,
     }
     job = price.Job(100, 0.005, is_text=False, num_steps=40, ways=("averaged", "global"))
-    found = dict(price.measure(rows, job, 0))
+    found = dict(price.measure(rows, job, 0, {}))
     averaged = found["averaged"]
     assert min(averaged["work"]) > 1 and averaged["teachers"] == [0, 0] and min(averaged["exchanges"]) > 0
     assert max(averaged["loss"] + found["alone"]["loss"]) < np.log(10)
