@@ -3,7 +3,7 @@
 #   podman build --target cpu -t p2pcodistill:cpu .      or: docker build -f Containerfile ...
 #   podman build --target cuda -t p2pcodistill:cuda .
 #   podman build --target relay -t p2pcodistill:relay .
-ARG BASE=docker.io/library/python:3.14-slim
+ARG BASE=docker.io/library/python:3.15-slim
 
 FROM ${BASE} AS python
 RUN apt-get update \

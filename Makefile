@@ -1,9 +1,12 @@
 # Every target sets up what it needs: the first call creates .venv, later ones start at once.
 #   PYTHON    the interpreter to use (3.14 or newer; that of .python-version is preferred)
+#   OLDEST_PYTHON  Python 3.14, for test-oldest and for hivemind
 #   PIP_ARGS  extra arguments for pip, for example to choose a CPU or CUDA build of torch (see CONTRIBUTING)
 #   WITH_UV   if set, uv installs all but torch: sooner, but from PyPI, whatever pip is told. If that fails, pip does
-PYTHON ?= $(shell for p in python$$(cat .python-version) python3 python3.15; do $$p -c $(SUPPORTED) 2>/dev/null && { echo $$p; break; }; done)
+PYTHON ?= $(shell for p in python$$(cat .python-version) python3 $(OLDEST_PYTHON); do $$p -c $(SUPPORTED) 2>/dev/null && { echo $$p; break; }; done)
+OLDEST_PYTHON ?= python3.14
 SUPPORTED := 'import sys; sys.exit(sys.version_info < (3, 14))'
+VERSION := 'import sys; print(*sys.version_info[:2], sep=".")'
 PIP_ARGS ?=
 # Settings for other projects must not reach into this environment.
 unexport PYTHONPATH PYTHONOPTIMIZE PYTHONSAFEPATH PYTHONWARNINGS PYTEST_ADDOPTS PYTEST_PLUGINS PYTEST_DISABLE_PLUGIN_AUTOLOAD
@@ -17,13 +20,15 @@ READY := $(VENV)/.ready
 PINS := --constraint constraints.txt
 INSTALL = $(BIN)/python -m pip install --quiet --no-compile $(PINS) $(PIP_ARGS)
 COMPILE := PYTHONDONTWRITEBYTECODE= $(BIN)/python -c
-# For the benchmarks against hivemind, which needs an older torch, Flower and torchft.
+# For the benchmarks against Flower, torchft and hivemind. The last needs an older torch, which has no build for 3.15.
 PEERS := .venv-peers
 PEERS_READY := $(PEERS)/.ready
-# The newer of the two releases of torchtitan that the recipe takes; the older is in .venv.
+# The newer of the two releases of torchtitan that the recipe takes; the older is in every environment. Its libraries grain
+# and array-record have no build for 3.15, so only test-oldest installs it.
 TITAN := $(VENV)/newest-torchtitan
 TITAN_READY := $(TITAN)/.ready
 NEWEST := .venv-newest
+OLDEST := .venv-oldest
 ARGS ?=
 PYTEST := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 
@@ -32,7 +37,7 @@ GPU_PACKAGES = blake3 blosc2 cryptography msgpack networkx numpy pcodec psutil p
 GPU_BUNDLE := build/gpu-check
 GPU_PYTHON ?= $(shell cat .python-version)
 
-.PHONY: demo reproduce test test-all test-newest quick fuzz soak check docs site results bench bench-peers gpu-check gpu-bundle test-gpu-bundle clean help
+.PHONY: demo reproduce test test-all test-newest test-oldest quick fuzz soak check docs site results bench bench-peers gpu-check gpu-bundle test-gpu-bundle clean help
 
 demo: $(DEMO_READY) ## two sites codistil on real text, with a live view; ends with a table and a report
 	$(BIN)/p2pcodistill simulate simulations/pair.toml $(ARGS)
@@ -44,7 +49,7 @@ reproduce: $(READY) ## run the scenarios of simulations/RESULTS.md; takes hours,
 test: $(TEST_READY) ## the quick tests, and real nodes in each way: five to eight minutes on two cores
 	$(PYTEST) -n 2 -m "not slow and not soak" $(ARGS)
 
-test-all: $(TEST_READY) $(TITAN_READY) ## all tests but the drills of make soak: about 45 minutes on two cores
+test-all: $(TEST_READY) ## all tests but the drills of make soak: about 45 minutes on two cores
 	$(PYTEST) -n 3 $(ARGS) # 3 even on two cores: tests with real processes wait
 
 test-newest: ## all tests without constraints.txt, in a fresh .venv-newest
@@ -52,6 +57,10 @@ test-newest: ## all tests without constraints.txt, in a fresh .venv-newest
 	$(MAKE) $(NEWEST)/.ready-for-tests VENV=$(NEWEST) PINS=
 	@$(NEWEST)/bin/python -m pip freeze | grep -E '^(torch|transformers)[= ]'
 	$(MAKE) test-all VENV=$(NEWEST) PINS=
+
+test-oldest: $(OLDEST)/constraints.txt ## real nodes in each way, and torchtitan 0.4.0, with Python 3.14 and the lower bounds of pyproject.toml, in .venv-oldest
+	$(MAKE) $(OLDEST)/newest-torchtitan/.ready VENV=$(OLDEST) PYTHON="$(OLDEST_PYTHON)" PINS="--constraint $<"
+	$(OLDEST)/bin/python -m pytest -n 2 --dist loadfile -m "smoke or oldest" $$(grep -rlE --include 'test_*.py' 'mark\.(smoke|oldest)' tests) $(ARGS)
 
 quick: $(TEST_READY) ## make test without its real nodes
 	$(PYTEST) -n 2 -m "not slow and not smoke and not soak" $(ARGS)
@@ -108,11 +117,11 @@ gpu-bundle: $(DEMO_READY) ## build/gpu-check.tar.gz: the same for a machine with
 	tar -czf $(GPU_BUNDLE).tar.gz -C build gpu-check
 
 test-gpu-bundle: $(TEST_READY) ## build that archive, and run its checks with tiny models in an environment that only has PyTorch
-	$(MAKE) gpu-bundle GPU_PYTHON=$$($(BIN)/python -c 'import sys; print(*sys.version_info[:2], sep=".")')
+	$(MAKE) gpu-bundle GPU_PYTHON=$$($(BIN)/python -c $(VERSION))
 	$(BIN)/python tests/try_gpu_bundle.py $(GPU_BUNDLE).tar.gz
 
 clean: ## remove the virtual environments and caches, but not runs/
-	rm -rf $(VENV) $(PEERS) $(NEWEST) .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis build *.egg-info
+	rm -rf $(VENV) $(PEERS) $(NEWEST) $(OLDEST) .mypy_cache .pytest_cache .ruff_cache .import_linter_cache .hypothesis build *.egg-info
 
 help: ## this list
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed -E 's/^([a-z-]+):.*## /  make \1\t/'
@@ -122,7 +131,9 @@ $(READY): INCLUDED := $(TEST_READY)
 $(TEST_READY): EXTRAS := [test]
 $(READY) $(TEST_READY) $(DEMO_READY): pyproject.toml constraints.txt
 	@test -n "$(PYTHON)" && "$(PYTHON)" -c $(SUPPORTED) || \
-	  { echo "p2pcodistill needs Python 3.14 or newer: install one, or call make PYTHON=/path/to/python3.14" >&2; exit 2; }
+	  { echo "p2pcodistill needs Python 3.14 or newer: install one, or call make PYTHON=/path/to/python3.15" >&2; exit 2; }
+	@test ! -e $(BIN)/python || test "$$($(BIN)/python -c $(VERSION))" = "$$("$(PYTHON)" -c $(VERSION))" || \
+	  { echo "$(VENV) has another Python than $(PYTHON): delete that folder, or call make PYTHON=python$$($(BIN)/python -c $(VERSION))" >&2; exit 2; }
 	@echo "Installing into $(VENV): this takes a few minutes, once."
 	"$(PYTHON)" -m venv $(VENV)
 	@# The pip that comes with Python takes three times as long to choose among the files of an index.
@@ -135,17 +146,22 @@ $(READY) $(TEST_READY) $(DEMO_READY): pyproject.toml constraints.txt
 	@$(COMPILE) 'import p2pcodistill.training.trainer.main, torch._dynamo, matplotlib.figure'
 	@touch $@ $(INCLUDED) $(DEMO_READY)
 
+$(OLDEST)/constraints.txt: pyproject.toml constraints.txt tools/oldest.py
+	rm -rf $(OLDEST) && mkdir $(OLDEST)
+	"$(OLDEST_PYTHON)" tools/oldest.py >$@ || { rm $@; echo "This needs Python 3.14: install it, or call make OLDEST_PYTHON=/path/to/python3.14" >&2; exit 2; }
+
 $(TITAN_READY): tests/integration/titan-requirements.txt | $(TEST_READY)
 	rm -rf $(TITAN)
 	$(BIN)/python -m pip install --quiet --no-compile --no-deps $(PIP_ARGS) --target $(TITAN) --requirement $<
 	@touch $@
 
-$(PEERS_READY): Makefile
-	"$(PYTHON)" -m venv $(PEERS)
+$(PEERS_READY): Makefile | $(DEMO_READY)
+	"$(OLDEST_PYTHON)" -m venv --clear $(PEERS)
 	$(PEERS)/bin/pip install --quiet $(PIP_ARGS) 'hivemind==1.1.12' 'torch==2.13.0'
-	$(PEERS)/bin/pip install --quiet --target $(PEERS)/flower 'flwr==1.47.0'
+	@# The other two run with the Python of .venv.
+	$(BIN)/python -m pip install --quiet --target $(PEERS)/flower 'flwr==1.47.0'
 	@# torchft runs with the PyTorch of .venv, and with the version of opentelemetry that it names. It has to be
 	@# compiled with Rust; if that fails, only its own benchmark is left out.
-	-$(PEERS)/bin/pip install --quiet --target $(PEERS)/torchft --no-deps 'torchft==0.2.0' && \
-	  $(PEERS)/bin/pip install --quiet --target $(PEERS)/torchft 'opentelemetry-sdk==1.39.*' 'opentelemetry-exporter-otlp-proto-http==1.39.*'
+	-$(BIN)/python -m pip install --quiet --target $(PEERS)/torchft --no-deps 'torchft==0.2.0' && \
+	  $(BIN)/python -m pip install --quiet --target $(PEERS)/torchft 'opentelemetry-sdk==1.39.*' 'opentelemetry-exporter-otlp-proto-http==1.39.*'
 	@touch $@

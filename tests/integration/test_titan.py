@@ -149,7 +149,8 @@ async def test_both_sites_save_the_same_model_and_a_start_by_hand_leaves_it(site
     assert saved and files() == saved
 
 
-@pytest.mark.skipif(not NEWEST.exists(), reason="`make test-all` installs torchtitan 0.4.0")
+@pytest.mark.oldest
+@pytest.mark.skipif(not NEWEST.exists(), reason="`make test-oldest` installs torchtitan 0.4.0")
 async def test_both_sites_save_the_same_model_with_the_newest_release(sites, folder, monkeypatch):
     monkeypatch.setenv("PYTHONPATH", str(NEWEST), prepend=os.pathsep)
     monkeypatch.setenv("TITAN_FOLDER", str(folder))
