@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from dataclasses import dataclass
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass, replace
 from typing import TypeAlias
 
 from p2pcodistill.report.history import SiteHistory
@@ -56,3 +56,22 @@ def headline_arms(arms: Iterable[tuple[Kind, str]]) -> dict[Kind, str]:
     for kind, name in dict.fromkeys(arms):
         names.setdefault(kind, []).append(name)
     return {kind: of[0] for kind, of in names.items() if kind != "pooled" or len(of) == 1}
+
+
+def with_like_losses(arms: Sequence[ArmResult]) -> list[ArmResult]:
+    """The `arms`, with final losses of one kind.
+
+    If `finish()` has changed a site's weights, their loss is that of `validate`, and the script may log another kind. All
+    sites then end with the figure of `validate`, if they have one.
+    """
+    lasts = [of.last_evaluation for arm in arms for of in arm.sites.values() if of.last_evaluation]
+    if all(last.is_logged or last.validate_loss is None for last in lasts):
+        return [*arms]
+
+    def of_validate(history: SiteHistory) -> SiteHistory:
+        last = history.last_evaluation
+        if last is None or last.validate_loss is None or not history.evaluations:
+            return history
+        return replace(history, evaluations=[*history.evaluations[:-1], (last.step, last.validate_loss)])
+
+    return [replace(arm, sites={name: of_validate(of) for name, of in arm.sites.items()}) for arm in arms]

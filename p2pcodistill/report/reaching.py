@@ -1,24 +1,28 @@
 """The learning curve of an arm, and when it comes down to the best loss of another one.
 
-The curve of an arm with several sites is their mean. Two equal curves have a ratio of 1, and overfitting makes no baseline
-easier to reach: its best loss counts, not its last one.
+Sites and seeds may differ in their length, and in the steps at which they evaluate. So curves are averaged by progress, the
+share of its own length that each has come, and the last point of a mean is the mean of the final figures.
+
+Two equal curves have a ratio of 1. Overfitting makes no baseline easier to reach: its best loss counts, not its last one.
 """
 
 from __future__ import annotations
 
+import bisect
 import itertools
 import math
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from statistics import fmean
 
 from p2pcodistill.report.history import SiteHistory
 
 
 @dataclass(frozen=True, slots=True)
 class Point:
-    """The mean over an arm's sites at one of their evaluations."""
+    """An evaluation of a site, or the mean over an arm's sites at the same progress."""
 
-    step: int
+    step: float
     loss: float
     seconds: float
     """Since the start of the arm; virtual seconds in virtual time."""
@@ -35,33 +39,98 @@ AXES: Mapping[str, Callable[[Point], float]] = {
 """The amounts that an arm takes to reach a loss."""
 
 
-def mean_curve(histories: Sequence[SiteHistory], *, is_joint: bool = False) -> list[Point]:
-    """A point for each step that was evaluated by every site that had started by then: sites may join late.
+def _site_curve(history: SiteHistory, late_s: float) -> list[Point]:
+    """The evaluations of a site that has started `late_s` after its arm. Its final model is charged with all its bytes: a
+    node counts them only now and then, and the others' final models need what it sends after its own last evaluation."""
+    curve = []
+    for step, loss in history.evaluations:
+        detail = history.evaluation_details[step]
+        curve.append(Point(step, loss, late_s + detail.time_s, detail.num_bytes_sent, detail.metrics))
+    if curve and history.reached_end:
+        curve[-1] = replace(curve[-1], num_bytes=history.num_bytes_sent)
+    return curve
 
-    If the sites trained together (`is_joint`), seconds count from the start of the first one; otherwise, each has its own.
+
+def mean_curve(histories: Sequence[SiteHistory], *, is_joint: bool = False) -> list[Point]:
+    """The mean over the sites, from where all have been evaluated to where the first has not got any further.
+
+    If the sites trained together (`is_joint`), seconds count from the start of the first one, and a site that joins late is
+    left out until then. Otherwise, each has its own time.
     """
-    all_losses = [dict(history.evaluations) for history in histories]
     starts_s = [history.start_unix_s or 0.0 for history in histories]
     late_s = [start_s - min(starts_s) if is_joint else 0.0 for start_s in starts_s]
-    first_steps = [min(of, default=0) for of in all_losses]
     points = []
-    for step in sorted(set().union(*all_losses)):
-        begun = [index for index, first in enumerate(first_steps) if first <= step]
-        if not all(step in all_losses[index] for index in begun):
-            continue
-        losses = [all_losses[index] for index in begun]
-        details = [histories[index].evaluation_details[step] for index in begun]
-        names = set.intersection(*(set(detail.metrics) for detail in details))
-        points.append(
-            Point(
-                step,
-                math.fsum(of[step] for of in losses) / len(losses),
-                max(late_s[index] + detail.time_s for index, detail in zip(begun, details, strict=True)),
-                sum(detail.num_bytes_sent for detail in details),
-                {name: math.fsum(d.metrics[name] for d in details) / len(details) for name in sorted(names)},
+    for row in _by_progress([*map(_site_curve, histories, late_s, strict=True)], _lengths(histories)):
+        known = [point for point in row if point is not None]
+        seconds = max(point.seconds for point in known)
+        if all(point is not None or start_s > seconds for point, start_s in zip(row, late_s, strict=True)):
+            names = sorted(set.intersection(*(set(point.metrics) for point in known)))
+            points.append(
+                Point(
+                    fmean(point.step for point in known),
+                    fmean(point.loss for point in known),
+                    seconds,
+                    sum(point.num_bytes for point in known),
+                    {name: fmean(point.metrics[name] for point in known) for name in names},
+                )
             )
-        )
     return points
+
+
+def _lengths(histories: Sequence[SiteHistory]) -> list[float]:
+    """The step of each site's final evaluation. One that has not got there goes by its plan, or else by the longest."""
+    lasts = [history.evaluations[-1][0] if history.evaluations else 0 for history in histories]
+    return [
+        last if history.reached_end else max(last, history.state.num_steps or max(lasts))
+        for history, last in zip(histories, lasts, strict=True)
+    ]
+
+
+def side_by_side(curves: Sequence[Sequence[Point]], *, are_finished: bool = True) -> Iterator[list[Point]]:
+    """The points of all `curves` at the same progress, wherever all have one. Unless they `are_finished`, their lengths are
+    not known, and they go by their steps."""
+    lasts = [curve[-1].step if curve else 0 for curve in curves]
+    for row in _by_progress(curves, lasts if are_finished else [max(lasts) for _ in lasts]):
+        if len(known := [point for point in row if point is not None]) == len(row):
+            yield known
+
+
+def _by_progress(curves: Sequence[Sequence[Point]], lengths: Sequence[float]) -> Iterator[list[Point | None]]:
+    """A row for each share of its length at which a curve has a point, until the first of them ends. The others are
+    interpolated there; None before their first point."""
+    if not (curves and all(curves)):
+        return
+    shares = [
+        [round(point.step / length, 12) if length else 1.0 for point in curve]
+        for curve, length in zip(curves, lengths, strict=True)
+    ]
+    end = min(of[-1] for of in shares)
+    for share in sorted({share for of in shares for share in of if share <= end}):
+        yield [_at(share, of, curve) for of, curve in zip(shares, curves, strict=True)]
+
+
+def _at(share: float, shares: Sequence[float], curve: Sequence[Point]) -> Point | None:
+    index = bisect.bisect_left(shares, share)
+    if shares[index] == share:
+        return curve[index]
+    if index == 0:
+        return None
+    one, other = curve[index - 1 : index + 1]
+    weight = (share - shares[index - 1]) / (shares[index] - shares[index - 1])
+
+    def between(before: float, after: float) -> float:
+        return before + weight * (after - before)
+
+    return Point(
+        between(one.step, other.step),
+        between(one.loss, other.loss),
+        between(one.seconds, other.seconds),
+        round(between(one.num_bytes, other.num_bytes)),
+        {
+            name: between(one.metrics[name], other.metrics[name])
+            for name in one.metrics.keys() & other.metrics
+        },
+    )
 
 
 def best_loss(curve: Sequence[Point]) -> float | None:

@@ -233,7 +233,7 @@ def _baseline_curve(arms: Iterable[ArmResult]) -> list[Point]:
 
 def _steps_ratio(histories: Sequence[SiteHistory], baseline: Sequence[Point]) -> float | None:
     has_steps = all(history.has_steps for history in histories)
-    return steps_ratio(mean_curve(histories), baseline) if baseline and has_steps else None
+    return steps_ratio(mean_curve(histories, is_joint=True), baseline) if baseline and has_steps else None
 
 
 def _all_reduce_bytes_of(arm: ArmResult, history: SiteHistory) -> int | None:

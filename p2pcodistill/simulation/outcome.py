@@ -16,7 +16,7 @@ from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import GroupError, RunFolderError
 from p2pcodistill.report.against_alone import sites_in_words, verdict_table
-from p2pcodistill.report.arms import KINDS, ArmResult, headline_arms
+from p2pcodistill.report.arms import KINDS, ArmResult, headline_arms, with_like_losses
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.main_metric import LOGGED_UNIT
 from p2pcodistill.report.model_files import file_lines
@@ -339,7 +339,7 @@ def read_results(scenario: ScenarioConfig, folder: Path, *, is_partial: bool = F
                 if not is_partial:
                     raise GroupError(failure(job, place, "ended before its training had finished"))
                 arms[job.run] = replace(arms[job.run], is_finished=False)
-    return list(arms.values())
+    return with_like_losses([*arms.values()])
 
 
 def unfinished(scenario: ScenarioConfig, results: Sequence[ArmResult]) -> list[str]:

@@ -83,7 +83,7 @@ def test_without_any_bytes_there_is_no_picture_over_them() -> None:
 def test_steps_at_which_a_seed_diverged_are_left_out() -> None:
     curves = {
         0: [Point(10, 1.0, 1.0, 0, {}), Point(20, math.nan, 2.0, 0, {})],
-        1: [Point(10, 3.0, 1.0, 0, {})],
+        1: [Point(10, 3.0, 1.0, 0, {}), Point(20, 2.0, 2.0, 0, {})],
     }
     figure = loss_curves({"a": ArmFigures("a", "alone", curves, {})}, "steps", loss_unit="nats")
     assert figure is not None

@@ -11,7 +11,7 @@ from matplotlib.axes import Axes
 class LineEnd(NamedTuple):
     """Where a line ends, and the label to write beside it."""
 
-    step: int
+    step: float
     loss: float
     label: str
     colour: str

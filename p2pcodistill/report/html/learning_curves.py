@@ -7,14 +7,15 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, NamedTuple
+from statistics import fmean
+from typing import Any, NamedTuple, TypeAlias
 
 from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import MaxNLocator
 
 from p2pcodistill.report.arms import POOLED_SITE, ArmResult, Kind
-from p2pcodistill.report.history import Curve, SiteHistory
+from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.html.figures import (
     FAINT_INK,
     PANEL_SHARE,
@@ -26,7 +27,11 @@ from p2pcodistill.report.html.figures import (
 )
 from p2pcodistill.report.html.labels import LineEnd, label_ends
 from p2pcodistill.report.main_metric import loss_in_words
+from p2pcodistill.report.reaching import Point, side_by_side
 from p2pcodistill.report.summary import Summary
+
+_Losses: TypeAlias = list[tuple[float, float]]
+"""(step, loss); the step may be a mean."""
 
 LINE_STYLES: dict[Kind, Any] = {"codistilled": "-", "alone": (0, (4, 2)), "pooled": (0, (1, 1.2))}
 OTHER_ARM_STYLES: tuple[Any, ...] = ((0, (6, 1.5, 1, 1.5)), (0, (3, 1, 1, 1, 1, 1)), (0, (8, 1)))
@@ -37,7 +42,7 @@ MANY_COLOURS: dict[Kind, str] = {"codistilled": SITE_COLOURS[0], "alone": SITE_C
 """Of an arm's lines, if there are too many for a colour each."""
 MAX_LABELLED_LINES = 20
 EARLY_SHARE = 0.2
-"""In this first share of the steps, steep losses may be cut off at the top."""
+"""In this first share of a curve's steps, steep losses may be cut off at the top."""
 
 
 def learning_curves(arms: Sequence[ArmResult], summary: Summary) -> Figure:
@@ -50,8 +55,8 @@ def learning_curves(arms: Sequence[ArmResult], summary: Summary) -> Figure:
     """
     with style():
         figure, (axes,) = new_figure(9.0, 4.9)
-        lines = [line for line in _lines(arms) if _over_seeds(line.curves)[0]]
-        shown = [_over_seeds(line.curves)[0] for line in lines]
+        lines = [line for line in _lines(arms) if _mean([line])[0]]
+        shown = [_mean([line])[0] for line in lines]
         is_crowded = len(lines) > MAX_LABELLED_LINES
         if is_crowded:
             colours = {}
@@ -61,7 +66,7 @@ def learning_curves(arms: Sequence[ArmResult], summary: Summary) -> Figure:
             ends = [end for line in lines if (end := _draw_line(axes, line, colours, summary)) is not None]
         last_step = max([1, *(curve[-1][0] for curve in shown)])
         axes.set_xlim(0, last_step)
-        axes.set_ylim(*_loss_range(shown, min(last_step, summary["num_steps"])))
+        axes.set_ylim(*_loss_range(shown))
         axes.set_xlabel("step")
         axes.set_ylabel("held-out " + loss_in_words(summary["loss_unit"], "loss ({})"))
         axes.set_title("Held-out loss of every site" if summary["is_compared"] else "Held-out loss")
@@ -87,7 +92,7 @@ def training_curve(history: SiteHistory) -> Figure:
 
 def _draw_line(axes: Axes, line: _Line, colours: Mapping[str, str], summary: Summary) -> LineEnd | None:
     """Draw one site's line and band. Returns the label for its end; None if the site diverged."""
-    middle, low, high = _over_seeds(line.curves)
+    middle, low, high = _mean([line])
     colour = POOLED_COLOUR if line.site == POOLED_SITE else colours[line.site]
     steps = [step for step, _ in middle]
     axes.plot(
@@ -104,7 +109,7 @@ def _draw_line(axes: Axes, line: _Line, colours: Mapping[str, str], summary: Sum
     if not math.isfinite(last_loss):
         return None
     name = line.arm if line.site == POOLED_SITE else f"{line.site}, {line.arm}"
-    early = "" if last_step >= summary["num_steps"] else f" at step {last_step}"
+    early = "" if last_step >= summary["num_steps"] else f" at step {last_step:.0f}"
     return LineEnd(last_step, last_loss, f"{name}  {last_loss:.3f}{early}", colour)
 
 
@@ -117,9 +122,9 @@ def _draw_many(axes: Axes, lines: Sequence[_Line]) -> list[LineEnd]:
     for (kind, arm), of_arm in by_arm.items():
         colour = MANY_COLOURS.get(kind, POOLED_COLOUR)
         for line in of_arm:
-            middle, _, _ = _over_seeds(line.curves)
+            middle, _, _ = _mean([line])
             axes.plot(*zip(*middle, strict=True), color=colour, linewidth=0.6, alpha=0.3, zorder=2)
-        mean, _, _ = _over_seeds([curve for line in of_arm for curve in line.curves])
+        mean, _, _ = _mean(of_arm)
         if mean and math.isfinite(mean[-1][1]):
             axes.plot(
                 *zip(*mean, strict=True), color=colour, linestyle=of_arm[0].style, linewidth=2.2, zorder=3
@@ -134,8 +139,10 @@ class _Line(NamedTuple):
     arm: str
     """As readers know it: by its name if there are several of its kind."""
     site: str
-    curves: list[Curve]
+    curves: list[list[Point]]
     """The evaluations, a curve per seed."""
+    is_finished: bool
+    """Under all seeds."""
     is_first: bool
     """Whether this is the first arm of its kind."""
     style: Any
@@ -144,7 +151,8 @@ class _Line(NamedTuple):
 def _lines(arms: Iterable[ArmResult]) -> list[_Line]:
     """All lines to draw. Codistilled sites come last, on top, and the first codistilled arm comes last of all."""
     names: dict[Kind, list[str]] = {}
-    curves: dict[tuple[Kind, str, str], list[Curve]] = {}
+    curves: dict[tuple[Kind, str, str], list[list[Point]]] = {}
+    unfinished: set[tuple[str, str]] = set()
     arms = list(arms)
     trained = [history for arm in arms for history in arm.sites.values() if history.has_steps]
     ends = 0, max([1, *(step for history in trained for step, _ in history.evaluations[-1:])])
@@ -156,7 +164,10 @@ def _lines(arms: Iterable[ArmResult]) -> list[_Line]:
             curve = history.evaluations
             if not history.has_steps:  # its loss is a level for the others to reach
                 curve = [(step, loss) for _, loss in curve[-1:] for step in ends]
-            curves.setdefault((arm.kind, arm.name, site), []).append(curve)
+            points = [Point(step, loss, 0.0, 0, {}) for step, loss in curve]
+            curves.setdefault((arm.kind, arm.name, site), []).append(points)
+            if not history.reached_end:
+                unfinished.add((arm.name, site))
     lines = []
     for (kind, name, site), evaluations in curves.items():
         index = names[kind].index(name)
@@ -165,33 +176,35 @@ def _lines(arms: Iterable[ArmResult]) -> list[_Line]:
         word = ARM_WORDS.get(kind, name) if len(names[kind]) == 1 else name
         if word == "codistilled":
             word = next(arm.way for arm in arms if arm.name == name)
-        lines.append(_Line(kind, word, site, evaluations, index == 0, style))
+        lines.append(_Line(kind, word, site, evaluations, (name, site) not in unfinished, index == 0, style))
     return sorted(lines, key=lambda line: (line.kind == "codistilled", line.is_first))
 
 
-def _over_seeds(curves: Sequence[Curve]) -> tuple[Curve, list[float], list[float]]:
-    """Mean, lowest and highest value at the steps that all `curves` have."""
-    by_step = [dict(curve) for curve in curves]
-    steps = [step for step, _ in curves[0] if all(step in values for values in by_step)]
-    values_at = [[values[step] for values in by_step] for step in steps]
-    mean = [(step, sum(values) / len(values)) for step, values in zip(steps, values_at, strict=True)]
-    return mean, [min(values) for values in values_at], [max(values) for values in values_at]
+def _mean(lines: Sequence[_Line]) -> tuple[_Losses, list[float], list[float]]:
+    """Mean, lowest and highest loss over `lines` and their seeds, at the same progress."""
+    curves = [curve for line in lines for curve in line.curves]
+    rows = [*side_by_side(curves, are_finished=all(line.is_finished for line in lines))]
+    losses = [[point.loss for point in row] for row in rows]
+    steps = [fmean(point.step for point in row) for row in rows]
+    return [*zip(steps, map(fmean, losses), strict=True)], [*map(min, losses)], [*map(max, losses)]
 
 
-def _loss_range(curves: Iterable[Curve], num_steps: int) -> tuple[float, float]:
-    points = [(step, loss) for curve in curves for step, loss in curve if math.isfinite(loss)]
+def _loss_range(curves: Iterable[_Losses]) -> tuple[float, float]:
+    points = [
+        (loss, step >= EARLY_SHARE * curve[-1][0])
+        for curve in curves
+        for step, loss in curve
+        if math.isfinite(loss)
+    ]
     if not points:
         return 0.0, 1.0
-    low = min(loss for _, loss in points)
-    high = max(
-        (loss for step, loss in points if step >= EARLY_SHARE * num_steps),
-        default=max(loss for _, loss in points),
-    )
+    low = min(points)[0]
+    high = max((loss for loss, is_late in points if is_late), default=max(points)[0])
     margin = 0.06 * (high - low) or 0.05
     return low - margin, high + margin
 
 
-def _mark_start(axes: Axes, arms: Sequence[ArmResult], last_step: int) -> None:
+def _mark_start(axes: Axes, arms: Sequence[ArmResult], last_step: float) -> None:
     """Shade the steps before any site had a teacher: burn-in, and however long the first checkpoint took."""
     starts = [
         h.first_distilled_step
@@ -224,12 +237,12 @@ def _mark_baseline(
         return
     compared = {figures["seed"] for figures in summary["by_seed"]}
     lines = _lines(arm for arm in arms if arm.seed in compared)
-    lone = [curve for line in lines if line.kind == "alone" and line.is_first for curve in line.curves]
-    baseline_loss = min(loss for _, loss in _over_seeds(lone)[0])
+    lone, _, _ = _mean([line for line in lines if line.kind == "alone" and line.is_first])
+    baseline_loss = min(loss for _, loss in lone)
     axes.axhline(baseline_loss, color=FAINT_INK, linewidth=1.0, linestyle=(0, (6, 3)), zorder=2)
     reached: dict[str, int] = {}
     for line in lines:
-        mean, _, _ = _over_seeds(line.curves)
+        mean, _, _ = _mean([line])
         crossing = next(((step, loss) for step, loss in mean if loss <= baseline_loss), None)
         if line.kind == "codistilled" and line.is_first and crossing is not None:
             if line.site in colours:
@@ -242,7 +255,7 @@ def _mark_baseline(
                     zorder=5,
                     clip_on=False,
                 )
-            reached[line.site] = crossing[0]
+            reached[line.site] = round(crossing[0])
     # Short lines, as the curves cross this level somewhere in the middle.
     text = f"lone sites' mean,\nat best {baseline_loss:.3f}"
     if len(reached) > 2:

@@ -1,6 +1,6 @@
 """An arm's figures under each seed, which claims and comparisons are based on.
 
-The curve of an arm with several sites is their mean: each point is the mean over the sites that were evaluated at that step.
+The curve of an arm with several sites is their mean at the same progress, so it ends with the mean of their final figures.
 Sites that did not finish are left out. Seconds are those of the slowest site, bytes those that all sites sent together.
 """
 
@@ -17,7 +17,7 @@ import numpy as np
 from p2pcodistill.core.runfolder import PREDICTIONS_FILE
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.report.reaching import Point, mean_curve
+from p2pcodistill.report.reaching import Point, mean_curve, side_by_side
 from p2pcodistill.simulation.report.measures import Labels, Probabilities
 
 MAX_PREDICTIONS_BYTES = 1 << 30
@@ -81,11 +81,10 @@ class ArmFigures:
         )
 
     def _curve_of(self, seed: int, histories: Sequence[SiteHistory]) -> list[Point]:
-        whole = {point.step: point for point in self.curves[seed]}
+        curves = mean_curve(histories, is_joint=self.kind == "codistilled"), self.curves[seed]
         return [
-            replace(point, seconds=whole[point.step].seconds, num_bytes=whole[point.step].num_bytes)
-            for point in mean_curve(histories)
-            if point.step in whole
+            replace(own, seconds=whole.seconds, num_bytes=whole.num_bytes)
+            for own, whole in side_by_side(curves, are_finished=self.is_finished)
         ]
 
 
@@ -133,13 +132,13 @@ def arm_figures(
         started = [result for result in results if result.name == name]
         own = [result for result in started if result.is_finished] or started
         sites = {result.seed: _finished_sites(result) for result in own}
+        is_joint = own[0].kind == "codistilled" and own[0].num_sites >= len(
+            own[0].sites
+        )  # not separate pairs
         figures[name] = ArmFigures(
             name,
             own[0].kind,
-            {
-                seed: mean_curve(list(of.values()), is_joint=own[0].kind == "codistilled")
-                for seed, of in sites.items()
-            },
+            {seed: mean_curve(list(of.values()), is_joint=is_joint) for seed, of in sites.items()},
             {result.seed: _predictions(result, folders.get((name, result.seed))) for result in own},
             {seed: _training_loss(list(of.values())) for seed, of in sites.items()},
             own[0].is_finished,

@@ -39,6 +39,7 @@ class ArmRow:
     difference: Spread | None
     """Final loss minus the baseline's under the same seed, over the seeds that both have finished."""
     num_steps: int
+    """Mean over sites and seeds."""
     seconds: float
     """Mean over seeds."""
     num_bytes: float
@@ -145,7 +146,7 @@ def _row(arm: ArmFigures, baseline: ArmFigures | None, metric: str | None) -> Ar
         arm.is_finished,
         _spread(arm.final_losses),
         difference,
-        max((point.step for point in lasts), default=0),
+        round(sum(point.step for point in lasts) / num_seeds),
         sum(point.seconds for point in lasts) / num_seeds,
         sum(arm.num_bytes_sent.values()) / max(1, len(arm.num_bytes_sent)),
         num_compared,

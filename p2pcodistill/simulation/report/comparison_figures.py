@@ -18,7 +18,7 @@ from p2pcodistill.cards.overview import metric_in_words
 from p2pcodistill.report.html.figures import INK, PANEL_SHARE, SITE_COLOURS, new_figure, style
 from p2pcodistill.report.html.labels import LineEnd, label_ends
 from p2pcodistill.report.html.learning_curves import EARLY_SHARE
-from p2pcodistill.report.reaching import AXES, Point
+from p2pcodistill.report.reaching import AXES, Point, side_by_side
 from p2pcodistill.simulation.report.arm_figures import ArmFigures
 from p2pcodistill.simulation.report.comparison import with_spread
 from p2pcodistill.simulation.report.verdicts import Spread
@@ -32,7 +32,7 @@ _LINE_MARKS = ("", "– –  ", "·····  ", "– · –  ")
 """Tells the label of a line from others in the same colour."""
 _MIN_BAR_SHARE = 0.3
 """Bars must differ by at least this share of the longest one, or dots are drawn instead."""
-_LABELS = {"steps": "step", "seconds": "seconds of training", "bytes": "bytes sent"}
+_LABELS = {"steps": "steps per site", "seconds": "seconds of training", "bytes": "bytes sent"}
 
 
 class Look(NamedTuple):
@@ -205,12 +205,9 @@ def _why_no_figure(arm: ArmFigures) -> str:
 def _mean_over_seeds(
     arm: ArmFigures, amount: Callable[[Point], float], value: Callable[[Point], float]
 ) -> list[tuple[float, float, float, float]]:
-    """(amount, mean value, lowest, highest) at each step at which every seed has a finite one."""
-    by_step = [{point.step: point for point in curve} for curve in arm.curves.values()]
-    steps = sorted(set.intersection(*(set(of) for of in by_step))) if by_step else []
+    """(amount, mean value, lowest, highest) at each progress at which every seed has a finite one."""
     line = []
-    for step in steps:
-        points = [of[step] for of in by_step]
+    for points in side_by_side([*arm.curves.values()], are_finished=arm.is_finished):
         values = list(map(value, points))
         if all(map(math.isfinite, values)):
             mean_amount = math.fsum(map(amount, points)) / len(points)
