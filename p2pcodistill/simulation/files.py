@@ -24,9 +24,7 @@ from __future__ import annotations
 
 import os
 import shutil
-import socket
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -39,12 +37,12 @@ from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.config.codistillation import CHOSEN_PACE
 from p2pcodistill.core.config.site import PeerConfig
 from p2pcodistill.core.files.atomic import write_durably
-from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.runfolder import SCENARIO_FILE
 from p2pcodistill.core.topology.build import files_of, map_files
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.simulation.data import ScenarioText, task_of_site
 from p2pcodistill.simulation.jobs import Job, SiteRun, seeded_training
+from p2pcodistill.simulation.loopback import member_at
 from p2pcodistill.simulation.scenario.model import DATA_KEYS_OF_TEXT, DECIDED_BY_SIMULATION, ScenarioConfig
 from p2pcodistill.simulation.scenario.script import script_group
 from p2pcodistill.simulation.scenario.synthetic import TRAINING_TABLES
@@ -52,7 +50,6 @@ from p2pcodistill.simulation.scenario.tables import SiteConfig
 
 LATEST_LINK = "latest"
 _SIMULATOR_EVENTS_FILE = "simulator.jsonl"
-_LOOPBACK = "127.0.0.1"
 
 Dialled: TypeAlias = Callable[[str, str, str], str | None]
 """(site, peer, address at which the peer listens) -> the address that the site is given for it, if any."""
@@ -193,20 +190,6 @@ def _toml(table: dict[str, Any]) -> str:
 # --- nodes -------------------------------------------------------------------------------------------------------
 
 
-def free_ports(count: int, *, taken: set[int]) -> list[int]:
-    """`count` distinct TCP ports that are free on loopback now and not in `taken`, to which they are added."""
-    ports: list[int] = []
-    with ExitStack() as bound:  # all stay bound until the last one is found, so that none is found twice
-        while len(ports) < count:
-            listener = bound.enter_context(socket.socket())
-            listener.bind((_LOOPBACK, 0))
-            port: int = listener.getsockname()[1]
-            if port not in taken:
-                taken.add(port)
-                ports.append(port)
-    return ports
-
-
 def node_files(job: Job, folder: Path) -> list[NodeFiles]:
     """The files of the job's nodes in the run folder, in the order of its sites."""
     arm = folder / job.run
@@ -216,11 +199,6 @@ def node_files(job: Job, folder: Path) -> list[NodeFiles]:
 def simulator_events(job: Job, folder: Path) -> Path:
     """The log to which the simulation writes the job's faults and link statistics, as events."""
     return folder / job.run / _SIMULATOR_EVENTS_FILE
-
-
-def loopback(port: int) -> str:
-    """The address of a node on this machine."""
-    return f"tcp://{_LOOPBACK}:{port}"
 
 
 def write_node_files(
@@ -237,10 +215,9 @@ def write_node_files(
     site to listen at. `dialled` decides which address each site is given for its peers: by default, where they listen.
     """
     files = node_files(job, folder)
-    identities = [_identity(place) for place in files]
     members = [
-        PeerConfig(name=site.name, public_identity=str(identity.public), address=address)
-        for site, identity, address in zip(job.sites, identities, addresses, strict=True)
+        member_at(place.site, place.node_file.with_suffix(".key"), address)
+        for place, address in zip(files, addresses, strict=True)
     ]
     for site, place in zip(job.sites, files, strict=True):
         place.run_folder.mkdir(parents=True, exist_ok=True, mode=0o700)
@@ -248,16 +225,6 @@ def write_node_files(
         table = config.model_dump(mode="json", exclude_none=True, exclude_unset=scenario.has_script)
         place.node_file.write_text(_toml(table), encoding="utf-8")
     return files
-
-
-def _identity(place: NodeFiles) -> Identity:
-    key_file = place.node_file.with_suffix(".key")
-    if key_file.exists():
-        return Identity.load(key_file)
-    identity = Identity.generate()
-    key_file.parent.mkdir(parents=True, exist_ok=True)
-    identity.save(key_file)
-    return identity
 
 
 def remove_job(job: Job, folder: Path) -> None:

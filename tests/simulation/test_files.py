@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import socket
+import itertools
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -20,8 +20,6 @@ from p2pcodistill.errors import RunFolderError
 from p2pcodistill.simulation.data import ScenarioText, prepare_data
 from p2pcodistill.simulation.files import (
     create_run_folder,
-    free_ports,
-    loopback,
     node_files,
     point_latest,
     scenario_toml,
@@ -29,6 +27,7 @@ from p2pcodistill.simulation.files import (
     write_scenario,
 )
 from p2pcodistill.simulation.jobs import make_jobs
+from p2pcodistill.simulation.loopback import loopback
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.training.tasks.language_model.site_text import load_site_text
@@ -155,10 +154,10 @@ def prepare(scenario: ScenarioConfig, run_root: Path) -> tuple[Path, dict[tuple[
     """Write all files, move the folder, and read them back as a node would: (folder, {(run, site): config})."""
     folder = create_run_folder(run_root, scenario.name, NOON)
     scenario = write_scenario(scenario, prepare_data(scenario), folder)
-    jobs, taken = make_jobs(scenario), set[int]()
+    jobs, ports = make_jobs(scenario), itertools.count(5600)
     for job in jobs:
         written = write_node_files(
-            job, scenario, folder, addresses=list(map(loopback, free_ports(len(job.sites), taken=taken)))
+            job, scenario, folder, addresses=[loopback(next(ports)) for _ in job.sites]
         )
         assert written == node_files(job, folder)
         assert all(place.run_folder.is_dir() for place in written)
@@ -313,13 +312,3 @@ def test_threads_of_the_plan_and_a_topology_file_reach_the_node(corpus: Path, tm
     topology = build_topology(config.topology, config.ordered_members, base_folder=nodes)
     assert topology.schedule_of("berlin") == ({},)
     assert topology.schedule_of("tokyo") == ({"berlin": 1.0},)
-
-
-def test_free_ports_are_distinct_and_can_be_bound() -> None:
-    taken: set[int] = set()
-    ports = free_ports(20, taken=taken) + free_ports(20, taken=taken)
-    assert len(set(ports)) == 40
-    assert taken == set(ports)
-    with socket.socket() as listener:
-        listener.bind(("127.0.0.1", ports[-1]))
-        assert listener.getsockname()[1] == ports[-1]

@@ -35,8 +35,9 @@ from p2pcodistill.report.against_alone import against_alone, best_arms, verdict,
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.script_result import pass_on_late_warning, require_result
-from p2pcodistill.simulation.files import NodeFiles, loopback, node_files, write_node_files
+from p2pcodistill.simulation.files import NodeFiles, node_files, write_node_files
 from p2pcodistill.simulation.jobs import Job, make_jobs
+from p2pcodistill.simulation.loopback import loopback
 from p2pcodistill.simulation.outcome import report
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig

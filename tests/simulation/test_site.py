@@ -13,7 +13,6 @@ import pytest
 from helpers.living import living_descendants
 from helpers.patience import GENEROUS_S
 
-from p2pcodistill.simulation.files import NodeFiles
 from p2pcodistill.simulation.processes.site_process import SiteProcess
 
 # The node waits for a guard, which waits for a busy worker. Each ends with its parent.
@@ -32,19 +31,16 @@ subprocess.run([sys.executable, __file__, str(depth - 1)])
 
 @pytest.fixture
 def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> SiteProcess:
-    (tmp_path / "run").mkdir()
-    script = tmp_path / "node.py"
-    script.write_text(NODE)
+    (tmp_path / "node.py").write_text(NODE)
     monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2]))
-    place = NodeFiles("berlin", tmp_path / "berlin.toml", tmp_path / "run")
-    return SiteProcess(place, node_command=[sys.executable, str(script), "2"], stop_timeout_s=5.0)
+    return SiteProcess("berlin", tmp_path / "node.log", stop_timeout_s=5.0)
 
 
 async def start(site: SiteProcess) -> list[psutil.Process]:
     """Start the site; returns its processes once the worker, the last of them, is busy."""
-    await site.start()
-    await until(lambda: "busy" in site.place.log.read_text())
-    return living_descendants(str(site.place.log.parents[1]))
+    await site.start([sys.executable, str(site.log.with_suffix(".py")), "2"])
+    await until(lambda: "busy" in site.log.read_text())
+    return living_descendants(str(site.log.parent))
 
 
 async def until(condition: Callable[[], bool]) -> None:

@@ -17,9 +17,10 @@ from p2pcodistill.core.telemetry.node_events import FrameFetched, LinkMeasured
 from p2pcodistill.core.topology.build import build_topology, default_members
 from p2pcodistill.core.transport.shaper import UploadCaps
 from p2pcodistill.simulation.data import prepare_data
-from p2pcodistill.simulation.files import loopback, write_node_files, write_scenario
+from p2pcodistill.simulation.files import write_node_files, write_scenario
 from p2pcodistill.simulation.jobs import make_jobs
 from p2pcodistill.simulation.link_shape import LinkShape
+from p2pcodistill.simulation.loopback import loopback
 from p2pcodistill.simulation.processes.links import PERFECT, neighbour_pairs, upload_caps
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.synthetic.run import SyntheticRun

@@ -8,6 +8,7 @@ process, cleanly at first and by force after a bounded wait.
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 import time
 from collections.abc import Callable, Sequence
@@ -15,6 +16,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeAlias
 
+from p2pcodistill.assembly.config import MAY_DIVERGE_VARIABLE
 from p2pcodistill.assembly.events import from_record
 from p2pcodistill.core.node.workers.group_process import log_tail
 from p2pcodistill.core.telemetry.event import Event
@@ -31,14 +33,15 @@ from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import GroupError, UserError
 from p2pcodistill.report.script_result import pass_on_late_warning
 from p2pcodistill.simulation.faults import FaultSchedule, absentees, joiners, told
-from p2pcodistill.simulation.files import NodeFiles, free_ports, loopback, simulator_events, write_node_files
+from p2pcodistill.simulation.files import NodeFiles, simulator_events, write_node_files
 from p2pcodistill.simulation.hostile import Deed
 from p2pcodistill.simulation.jobs import Job
+from p2pcodistill.simulation.loopback import Ports, loopback
 from p2pcodistill.simulation.processes.clocks import WrongClock
 from p2pcodistill.simulation.processes.links import JobLinks
 from p2pcodistill.simulation.processes.machines import add_impostor, replace_machine
 from p2pcodistill.simulation.processes.namespaces import SiteNetwork
-from p2pcodistill.simulation.processes.site_process import SiteProcess, describe_exit
+from p2pcodistill.simulation.processes.site_process import SiteProcess, describe_exit, tied
 from p2pcodistill.simulation.scenario.faults import NEEDS_RUNNING, FaultConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.job import ScriptJob, script_failure
@@ -62,7 +65,6 @@ class JobRun:
         scenario: ScenarioConfig,
         folder: Path,
         *,
-        taken_ports: set[int],
         node_command: Sequence[str],
         stop_timeout_s: float,
         on_record: OnRecord,
@@ -78,10 +80,11 @@ class JobRun:
         names = [site.name for site in job.sites]
         is_codistilled = job.arm.kind == "codistilled"
         self._network = SiteNetwork(names) if in_namespaces and is_codistilled else None
+        self._ports = Ports()
         if self._network is not None:
             self._addresses = self._network.addresses
         else:
-            ports = free_ports(len(names), taken=taken_ports)
+            ports = self._ports.take(len(names))
             self._addresses = dict(zip(names, map(loopback, ports), strict=True))
         self._faults = scenario.faults
         topology = build_topology(scenario.topology if is_codistilled else "full", names)
@@ -95,6 +98,7 @@ class JobRun:
         self._on_record = on_record
         self._schedule = FaultSchedule(self._faults)
         self._log: EventLog | None = None
+        self._places: dict[str, NodeFiles] = {}
         self._sites: dict[str, SiteProcess] = {}
         self._tails: dict[str, EventTail] = {}
         self._is_wanted = {name: asyncio.Event() for name in names}
@@ -103,7 +107,6 @@ class JobRun:
         self._ended: set[str] = set()  # nodes that have ended by themselves, after training
         self._crashes: dict[str, GroupExited] = {}  # of scripts
         self._crawls: dict[str, asyncio.Task[None]] = {}
-        self._taken_ports = taken_ports
         self._clocks: dict[str, WrongClock] = {}
         self._deeds: dict[str, Deed] = {}  # of sites that are hostile or corrupt since their last start
         self._restarting: set[str] = set()
@@ -127,6 +130,7 @@ class JobRun:
                     for name in fault.sites:
                         folder = self._folder / self._job.run / "clocks" / name
                         self._clocks[name] = self._clocks.get(name) or WrongClock(folder)
+            self._places = {place.site: place for place in places}
             self._sites = {place.site: self._process(place) for place in places}
             self._tails = {place.site: EventTail(place.events) for place in places}
             if self._links is not None:
@@ -157,6 +161,7 @@ class JobRun:
                     self._scripts.close()
                 self._read_events()
             finally:
+                self._ports.close()
                 if self._links is not None:
                     await self._links.close()
                 if self._log is not None and self._links is not None:
@@ -179,23 +184,28 @@ class JobRun:
         if self._scripts is not None:
             environment |= self._scripts.environment(site or place.site, environment)
         return SiteProcess(
-            place,
-            node_command=self._node_command,
+            place.site,
+            place.log,
             stop_timeout_s=self._stop_timeout_s,
-            environment=environment,
+            environment=os.environ | environment | {"PYTHONUNBUFFERED": "1", MAY_DIVERGE_VARIABLE: "yes"},
             working_folder=self._scripts.working_folder(place) if self._scripts else None,
             command_prefix=network.command_prefix(site or place.site) if network else (),
         )
 
+    async def _start(self, site: SiteProcess, place: NodeFiles, command: Sequence[str] | None = None) -> None:
+        """Start the node, or `command` in its place."""
+        await site.start([*tied(command or self._node_command), str(place.node_file.absolute())])
+
     async def _run_site(self, name: str, site: SiteProcess) -> None:
         """Start a site again and again, until it exits by itself or no fault will start it again."""
+        place = self._places[name]
         while self._is_wanted[name].is_set() or name in self._restarting or self._schedule.starts(name):
             await self._is_wanted[name].wait()
             deed = self._deeds.get(name)
             self._read_events()
             self._finished.discard(name)  # it may have finished before this restart
             self._ended.discard(name)
-            await site.start(None if deed is None else (*HOSTILE_COMMAND, deed))
+            await self._start(site, place, None if deed is None else (*HOSTILE_COMMAND, deed))
             self._is_wanted[name].clear()
             try:
                 status = await site.wait()
@@ -206,18 +216,18 @@ class JobRun:
                 # A node that has finished also complains if nothing came of the exchange. The report says so.
                 if status != 0 and not (status == UserError.exit_status and name in self._ended):
                     if name in self._crashes:
-                        raise GroupError(script_failure(self._job, site.place, self._crashes[name]))
-                    raise GroupError(failure(self._job, site.place, describe_exit(status)))
+                        raise GroupError(script_failure(self._job, place, self._crashes[name]))
+                    raise GroupError(failure(self._job, place, describe_exit(status)))
                 return
 
-    async def _run_impostor(self, impostor: SiteProcess) -> None:
+    async def _run_impostor(self, impostor: SiteProcess, place: NodeFiles) -> None:
         try:
-            await impostor.start()
+            await self._start(impostor, place)
             status = await impostor.wait()
         finally:
             await impostor.end()
         if status != 0 and not impostor.is_expected_to_end:
-            raise GroupError(failure(self._job, impostor.place, describe_exit(status)))
+            raise GroupError(failure(self._job, place, describe_exit(status)))
 
     # --- events and faults -----------------------------------------------------------------------------------------
 
@@ -308,14 +318,15 @@ class JobRun:
                 await asyncio.gather(*(site.kill() for site in sites if site.is_running))
                 for name in fault.sites:
                     if fault.kind == "replace":
-                        await asyncio.to_thread(replace_machine, self._sites[name].place)
+                        await asyncio.to_thread(replace_machine, self._places[name])
                     self._ask_to_start(name, "ruin" if fault.kind == "corrupt" else fault.does)
                 self._restarting.difference_update(fault.sites)
             case "impostor":
-                for site in sites:
-                    (port,) = free_ports(1, taken=self._taken_ports)
-                    impostor = self._process(add_impostor(site.place, port=port), site=site.place.site)
-                    self._impostors[impostor] = tasks.create_task(self._run_impostor(impostor))
+                for name in fault.sites:
+                    (port,) = self._ports.take(1)
+                    twin = add_impostor(self._places[name], port=port)
+                    impostor = self._process(twin, site=name)
+                    self._impostors[impostor] = tasks.create_task(self._run_impostor(impostor, twin))
             case "clock":
                 for name in fault.sites:
                     self._clocks[name].set(fault.offset_s or 0.0)

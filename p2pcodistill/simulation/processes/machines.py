@@ -8,7 +8,8 @@ import tomli_w
 
 from p2pcodistill.core.config.strict import load_toml
 from p2pcodistill.simulation.faults import impostor_of
-from p2pcodistill.simulation.files import NodeFiles, loopback
+from p2pcodistill.simulation.files import NodeFiles
+from p2pcodistill.simulation.loopback import loopback
 
 
 def replace_machine(place: NodeFiles) -> None:

@@ -41,6 +41,7 @@ from p2pcodistill.simulation.length import load_with_length
 from p2pcodistill.simulation.outcome import read_results, report
 from p2pcodistill.simulation.processes.job_run import JobRun
 from p2pcodistill.simulation.processes.namespaces import remove_leftovers, require_namespaces
+from p2pcodistill.simulation.processes.site_process import NODE_COMMAND
 from p2pcodistill.simulation.processes.watch import JobWatch, stage_of
 from p2pcodistill.simulation.run_record import (
     Setup,
@@ -60,7 +61,6 @@ from p2pcodistill.simulation.search import SEARCH_FOLDER, choose, describe_choic
 from p2pcodistill.simulation.virtual.pool import VirtualJobs
 from p2pcodistill.training.tasks.preflight import refuse_own_files
 
-NODE_COMMAND = (sys.executable, "-m", "p2pcodistill", "node")
 # On top of the time that a node gives its workers to stop.
 STOP_MARGIN_S = 15.0
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
@@ -300,7 +300,6 @@ class NodeProcesses:
         self._folder = folder
         self._node_command = tuple(node_command)
         self._watch = watch
-        self._ports: set[int] = set()
         self._runs: list[JobRun] = []
         self._stopped_by: signal.Signals | None = None
 
@@ -377,7 +376,6 @@ class NodeProcesses:
             job,
             self._scenario,
             self._folder,
-            taken_ports=self._ports,
             node_command=self._node_command,
             stop_timeout_s=self._scenario.group.stop_grace_s + STOP_MARGIN_S,
             on_record=self._watch.note,

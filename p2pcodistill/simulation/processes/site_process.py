@@ -5,100 +5,109 @@ from __future__ import annotations
 import asyncio
 import os
 import signal
+import sys
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 
 import psutil
 
-from p2pcodistill.assembly.config import MAY_DIVERGE_VARIABLE
 from p2pcodistill.errors import GroupError
-from p2pcodistill.simulation.files import NodeFiles
 
+NODE_COMMAND = (sys.executable, "-m", "p2pcodistill", "node")
 OUTLIVED_TIMEOUT_S = 20.0
 """How long a site's workers may take to end after its node was killed."""
 _SLICE_S = 0.02
 """How long a slowed-down site runs at a time."""
 _LOOK_INTERVAL_S = 0.5
+_GLANCE_S = 0.02
+
+
+def tied(node_command: Sequence[str]) -> list[str]:
+    """`node_command` for a node that dies with this process, also if that is killed."""
+    return [*node_command, "--die-with-parent", str(os.getpid())]
 
 
 @dataclass(eq=False)
 class SiteProcess:
     """One site's node, one process at a time."""
 
-    place: NodeFiles
-    node_command: Sequence[str]
+    name: str
+    log: Path
+    """The node's output is appended to it."""
     stop_timeout_s: float
-    environment: Mapping[str, str] = field(default_factory=dict)
-    """What is added to this process's own."""
+    environment: Mapping[str, str] | None = None
+    """In place of this process's own."""
     command_prefix: Sequence[str] = ()
     """It precedes every command, and must `exec` it."""
     working_folder: Path | None = None
     is_expected_to_end: bool = False
     """Whether this object ended the current or last process."""
-    _process: asyncio.subprocess.Process | None = None
+    process: asyncio.subprocess.Process | None = None
+    """The current or last one."""
 
     @property
     def is_running(self) -> bool:
         """Whether the node is running."""
-        return self._process is not None and self._process.returncode is None
+        return self.process is not None and self.process.returncode is None
 
-    async def start(self, command: Sequence[str] | None = None) -> None:
-        """Start the node, or `command` in its place."""
+    async def start(self, command: Sequence[str]) -> None:
+        """Start the node with this `command`."""
         self.is_expected_to_end = False
-        with self.place.log.open("ab") as log:
+        with self.log.open("ab") as log:
             # Fork in this thread, which lives as long as the process: on Linux, a child's parent-death signal is tied to the
             # thread that created it.
-            self._process = await asyncio.create_subprocess_exec(
+            self.process = await asyncio.create_subprocess_exec(
                 *self.command_prefix,
-                *(command or self.node_command),
-                "--die-with-parent",
-                str(os.getpid()),
-                str(self.place.node_file.absolute()),
+                *command,
                 cwd=self.working_folder,
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                env=os.environ | self.environment | {"PYTHONUNBUFFERED": "1", MAY_DIVERGE_VARIABLE: "yes"},
+                env=self.environment,
                 start_new_session=True,  # Ctrl-C should only reach this process, which then stops the nodes
             )
 
     async def wait(self) -> int:
         """Wait for the process to end; returns its exit status, negative after a signal."""
-        assert self._process is not None
-        return await self._process.wait()
+        assert self.process is not None
+        return await self.process.wait()
 
     async def kill(self) -> None:
         """kill -9 the node, and wait until its workers have ended, too. Raises GroupError if they do not."""
         self.is_expected_to_end = True
-        workers = self._descendants()
+        workers = self.descendants()
         self.kill_now()
         await self.wait()
-        _, outlived = await asyncio.to_thread(psutil.wait_procs, workers, timeout=OUTLIVED_TIMEOUT_S)
-        if outlived:
-            raise GroupError(f"processes of the site {self.place.site} outlived its node: {outlived}")
+        if outlived := await survivors(workers, OUTLIVED_TIMEOUT_S):
+            raise GroupError(f"processes of the site {self.name} outlived its node: {outlived}")
 
     def kill_now(self) -> None:
         """kill -9 the node alone. A guard process ends its workers once the node is gone."""
-        if self._process is not None:
+        self.send(signal.SIGKILL)
+
+    def send(self, number: int) -> None:
+        """Send a signal to the node, if it is running."""
+        if self.process is not None and self.is_running:
             with suppress(ProcessLookupError):
-                self._process.kill()
+                os.kill(
+                    self.process.pid, number
+                )  # `send_signal` may collect the process, and lose its status
 
     async def end(self) -> None:
         """End the process if it is running: SIGTERM, a bounded wait, SIGKILL."""
         if not self.is_running:
             return
-        assert self._process is not None
+        assert self.process is not None
         self.is_expected_to_end = True
-        with suppress(ProcessLookupError):
-            self._process.terminate()
+        self.send(signal.SIGTERM)
         try:
-            await asyncio.wait_for(self._process.wait(), self.stop_timeout_s)
+            await asyncio.wait_for(self.process.wait(), self.stop_timeout_s)
         except TimeoutError:
             self.kill_now()
-            await self._process.wait()
+            await self.process.wait()
 
     async def crawl(self, factor: float) -> None:
         """Run the site's workers at 1 / `factor` of their speed until cancelled, by stopping them most of the time.
@@ -124,20 +133,39 @@ class SiteProcess:
             stopped_s += time.monotonic() - now_s
 
     def _workers(self) -> list[psutil.Process]:
-        below = self._descendants()
+        below = self.descendants()
         with_children = set()
         for process in below:
             with suppress(psutil.NoSuchProcess):
                 with_children.add(process.ppid())
         return [process for process in below if process.pid not in with_children]
 
-    def _descendants(self) -> list[psutil.Process]:
-        if self._process is None:
+    def descendants(self) -> list[psutil.Process]:
+        """All processes below the running node."""
+        if self.process is None or not self.is_running:
             return []
         try:
-            return psutil.Process(self._process.pid).children(recursive=True)
+            return psutil.Process(self.process.pid).children(recursive=True)
         except psutil.NoSuchProcess:
             return []
+
+
+async def survivors(processes: Sequence[psutil.Process], timeout_s: float) -> list[psutil.Process]:
+    """Wait for `processes`, for which asyncio does not wait itself. Returns those that have not ended in that time."""
+    deadline_s = time.monotonic() + timeout_s
+    while True:
+        processes = [*filter(_is_alive, psutil.wait_procs(processes, timeout=0)[1])]
+        if not processes or time.monotonic() >= deadline_s:
+            return processes
+        await asyncio.sleep(_GLANCE_S)
+
+
+def _is_alive(process: psutil.Process) -> bool:
+    """In a container, nobody may collect the dead. A zombie holds its files until its last thread has ended."""
+    try:
+        return process.status() != psutil.STATUS_ZOMBIE or process.num_threads() > 1
+    except psutil.NoSuchProcess:
+        return False
 
 
 def _send(process: psutil.Process, number: signal.Signals) -> bool:

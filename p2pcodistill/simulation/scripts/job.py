@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import os
-import time
 from collections.abc import Mapping
 from contextlib import ExitStack
 from pathlib import Path
 
 from p2pcodistill.assembly.mirror.folders import own_folder
 from p2pcodistill.assembly.mirror.originals import Originals, mirrored
-from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.assembly.this_site import (
     NUM_SITES_VARIABLE,
     NUMBER_VARIABLE,
@@ -30,11 +28,10 @@ from p2pcodistill.report.script_result import OLD_FILES, refusal_in, require_res
 from p2pcodistill.simulation.faults import joiners
 from p2pcodistill.simulation.files import NodeFiles, node_files
 from p2pcodistill.simulation.jobs import Job
+from p2pcodistill.simulation.processes.start_line import StartLine
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.gpus import only_gpus
 
-_CONNECT_S = 10.0
-"""How long sites wait for their links. Some never come about, as between two sites behind NAT."""
 _TRACEBACK = "Traceback (most recent call last)"
 
 
@@ -59,9 +56,10 @@ class ScriptJob:
         self._folders = ExitStack()
         self._start_file = node_files(job, folder.absolute())[0].run_folder.parent / "started"
         late = joiners(scenario.of_arm(job.arm).faults)
-        self._awaited = {site.name: SiteState() for site in job.sites if site.name not in late}
+        self._start_line = StartLine(
+            self._start_file, (site.name for site in job.sites if site.name not in late)
+        )
         self._first_steps: dict[str, int] = {}
-        self._begun_s = time.monotonic()
 
     def working_folder(self, place: NodeFiles) -> Path:
         """Make the folder in which this node and its script start."""
@@ -108,8 +106,7 @@ class ScriptJob:
         """`site` has logged `record`."""
         if record.get("event") == StartFingerprinted.name:
             self._first_steps.setdefault(site, record["step"])
-        if site in self._awaited:
-            self._awaited[site].update(record)
+        self._start_line.note(site, record)
 
     def check(self) -> None:
         """Raise GroupError if the scripts have to be stopped."""
@@ -130,14 +127,7 @@ class ScriptJob:
 
     def start_if_ready(self) -> None:
         """Let the scripts train, once all have joined and their nodes have connected."""
-        for state in self._awaited.values():
-            if not (state.has_joined or state.has_finished or state.state in ("killed", "stopped")):
-                return
-            is_connecting = not self._awaited.keys().isdisjoint(state.missing_neighbours)
-            if is_connecting and time.monotonic() - self._begun_s < _CONNECT_S:
-                return
-        self._awaited = {}
-        self._start_file.touch()
+        self._start_line.open_if_ready()
 
     def close(self) -> None:
         """Tidy the working folders."""

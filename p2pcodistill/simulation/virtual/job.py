@@ -22,8 +22,9 @@ from p2pcodistill.core.group.orphans import die_with_parent
 from p2pcodistill.core.runfolder import SCENARIO_FILE
 from p2pcodistill.errors import UserError
 from p2pcodistill.simulation.faults import impostor_of
-from p2pcodistill.simulation.files import loopback, write_node_files
+from p2pcodistill.simulation.files import write_node_files
 from p2pcodistill.simulation.jobs import Job, make_jobs
+from p2pcodistill.simulation.loopback import loopback
 from p2pcodistill.simulation.processes.machines import add_impostor
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
