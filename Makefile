@@ -106,7 +106,7 @@ bench-peers: $(READY) $(PEERS_READY) ## against Flower (with BANKING77=FOLDER, w
 	$(BIN)/python -m benchmarks $(ARGS) exchange_vs_hivemind
 
 gpu-check: $(DEMO_READY) ## does it work on this machine's GPUs, and what does joining cost there? (ARGS="habits" or "costs" for a part)
-	$(BIN)/python -m benchmarks.gpu_check $(ARGS)
+	$(BIN)/p2pcodistill gpu-check $(ARGS)
 
 gpu-bundle: $(DEMO_READY) ## build/gpu-check.tar.gz: the same for a machine with PyTorch where nothing can be installed
 	rm -rf $(GPU_BUNDLE)

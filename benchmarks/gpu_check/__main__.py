@@ -2,7 +2,7 @@
 
 Each check has processes of its own, so a crash or a time limit ends one check and not the others. Checks of values and
 habits run side by side, as far as there is room. Costs are measured last, and alone. The checks of several ranks run under
-torchrun, with two ranks. If you launch this module with torchrun yourself, only these run, on your ranks.
+torchrun, with two ranks. If you launch this with torchrun yourself, only these run, on your ranks.
 
 Each finding is a line of JSON on the standard output. The exit status is 1 if anything has not passed.
 """
@@ -23,6 +23,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 import torch
 import torch.distributed as dist
 
+from benchmarks import summary
 from benchmarks.cost import gpu_sites
 from benchmarks.gpu_check import averaging, jobs, ranks, real_nodes, values
 from benchmarks.gpu_check.costs import costs_in_words, measure_costs
@@ -33,6 +34,7 @@ from benchmarks.gpu_check.habits.trial import VARIABLES, try_habit
 from benchmarks.gpu_check.resuming import resuming_on_ranks
 from benchmarks.gpu_check.side_by_side import count_places, side_by_side
 from benchmarks.gpu_check.student import GPU, TINY, Scale
+from benchmarks.origin import ROOT, environment_of_children
 from benchmarks.sites.typed_nodes import kill_with_offspring
 
 VALUE_CHECKS: dict[str, Callable[[Scale], Iterator[Finding]]] = {
@@ -78,9 +80,9 @@ LIMIT_S = 300.0
 _TORCHRUN = ("-m", "torch.distributed.run", "--standalone", "--local-addr=127.0.0.1", "--nproc-per-node=2")
 
 
-def main(arguments: Sequence[str]) -> int:
+def main(arguments: Sequence[str], command: str = "python -m benchmarks.gpu_check") -> int:
     """Run the named checks, or all. Returns the exit status; 2 for a name that does not exist, or without a GPU."""
-    options = _parse(arguments)
+    options = _parse(arguments, command)
     if dist.is_torchelastic_launched():
         return _run_as_rank(options.names or [*RANK_CHECKS])
     if options.tiny:
@@ -102,8 +104,8 @@ def main(arguments: Sequence[str]) -> int:
     return _run_all([name for name in wanted if name not in lacks], lacks, num_gpus, options)
 
 
-def _parse(arguments: Sequence[str]) -> argparse.Namespace:
-    parser = argparse.ArgumentParser(prog="python -m benchmarks.gpu_check", description=__doc__)
+def _parse(arguments: Sequence[str], command: str) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog=command, description=__doc__)
     known = [*GROUPS, *NODE_CHECKS, *HABITS, *VALUE_CHECKS, *RANK_CHECKS, *gpu_sites.CASES]
     parser.add_argument(
         "names",
@@ -113,10 +115,13 @@ def _parse(arguments: Sequence[str]) -> argparse.Namespace:
         help=f"checks, or groups of them ({', '.join(GROUPS)}); by default, all",
     )
     parser.add_argument("--tiny", action="store_true", help="try checks on the CPU, with tiny models")
-    parser.add_argument("--store", action="store_true", help="record the costs for `make docs`")
+    parser.add_argument("--store", action="store_true", help="in a clone, record the costs for `make docs`")
     parser.add_argument("--limit", type=float, default=LIMIT_S, metavar="SECONDS", help="for each check")
     parser.add_argument("--here", action="store_true", help=argparse.SUPPRESS)  # in the process of a check
-    return parser.parse_intermixed_args(arguments)
+    options = parser.parse_intermixed_args(arguments)
+    if options.store and not summary.FOLDER.is_dir():
+        parser.error("--store needs a clone: leave it out, since the costs are also on the standard output")
+    return options
 
 
 def _lack_of(name: str) -> str:
@@ -199,7 +204,8 @@ def run_apart(name: str, limit_s: float, *, is_tiny: bool = False) -> bool:
     launcher = _TORCHRUN if name in RANK_CHECKS else ()
     command = [sys.executable, *launcher, "-m", "benchmarks.gpu_check", "--here", name, *["--tiny"] * is_tiny]
     start_s = time.perf_counter()
-    process = subprocess.Popen(command, env=os.environ | VARIABLES)
+    # In the user's folder, `-m` might find another `benchmarks`.
+    process = subprocess.Popen(command, cwd=ROOT, env=environment_of_children() | VARIABLES)
     try:
         status = process.wait(limit_s)
     except subprocess.TimeoutExpired:

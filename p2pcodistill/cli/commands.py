@@ -20,7 +20,9 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from p2pcodistill.assembly.features import command_adders
+from p2pcodistill.cli.examples import add_examples
 from p2pcodistill.cli.frame_arguments import add_frame
+from p2pcodistill.cli.gpu_check import add_gpu_check
 from p2pcodistill.cli.keygen import add_keygen
 from p2pcodistill.cli.node import add_node
 from p2pcodistill.cli.output import drop_output
@@ -32,7 +34,16 @@ from p2pcodistill.core.models.garbage import collect_rarely
 from p2pcodistill.errors import MachineError, UserError, escaped, may_pass
 
 USER_ERROR_STATUS = UserError.exit_status
-_COMMANDS = (add_keygen, add_node, add_status, add_report, add_topology, add_frame)
+_COMMANDS = (
+    add_keygen,
+    add_node,
+    add_status,
+    add_report,
+    add_topology,
+    add_frame,
+    add_examples,
+    add_gpu_check,
+)
 """In the order of `--help`. Those of the features follow."""
 
 _DESCRIPTION = """\
@@ -45,6 +56,8 @@ _EPILOG = """\
 getting started:
   p2pcodistill simulate pair                    try two sites on this machine
   p2pcodistill simulate train.py                see whether your own script gains
+  p2pcodistill examples                         list scripts and files to copy
+  p2pcodistill gpu-check                        try this machine's GPUs
   p2pcodistill keygen berlin                    make a site's identity, for its peers
   p2pcodistill node --name berlin --listen tcp://0.0.0.0:5600 \\
       --script train.py --ranks gpu --peers 'lima=tcp://lima.example:5600#IDENTITY'

@@ -78,7 +78,11 @@ def add_node(commands: Commands) -> None:
         epilog=_EPILOG,
     )
     node.add_argument(
-        "file", metavar="FILE", nargs="?", type=Path, help="the site's file (TOML); see nodes/ for examples"
+        "file",
+        metavar="FILE",
+        nargs="?",
+        type=Path,
+        help="the site's file (TOML); 'p2pcodistill examples' lists some",
     )
     add_set(node)
     training = node.add_argument_group("what trains, and on which GPUs")

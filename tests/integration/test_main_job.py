@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import runpy
-import shlex
 import shutil
 import signal
 import sys
@@ -14,6 +13,7 @@ from types import SimpleNamespace
 
 import pytest
 import torch
+from helpers.readme import node_arguments
 from helpers.tutorials import script_warnings
 
 import p2pcodistill
@@ -40,17 +40,8 @@ def command_in(page: Path, beginning: str) -> str:
 
 def typed_at(site, made, command: str, *, num_ranks: int = 2) -> tuple[str, ...]:
     """Berlin's `command` with real addresses and identities, and so many ranks. Another site swaps names with Berlin."""
-    by_name = {each.name: each for each in made}
-    swapped = {"berlin": site.name, site.name: "berlin"}
-    command = re.sub(rf"\b(berlin|{site.name})\b", lambda name: swapped[name[0]], command)
-    command = re.sub(
-        r"tcp://(\w+)\.example:5600#IDENTITY",
-        lambda peer: f"tcp://127.0.0.1:{by_name[peer[1]].port}#{by_name[peer[1]].identity.public}",
-        command,
-    )
-    command = command.replace("tcp://0.0.0.0:5600", f"tcp://127.0.0.1:{site.port}")
-    assert ".example" not in command and "0.0.0.0" not in command
-    return (*NODE, *shlex.split(re.sub(r"--ranks \w+", f"--ranks {num_ranks}", command))[1:])
+    places = {each.name: (each.port, each.identity.public) for each in made}
+    return (*NODE, *node_arguments(command, site.name, places, num_ranks))
 
 
 def make(sites, run: str, *names: str):

@@ -107,7 +107,7 @@ serves_checkpoints = true           # consent to send the whole model to members
 """,
     "script": """
 [group]
-script = "train.py"                 # yours, with p2pcodistill.join: docs/how-to/training-loop.md, examples/
+script = "train.py"                 # yours, with p2pcodistill.join: docs/how-to/training-loop.md, 'p2pcodistill examples'
 num_ranks = 1                       # for GPUs: their number, and device = "cuda"
 """,
 }
