@@ -20,6 +20,7 @@ import tomli_w
 
 from p2pcodistill.consortium.handover import ListNumber, SignatureText
 from p2pcodistill.consortium.members import MemberList, format_mark, short_digest, unmarked
+from p2pcodistill.consortium.portable_toml import as_toml_1_0
 from p2pcodistill.consortium.settings import check_settings
 from p2pcodistill.consortium.signed_list import SignedList
 from p2pcodistill.core.config.strict import StrictModel, load_toml, parse_model
@@ -113,7 +114,7 @@ class RunFile:
                 decode(path.read_bytes(), path, error=ConfigError).replace("\r\n", "\n").partition(_RULE)[0]
             )
             if short_digest(tomllib.loads(kept)) == self.listed.settings:
-                head = _HEAD_PATTERN.sub(lambda _: comment, kept)  # the lead may be another one now
+                head = _HEAD_PATTERN.sub(lambda _: comment, as_toml_1_0(kept))  # the lead may have changed
         signature = base64.b64encode(self.statement.signature).decode()
         entries = self.listed.model_dump(include=set(_ENTRIES), exclude_defaults=True)
         text = f"{head}{_RULE}\n" + tomli_w.dumps(
