@@ -6,7 +6,6 @@ graph, every edge goes both ways.
 
 from __future__ import annotations
 
-import io
 import math
 import re
 from collections.abc import Collection
@@ -137,7 +136,7 @@ def _parse(path: Path, members: Collection[str]) -> networkx.Graph[Any]:
             listed.add_edges_from(parse_edge_list(text))
             return listed
         if suffix == ".graphml":
-            graph = networkx.read_graphml(io.BytesIO(data)) if is_xml else networkx.parse_graphml(text)
+            graph = graph_formats.parse_graphml(data if is_xml else text)
         else:
             graph = (graph_formats.parse_gml if suffix == ".gml" else graph_formats.parse_node_link)(text)
         return graph_formats.name_by_label(graph, members)

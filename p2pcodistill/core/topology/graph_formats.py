@@ -1,15 +1,18 @@
-"""Reads GML and node-link JSON with networkx, and finds the names of sites in what yEd, Gephi, igraph and d3 write.
+"""Reads GML, GraphML and node-link JSON with networkx, and finds the names of sites in what yEd, Gephi, igraph and d3 write.
 
 Some of these number the nodes, and keep the names of sites in a label.
 """
 
 from __future__ import annotations
 
+import difflib
+import io
 import json
 import re
 from collections import Counter
 from collections.abc import Collection
 from typing import TYPE_CHECKING, Any
+from xml.etree import ElementTree
 
 import networkx
 
@@ -39,6 +42,19 @@ def parse_gml(text: str) -> Graph:
     return _relabelled(graph, labels) if len(labels) == len(graph) else graph
 
 
+def parse_graphml(content: bytes | str) -> Graph:
+    """Parse GraphML. Raises TopologyError if an edge ends at a node that is not listed."""
+    graph: Graph = (
+        networkx.read_graphml(io.BytesIO(content))
+        if isinstance(content, bytes)
+        else networkx.parse_graphml(content)
+    )
+    _require_listed(
+        graph, [node.get("id") for node in ElementTree.fromstring(content).iterfind(".//{*}node")]
+    )
+    return graph
+
+
 def parse_node_link(text: str) -> Graph:
     """Parse node-link JSON. Raises TopologyError if it is another kind of JSON, or if its links are ambiguous."""
     table = json.loads(text)
@@ -55,7 +71,21 @@ def parse_node_link(text: str) -> Graph:
     # A multigraph, because others would merge edges that are listed twice. networkx 1 wrote the graph's own attributes as a
     # list, and none of them is used.
     document = table | {"nodes": nodes, key: links, "multigraph": True, "graph": {}}
-    return networkx.node_link_graph(document, edges=key)
+    graph: Graph = networkx.node_link_graph(document, edges=key)
+    _require_listed(graph, [*networkx.node_link_graph(document | {key: []}, edges=key)])
+    return graph
+
+
+def _require_listed(graph: Graph, ids: list[Any]) -> None:
+    """networkx makes a new node of a misspelt end of an edge. A file that lists no nodes at all is a list of edges."""
+    known = set(ids)
+    if ids and (strangers := [node for node in graph if node not in known]):
+        by_name = {str(each): each for each in ids}
+        near = difflib.get_close_matches(str(strangers[0])[:100], by_name, n=1)
+        advice = f"correct it to {by_name[near[0]]!r:.60}" if near else "correct it"
+        raise TopologyError(
+            f"an edge ends at {strangers[0]!r:.60}, which is the id of no node: {advice}, or add it to the nodes"
+        )
 
 
 def _by_id(links: list[dict[str, Any]], ids: list[Any], *, may_be_positions: bool) -> list[dict[str, Any]]:

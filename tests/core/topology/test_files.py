@@ -275,3 +275,17 @@ def test_positions_of_nodes_may_have_a_point_or_quotes(tmp_path, kind):
     table = {"directed": True, "nodes": ["a", "b"], "links": [{"source": kind(0), "target": kind(1)}]}
     (file := tmp_path / "g.json").write_text(json.dumps(table))
     assert read_graph_file(file).edges == (("a", "b", 1.0),)
+
+
+@pytest.mark.parametrize("suffix", [".json", ".graphml"])
+def test_a_misspelt_end_of_an_edge_is_no_new_site(tmp_path, suffix):
+    path = tmp_path / f"graph{suffix}"
+    write_graph(path, networkx.path_graph(["berlin", "tokyo", "lima"]))
+    path.write_text("tokio".join(path.read_text().rsplit("tokyo", 1)))
+    with pytest.raises(TopologyError, match=r"'tokio', which is the id of no node: correct it to 'tokyo'"):
+        read_graph_file(path)
+
+
+def test_json_without_any_nodes_is_a_list_of_edges(tmp_path):
+    (path := tmp_path / "graph.json").write_text('{"nodes": [], "links": [{"source": "a", "target": "b"}]}')
+    assert read_graph_file(path).nodes == ("a", "b")
