@@ -30,7 +30,7 @@ from p2pcodistill.notebook.model import Model
 from p2pcodistill.notebook.settings import assignments_of, path_of, pictures_here
 from p2pcodistill.own_model.recommendation import find_recommended, forget
 from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.training.tasks.model_folder import read_json
+from p2pcodistill.training.tasks.model_folder import read_json, refuse_script
 
 _FRAMES = "data-frames"
 _SOURCE = "run_site"
@@ -80,7 +80,7 @@ class SiteRun:
             The model.
 
         Raises:
-            ConfigError: The site has no such model.
+            ConfigError: The site has no such model, or has trained with a script, whose results `load_weights` loads.
         """
         if which == "global":
             return Model(self.folder)
@@ -92,6 +92,7 @@ class SiteRun:
         for path in (files[which].with_suffix(""), files[which]) if which in files else ():
             if path.exists():
                 return Model(path)
+        refuse_script(self.folder, "alone" if which == "lone" else "kept")
         needed = "trains_baseline=True" if which == "lone" else "a global model with own_model_share above 0"
         raise ConfigError(f"{self.folder} has no {which} model: that takes a finished run with {needed}")
 
@@ -99,7 +100,8 @@ class SiteRun:
         """How good the site's models are on its own validation rows.
 
         Returns:
-            A data frame with a row for each model, and a column for each metric.
+            A data frame with a row for each model, and a column for each metric. Without a global model, the one
+            that the site has ended with is called `final`.
 
         Raises:
             ConfigError: pandas is not installed.
@@ -126,7 +128,8 @@ class SiteRun:
     def _figures(self) -> dict[str, dict[str, float]]:
         scores = self._state.scores
         if (compared := scores.compared) is None:
-            return {"global": dict(scores.figures)} if scores.figures else {}
+            name = "global" if self._state.has_global_model or self._state.is_exact else "final"
+            return {name: dict(scores.figures)} if scores.figures else {}
         loss_name = compared.loss_name.replace(" ", "_")
         return {
             name: {loss_name: loss, **compared.metrics.get(name, {})}

@@ -14,7 +14,7 @@ from typing import Any
 from p2pcodistill.assembly.config.tasks import TaskConfig
 from p2pcodistill.assembly.config.tasks.base import DataSource
 from p2pcodistill.core.config.strict import StrictModel, override, parse_model
-from p2pcodistill.core.runfolder import CONFIG_FILE, RunPaths
+from p2pcodistill.core.runfolder import CONFIG_FILE, KEPT_MODEL_FILE, RunPaths
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.migrations.run_folder import upgraded_model_task, without_site_paths
 from p2pcodistill.training.config import TASKS
@@ -101,8 +101,11 @@ def _model_in(path: Path) -> Path:
             raise ConfigError(f"{path} is no model: name a run folder or a model first, and then the data")
         return path if _is_run_folder(path.parent) or not _is_model_folder(path.parent) else path.parent
     file = RunPaths(path).model
+    found = next((model for model in (file.with_suffix(""), file) if model.exists()), None)
+    if found is None:
+        refuse_script(path)
     if _is_run_folder(path):
-        if found := next((model for model in (file.with_suffix(""), file) if model.exists()), None):
+        if found:
             return found
         raise ConfigError(
             f"{path} has no model: a built-in task writes it after its last step, so let the run finish"
@@ -118,6 +121,17 @@ def _model_in(path: Path) -> Path:
     )
     hint = f"name that of one site, such as {inner[0]}" if inner else "name one of these"
     raise ConfigError(f"{path} is neither a site's run folder nor a model's folder: {hint}")
+
+
+def refuse_script(folder: Path, which: str = "kept") -> None:
+    """Raise ConfigError if a script has trained in this run `folder`, with the call of `load_weights` for `which` model."""
+    group = read_json(folder / CONFIG_FILE).get("group") if _is_run_folder(folder) else None
+    if (isinstance(group, dict) and group.get("script")) or (folder / KEPT_MODEL_FILE).is_file():
+        more = "" if which == "kept" else f", {which!r}"
+        raise ConfigError(
+            f"a script has trained in {folder}, and only its code can build the model: do that, and call "
+            f"p2pcodistill.load_weights(model, {str(folder)!r}{more})"
+        )
 
 
 def _is_run_folder(path: Path) -> bool:
