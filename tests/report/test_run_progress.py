@@ -52,6 +52,20 @@ def test_nothing_is_estimated_before_there_is_something_to_go_by(clock: Clock) -
     assert progress.running() == ["alone (step 160 of 200)"] and progress.waiting() == ["pooled"]
 
 
+def test_sites_of_unequal_length_never_get_beyond_the_last_step() -> None:
+    pair = job("pair", num_sites=2)
+    seen = []
+    for site, step, num_steps in (
+        ("long", 100, 600),
+        ("short", 20, 20),
+        ("long", 600, None),
+        ("short", 40, None),
+    ):
+        pair.advance(site, step, num_steps, 0.0)
+        seen.append((pair.step, pair.num_steps))
+    assert seen == [(50, 600), (60, 310), (310, 310), (320, 320)]
+
+
 def test_the_pace_is_that_of_the_kind_where_one_of_it_has_ended(clock: Clock) -> None:
     slow, quick = job("codistilled 0", 300), job("alone 0")
     waiting = [job("codistilled 1", 300), job("alone 1"), job("pooled 1")]

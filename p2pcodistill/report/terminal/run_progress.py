@@ -43,9 +43,10 @@ class JobProgress:
     """Of a finished job: how long the whole of it takes."""
     num_steps: int | None = None
     step: int = 0
-    """The mean over its sites."""
+    """Like `num_steps`, the mean over its sites."""
     _begun_s: float = 0.0
     _steps: dict[str, int] = field(default_factory=dict)
+    _lengths: dict[str, int] = field(default_factory=dict)
     _share_before: float = 0.0
     _first: tuple[float, float] | None = None
     _last: tuple[float, float] = (0.0, 0.0)
@@ -54,16 +55,22 @@ class JobProgress:
     @property
     def share(self) -> float:
         """The share of it that is done, between 0 and 1."""
-        return min(1.0, self.step / self.num_steps) if self.num_steps else 0.0
+        return self.step / self.num_steps if self.num_steps else 0.0
 
     def begin(self, now_s: float) -> None:
         """It starts to run."""
         self.state, self._begun_s = "running", now_s
 
     def advance(self, site: str, step: int, num_steps: int | None, now_s: float) -> None:
-        """One of its sites is at `step`."""
-        self.num_steps = num_steps or self.num_steps
+        """One of its sites is at `step`. Those that have not told their length are taken to be like the others, and a
+        script may make more steps than it has told."""
         self._steps[site] = step
+        if num_steps:
+            self._lengths[site] = num_steps
+        if self._lengths:
+            usual = sum(self._lengths.values()) // len(self._lengths)
+            lengths = [max(at, self._lengths.get(name, usual)) for name, at in self._steps.items()]
+            self.num_steps = (sum(lengths) + usual * (self.num_sites - len(lengths))) // self.num_sites
         self.step = sum(self._steps.values()) // self.num_sites
         self._last = now_s, self.share
         if now_s - self._begun_s < _SETTLING_S:
