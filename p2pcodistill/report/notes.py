@@ -95,7 +95,8 @@ def _on_exchange(history: SiteHistory) -> Iterator[str]:
     if has_declined_all(history.state):
         yield from (f"{told}." for told in never_averaged(history.state))
     for teacher, relay in history.relays.items():
-        yield f"could not connect to {whom}{teacher}: {relay} relayed its {what}."
+        if teacher in history.state.neighbours:  # other members are not meant to be connected
+            yield f"could not connect to {whom}{teacher}: {relay} relayed its {what}."
     for origin, num_bytes in history.num_bytes_relayed.items():
         yield f"fetched {decimal(num_bytes)} of {what} of {origin} only to relay them to others."
     for teacher, gated in history.last_gatings.items():

@@ -87,6 +87,8 @@ def test_a_quarantine_is_over_when_its_time_is() -> None:
 def test_plain_lines_tell_at_once_what_peers_do() -> None:
     stream = io.StringIO()
     view = PlainView("title", stream, lambda: 1000.0)
+    view.update("ring", "berlin", to_record(STARTED, time_unix_s=1000.0))
+    num_before = len(stream.getvalue())
     for event in (
         PeerSuspected("tokyo", 12.0),
         PeerRecovered("tokyo", 31.0),
@@ -94,17 +96,19 @@ def test_plain_lines_tell_at_once_what_peers_do() -> None:
         MemberTrustChanged("lima", False, "its key was revoked"),
         TeacherRelayed("tokyo", "oslo"),
         TeacherRelayed("tokyo", None),
+        TeacherRelayed("oslo", "lima"),
         RelayStarted("lima", "oslo"),
         RelayStopped("lima"),
     ):
         view.update("ring", "berlin", to_record(event, time_unix_s=1000.0))
-    assert stream.getvalue().splitlines() == [
+    assert stream.getvalue()[num_before:].splitlines() == [
         "ring berlin: tokyo has not answered for 12 s: others are asked first",
         "ring berlin: tokyo answers again, after 31 s",
         "ring berlin: ignores lima for 60 s, after 20 refusals, the last of them replayed",
         "ring berlin: no longer trusts lima: its key was revoked",
         "ring berlin: cannot connect to tokyo: oslo relays its checkpoints",
         "ring berlin: cannot connect to tokyo: nobody relays its checkpoints",
+        "ring berlin: is no neighbour of oslo: lima relays its checkpoints",
         "ring berlin: relays checkpoints of lima to oslo",
         "ring berlin: no longer relays checkpoints of lima",
     ]
@@ -235,6 +239,14 @@ def test_the_summary_has_it_by_peer_and_notes_say_what_is_odd(told_arms) -> None
         "berlin (codistilled) could not connect to its teacher tokyo: lima relayed its checkpoints" in notes
     )
     assert "berlin (codistilled) fetched 1.0 MB of checkpoints of oslo only to relay them" in notes
+
+
+def test_a_member_that_is_no_neighbour_is_no_failed_connection(make_arms) -> None:
+    arms = make_arms(sites=("berlin", "tokyo", "lima"))
+    arms[0].sites["berlin"].relays = {"oslo": "lima"}
+    summary = summarise("ring", arms, 2000)
+    assert summary["arms"][0]["sites"]["berlin"]["relay_by_teacher"] == {"oslo": "lima"}
+    assert "oslo" not in " ".join(summary["notes"])
 
 
 @pytest.mark.usefixtures("without_curves")

@@ -183,7 +183,8 @@ class MembersChanged(Event, name="members-changed"):
 
 
 class TeacherRelayed(Event, name="teacher-relayed"):
-    """This site cannot connect to `teacher`, and now hears of its frames through `relay`; None: through nobody."""
+    """This site now hears of the frames of `teacher` through `relay`; None: through nobody. Either it cannot connect to that
+    member, or the two are no neighbours."""
 
     teacher: str
     relay: str | None

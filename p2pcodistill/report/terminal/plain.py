@@ -325,9 +325,8 @@ def _news(event: Event, progress: SiteState) -> str | None:
         case MemberTrustChanged():
             return f"{'trusts' if event.is_trusted else 'no longer trusts'} {event.member}: {event.why}"
         case TeacherRelayed(teacher=teacher, relay=relay):
-            return (
-                f"cannot connect to {teacher}: {relay or 'nobody'} relays its {published_in_words(progress)}s"
-            )
+            why = "cannot connect to" if teacher in progress.neighbours else "is no neighbour of"
+            return f"{why} {teacher}: {relay or 'nobody'} relays its {published_in_words(progress)}s"
         case PeerConnected(peer, str(relay)):
             return f"is connected with {peer} through {relay}, encrypted from end to end"
         case ContributionSought():
