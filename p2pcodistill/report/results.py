@@ -21,11 +21,12 @@ _PAGE_MARK = b"default-src 'none'; style-src 'unsafe-inline'"
 _WRITTEN = (SUMMARY_FILE, REPORT_FILE, RESULT_FILE, "runs.csv", "cross-site.csv", "pictures")
 
 
-def require_room_for_report(folder: Path) -> None:
-    """Raise RunFolderError if a report would replace files in `folder` that belong to no earlier one."""
+def require_room_for_report(folder: Path, *further: str) -> None:
+    """Raise RunFolderError if a report, with files of these `further` patterns, would replace files in `folder` that belong
+    to no earlier one."""
     page = folder / REPORT_FILE
     if not (page.is_file() and _PAGE_MARK in page.read_bytes()):
-        require_room(folder, _WRITTEN)
+        require_room(folder, (*_WRITTEN, *further))
 
 
 def write_summary(summary: Summary, folder: Path) -> None:

@@ -34,10 +34,10 @@ class Request:
     out: Path | None
     stream: TextIO
 
-    def require_room(self) -> None:
-        """Raise RunFolderError if the report would replace what is not its own."""
+    def require_room(self, *further: str) -> None:
+        """Raise RunFolderError if the report would replace what is not its own; see `require_room_for_report`."""
         if self.out is not None and not is_run(self.out):
-            require_room_for_report(self.out)
+            require_room_for_report(self.out, *further)
         elif self.out is not None and [self.out.resolve()] != [folder.resolve() for _, folder in self.runs]:
             raise RunFolderError(
                 f"--out {self.out} is a run folder, whose own report would be overwritten: choose another"

@@ -27,6 +27,7 @@ from p2pcodistill.simulation.search import SEARCH_FOLDER
 
 COMPARISON_NAME = "comparison"
 """Name of the folder for a comparison, next to the first run."""
+_PICTURES = ("*-over-steps*", "loss-over-*", "final-loss.*", "churn.*", "calibration-error.*", "diversity.*")
 
 
 class SimulationReport(ReportPart):
@@ -37,7 +38,7 @@ class SimulationReport(ReportPart):
         given, out = request.runs, request.out
         for _, folder in given:
             _require_run(folder)
-        request.require_room()
+        request.require_room(*_PICTURES)
         if len(given) == 1:
             _report_one(*given[0], request.baseline, out, request.stream)
             return True

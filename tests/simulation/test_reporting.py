@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import csv
 import io
 import json
 import re
@@ -10,6 +11,7 @@ import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from xml.etree import ElementTree
 
 import pytest
 import tomli_w
@@ -313,6 +315,21 @@ def test_runs_are_compared_seed_by_seed(runs: dict[str, Path], tmp_path: Path) -
         assert text in page and text in markdown
     for axis in ("steps", "seconds", "bytes"):
         assert (out / f"loss-over-{axis}.png").read_bytes().startswith(b"\x89PNG")
+        picture = ElementTree.parse(out / f"loss-over-{axis}.svg").getroot()
+        assert "small: codistilled" in "".join(picture.itertext())
+        with (out / f"loss-over-{axis}.csv").open() as file:
+            lasts = {row["arm"]: row for row in csv.DictReader(file)}
+        assert lasts.keys() == rows.keys()
+        for name, last in lasts.items():
+            assert float(last["mean"]) == pytest.approx(rows[name]["final_loss"]["mean"])
+            amount = rows[name][axis if axis == "seconds" else f"num_{axis}"]
+            assert float(last[axis]) == pytest.approx(amount)
+
+
+def test_numbers_of_the_users_are_not_replaced(runs: dict[str, Path], tmp_path: Path) -> None:
+    (tmp_path / "loss-over-steps.csv").write_text("mine")
+    with pytest.raises(RunFolderError, match=r"loss-over-steps\.csv would be replaced"):
+        told(runs["both"], runs["wide"], out=tmp_path)
 
 
 def test_runs_on_other_held_out_data_are_shown_apart(runs: dict[str, Path], tmp_path: Path) -> None:

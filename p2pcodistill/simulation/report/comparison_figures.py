@@ -15,6 +15,7 @@ from matplotlib.lines import Line2D
 from matplotlib.ticker import EngFormatter, LogLocator, MaxNLocator, NullFormatter
 
 from p2pcodistill.cards.overview import metric_in_words
+from p2pcodistill.core.files.spreadsheets import Part
 from p2pcodistill.report.html.figures import INK, PANEL_SHARE, SITE_COLOURS, new_figure, style
 from p2pcodistill.report.html.labels import LineEnd, label_ends
 from p2pcodistill.report.html.learning_curves import EARLY_SHARE
@@ -80,10 +81,7 @@ def loss_curves(
     `looks` defaults to `looks_of_arms`. An arm that used none of `axis` (a lone site sends no bytes) is a horizontal line at
     its final loss. Bytes are on a logarithmic scale, as one arm may send a thousand times as many as another.
     """
-
-    def value(point: Point) -> float:
-        return point.loss if metric is None else point.metrics.get(metric, math.nan)
-
+    value = _value_of(metric)
     means = {name: _mean_over_seeds(arm, AXES[axis], value) for name, arm in arms.items()}
     amounts_taken = [point[0] for line in means.values() for point in line if point[0] > 0]
     if not amounts_taken:
@@ -125,6 +123,20 @@ def loss_curves(
         axes.set_xlim(smallest, largest)
         label_ends(axes, ends, height_points=PANEL_SHARE * 72 * figure.get_figheight())
         return figure
+
+
+def curve_numbers(arms: Mapping[str, ArmFigures], axis: CurveAxis, metric: str | None = None) -> Part:
+    """The points of `loss_curves`, with the range over seeds. An arm that used none of `axis` only has its last one."""
+    rows = []
+    for name, arm in arms.items():
+        line = _mean_over_seeds(arm, AXES[axis], _value_of(metric))
+        rows += [(name, *point) for point in (line if line and line[-1][0] > 0 else line[-1:])]
+    headings = "arm", axis, "mean", "lowest", "highest"
+    return {heading: [row[index] for row in rows] for index, heading in enumerate(headings)}
+
+
+def _value_of(metric: str | None) -> Callable[[Point], float]:
+    return lambda point: point.loss if metric is None else point.metrics.get(metric, math.nan)
 
 
 def _ticks_of_a_decade(ratio: float) -> tuple[float, ...]:

@@ -5,13 +5,16 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Any
 
-from matplotlib.figure import Figure
-
 from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.report.html.page import render
 from p2pcodistill.report.results import REPORT_FILE, RESULT_FILE, write_summary
 from p2pcodistill.simulation.report.comparison_figures import CURVE_AXES, looks_of_runs, tell_lines
-from p2pcodistill.simulation.report.comparison_html import comparison_section, draw_comparison, save_pictures
+from p2pcodistill.simulation.report.comparison_html import (
+    Picture,
+    comparison_section,
+    draw_comparison,
+    save_pictures,
+)
 from p2pcodistill.simulation.report.run_comparison import (
     RUN_HEADINGS,
     RunComparison,
@@ -55,14 +58,14 @@ def write_run_comparison(comparison: RunComparison, folder: Path, *, title: str)
     write_whole(folder / REPORT_FILE, page.encode())
 
 
-def _draw(group: RunGroup, index: int) -> dict[str, Figure]:
+def _draw(group: RunGroup, index: int) -> dict[str, Picture]:
     """The pictures of a group by name. From the second group on, names end in a number."""
     looks = looks_of_runs(group.labels)
     pictures = draw_comparison(group.comparison, CURVE_AXES, loss_unit=group.loss_unit, looks=looks)
     if lines := _lines_of_runs(group):
-        for figure in pictures.values():
+        for figure, _ in pictures.values():
             tell_lines(figure, lines)
-    return {f"{name}-{index + 1}" if index else name: figure for name, figure in pictures.items()}
+    return {f"{name}-{index + 1}" if index else name: picture for name, picture in pictures.items()}
 
 
 def _lines_of_runs(group: RunGroup) -> dict[str, Any]:
