@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
 import os
@@ -11,11 +12,14 @@ import site
 import subprocess
 import sys
 import tempfile
+import threading
+import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 from p2pcodistill import errors
+from p2pcodistill.notebook.cancellation import watch_awaiting, watch_blocked_loop
 from p2pcodistill.own_model.recommendation import forget
 from p2pcodistill.report.terminal.plain import WARNING_LABEL
 
@@ -23,6 +27,8 @@ _PREFIX = "p2pcodistill: "
 _GLANCE_S = 0.2
 _NUM_GENTLE_INTERRUPTS = 2
 """As in a terminal, the first stops the command at a checkpoint, and the second at once."""
+_PATIENCE_S = 5.0
+"""After a timeout or a cancellation, nobody interrupts a second time. So the next interrupt follows after this time."""
 _OF_JUPYTER = ("FORCE_COLOR", "CLICOLOR", "CLICOLOR_FORCE", "MPLBACKEND")
 
 
@@ -34,8 +40,8 @@ def run_command(
     reword: Callable[[str], str],
     verbose: bool,
 ) -> None:
-    """Parse `arguments`, replace the parsed `options`, and run that. Raises UserError, or KeyboardInterrupt once the command
-    has stopped.
+    """Parse `arguments`, replace the parsed `options`, and run that. Raises UserError, or KeyboardInterrupt or
+    CancelledError once the command has stopped.
 
     The files and folders in `rows` are removed in the end, also if one of the two processes is killed. Each message passes
     through `reword`. Unless `verbose`, only warnings are passed on of standard output.
@@ -52,8 +58,9 @@ def run_command(
                 stdout=subprocess.PIPE,
                 stderr=subprocess.PIPE,
                 pass_fds=[reply.fileno()],
-                env=_environment(),
-                start_new_session=True,  # or it would get the interrupts of a terminal or of Jupyter twice
+                env=command_environment(),
+                # Or it would get the interrupts of a terminal or of Jupyter twice. Other threads hear of none.
+                start_new_session=threading.current_thread() is threading.main_thread(),
             ) as child:
                 last_words = _Output(child, reword, verbose).follow()
             reply.seek(0)
@@ -70,7 +77,8 @@ def run_command(
         raise errors.GroupError(last_words or f"{arguments[0]} has ended with status {child.returncode}")
 
 
-def _environment() -> dict[str, str]:
+def command_environment() -> dict[str, str]:
+    """That of this process, for a command of this very package whose output goes to no terminal."""
     environment = {key: value for key, value in os.environ.items() if key not in _OF_JUPYTER}
     environment["PYTHONIOENCODING"] = "utf-8"
     home = str(Path(__file__).parents[2])
@@ -88,28 +96,46 @@ class _Output:
         self._errors = child.stderr.fileno()
         self._unfinished = {child.stdout.fileno(): b"", self._errors: b""}
         self._last_words = ""
+        self._had_ctrl_c, self._is_cancelled = watch_blocked_loop(), watch_awaiting()
+        self._raised: list[BaseException] = []
+        self._next_interrupt_s: float | None = None
 
     def follow(self) -> str:
         """Return the last line of standard error when the child has ended. Whatever is raised meanwhile stops the child, and
         is raised again after its end."""
-        raised: list[BaseException] = []
         while True:
             try:
                 self._pass_on()
                 self._child.wait()
                 break
             except BaseException as error:
-                raised.append(error)
-                if len(raised) <= _NUM_GENTLE_INTERRUPTS:
-                    self._child.send_signal(signal.SIGINT)
-                    continue
-                with contextlib.suppress(ProcessLookupError):
-                    os.killpg(self._child.pid, signal.SIGKILL)
-                self._child.wait()
-                break
-        if raised:
-            raise raised[0]
+                self._interrupt(error, is_patient=isinstance(error, KeyboardInterrupt | SystemExit))
+                if len(self._raised) > _NUM_GENTLE_INTERRUPTS:
+                    self._child.wait()
+                    break
+        if self._raised:
+            raise self._raised[0]
         return self._last_words
+
+    def _look_for_interrupts(self) -> None:
+        if not self._raised and self._had_ctrl_c():
+            self._interrupt(asyncio.CancelledError(), is_patient=True)
+        elif not self._raised and self._is_cancelled():
+            # If Ctrl-C is the cause, the child has had it, too, and does not count this as a second one.
+            self._interrupt(asyncio.CancelledError(), is_patient=False, signum=signal.SIGTERM)
+        elif self._next_interrupt_s is not None and time.monotonic() > self._next_interrupt_s:
+            self._interrupt(self._raised[0], is_patient=False)
+
+    def _interrupt(self, error: BaseException, *, is_patient: bool, signum: int = signal.SIGINT) -> None:
+        self._raised.append(error)
+        if not is_patient:
+            self._next_interrupt_s = time.monotonic() + _PATIENCE_S
+        if len(self._raised) <= _NUM_GENTLE_INTERRUPTS:
+            self._child.send_signal(signum)
+            return
+        with contextlib.suppress(ProcessLookupError):  # it may lead no group
+            os.killpg(self._child.pid, signal.SIGKILL)
+        self._child.kill()
 
     def _pass_on(self) -> None:
         with selectors.DefaultSelector() as selector:
@@ -117,6 +143,7 @@ class _Output:
                 selector.register(descriptor, selectors.EVENT_READ)
             while selector.get_map():
                 has_ended = self._child.poll() is not None
+                self._look_for_interrupts()
                 ready = selector.select(_GLANCE_S)
                 if has_ended and not ready:  # one of its own children may still have the pipes
                     return

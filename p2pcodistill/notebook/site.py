@@ -180,6 +180,7 @@ def run_site(
         DataError: The data do not fit the task.
         UserError: Anything else for which the command would end with a status other than 0.
         KeyboardInterrupt: The call was interrupted. The site has written a checkpoint, and stopped.
+        CancelledError: asyncio has cancelled the task that calls it, or the wait for its thread. The site has stopped.
 
     Examples:
         ```python
