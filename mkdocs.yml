@@ -55,6 +55,7 @@ nav:
       - how-to/callbacks.md
       - how-to/other-models.md
       - how-to/large-models.md
+      - how-to/testing.md
   - Pre-training:
       - tutorials/pretraining.md
       - how-to/language-models.md

@@ -23,6 +23,7 @@ import os
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from p2pcodistill import testing as testing
     from p2pcodistill.assembly.evaluating import evaluate_teachers as evaluate_teachers
     from p2pcodistill.assembly.joining import join as join
     from p2pcodistill.assembly.this_site import site as site
@@ -90,6 +91,8 @@ if not os.environ.keys().isdisjoint(("P2PCODISTILL_GROUP", "P2PCODISTILL_NODE"))
 def __getattr__(name: str) -> object:
     if name in _HOMES:
         return getattr(importlib.import_module(_HOMES[name]), name)
+    if name == "testing":
+        return importlib.import_module(f"{__name__}.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 

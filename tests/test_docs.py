@@ -74,8 +74,16 @@ def scripts(*names: str) -> list[Any]:
     ]
 
 
-TESTED_ELSEWHERE = {"callbacks", "consortium", "differential-privacy", "notebooks", "pretraining", "study"}
-"""Pages whose Python needs a node or other files. The tests of tutorials, privacy, notebooks and results run it."""
+TESTED_ELSEWHERE = {
+    "callbacks",
+    "consortium",
+    "differential-privacy",
+    "notebooks",
+    "pretraining",
+    "study",
+    "testing",
+}
+"""Pages whose Python needs a node or other files. The tests of tutorials, privacy, notebooks, testing and results run it."""
 ALONE = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": "0"}
 
 

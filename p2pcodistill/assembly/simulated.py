@@ -5,7 +5,6 @@ from __future__ import annotations
 
 import atexit
 import hashlib
-import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from typing import Any
@@ -17,12 +16,12 @@ from p2pcodistill.assembly.held_out import HeldOut
 from p2pcodistill.assembly.this_site import Simulation, read_simulation
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.snapshot import own_names
-from p2pcodistill.core.codistill.codistiller import POLL_S
 from p2pcodistill.core.codistill.training_log import Number
 from p2pcodistill.core.codistill.validations import Validations
 from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import is_sharded
+from p2pcodistill.core.group.joining import await_start
 from p2pcodistill.core.losses.head_logits import HeadLogits
 from p2pcodistill.core.models.forward import map_tensors
 from p2pcodistill.core.strategies.base import Evaluate, unmeasured
@@ -53,8 +52,7 @@ class SimulatedCodistiller(Codistiller):
     _is_compared = True
 
     def __init__(self, simulation: Simulation, *arguments: Any, **options: Any) -> None:
-        while simulation.start_file is not None and not simulation.start_file.exists():
-            time.sleep(POLL_S)
+        await_start(simulation.start_file)
         self._is_at_real_site = simulation.start_file is None
         self.held_out = HeldOut()
         """The validation batches since the last update or logged loss."""

@@ -7,7 +7,7 @@ import contextlib
 import gc
 import os
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +16,7 @@ from p2pcodistill.cli.hooks import CommandHooks
 from p2pcodistill.cli.new_run import advising_new_run, tell_what_comes_back
 from p2pcodistill.cli.node_ranks import GROUP_KEYS, add_ranks, ranks_in_words, use_device, with_group_flags
 from p2pcodistill.cli.parsing import (
+    CommandParser,
     Commands,
     add_set,
     add_ways,
@@ -187,6 +188,21 @@ def add_node(commands: Commands) -> None:
     )
     node.add_argument("--die-with-parent", metavar="PID", type=int, help=argparse.SUPPRESS)
     node.set_defaults(call=_node, arguments=None, if_unknown=" (put a script's own arguments after --)")
+
+
+def settings_in(words: Sequence[str]) -> tuple[argparse.Namespace, dict[str, Any], Path]:
+    """The options in these `words` of the command, the site's unchecked settings, and the folder from which their paths
+    start. Raises UserError."""
+    commands = argparse.ArgumentParser().add_subparsers(parser_class=CommandParser)
+    add_node(commands)
+    (parser := commands.choices["node"]).exit_on_error = False
+    try:
+        options, unknown = parser.parse_known_args([*words])
+    except argparse.ArgumentError as error:
+        raise ConfigError(str(error)) from None
+    if unknown:
+        raise ConfigError(f"unrecognized arguments: {' '.join(unknown)}{options.if_unknown}")
+    return options, *_node_table(options)[:2]
 
 
 def _node(options: argparse.Namespace) -> int:

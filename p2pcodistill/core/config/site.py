@@ -35,6 +35,8 @@ from p2pcodistill.migrations import site_file
 
 GROUP_SPEC_VARIABLE = "P2PCODISTILL_GROUP"
 RUN_FOLDER_VARIABLE = "P2PCODISTILL_RUN_FOLDER"
+START_FILE_VARIABLE = "P2PCODISTILL_START_FILE"
+"""For sites on one machine that begin together: ranks wait in `join` until this file exists."""
 NODE_VARIABLE = "P2PCODISTILL_NODE"
 JOB_KEY_VARIABLE = "P2PCODISTILL_JOB_KEY"
 

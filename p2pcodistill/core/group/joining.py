@@ -11,6 +11,7 @@ import math
 import multiprocessing
 import os
 import sys
+import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -22,10 +23,10 @@ from torch import nn
 
 from p2pcodistill.core.checkpoint.snapshot import Schema, Snapshot
 from p2pcodistill.core.checks.opacus import refuse_opacus
-from p2pcodistill.core.codistill.codistiller import CoreCodistiller
+from p2pcodistill.core.codistill.codistiller import POLL_S, CoreCodistiller
 from p2pcodistill.core.codistill.progress import Progress
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, CoreSpec, LaunchSpec
+from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, START_FILE_VARIABLE, CoreSpec, LaunchSpec
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.diagnostics import note, warn
 from p2pcodistill.core.distributed import preemption
@@ -165,6 +166,7 @@ def join(
     except ConfigError:
         exchange.close()
         raise
+    await_start(os.environ.get(START_FILE_VARIABLE))
     codistiller = extension.make(
         part,
         spec.codistillation,
@@ -186,6 +188,12 @@ def join(
     atexit.register(codistiller.close_at_exit)
     sys.excepthook = functools.partial(_tell_last_step, weakref.ref(codistiller), sys.excepthook)
     return codistiller
+
+
+def await_start(start_file: str | Path | None) -> None:
+    """Wait until whoever has started several sites on this machine lets them train."""
+    while start_file and not Path(start_file).exists():
+        time.sleep(POLL_S)
 
 
 @contextlib.contextmanager

@@ -41,7 +41,7 @@ from p2pcodistill.simulation.processes.clocks import WrongClock
 from p2pcodistill.simulation.processes.links import JobLinks
 from p2pcodistill.simulation.processes.machines import add_impostor, replace_machine
 from p2pcodistill.simulation.processes.namespaces import SiteNetwork
-from p2pcodistill.simulation.processes.site_process import SiteProcess, describe_exit, tied
+from p2pcodistill.simulation.processes.site_process import LINGER_S, SiteProcess, describe_exit, tied
 from p2pcodistill.simulation.scenario.faults import NEEDS_RUNNING, FaultConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.job import ScriptJob, script_failure
@@ -50,8 +50,6 @@ POLL_INTERVAL_S = 0.25
 FAULT_POLL_INTERVAL_S = 0.05
 """How often events are read while faults are pending."""
 HOSTILE_COMMAND = (sys.executable, "-m", "p2pcodistill.simulation.processes.hostile_node")
-LINGER_S = 5.0
-"""How long sites get to exit by themselves once all have finished."""
 
 OnRecord: TypeAlias = Callable[[Job, str, Record], None]
 

@@ -19,6 +19,8 @@ from p2pcodistill.errors import GroupError
 NODE_COMMAND = (sys.executable, "-m", "p2pcodistill", "node")
 OUTLIVED_TIMEOUT_S = 20.0
 """How long a site's workers may take to end after its node was killed."""
+LINGER_S = 5.0
+"""How long sites get to exit by themselves once all have finished."""
 _SLICE_S = 0.02
 """How long a slowed-down site runs at a time."""
 _LOOK_INTERVAL_S = 0.5

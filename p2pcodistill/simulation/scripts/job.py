@@ -16,7 +16,7 @@ from p2pcodistill.assembly.this_site import (
     SIMULATION_VARIABLE,
     Simulation,
 )
-from p2pcodistill.core.node.workers.group_process import log_tail
+from p2pcodistill.core.node.workers.group_process import from_traceback, log_tail
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.node_events import GroupExited
 from p2pcodistill.core.telemetry.records import Record
@@ -31,8 +31,6 @@ from p2pcodistill.simulation.jobs import Job
 from p2pcodistill.simulation.processes.start_line import StartLine
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.gpus import only_gpus
-
-_TRACEBACK = "Traceback (most recent call last)"
 
 
 class ScriptJob:
@@ -147,13 +145,12 @@ def script_failure(job: Job, place: NodeFiles, exited: GroupExited) -> str:
     log = RunPaths(place.run_folder).group_log
     mirror = str(mirrored(place.run_folder.absolute(), Path("/")))
     lines = log_tail(log, max_lines=200).replace(mirror, "").splitlines()
-    first = next((index for index, line in enumerate(lines) if _TRACEBACK in line), -12)
     how = exited.signal or f"status {exited.exit_status}"
     how += ", but without finish()" * exited.is_unfinished
     return "\n".join(
         [
             f"{script_at(job, place)} failed ({how}); its output is in {log}",
-            *lines[first:],
+            *from_traceback(lines),
             *refusal_in(place.run_folder, lines),
         ]
     )

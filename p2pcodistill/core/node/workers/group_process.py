@@ -59,6 +59,7 @@ _GROUP_PORTS = range(24_000, 32_768)
 """Below those that the kernel picks from: it might give one of these to another connection while a script still imports."""
 MAX_LOG_BYTES = 32 << 20
 _LOG_TAIL_BYTES = 16_384
+_TRACEBACK = "Traceback (most recent call last)"
 _TORCHRUN = "torch/distributed/elastic/"
 """What torchrun logs about itself names one of its files."""
 _TORCHRUN_EPITAPH = "failed (exitcode"
@@ -224,6 +225,11 @@ def log_tail(path: Path, *, max_lines: int = 12, from_bytes: int = 0) -> str:
         line for line in lines[: epitaphs[-1] if epitaphs else None] if line.strip() and _TORCHRUN not in line
     ]
     return "\n".join(told[-max_lines:])
+
+
+def from_traceback(lines: list[str]) -> list[str]:
+    """The `lines` of a log from its first traceback on, or else the last ones."""
+    return lines[next((index for index, line in enumerate(lines) if _TRACEBACK in line), -12) :]
 
 
 def _end_of(path: Path, from_bytes: int) -> str:

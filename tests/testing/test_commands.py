@@ -1,0 +1,102 @@
+"""What a test says of its sites reaches their nodes, and its mistakes are told before anything starts."""
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import p2pcodistill
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.cli.node import settings_in
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.identity import Identity
+from p2pcodistill.errors import UserError
+from p2pcodistill.testing.commands import plan_site
+
+
+def configs(folder: Path, script: str | None, common: dict[str, Any], **sites: Any) -> list[NodeConfig]:
+    plans = [
+        plan_site(
+            name,
+            script,
+            (common, own),
+            port=5600 + number,
+            key_file=folder / f"{name}.key",
+            run_folder=folder / name,
+        )
+        for number, (name, own) in enumerate(sites.items())
+    ]
+    return [parse_model(NodeConfig, settings_in(plan.command(plans))[1], source="test") for plan in plans]
+
+
+def test_a_sites_own_flags_and_keys_are_laid_over_those_of_all(tmp_path: Path) -> None:
+    common = {"flags": "--wait 7 --ranks 2 -- --lr '1 2'", "group": {"stop_grace_s": 3}, "frames": {}}
+    own = {"flags": ["--ranks", 3, "--", "--slow"], "group": {"max_restarts": 2}, "max_upload_mbit": 1.5}
+    berlin, lima = configs(tmp_path, "train.py", common, berlin={}, lima=own)
+    assert (berlin.group.num_ranks, berlin.group.max_restarts, berlin.max_upload_mbit) == (2, 0, None)
+    assert (lima.group.num_ranks, lima.group.max_restarts, lima.max_upload_mbit) == (3, 2, 1.5)
+    assert lima.group.script_arguments == ("--lr", "1 2", "--slow")
+    assert (lima.group.script, lima.group.stop_grace_s, lima.codistillation.wait_s) == (
+        Path("train.py"),
+        3,
+        7,
+    )
+
+
+def test_tables_of_keys_and_flags_add_up(tmp_path: Path) -> None:
+    common = {"flags": "--task table --data a.csv", "task": {"classes": [0, 1]}, "global_model": {}}
+    berlin, lima = configs(tmp_path, None, common, berlin={}, lima={"global_model": {"weight": 2}})
+    assert (berlin.task.name, [*map(str, berlin.task.classes)]) == ("table", ["0", "1"])
+    assert berlin.global_model is not None and lima.global_model.weight == 2
+
+
+def test_peers_know_a_sites_own_address_key_and_role(tmp_path: Path) -> None:
+    (identity := Identity.generate()).save(tmp_path / "mine.key")
+    hub = {
+        "only_relays": True,
+        "flags": ["--listen", "tcp://0.0.0.0:7000", "--identity", tmp_path / "mine.key"],
+    }
+    behind_nat = {"peers": [{"name": "lima", "address": "", "max_upload_mbit": 2}]}
+    berlin, lima, _ = configs(tmp_path, None, {}, berlin=behind_nat, lima={}, hub=hub)
+    assert [(each.address, each.max_upload_mbit) for each in berlin.peers] == [
+        (None, 2),
+        ("tcp://127.0.0.1:7000", None),
+    ]
+    assert (lima.peers[0].address, lima.peers[1].identity) == (berlin.listen, identity.public)
+    assert [each.only_relays for each in lima.peers] == [False, True]
+
+
+def test_a_deployed_file_gives_its_settings_but_not_its_place(tmp_path: Path) -> None:
+    peer = '[[peers]]\nname = "tokyo"\naddress = "tcp://tokyo.example:5600"'
+    (file := tmp_path / "site.toml").write_text(
+        f'name = "oslo"\nrun_folder = "real"\nmax_streams = 3\n{peer}'
+    )
+    berlin, _ = configs(tmp_path, "train.py", {"flags": [file]}, berlin={}, lima={})
+    assert (berlin.name, berlin.max_streams, berlin.run_folder) == ("berlin", 3, tmp_path / "berlin")
+    assert [each.name for each in berlin.peers] == ["lima"]
+
+
+@pytest.mark.parametrize(
+    ("sites", "settings", "message"),
+    [
+        (0, {}, "from 1 to 8"),
+        ("berlin", {}, "list of different names"),
+        (["a", "a"], {}, "list of different names"),
+        (["../a"], {}, "cannot name a site"),
+        ({"a": "--average"}, {}, "give a dictionary"),
+        (2, {"flags": "--averag3"}, "berlin: .*did you mean --average"),
+        ({"a": {}, "b": {"flags": "--ranks none"}}, {}, "b: .*--ranks"),
+        (2, {"flags": 3}, "list of words"),
+        (2, {"environment": "A=1"}, "dictionary"),
+        (2, {"peers": ["lima"]}, "know each other"),
+        (2, {"name": "oslo"}, "give the names"),
+        (2, {"run_folder": "runs"}, "same run folder"),
+    ],
+)
+async def test_a_mistake_starts_nothing(
+    tmp_path: Path, sites: Any, settings: dict[str, Any], message: str
+) -> None:
+    with pytest.raises(UserError, match=message):
+        async with p2pcodistill.testing.sites("train.py", sites, folder=tmp_path, **settings):
+            pass
+    assert [*tmp_path.rglob("*.log")] == []
