@@ -65,6 +65,9 @@ def parse_node_link(text: str) -> Graph:
             'a node-link file has the keys "nodes", [{"id": "berlin"}, ...], and "links", [{"source": "berlin", "target": '
             f'"tokyo"}}, ...]; this one has {found[:60]}'
         )
+    for number, link in enumerate(table[key], 1):
+        if not isinstance(link, dict) or None in (link.get("source"), link.get("target")):
+            raise TopologyError(f'entry {number} of "{key}" lacks an end: give it a "source" and a "target"')
     nodes = [node if isinstance(node, dict) else {"id": node} for node in table["nodes"]]
     ids = [node.get("id", position) for position, node in enumerate(nodes)]
     links = _by_id(table[key], ids, may_be_positions=key == "links")
@@ -80,8 +83,8 @@ def _require_listed(graph: Graph, ids: list[Any]) -> None:
     """networkx makes a new node of a misspelt end of an edge. A file that lists no nodes at all is a list of edges."""
     known = set(ids)
     if ids and (strangers := [node for node in graph if node not in known]):
-        by_name = {str(each): each for each in ids}
-        near = difflib.get_close_matches(str(strangers[0])[:100], by_name, n=1)
+        by_name = {str(each).lower(): each for each in ids}
+        near = difflib.get_close_matches(str(strangers[0]).lower()[:100], by_name, n=1)
         advice = f"correct it to {by_name[near[0]]!r:.60}" if near else "correct it"
         raise TopologyError(
             f"an edge ends at {strangers[0]!r:.60}, which is the id of no node: {advice}, or add it to the nodes"

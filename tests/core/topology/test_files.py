@@ -286,6 +286,13 @@ def test_a_misspelt_end_of_an_edge_is_no_new_site(tmp_path, suffix):
         read_graph_file(path)
 
 
+@pytest.mark.parametrize("link", [{"source": "a"}, {"source": "a", "target": None}, ["a", "b"]])
+def test_an_edge_without_both_ends_is_named(tmp_path, link):
+    (path := tmp_path / "graph.json").write_text(json.dumps({"nodes": ["a", "b"], "links": [link]}))
+    with pytest.raises(TopologyError, match='entry 1 of "links" lacks an end'):
+        read_graph_file(path)
+
+
 def test_json_without_any_nodes_is_a_list_of_edges(tmp_path):
     (path := tmp_path / "graph.json").write_text('{"nodes": [], "links": [{"source": "a", "target": "b"}]}')
     assert read_graph_file(path).nodes == ("a", "b")
