@@ -27,7 +27,7 @@ class ArmResult:
     is_finished: bool = True
     """Whether every site that was meant to finish has; False for a run that was stopped or still goes on."""
     num_members: int | None = None
-    """The number of sites that learn from each other, if `sites` lacks some; None: it has all."""
+    """The number of sites that learn from each other, if `sites` lacks some or has several pairs; None: all of `sites`."""
 
     @property
     def has_global_model(self) -> bool:
@@ -43,7 +43,7 @@ class ArmResult:
 
     @property
     def num_sites(self) -> int:
-        """Including sites that `sites` lacks."""
+        """Those that learn from each other, including sites that `sites` lacks."""
         return self.num_members or len(self.sites)
 
 

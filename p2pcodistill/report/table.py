@@ -23,6 +23,7 @@ from p2pcodistill.report.figure_words import (
     speed,
     times,
 )
+from p2pcodistill.report.graphs import graph_lines
 from p2pcodistill.report.main_metric import NAMED_LOSSES, loss_in_words
 from p2pcodistill.report.notes import of_seed, seeds_without_gap, step_in_words
 from p2pcodistill.report.summary import Summary
@@ -43,6 +44,8 @@ def headline(summary: Summary) -> str:
     losses, unit = summary["final_val_loss"], summary["loss_unit"]
     if not summary["is_compared"]:
         return _site_headline(summary)
+    if "graphs" in summary:
+        return " ".join(graph_lines(summary["graphs"]))
     if summary.get("against_alone"):
         return " ".join(verdict_lines(summary["ways"]))
     told = [f"{losses[kind]:.3f} for {_who(kind, summary)}" for kind in KINDS if losses[kind] is not None]

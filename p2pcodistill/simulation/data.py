@@ -66,16 +66,28 @@ class ScenarioText:
         return {name: join_documents(documents) for name, documents in self.shard_documents.items()}
 
     def write(self, folder: Path) -> None:
-        """Write all of it into the run folder `folder`."""
-        data_folder = folder / _DATA_FOLDER
-        data_folder.mkdir()
-        (data_folder / _HELD_OUT_FILE).write_bytes(self.held_out)
-        for name, shard in self.shards.items():
-            (data_folder / f"{name}.txt").write_bytes(shard)
+        """Write all of it into the run folder `folder`, unless that has its text already."""
+        if (folder / _DATA_FOLDER).exists():
+            return
+        (folder / _DATA_FOLDER).mkdir()
+        for name, content in self._files().items():
+            (folder / _DATA_FOLDER / name).write_bytes(content)
+
+    def is_in(self, folder: Path) -> bool:
+        """Whether this is the text of the run folder `folder`."""
+        found, files = folder / _DATA_FOLDER, self._files()
+        paths = [found / name for name in {*files, _VOCABULARY_FILE}]
+        return {path.name: path.read_bytes() for path in paths if path.exists()} == files
+
+    def _files(self) -> dict[str, bytes]:
+        files = {_HELD_OUT_FILE: self.held_out} | {
+            f"{name}.txt": shard for name, shard in self.shards.items()
+        }
         if self.vocabulary is not None:
-            (data_folder / _VOCABULARY_FILE).write_bytes(self.vocabulary)
+            files[_VOCABULARY_FILE] = self.vocabulary
         if self.unlabelled_documents:
-            (data_folder / _UNLABELLED_FILE).write_bytes(join_documents(self.unlabelled_documents))
+            files[_UNLABELLED_FILE] = join_documents(self.unlabelled_documents)
+        return files
 
 
 def evaluation_files(folder: Path) -> list[Path]:

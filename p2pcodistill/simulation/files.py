@@ -11,9 +11,10 @@
   <arm>-seed<k>/<site>/      the run folder of the node
   <arm>-seed<k>/<site>/work/ what a script has written into its working folder
   <arm>-seed<k>/pooled/workers/  the members or workers of an arm with one site for all
-  <arm>-seed<k>/simulator.jsonl  faults and link statistics, as events
+  <arm>-seed<k>/simulator.jsonl  faults and link statistics, as events; a pair has simulator-<its first site>.jsonl
   search/, search.json       if the scenario has a search: the trials, in a run folder of their own, and the choice
   run.json, jobs.json        versions and settings that the run started with; jobs that have finished
+  replaced/                  the folders of arms as they were before a correction of the scenario
   lock                       held (flock) while the simulation runs
   workers.lock               held while any of its jobs in virtual time lives
   summary.json, report.html  the results
@@ -22,7 +23,9 @@
 
 from __future__ import annotations
 
+import itertools
 import os
+import re
 import shutil
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -49,7 +52,7 @@ from p2pcodistill.simulation.scenario.synthetic import TRAINING_TABLES
 from p2pcodistill.simulation.scenario.tables import SiteConfig
 
 LATEST_LINK = "latest"
-_SIMULATOR_EVENTS_FILE = "simulator.jsonl"
+REPLACED_FOLDER = "replaced"
 
 Dialled: TypeAlias = Callable[[str, str, str], str | None]
 """(site, peer, address at which the peer listens) -> the address that the site is given for it, if any."""
@@ -129,10 +132,12 @@ def write_scenario(scenario: ScenarioConfig, text: ScenarioText | None, folder: 
     Topology files are copied, so that the folder is complete. The scenario is written last: if it exists, everything does.
     """
     copies: dict[str, str] = {}
-    for path in dict.fromkeys(path for spec in scenario.topologies() for path in files_of(spec)):
+    # All are read first: those of a corrected scenario may be earlier copies, under other numbers.
+    graphs = {path: Path(path).read_bytes() for spec in scenario.topologies() for path in files_of(spec)}
+    for path, graph in graphs.items():
         number = f"-{len(copies) + 1}" if copies else ""
         copies[path] = f"topology{number}{Path(path).suffix}"
-        shutil.copyfile(path, folder / copies[path])
+        (folder / copies[path]).write_bytes(graph)
     if text is not None:
         text.write(folder)
     scenario = scenario.with_topology_files(lambda path: str(folder / copies[path]))
@@ -142,8 +147,12 @@ def write_scenario(scenario: ScenarioConfig, text: ScenarioText | None, folder: 
 
 def rewrite_scenario(scenario: ScenarioConfig, folder: Path) -> None:
     """Write `scenario`, whose topology files are in `folder`, and replace the one that is there, if any."""
-    as_written = scenario.with_topology_files(lambda path: Path(path).name)
-    write_durably(folder / SCENARIO_FILE, scenario_toml(as_written).encode())
+    write_durably(folder / SCENARIO_FILE, as_written(scenario).encode())
+
+
+def as_written(scenario: ScenarioConfig) -> str:
+    """The scenario's file in a run folder, which has its topology files."""
+    return scenario_toml(scenario.with_topology_files(lambda path: Path(path).name))
 
 
 def scenario_toml(scenario: ScenarioConfig) -> str:
@@ -198,7 +207,7 @@ def node_files(job: Job, folder: Path) -> list[NodeFiles]:
 
 def simulator_events(job: Job, folder: Path) -> Path:
     """The log to which the simulation writes the job's faults and link statistics, as events."""
-    return folder / job.run / _SIMULATOR_EVENTS_FILE
+    return folder / job.run / (f"simulator-{job.sites[0].name}.jsonl" if job.is_pair else "simulator.jsonl")
 
 
 def write_node_files(
@@ -230,7 +239,8 @@ def write_node_files(
 def remove_job(job: Job, folder: Path) -> None:
     """Remove everything that the job has left in the run folder."""
     places = node_files(job, folder)
-    if job.arm.of_kind.sites == "apart":  # other jobs of the arm use the same folder
+    if job.shares_folder:
+        simulator_events(job, folder).unlink(missing_ok=True)
         for place in places:
             place.node_file.unlink(missing_ok=True)
             place.node_file.with_suffix(".key").unlink(missing_ok=True)
@@ -240,6 +250,15 @@ def remove_job(job: Job, folder: Path) -> None:
     for path in left:
         if path.exists():
             shutil.rmtree(path)
+
+
+def set_aside(arm: str, folder: Path) -> None:
+    """Move what the arm has left under any seed into the folder `replaced`, where a number keeps it from an earlier one."""
+    for path in [*folder.iterdir()]:
+        if re.fullmatch(rf"{re.escape(arm)}-seed\d+", path.name):
+            (folder / REPLACED_FOLDER).mkdir(exist_ok=True)
+            places = (folder / REPLACED_FOLDER / f"{path.name}-{number}" for number in itertools.count(1))
+            path.rename(next(place for place in places if not place.exists()))
 
 
 def _device(scenario: ScenarioConfig) -> str:

@@ -1,10 +1,13 @@
 """The finished jobs of a run folder: `jobs.json`, written when a job ends and read when a simulation is resumed.
 
-    {"scenario": digest of scenario.toml, "finished": {job: {"duration_s": 12.3, "files": {"relative path": bytes}}}}
+    {"scenario": digest of scenario.toml, "graphs": digest of its graph files, "arms": {arm: digest of its settings},
+     "finished": {job: {"duration_s": 12.3, "files": {"relative path": bytes}}}}
 
 `duration_s` counts from the job's last start. A listed job is not run again if its files still exist in the same size. Jobs
 are added once all their sites have finished training and the files are safely on disk; the existence of a folder alone means
 nothing. Only the files that the report needs are listed: logs and predictions. Models are large, and may be removed.
+
+If the scenario or a graph has changed, `arms` tells which jobs are still valid. Releases before 0.13.0 did not write it.
 """
 
 from __future__ import annotations
@@ -12,7 +15,6 @@ from __future__ import annotations
 import hashlib
 import json
 import math
-import shlex
 from pathlib import Path
 from typing import Any
 
@@ -20,10 +22,13 @@ from p2pcodistill.core.files.atomic import sync, write_durably
 from p2pcodistill.core.runfolder import PREDICTIONS_FILE, SCENARIO_FILE
 from p2pcodistill.core.telemetry.log import read_events
 from p2pcodistill.core.telemetry.training_events import TrainingEnded, TrainingStarted
+from p2pcodistill.core.topology.build import files_of
 from p2pcodistill.errors import GroupError, RunFolderError
-from p2pcodistill.simulation.files import NodeFiles, node_files, rewrite_scenario, simulator_events
+from p2pcodistill.report.recorded import digest_of
+from p2pcodistill.simulation.files import NodeFiles, node_files, rewrite_scenario, set_aside, simulator_events
 from p2pcodistill.simulation.jobs import Job
 from p2pcodistill.simulation.processes.job_run import expected_to_finish, failure
+from p2pcodistill.simulation.scenario.digests import arm_digest
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.synthetic import RESULT_FILE
 
@@ -39,38 +44,59 @@ def total_duration_s(folder: Path) -> float:
         return 0.0
 
 
+def has_other_scenario(folder: Path) -> bool:
+    """Whether the scenario in the run folder has changed since its jobs began. Raises RunFolderError."""
+    return bool(_read(folder)["scenario"] != _digest(folder))
+
+
+def require_arm_digests(folder: Path) -> None:
+    """Raise RunFolderError if the record cannot tell which arms a correction of the scenario changes."""
+    if "arms" not in _read(folder):
+        raise RunFolderError(
+            f"{folder} was started by an earlier release, and only resumes with its {SCENARIO_FILE} as it was: start a "
+            "new run with the corrected scenario"
+        )
+
+
 class FinishedJobs:
     """The finished jobs of the scenario in the run folder `folder`."""
 
     def __init__(self, scenario: ScenarioConfig, folder: Path) -> None:
-        """Raises RunFolderError if the record is damaged or belongs to another scenario."""
+        """Raises RunFolderError if the record is damaged. Call `follow_scenario` before any job runs."""
         self._scenario, self._folder = scenario, folder
-        digest = self._digest()
-        self._record: dict[str, Any] = {"scenario": digest, "finished": {}}
-        path = folder / JOBS_FILE
-        if not path.exists():
-            return
-        try:
-            self._record = json.loads(path.read_bytes())
-            was = self._record["scenario"]
-            for entry in self._record["finished"].values():
-                _check_entry(entry)
-        except ValueError, KeyError, TypeError, AttributeError:
-            raise RunFolderError(f"{path} is damaged: remove it to run all jobs again") from None
-        if was != digest:
-            raise RunFolderError(
-                f"{folder / SCENARIO_FILE} has changed since the simulation started: restore it, or start a new run with "
-                f"p2pcodistill simulate {shlex.quote(str(folder / SCENARIO_FILE))}"
-            )
+        self._record = _read(folder)
 
-    def _digest(self) -> str:
-        return hashlib.sha256((self._folder / SCENARIO_FILE).read_bytes()).hexdigest()
+    def follow_scenario(self) -> list[str]:
+        """Record the scenario as it is now. Arms that it has changed are set aside, and returned by name.
+
+        Raises RunFolderError if the record is too old to tell which these are.
+        """
+        if has_other_scenario(self._folder):
+            require_arm_digests(self._folder)
+        were = self._record.get("arms", {})
+        digests = {arm.name: arm_digest(self._scenario, arm) for arm in self._scenario.arms}
+        files = [Path(file) for spec in self._scenario.topologies() for file in files_of(spec)]
+        read = {"scenario": _digest(self._folder), "graphs": digest_of(*map(Path.read_bytes, files))}
+        # Only if a file has changed: a release with further keys has other digests for the same arms.
+        is_corrected = any(self._record.get(key) != digest for key, digest in read.items())
+        changed = [
+            name for name, digest in digests.items() if is_corrected and were.get(name, digest) != digest
+        ]
+        self._record["finished"] = {
+            job: entry for job, entry in self._record["finished"].items() if _arm_of(job) not in changed
+        }
+        for name in changed:
+            set_aside(name, self._folder)
+        # Arms that the scenario no longer has stay on record, since it may get them back.
+        self._record |= read | {"arms": were | digests}
+        self._write()
+        return changed
 
     def leave_out(self, name: str) -> None:
         """Take this arm out of the folder's scenario. The jobs of the others stay finished."""
         arms = tuple(arm for arm in self._scenario.arms if arm.name != name)
         rewrite_scenario(self._scenario.model_copy(update={"arms": arms}), self._folder)
-        self._record["scenario"] = self._digest()
+        self._record["scenario"] = _digest(self._folder)
         self._write()
 
     def duration_s(self, job: Job) -> float | None:
@@ -113,6 +139,30 @@ class FinishedJobs:
             return (self._folder / path).stat().st_size
         except FileNotFoundError:
             return None
+
+
+def _digest(folder: Path) -> str:
+    return hashlib.sha256((folder / SCENARIO_FILE).read_bytes()).hexdigest()
+
+
+def _read(folder: Path) -> dict[str, Any]:
+    """The record of the run folder; an empty one if there is none. Raises RunFolderError if it is damaged."""
+    path = folder / JOBS_FILE
+    if not path.exists():
+        return {"scenario": _digest(folder), "arms": {}, "finished": {}}
+    try:
+        record: dict[str, Any] = json.loads(path.read_bytes())
+        if not isinstance(record["scenario"], str) or not isinstance(record.get("arms", {}), dict):
+            raise TypeError
+        for entry in record["finished"].values():
+            _check_entry(entry)
+    except ValueError, KeyError, TypeError, AttributeError:
+        raise RunFolderError(f"{path} is damaged: remove it to run all jobs again") from None
+    return record
+
+
+def _arm_of(job: str) -> str:
+    return job.partition("/")[0].rpartition("-seed")[0]
 
 
 def _check_entry(entry: Any) -> None:

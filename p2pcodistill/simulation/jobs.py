@@ -1,9 +1,9 @@
 """The jobs of a scenario: the order in which they start, and how many threads each gets. Pure functions.
 
-A job consists of sites that have to run at the same time: all sites of an arm if they communicate, else a single one. In
-virtual time, a job is one process. Jobs are assigned to cores by list scheduling, the widest and then the longest first. The
-number of threads is planned from estimated durations, not from measured ones, so that runs on machines with the same number
-of cores give the same results.
+A job consists of sites that have to run at the same time: all sites of an arm if they communicate, else a pair or a
+single one. In virtual time, a job is one process. Jobs are assigned to cores by list scheduling, the widest and then the
+longest first. The number of threads is planned from estimated durations, not from measured ones, so that runs on machines
+with the same number of cores give the same results.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class SiteRun:
 class Job:
     """Sites that run at the same time. `cost` is the estimated duration, in steps of a lone site.
 
-    `is_one_process`: all sites run in one process and share its threads.
+    `is_one_process`: all sites run in one process and share its threads. `is_pair`: it is one of several in its arm.
     """
 
     arm: ArmConfig
@@ -45,6 +45,7 @@ class Job:
     num_threads: int
     cost: float
     is_one_process: bool = False
+    is_pair: bool = False
 
     @property
     def run(self) -> str:
@@ -52,9 +53,14 @@ class Job:
         return f"{self.arm.name}-seed{self.seed}"
 
     @property
+    def shares_folder(self) -> bool:
+        """Whether other jobs may have their sites in the folder of its `run`."""
+        return self.is_pair or self.arm.of_kind.sites == "apart"
+
+    @property
     def name(self) -> str:
         """A name that is unique within the scenario."""
-        return f"{self.run}/{self.sites[0].name}" if self.arm.of_kind.sites == "apart" else self.run
+        return f"{self.run}/{self.sites[0].name}" if self.shares_folder else self.run
 
     @property
     def num_processes(self) -> int:
@@ -77,18 +83,21 @@ def make_jobs(scenario: ScenarioConfig) -> list[Job]:
     group = scenario.group.with_exported_threads() if scenario.has_script else scenario.group
     for seed in scenario.seeds:
         for arm in scenario.arms:
-            names = scenario.sites_of(arm)
-            sites = tuple(SiteRun(name, scenario.shards_of(arm, name)) for name in names)
+            sites = {name: SiteRun(name, scenario.shards_of(arm, name)) for name in scenario.sites_of(arm)}
+            components = scenario.components_of(arm)
             match arm.of_kind.sites:
                 case "together":
-                    parts = [sites]
+                    parts = [tuple(sites[name] for name in names) for names in components]
                 case "apart":
-                    parts = [(site,) for site in sites]
+                    parts = [(site,) for site in sites.values()]
                 case "one":
                     parts = [(SiteRun(POOLED_SITE, scenario.pool_of(arm)),)]
             cost = _cost(scenario, arm)
             jobs += [
-                Job(arm, seed, part, group.num_ranks, group.num_threads, cost, is_virtual) for part in parts
+                Job(
+                    arm, seed, part, group.num_ranks, group.num_threads, cost, is_virtual, len(components) > 1
+                )
+                for part in parts
             ]
     return jobs
 
@@ -96,7 +105,7 @@ def make_jobs(scenario: ScenarioConfig) -> list[Job]:
 def _cost(scenario: ScenarioConfig, arm: ArmConfig) -> float:
     if scenario.synthetic is not None:  # nothing is trained, and all jobs are alike
         return 1.0
-    names = scenario.sites_of(arm)
+    names = scenario.components_of(arm)[0]
     num_steps = max(1, scenario.of_arm(arm).training.num_steps)  # a run without steps takes time, too
     match arm.kind:
         case "codistilled" | "global-model":

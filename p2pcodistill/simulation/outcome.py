@@ -15,8 +15,9 @@ from p2pcodistill.core.telemetry.log import read_events
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import GroupError, RunFolderError
-from p2pcodistill.report.against_alone import sites_in_words, verdict_table
+from p2pcodistill.report.against_alone import sites_in_words, verdict_lines, verdict_table
 from p2pcodistill.report.arms import KINDS, ArmResult, headline_arms, with_like_losses
+from p2pcodistill.report.graphs import compare_graphs, graph_lines, graphs_table
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.main_metric import LOGGED_UNIT
 from p2pcodistill.report.model_files import file_lines
@@ -95,7 +96,10 @@ def report(
         warnings = doubts(arms, summary["compared_arms"].get("alone"), read_shared_files(folder))
     else:
         warnings = _warnings_of_ranks(arms)
-    best = [] if missing else advice(scenario, summary, arms)
+    if graphs := _compare_graphs(scenario, summary, arms, is_complete=not missing):
+        summary["graphs"] = graphs
+        remarks += _describe_equal_graphs(scenario)
+    best = [] if missing or graphs else advice(scenario, summary, arms)
     summary["notes"] = [
         *best,
         *warnings,
@@ -126,12 +130,13 @@ def report(
         versions=read_run_record(folder),
         edges=_read_edges(scenario, folder, arms),
         topology=None
-        if codistilled is None
+        if codistilled is None or len(scenario.components_of(codistilled)) > 1
         else build_topology(codistilled.topology or scenario.topology, scenario.sites_of(codistilled)),
     )
     if not missing:
         facts = [
             *([scenario.report.paper] if scenario.report.paper else []),
+            *(graph_lines(graphs) if graphs else []),
             f"seeds {', '.join(map(str, scenario.seeds))}; {summary['num_steps']} steps",
             *warnings,
             *_describe_costs(folder, codistilled, summary),
@@ -139,23 +144,84 @@ def report(
             *trials,
         ]
         text = markdown(comparison or table(summary), heading=scenario.title, facts=facts)
+        text += f"\n{graphs_table(graphs).markdown()}" if graphs else ""
         write_whole(out / RESULT_FILE, text.encode())
-    told = [] if missing else story(summary)
+    advised = graphs["cheapest"] if graphs else summary.get("best_way")
+    tables: list[RenderableType] = [
+        "\n".join([f"Test figures of the arm {name}{means}:", *models.brief_lines()])
+        for name, models in by_arm.items()
+        if advised in (name, None)
+    ]
+    if graphs:
+        shown, told = _screen_of_graphs(summary, comparison)
+    else:
+        shown, told = _screen_of_arms(scenario, summary, comparison, is_complete=not missing)
+    tables += shown
+    saved = _saved_lines(scenario, folder, advised) if scenario.has_script else []
+    notes = [*missing, *remarks, *told, *best, *convergence_of_arms(arms), *saved, *written]
+    tell(tables, notes, out, stream, warnings=warnings)
+
+
+def _screen_of_arms(
+    scenario: ScenarioConfig, summary: Summary, comparison: Comparison | None, *, is_complete: bool
+) -> tuple[list[RenderableType], list[str]]:
+    """The tables and sentences of the last screen."""
+    told = story(summary) if is_complete else []
     tables: list[RenderableType] = []
-    for name, models in by_arm.items():
-        if summary.get("best_way") in (name, None):
-            tables.append("\n".join([f"Test figures of the arm {name}{means}:", *models.brief_lines()]))
     if comparison is not None:
         tables += [arms_table(comparison), *([claims_table(comparison)] if comparison.settled else [])]
     elif scenario.links or not summary.get("against_alone"):
         tables.append(table(summary, follows_story=bool(told)))
     if summary.get("against_alone"):
         tables.append(verdict_table(summary["ways"]))
-    elif not (missing or comparison):
+    elif is_complete and not comparison:
         told += harmed_sites(summary)
-    saved = _saved_lines(scenario, folder, summary.get("best_way")) if scenario.has_script else []
-    notes = [*missing, *remarks, *told, *best, *convergence_of_arms(arms), *saved, *written]
-    tell(tables, notes, out, stream, warnings=warnings)
+    return tables, told
+
+
+def _screen_of_graphs(
+    summary: Summary, comparison: Comparison | None
+) -> tuple[list[RenderableType], list[str]]:
+    """The same for a comparison of graphs. A row for each site on each graph would fill it, and is in the report."""
+    graphs = summary["graphs"]
+    tables: list[RenderableType] = []
+    if comparison is not None and len(comparison.rows) > len(graphs["arms"]) + 1:
+        tables.append(arms_table(comparison))
+    if comparison is not None and comparison.settled:
+        tables.append(claims_table(comparison))
+    untold = [entry for entry in summary.get("ways", ()) if entry["verdict"] == "unknown"]
+    return [*tables, graphs_table(graphs)], [*graph_lines(graphs), *verdict_lines(untold)]
+
+
+def _compare_graphs(
+    scenario: ScenarioConfig, summary: Summary, arms: Sequence[ArmResult], *, is_complete: bool
+) -> dict[str, Any] | None:
+    if not scenario.report.compares_graphs:
+        return None
+    return compare_graphs(
+        arms,
+        [arm.name for arm in scenario.arms if arm.has_graph],
+        summary["compared_arms"].get("alone"),
+        metric=summary["main_metric"],
+        ways=summary.get("ways", ()),
+        is_complete=is_complete,
+    )
+
+
+def _describe_equal_graphs(scenario: ScenarioConfig) -> list[str]:
+    """One line for each graph that several arms have under different names, as `ring` and `full` are for three sites."""
+    arms_of: dict[tuple[object, ...], dict[str, str]] = {}
+    for arm in scenario.arms:
+        if arm.has_graph:
+            spec = arm.topology or scenario.topology
+            graph = build_topology(spec, scenario.components_of(arm)[0])
+            key = len(scenario.sites_of(arm)), graph.digest, frozenset(graph.links.items())
+            arms_of.setdefault(key, {}).setdefault(spec, arm.name)
+    return [
+        f"With {num_sites} sites, {' and '.join(names.values())} have the same graph."
+        for (num_sites, *_), names in arms_of.items()
+        if len(names) > 1
+    ]
 
 
 def _warnings_of_ranks(arms: Sequence[ArmResult]) -> list[str]:
@@ -314,11 +380,11 @@ def _read_edges(scenario: ScenarioConfig, folder: Path, arms: Sequence[ArmResult
     from p2pcodistill.report.html.edges import EdgeResults
 
     first = next(((arm.name, arm.seed) for arm in arms if arm.kind == "codistilled"), None)
-    job = next((job for job in make_jobs(scenario) if (job.arm.name, job.seed) == first), None)
-    if job is None:
+    jobs = [job for job in make_jobs(scenario) if (job.arm.name, job.seed) == first]
+    if not jobs:
         return None
     return EdgeResults.of(
-        {place.site: _read_records(job, place, folder) for place in node_files(job, folder)}
+        {place.site: _read_records(job, place, folder) for job in jobs for place in node_files(job, folder)}
     )
 
 
@@ -330,7 +396,10 @@ def read_results(scenario: ScenarioConfig, folder: Path, *, is_partial: bool = F
     """
     arms: dict[str, ArmResult] = {}
     for job in make_jobs(scenario):
-        arm = arms.setdefault(job.run, ArmResult(job.arm.name, job.arm.kind, job.seed, {}))
+        num_members = len(job.sites) if job.is_pair else None
+        arm = arms.setdefault(
+            job.run, ArmResult(job.arm.name, job.arm.kind, job.seed, {}, num_members=num_members)
+        )
         expected = expected_to_finish(job, scenario)
         for place in node_files(job, folder):
             history = SiteHistory.of(_read_records(job, place, folder))

@@ -52,6 +52,11 @@ def note_start(folder: Path, num_cores: int) -> None:
         _write(folder, _read(folder) | {"went_on_with": [*made_with[1:], now]})
 
 
+def note_scenario(folder: Path, scenario: str) -> None:
+    """Record the digest of the scenario with which the run has been corrected."""
+    _write(folder, _read(folder) | {"scenario": scenario})
+
+
 def note_shared_files(folder: Path, paths: Sequence[str]) -> None:
     """Record more of the files that the runs of a script have shared."""
     _write(folder, _read(folder) | {"shared_files": sorted({*read_shared_files(folder), *paths})})

@@ -6,6 +6,7 @@ import io
 import json
 import os
 import random
+import shutil
 import signal
 import subprocess
 import sys
@@ -23,9 +24,10 @@ from p2pcodistill.core.runfolder import SCENARIO_FILE, lock_folder
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted
-from p2pcodistill.errors import FolderInUseError, GroupError, RunFolderError
+from p2pcodistill.errors import ConfigError, FolderInUseError, GroupError, RunFolderError
 from p2pcodistill.report.terminal.run_progress import RunProgress
 from p2pcodistill.report.terminal.view import make_view
+from p2pcodistill.simulation.correction import is_edited
 from p2pcodistill.simulation.files import find_run_folder, node_files
 from p2pcodistill.simulation.finished import JOBS_FILE, FinishedJobs
 from p2pcodistill.simulation.jobs import Job, make_jobs
@@ -225,12 +227,18 @@ class PlayedJobs:
         (self.folder / "jobs").write_text(json.dumps(told))
         return jobs
 
-    def run(self, **changes: Any) -> str:
+    def run(self, corrects: Path | None = None, **changes: Any) -> str:
         stream = io.StringIO()
         table = TRAINING | {"group": {}} | changes
         file = write(self.folder, {key: value for key, value in table.items() if value is not None})
-        assert simulate(file, run_root=self.folder / "runs", stream=stream) == 0
+        assert simulate(file, corrects=corrects, run_root=self.folder / "runs", stream=stream) == 0
         return stream.getvalue()
+
+    def correct(self, **changes: Any) -> list[str]:
+        """Resume with another file. Returns the jobs that have run."""
+        (self.folder / "begun").write_text("")
+        self.run(corrects=Path("latest"), **changes)
+        return sorted(line.split()[0] for line in self.begun)
 
     def resume(self) -> str:
         stream = io.StringIO()
@@ -348,6 +356,125 @@ def test_resuming_touches_nothing_until_the_jobs_of_the_last_launch_have_ended(
     assert len(played.begun) == 1 and not written.exists()
 
 
+# --- corrections -----------------------------------------------------------------------------------------------------
+
+TOGETHER, ALONE = {"name": "together", "kind": "codistilled"}, {"name": "alone", "kind": "alone"}
+LONE_JOBS = ["alone-seed0/berlin", "alone-seed0/tokyo"]
+
+
+@pytest.mark.parametrize(
+    ("changes", "named"),
+    [
+        ({"codistillation": {"wait_s": 600}}, "the arm 'one': with .global_model., wait_s"),
+        (
+            {"search": {"grid": [{"key": "codistillation.wait_s", "values": [0, 5]}]}},
+            "the arm '1.1-one': .*wait_s",
+        ),
+        (
+            {"mode": "processes", "global_model": {"initial_weights_from": "lima"}},
+            "the arm 'together': .*initial_w",
+        ),
+    ],
+)
+def test_all_arms_are_checked_before_the_first_runs(
+    played: PlayedJobs, changes: dict[str, Any], named: str
+) -> None:
+    with pytest.raises(ConfigError, match=named):
+        played.run(
+            **{"arms": [TOGETHER, {"name": "one", "kind": "global-model"}, ALONE], "search": None} | changes
+        )
+    assert not (played.folder / "runs").exists()
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        ({"report": {"title": "Another"}, "topology": "full"}, []),
+        ({"codistillation": {"burn_in_steps": 20}}, ["together-seed0"]),
+        (
+            {
+                "codistillation": {},
+                "arms": [TOGETHER | {"codistillation": TRAINING["codistillation"]}, ALONE],
+            },
+            [],
+        ),
+        ({"arms": [TOGETHER, ALONE | {"training": {"learning_rate": 0.5}}]}, LONE_JOBS),
+        ({"arms": [TOGETHER | {"initialisation": "same"}, ALONE]}, ["together-seed0"]),
+        ({"training": TRAINING["training"] | {"num_steps": 61}}, [*LONE_JOBS, "together-seed0"]),
+        ({"arms": [TOGETHER], "seeds": [0, 1]}, ["together-seed1"]),
+    ],
+)
+def test_a_corrected_scenario_only_runs_what_has_changed(
+    played: PlayedJobs, changes: dict[str, Any], expected: list[str]
+) -> None:
+    played.run(arms=[TOGETHER, ALONE], search=None)
+    assert played.correct(**{"arms": [TOGETHER, ALONE], "search": None} | changes) == expected
+    assert len([*(played.folder / "runs").glob("small-*")]) == 1
+
+
+def test_the_run_folders_own_scenario_can_be_edited_and_nothing_is_lost(played: PlayedJobs) -> None:
+    played.run(arms=[TOGETHER, ALONE], search=None)
+    file = newest(played.folder) / SCENARIO_FILE
+    for number in (1, 2):
+        (played.folder / "begun").write_text("")
+        file.write_text(
+            file.read_text().replace(f"burn_in_steps = {number}0", f"burn_in_steps = {number + 1}0")
+        )
+        file.write_text(edited := f"# Try {number}\n{file.read_text()}")
+        assert "begin anew: together;" in played.resume() and file.read_text() == edited
+        assert [line.split()[0] for line in played.begun] == ["together-seed0"]
+        assert (file.parent / f"replaced/together-seed0-{number}/berlin/events.jsonl").exists()
+
+
+def test_a_corrected_graph_file_changes_its_arm(played: PlayedJobs) -> None:
+    settings: dict[str, Any] = {"arms": [TOGETHER, ALONE], "search": None, "topology": "ours.edgelist"}
+    (played.folder / "ours.edgelist").write_text("berlin tokyo\n")
+    played.run(**settings)
+    (played.folder / "ours.edgelist").write_text("tokyo berlin\n")
+    assert played.correct(**settings) == ["together-seed0"]
+
+
+def test_a_corrected_search_keeps_its_trials(played: PlayedJobs) -> None:
+    played.run()
+    grid = [TRAINING["search"]["grid"][0] | {"values": [1e-3, 1e-2, 1e-1]}]
+    assert played.correct(search={"grid": grid}) == ["1.2-pooled-seed1000000"]
+
+
+def test_a_search_that_has_failed_goes_on_with_its_edited_grid(played: PlayedJobs) -> None:
+    played.fail("1.1-pooled-seed1000000")
+    with pytest.raises(GroupError, match="no room"):
+        played.run()
+    file = newest(played.folder) / SCENARIO_FILE
+    assert not is_edited(file.parent)
+    file.write_text(file.read_text().replace("    0.01,\n", "    0.02,\n"))
+    played.fail(None)
+    assert "begin anew: 1.1-pooled;" in played.resume()
+    assert "0.02" in (file.parent / "search.json").read_text()
+
+
+def test_a_correction_that_would_split_other_text_is_refused(played: PlayedJobs) -> None:
+    played.run(search=None)
+    file = newest(played.folder) / SCENARIO_FILE
+    text = file.read_text()
+    with pytest.raises(RunFolderError, match="other text"):
+        played.correct(search=None, data=TRAINING["data"] | {"max_bytes_per_site": 10_000})
+    assert file.read_text() == text
+    file.write_text(text.replace("max_bytes_per_site = 20000", "max_bytes_per_site = 10000"))
+    with pytest.raises(RunFolderError, match="other text"):
+        played.resume()
+
+
+def test_a_run_of_an_earlier_release_resumes_unchanged_and_can_then_be_corrected(played: PlayedJobs) -> None:
+    played.run(search=None)
+    file = newest(played.folder) / JOBS_FILE
+    record = json.loads(file.read_text())
+    file.write_text(json.dumps({key: record[key] for key in ("scenario", "finished")}))
+    with pytest.raises(RunFolderError, match="earlier release"):
+        played.correct(search=None, codistillation={})
+    assert "is complete" in played.resume()
+    assert played.correct(search=None, codistillation={}) == ["codistilled-seed0"]
+
+
 # --- what has finished -----------------------------------------------------------------------------------------------
 
 
@@ -431,15 +558,18 @@ def test_a_job_whose_training_stopped_early_is_not_recorded(run_folder: Path) ->
     FinishedJobs(scenario, run_folder).add(jobs["codistilled-seed0"], 1.0)
 
 
-def test_finished_jobs_of_another_scenario_or_a_damaged_file_are_refused(run_folder: Path) -> None:
+def test_a_stored_record_keeps_its_jobs_while_its_scenario_is_the_same(tmp_path: Path) -> None:
+    shutil.copytree(Path(__file__).with_name("stored-jobs"), tmp_path, dirs_exist_ok=True)
+    scenario, jobs = loaded(tmp_path)
+    finished = FinishedJobs(scenario, tmp_path)
+    assert finished.follow_scenario() == []
+    assert [finished.duration_s(job) for job in jobs.values()] == [2.5]
+
+
+def test_a_damaged_file_of_finished_jobs_is_refused(run_folder: Path) -> None:
     scenario, jobs = loaded(run_folder)
     train(run_folder, "pooled-seed0/pooled")
     FinishedJobs(scenario, run_folder).add(jobs["pooled-seed0"], 1.0)
-    text = (run_folder / SCENARIO_FILE).read_text()
-    (run_folder / SCENARIO_FILE).write_text(text.replace("num_steps = 60", "num_steps = 61"))
-    with pytest.raises(RunFolderError, match=r"scenario\.toml has changed"):
-        FinishedJobs(scenario, run_folder)
-    (run_folder / SCENARIO_FILE).write_text(text)
     whole = json.loads((run_folder / JOBS_FILE).read_text())
     entries = (
         None,
@@ -461,7 +591,6 @@ def test_finished_jobs_of_another_scenario_or_a_damaged_file_are_refused(run_fol
 @pytest.mark.parametrize(
     ("arguments", "told"),
     [
-        (["--resume", "RUN", "scenario.toml"], "leave out FILE"),
         (["--resume", "RUN", "--set", "training.num_steps=3"], "leave out --set"),
         (["--resume", "RUN", "--data", "corpus"], "leave out --data"),
         (["--resume", "RUN", "--namespaces"], "leave out --namespaces"),

@@ -129,8 +129,7 @@ def test_a_search_tries_a_scripts_arguments_in_every_arm() -> None:
         ('train.py --set search.grid=[{key="training.learning_rate",values=[1]}]', "arguments"),
         ("train.py --average --global-model", "leave one out"),
         ("train.py --average --outer-optimizer nesterov", "--outer-optimizer"),
-        ("pair --outer-optimizer nesterov", "global_model.outer_optimizer"),
-        ("pair --sites 3", "num_sites"),
+        ("pair --ranks 3", "group.num_ranks"),
         ("--resume latest --seeds 1", "--seeds"),
     ],
 )

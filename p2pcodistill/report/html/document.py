@@ -33,6 +33,7 @@ from p2pcodistill.report.figure_words import (
     speed,
     times,
 )
+from p2pcodistill.report.graphs import graphs_table
 from p2pcodistill.report.html import figures
 from p2pcodistill.report.html.ages import MAX_PANELS, fitted_weights, staleness_and_lag
 from p2pcodistill.report.html.edges import EdgeResults, edge_rows
@@ -99,6 +100,7 @@ def write_report(
     )
     states = states_picture(topology, codistilled.sites) if topology and codistilled else None
     shown_edges = edge_rows(edges.edges) if edges else []
+    has_tiles = overview is None and "graphs" not in summary  # they would be those of the first graph
     page = render(
         Path(__file__).with_name("template.html"),
         title=title,
@@ -107,8 +109,9 @@ def write_report(
         regression=regression,
         outgoing=outgoing,
         model_tables=model_tables or {},
-        tiles=_tiles(summary) if overview is None and not summary.get("against_alone") else [],
-        transport_tiles=[*_transport_tiles(summary)] if overview is None else [],
+        tiles=_tiles(summary) if has_tiles and not summary.get("against_alone") else [],
+        transport_tiles=[*_transport_tiles(summary)] if has_tiles else [],
+        graphs=graphs_table(summary["graphs"]) if "graphs" in summary else None,
         quality=quality_table(summary) if summary["is_compared"] else None,
         verdicts=verdict_table(summary["ways"]) if summary.get("against_alone") else None,
         has_script="against_alone" in summary,

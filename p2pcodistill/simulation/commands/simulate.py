@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import json
 import re
 import shlex
 import sys
@@ -26,6 +25,7 @@ examples:
   p2pcodistill simulate pair
   p2pcodistill simulate simulations/pair.toml --data corpus/
   p2pcodistill simulate train.py --sites 3 --topology ring -- --data part{number}.csv
+  p2pcodistill simulate train.py --sites 4 --topology ring full star ours.graphml --average
   p2pcodistill simulate -m lab.train --outer-optimizer orthogonal
   p2pcodistill simulate --resume latest
 
@@ -33,22 +33,34 @@ A script's sites codistil, also average, train a global model with the outer
 optimizer orthogonal, and train alone; a flag for one way leaves out the other ways.
 In its arguments, {name}, {number}, {num_sites}, {seed} and {folder} are the site's.
 
+Several graphs are compared in one way of training, by default codistillation, and
+with one lone run. The graph pair divides an even number of sites into pairs.
+
 A simulation that was stopped, be it by Ctrl-C, kill or a reboot, can be resumed in
-its run folder. Arms and trials that had finished are not run again.
+its run folder. Arms and trials that had finished are not run again. With a
+corrected scenario or command beside --resume, only arms that have changed run again.
 """
 _FOR_SCRIPTS = {
     "arguments": "group.script_arguments",
-    "sites": "num_sites",
     "site": "[[sites]]",
     "ranks": "group.num_ranks",
-    "global_model": "[global_model]",
-    "outer_optimizer": "global_model.outer_optimizer",
-    "average": "codistillation.averaging_share",
     "cross_site": "cross_site",
     "bandwidth_mbit": "[[links]]",
     "latency_ms": "[[links]]",
 }
 """The options that only a script takes, and what a scenario has in their place."""
+_FOR_BOTH = (
+    "set",
+    "data",
+    "topology",
+    "seeds",
+    "sites",
+    "global_model",
+    "outer_optimizer",
+    "average",
+)
+_NUM_COMPARED_SITES = 4
+"""The fewest sites on which a ring, a star and a full graph differ."""
 
 
 def add_simulate(commands: Commands) -> None:
@@ -71,8 +83,19 @@ def add_simulate(commands: Commands) -> None:
     # With nargs "?" and "*", argparse would not let options stand between the two.
     file.required = arguments.required = False
     simulate.add_argument(
-        "--topology", metavar="GRAPH", help="who teaches whom, such as ring (default for a script: full)"
+        "--topology",
+        metavar="GRAPH",
+        nargs="+",
+        action="extend",
+        help="who teaches whom, such as ring or a graph file; several are compared (default for a script: full)",
     )
+    simulate.add_argument(
+        "--sites",
+        metavar="N",
+        type=positive,
+        help=f"the number of sites (default for a script: 2, or {_NUM_COMPARED_SITES} with several graphs)",
+    )
+    add_ways(simulate, "let the sites also average their weights")
     simulate.add_argument(
         "--seeds", metavar="SEED", nargs="+", type=int, help="run everything once with each seed"
     )
@@ -80,7 +103,7 @@ def add_simulate(commands: Commands) -> None:
         "--resume",
         metavar="RUN",
         type=Path,
-        help="resume a simulation that was stopped, given its run folder, or 'latest' for the newest one",
+        help="resume a simulation, given its run folder, or 'latest' for the newest one; with FILE, correct it first",
     )
     simulate.add_argument(
         "--data",
@@ -105,11 +128,7 @@ def add_simulate(commands: Commands) -> None:
     add_set(simulate)
     script = simulate.add_argument_group("for a script")
     script.add_argument("-m", "--module", help="a module in place of FILE, as for python -m")
-    sites = script.add_mutually_exclusive_group()
-    sites.add_argument(
-        "--sites", metavar="N", type=positive, help="the number of sites that run the script (default: 2)"
-    )
-    sites.add_argument(
+    script.add_argument(
         "--site",
         metavar="'NAME ARGUMENTS'",
         action="append",
@@ -118,7 +137,6 @@ def add_simulate(commands: Commands) -> None:
     script.add_argument(
         "--ranks", metavar="N", type=positive, help="the script's ranks at each site (default: 1)"
     )
-    add_ways(script, "only try the way that also averages weights")
     script.add_argument(
         "--cross-site",
         action="store_true",
@@ -136,13 +154,19 @@ def add_simulate(commands: Commands) -> None:
 
 def _simulate(options: argparse.Namespace) -> int:
     from p2pcodistill.simulation.processes.run import resume, simulate
+    from p2pcodistill.simulation.scenario.file import load_scenario_table
+    from p2pcodistill.simulation.scenario.loading import find_scenario
 
-    require_file_first(options.file, options.data)
-    if options.resume is not None:
-        for name in ("file", "module", "set", "data", "namespaces", "topology", "seeds", *_FOR_SCRIPTS):
+    _take_file_from_graphs(options)
+    require_file_first(options.file, options.data, options.topology)
+    if options.resume is not None and options.namespaces:
+        raise ConfigError("--resume keeps the network with which the run was started: leave out --namespaces")
+    if options.resume is not None and options.file is None and options.module is None:
+        for name in (*_FOR_BOTH, *_FOR_SCRIPTS):
             if getattr(options, name):
                 raise ConfigError(
-                    f"--resume continues the scenario in the run folder as it was started: leave out {_flag(name)}"
+                    f"--resume continues the scenario in the run folder: leave out {_flag(name)}, or to correct the run, "
+                    "add --resume to its whole command"
                 )
         return resume(options.resume, run_root=options.runs, stream=sys.stdout)
     if options.module is not None:
@@ -151,7 +175,7 @@ def _simulate(options: argparse.Namespace) -> int:
         options.file = f"{options.module}.py"
     if options.file is None:
         raise ConfigError("simulate needs a scenario: pass FILE, or --resume RUN to continue one")
-    overrides = [f"{key}={json.dumps(value)}" for key, value in _given(options, "topology", "seeds").items()]
+    overrides = [f"seeds={options.seeds}"] if options.seeds else []
     path = Path(options.file)
     table = None
     if path.suffix == ".py":
@@ -164,9 +188,14 @@ def _simulate(options: argparse.Namespace) -> int:
     else:
         for name in _given(options, *_FOR_SCRIPTS):
             raise ConfigError(f"{_flag(name)} is for a script (.py): in a scenario, set {_FOR_SCRIPTS[name]}")
+        if _given(options, "sites", "global_model", "outer_optimizer", "average"):
+            path = find_scenario(path)
+            table = _with_flags(load_scenario_table(path), options)
     return simulate(
         path,
         table=table,
+        corrects=options.resume,
+        graphs=[*map(_located, options.topology or ())],
         data=options.data or (),
         overrides=[*overrides, *options.set],
         run_root=options.runs,
@@ -175,8 +204,37 @@ def _simulate(options: argparse.Namespace) -> int:
     )
 
 
+def _take_file_from_graphs(options: argparse.Namespace) -> None:
+    """If FILE follows `--topology`, argparse takes it for a further graph, and a script's first argument for the FILE."""
+    *graphs, last = options.topology or [""]
+    if graphs and options.module is None and (options.file is None or last.endswith((".py", ".toml"))):
+        if options.file is not None:
+            options.arguments = [options.file, *(options.arguments or ())]
+        options.topology, options.file = graphs, last
+
+
+def _located(graph: str) -> str:
+    """`graph` with its files in the working folder. Those that are not there may be beside the scenario's file."""
+    from p2pcodistill.core.topology.build import map_files
+
+    return map_files(graph, lambda file: str(Path(file).absolute()) if Path(file).exists() else file)
+
+
+def _with_flags(table: dict[str, Any], options: argparse.Namespace) -> dict[str, Any]:
+    """The table of a scenario file with the way and the sites of these options. These replace sites that only have names."""
+    table = with_way(table, options)
+    if options.sites is None:
+        return table
+    listed = table.get("sites")
+    if isinstance(listed, list) and all(
+        isinstance(site, dict) and site.keys() == {"name"} for site in listed
+    ):
+        del table["sites"]
+    return table | {"num_sites": options.sites}
+
+
 def _flag(name: str) -> str:
-    return {"file": "FILE", "arguments": "ARGUMENT"}.get(name, "--" + name.replace("_", "-"))
+    return "ARGUMENT" if name == "arguments" else "--" + name.replace("_", "-")
 
 
 def _given(options: argparse.Namespace, *names: str) -> dict[str, Any]:
@@ -186,7 +244,7 @@ def _given(options: argparse.Namespace, *names: str) -> dict[str, Any]:
 def _scenario_of_script(path: Path, options: argparse.Namespace) -> dict[str, Any]:
     """What a scenario file would say in place of these options."""
     from p2pcodistill.core.config.strict import override
-    from p2pcodistill.core.topology.build import default_members
+    from p2pcodistill.simulation.scenario.graphs import implied_sites
 
     assigned = override({}, options.set)
     ways = _ways(options, assigned)
@@ -208,11 +266,13 @@ def _scenario_of_script(path: Path, options: argparse.Namespace) -> dict[str, An
         raise ConfigError(
             "one site has nobody to learn from: give --sites 2 or more, or --site once for each site"
         )
-    topology = str(assigned.get("topology", options.topology or "full"))
+    if options.site and options.sites:
+        raise ConfigError("--site lists the sites, and --sites counts them: leave one out")
+    graphs = [str(assigned["topology"])] if "topology" in assigned else options.topology or ["full"]
     if options.site:
         table["sites"] = [_site(text) for text in options.site]
-    elif options.sites or ("sites" not in assigned and default_members(topology, base_folder=Path()) is None):
-        table["num_sites"] = options.sites or 2
+    elif options.sites or ("sites" not in assigned and implied_sites(graphs, Path()) is None):
+        table["num_sites"] = options.sites or (_NUM_COMPARED_SITES if len(graphs) > 1 else 2)
     if link := _given(options, "bandwidth_mbit", "latency_ms"):
         table["links"] = [{"between": "all", **link}]
     return table | _given(options, "cross_site")
@@ -235,7 +295,7 @@ def _ways(options: argparse.Namespace, assigned: dict[str, Any]) -> list[dict[st
         return [one_model]
     if options.average:
         return [averaged]
-    if has_chosen or "search" in assigned:
+    if has_chosen or "search" in assigned or len(options.topology or ()) > 1:
         return [codistilled]
     one_model["global_model"] = {"outer_optimizer": "orthogonal"}
     if "wait_s" in keys:  # a global model has that key in its own table

@@ -25,26 +25,29 @@ from p2pcodistill.core.runfolder import SCENARIO_FILE, lock_folder
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.report.terminal.run_progress import JobProgress, RunProgress
 from p2pcodistill.report.terminal.view import View, make_view
-from p2pcodistill.simulation.data import prepare_data
+from p2pcodistill.simulation.correction import correct, is_edited, lay_out
+from p2pcodistill.simulation.data import ScenarioText, prepare_data
 from p2pcodistill.simulation.files import (
+    REPLACED_FOLDER,
     create_run_folder,
     find_run_folder,
     node_files,
     point_latest,
     remove_job,
     rewrite_scenario,
-    write_scenario,
 )
 from p2pcodistill.simulation.finished import FinishedJobs
 from p2pcodistill.simulation.jobs import Job, make_jobs, plan, startable
 from p2pcodistill.simulation.length import load_with_length
 from p2pcodistill.simulation.outcome import read_results, report
+from p2pcodistill.simulation.preflight import check_arms
 from p2pcodistill.simulation.processes.job_run import JobRun
 from p2pcodistill.simulation.processes.namespaces import remove_leftovers, require_namespaces
 from p2pcodistill.simulation.processes.site_process import NODE_COMMAND
 from p2pcodistill.simulation.processes.watch import JobWatch, stage_of
 from p2pcodistill.simulation.run_record import (
     Setup,
+    note_scenario,
     note_shared_files,
     note_start,
     read_setup,
@@ -57,7 +60,7 @@ from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.doubts import doubts
 from p2pcodistill.simulation.scripts.gpus import Gpus, visible_gpus
 from p2pcodistill.simulation.scripts.job import ScriptJob, originals_of
-from p2pcodistill.simulation.search import SEARCH_FOLDER, choose, describe_choice, search_scenario
+from p2pcodistill.simulation.search import SEARCH_FOLDER, choose, describe_choice
 from p2pcodistill.simulation.virtual.pool import VirtualJobs
 from p2pcodistill.training.tasks.preflight import refuse_own_files
 
@@ -72,6 +75,8 @@ def simulate(
     data: Sequence[Path] = (),
     overrides: Sequence[str] = (),
     table: dict[str, Any] | None = None,
+    graphs: Sequence[str] = (),
+    corrects: Path | None = None,
     run_root: Path,
     stream: TextIO,
     node_command: Sequence[str] = NODE_COMMAND,
@@ -83,10 +88,13 @@ def simulate(
     128 + signal if stopped. With a `table`, that is the scenario, and `path` only stands for it in messages.
 
     Everything is kept in a new folder in `run_root` (see `simulation/files.py`), where `resume` can continue. `data`
-    replaces the scenario's data, and `overrides` are `key=value` assignments. `in_namespaces`: each site of a codistilled
+    replaces the scenario's data, `overrides` are `key=value` assignments, and `graphs` are those of `--topology`.
+    `in_namespaces`: each site of a codistilled
     arm gets its own network namespace and address (Linux, root). `node_command` runs a node when the path of its file is
     appended. `show` makes the view of the jobs from a title; by default, the view is on `stream`. `how_to_go_on` is the
     advice after an early end, for a caller whose own work `resume` would not finish.
+
+    With `corrects`, the scenario replaces that of this earlier run, which resumes with the arms that have not changed.
 
     Call it from the main thread: SIGINT and SIGTERM stop the nodes cleanly, and a second signal kills them. No process is
     left when this returns.
@@ -96,37 +104,65 @@ def simulate(
     """
     if table is None:
         path = find_scenario(path)
-    scenario = load_scenario(path, overrides, data=data, table=table)
+    scenario = load_scenario(path, overrides, data=data, table=table, graphs=graphs)
+    if in_namespaces:
+        _require_processes(scenario)
+        require_namespaces()
+    text = _checked(scenario, run_root)
+    digest = scenario_digest(path, overrides, data=data) if table is None and not graphs else ""
+    if corrects is None:
+        folder = create_run_folder(run_root, scenario.name, datetime.now())
+    else:
+        folder = find_run_folder(corrects, run_root)
+    with lock_folder(folder, "simulation"):
+        if corrects is None:
+            point_latest(folder)
+            write_run_record(folder, available_cores(), digest, in_namespaces=in_namespaces)
+            lay_out(scenario, text, folder)
+        else:
+            _correct(scenario, text, folder, digest, is_own_file=path.resolve().parent == folder.resolve())
+        return _Simulation(folder, stream, node_command, show, how_to_go_on).go_on()
+
+
+def _require_processes(scenario: ScenarioConfig) -> None:
+    if scenario.mode == "virtual":
+        raise ConfigError('--namespaces is for mode = "processes": sites in virtual time have no network')
+
+
+def _checked(scenario: ScenarioConfig, run_root: Path) -> ScenarioText | None:
+    """The scenario's text, once its script, its data and all its arms have passed their checks. Raises UserError."""
     if scenario.group.script is not None and not scenario.group.script.is_file():
         raise ConfigError(f"no such script: {scenario.group.script}")
     require_program(scenario.group)
-    if in_namespaces:
-        if scenario.mode == "virtual":
-            raise ConfigError('--namespaces is for mode = "processes": sites in virtual time have no network')
-        require_namespaces()
     of_sites = [path for site in scenario.sites for path in site.data]
     refuse_own_files([*scenario.data.paths, *scenario.data.held_out, *of_sites], [run_root.absolute()])
-    prepared = prepare_data(scenario)
-    folder = create_run_folder(run_root, scenario.name, datetime.now())
-    with lock_folder(folder, "simulation"):
-        point_latest(folder)
-        digest = scenario_digest(path, overrides, data=data) if table is None else ""
-        write_run_record(folder, available_cores(), digest, in_namespaces=in_namespaces)
-        if scenario.search is not None:
-            (folder / SEARCH_FOLDER).mkdir()
-            write_scenario(search_scenario(scenario), prepared, folder / SEARCH_FOLDER)
-        write_scenario(scenario, prepared, folder)
-        return _Simulation(folder, stream, node_command, show, how_to_go_on).go_on()
+    text = prepare_data(scenario)
+    check_arms(scenario, text)
+    return text
+
+
+def _correct(
+    scenario: ScenarioConfig, text: ScenarioText | None, folder: Path, digest: str, *, is_own_file: bool
+) -> None:
+    if read_setup(folder).in_namespaces:
+        _require_processes(scenario)
+    correct(scenario, text, folder, is_own_file=is_own_file)
+    note_scenario(folder, digest)
 
 
 def resume(run: Path, *, run_root: Path, stream: TextIO, node_command: Sequence[str] = NODE_COMMAND) -> int:
     """Resume the simulation in the run folder `run`; see `simulate`.
 
     `latest` is the newest one in `run_root`. Finished jobs are not run again; if all have finished, only the report is
-    written again. Raises RunFolderError if `run` is not such a folder, or is in use.
+    written again. If the folder's scenario was edited, the arms that this has changed begin anew. Raises RunFolderError if
+    `run` is not such a folder, or is in use.
     """
     folder = find_run_folder(run, run_root)
     with lock_folder(folder, "simulation"):
+        read_setup(folder)
+        if is_edited(folder):
+            scenario = load_scenario(folder / SCENARIO_FILE)
+            _correct(scenario, _checked(scenario, folder.parent), folder, "", is_own_file=True)
         return _Simulation(folder, stream, node_command).go_on()
 
 
@@ -221,22 +257,25 @@ class _Simulation:
     ) -> signal.Signals | None:
         """Run the unfinished jobs of the scenario in `folder`; return the signal that stopped them, if any."""
         finished = FinishedJobs(scenario, folder)
-        waiting = []
+        if changed := finished.follow_scenario():
+            print(
+                f"these arms have changed, and begin anew: {', '.join(changed)}; what they had left is in "
+                f"{folder / REPLACED_FOLDER}",
+                file=self._stream,
+            )
+        waiting, kept = [], []
         for job in self._planned(scenario):
             duration_s = finished.duration_s(job)
             if duration_s is None:
                 waiting.append(job)
             else:
+                kept += [place.node_file for place in node_files(job, folder) if place.node_file.exists()]
                 progress.end(stage[job.name], duration_s)
         if not waiting:
             print(f"{folder} is complete", file=self._stream)
             return None
         script = scenario.group.script
-        if (
-            script
-            and len(waiting) < len(stage)
-            and script.stat().st_mtime > (folder / SCENARIO_FILE).stat().st_mtime
-        ):
+        if script and any(script.stat().st_mtime > node_file.stat().st_mtime for node_file in kept):
             print(
                 f"warning: {script} has changed, but the runs that have finished are kept", file=self._stream
             )

@@ -81,12 +81,13 @@ def stage_of(jobs: Sequence[Job], scenario: ScenarioConfig) -> dict[str, JobProg
 
 def _progress_of(job: Job, scenario: ScenarioConfig) -> JobProgress:
     group = group_of(job, scenario)
-    is_apart = job.arm.of_kind.sites == "apart"
     return JobProgress(
         group=group,
         kinds=(job.arm.name, job.arm.kind),
         cost=job.cost,
         num_cores=job.num_cores,
         num_sites=1 if scenario.synthetic is not None else len(job.sites),
-        title=f"{group}, {named(job.sites[0].name)}" if is_apart else group,
+        title=f"{group}, {' and '.join(named(site.name) for site in job.sites)}"
+        if job.shares_folder
+        else group,
     )

@@ -147,6 +147,11 @@ class ArmConfig(StrictModel):
         """The properties of the arm's kind."""
         return KINDS[self.kind]
 
+    @property
+    def has_graph(self) -> bool:
+        """Whether its sites exchange along a topology."""
+        return "topology" in self.of_kind.keys
+
     @model_validator(mode="after")
     def _check(self) -> ArmConfig:
         if self.kind == "global-model":

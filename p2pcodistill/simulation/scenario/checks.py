@@ -10,7 +10,7 @@ from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.scenario.links import LinkConfig
-from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scenario.model import PAIR, ScenarioConfig
 from p2pcodistill.simulation.scenario.tables import SiteConfig
 from p2pcodistill.training.data.entries import have_overlap
 from p2pcodistill.training.tasks.preflight import require_apart, require_unlabelled_apart
@@ -50,6 +50,27 @@ def refuse_waiting(scenario: ScenarioConfig) -> None:
                 "codistillation.start: all sites would wait for each other; "
                 'set start = "teacher" only in the fault "join" of a newcomer'
             )
+
+
+def check_graphs(scenario: ScenarioConfig) -> None:
+    """Raise as `check_edges` does, for the scenario's topology and for that of each arm."""
+    # Only arms that run as nodes can be divided into pairs. The others take their links from the scenario's topology.
+    is_divided = scenario.synthetic is None and all(arm.of_kind.module is None for arm in scenario.arms)
+    if not (is_divided and scenario.topology == PAIR and len(scenario.sites) > 2):
+        check_edges(scenario.topology, scenario.sites, scenario.links)
+    for arm in scenario.arms:
+        if not arm.has_graph:
+            continue
+        run, components = scenario.of_arm(arm), scenario.components_of(arm)
+        for link in run.links:
+            if link.between != "all" and not any({*link.between} <= {*names} for names in components):
+                raise ConfigError(
+                    f"there is a link between {link.name}, which are in separate pairs: remove it, or choose a topology "
+                    "that joins them"
+                )
+        for names in components:
+            links = [link for link in run.links if link.between == "all" or link.between[0] in names]
+            check_edges(run.topology, [site for site in run.sites if site.name in names], links)
 
 
 def check_edges(spec: str, sites: Sequence[SiteConfig], links: Sequence[LinkConfig]) -> None:

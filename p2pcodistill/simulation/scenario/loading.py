@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.config.tasks.base import entry_in
 from p2pcodistill.core.config.strict import flags_of, override, parse_model
-from p2pcodistill.core.topology.build import default_members
 from p2pcodistill.errors import ConfigError, DataError, TopologyError
 from p2pcodistill.simulation.scenario.arms import ArmConfig
-from p2pcodistill.simulation.scenario.checks import check_edges, refuse_overlaps, refuse_waiting
+from p2pcodistill.simulation.scenario.checks import check_graphs, refuse_overlaps, refuse_waiting
 from p2pcodistill.simulation.scenario.file import load_scenario_table
+from p2pcodistill.simulation.scenario.graphs import implied_sites, on_each_graph, with_named_sites
 from p2pcodistill.simulation.scenario.groups import base_folder, in_its_group, listed_scenarios
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.synthetic import complete_table, numbered_sites
@@ -42,22 +43,29 @@ def load_scenario(
     *,
     data: Sequence[Path] = (),
     table: dict[str, Any] | None = None,
+    graphs: Sequence[str] = (),
 ) -> ScenarioConfig:
     """The scenario in the file `path`, ready to run: its paths are absolute, and the topology fits the sites.
 
     `overrides` are `dotted.key=value` assignments; relative paths in them mean the same as in the file. `data`, relative to
     the working directory, replaces all data in the file. `table` stands for the file's contents, if `path` is a script.
+    One of `graphs` replaces the scenario's topology, and several are compared (see `on_each_graph`).
 
     Raises ConfigError or TopologyError: one line that says what to do.
     """
-    table = override(table or load_scenario_table(path), overrides)
-    if "sites" not in table and "num_sites" not in table:
-        table |= _sites_of_topology(table, path)
-    try:
-        table = complete_table(table)
-    except ConfigError as error:
-        raise ConfigError(f"{path}: {error}") from None
+    table = table or load_scenario_table(path)
+    table = override(table | {"topology": graphs[0]} if len(graphs) == 1 else table, overrides)
+    with _naming(path):
+        if "sites" not in table and "num_sites" not in table:
+            table |= _sites_of_topology(graphs, table.get("topology"), base_folder(path))
+        table = complete_table(with_named_sites(table, graphs, base_folder(path)))
+    if len(graphs) > 1:
+        table["topology"] = "full"  # fits any sites
     scenario = parse_model(ScenarioConfig, table, source=str(path), flags=flags_of(overrides))
+    if len(graphs) > 1:
+        with _naming(path):
+            table = on_each_graph(table, scenario, graphs)
+        scenario = parse_model(ScenarioConfig, table, source=str(path))
     scenario = _resolve(scenario, base_folder(path))
     if data and scenario.synthetic is not None:
         raise ConfigError(f"{path}: nothing is trained with [synthetic]: leave out --data")
@@ -67,31 +75,32 @@ def load_scenario(
         )
     if data:
         scenario = _replace_data(scenario, tuple(entry_in(Path(), given) for given in data))
-    try:
+    with _naming(path):
         refuse_overlaps(scenario)
         refuse_waiting(scenario)
-        check_edges(scenario.topology, scenario.sites, scenario.links)
-        for arm in scenario.arms:
-            if "topology" in arm.of_kind.keys:
-                of_arm = scenario.of_arm(arm)
-                check_edges(of_arm.topology, of_arm.sites[: arm.num_sites], of_arm.links)
+        check_graphs(scenario)
+    return scenario
+
+
+@contextmanager
+def _naming(path: Path) -> Iterator[None]:
+    """Begin the messages of errors with `path`."""
+    try:
+        yield
     except (ConfigError, DataError) as error:
         raise ConfigError(f"{path}: {error}") from None
     except TopologyError as error:
         raise TopologyError(f"{path}: {error}") from None
-    return scenario
 
 
-def _sites_of_topology(table: dict[str, Any], path: Path) -> dict[str, Any]:
-    """The sites that the topology defines. Raises ConfigError if it fits any number of sites."""
-    spec = table.get("topology")
-    try:
-        members = default_members(spec, base_folder=base_folder(path)) if isinstance(spec, str) else None
-    except TopologyError as error:
-        raise TopologyError(f"{path}: {error}") from None
+def _sites_of_topology(graphs: Sequence[str], own: object, base: Path) -> dict[str, Any]:
+    """The sites that several `graphs` define, or else the scenario's `own` topology. Raises ConfigError if none does."""
+    members = implied_sites(graphs, base) if len(graphs) > 1 else None
+    if members is None and isinstance(own, str):
+        members = implied_sites([own], base)
     if members is None:
         raise ConfigError(
-            f"{path}: there are no sites: list [[sites]], set num_sites, or choose a topology with a size, such as 'ring:8'"
+            "there are no sites: list [[sites]], set num_sites, or choose a topology with a size, such as 'ring:8'"
         )
     if list(members) == numbered_sites(len(members)):
         return {"num_sites": len(members)}

@@ -7,6 +7,7 @@ file's folder. Faults only affect codistilled arms, and links also those that av
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Sequence
 from typing import Annotated, Literal
 
@@ -52,6 +53,8 @@ DECIDED_BY_SIMULATION = {
     ("training", "seed"): "set seeds = [0] at the top level, from which each site derives its own",
 }
 """Each (section, key) that the simulation sets for the nodes, so that a scenario cannot, and what to write instead."""
+PAIR = "pair"
+"""The topology that divides more than two simulated sites into pairs."""
 DATA_KEYS_OF_TEXT = ("shard_by", "max_bytes_per_site", "max_held_out_bytes", "vocabulary_size", "unlabelled")
 """Keys of `[data]` that only apply to the language model."""
 
@@ -80,7 +83,8 @@ class ScenarioConfig(StrictModel):
     seeds: Annotated[tuple[NonNegativeInt, ...], Field(min_length=1)] = (0,)
     """Every arm runs once with each seed."""
     topology: str = "full"
-    """Who teaches whom in codistilled arms: a named graph or schedule, or a graph file, as in a site's file."""
+    """Who teaches whom in codistilled arms: a named graph or schedule, or a graph file, as in a site's file. `pair`
+    divides an even number of sites into separate pairs."""
     num_sites: Annotated[int, Field(ge=2, le=MAX_SITES)] | None = None
     """Number of sites, named "0", "1" and so on, instead of `[[sites]]`. Without either, the topology defines the sites."""
     sites: Annotated[tuple[SiteConfig, ...], Field(min_length=2, max_length=MAX_SITES)]
@@ -188,6 +192,13 @@ class ScenarioConfig(StrictModel):
         """The sites that take part in the arm."""
         return self.site_names[: arm.num_sites]
 
+    def components_of(self, arm: ArmConfig) -> list[tuple[str, ...]]:
+        """The parts of the arm's graph that have no edge between them: its pairs, or else all its sites."""
+        names = self.sites_of(arm)
+        if arm.kind == "codistilled" and (arm.topology or self.topology) == PAIR and len(names) % 2 == 0:
+            return [*itertools.batched(names, 2, strict=True)]
+        return [names]
+
     def pool_of(self, arm: ArmConfig) -> tuple[str, ...]:
         """The sites whose data is pooled, in an arm with one site for all."""
         return self.sites_of(arm)[: 1 if (arm.sharing or self.data.sharing) == "first" else None]
@@ -231,6 +242,8 @@ class ScenarioConfig(StrictModel):
                 "lower its num_sites, or add sites"
             )
         run = self.of_arm(arm)
+        if len(self.components_of(arm)) > 1:
+            _refuse_with_pairs(arm.name, run)
         num_steps = run.training.num_steps
         if not num_steps and run.sums is None:
             raise ConfigError(
@@ -334,6 +347,12 @@ class ScenarioConfig(StrictModel):
             if getattr(self, key) and all(key not in arm.of_kind.keys for arm in self.arms):
                 kinds = ", ".join(name for name, kind in KINDS.items() if key in kind.keys)
                 raise ConfigError(f"{key} only affect arms of the kind {kinds}: add one, or remove them")
+        if self.report.compares_graphs and not (
+            any(arm.has_graph for arm in self.arms) and any(arm.kind == "alone" for arm in self.arms)
+        ):
+            raise ConfigError(
+                "report.compares_graphs needs an arm with a topology, and one of the kind alone: add them, or remove it"
+            )
         num_models = {
             arm.name: 1 if arm.of_kind.sites == "one" else len(self.sites_of(arm)) for arm in self.arms
         }
@@ -344,6 +363,20 @@ class ScenarioConfig(StrictModel):
 def _as_for(site: str, arm: ArmConfig) -> ArmConfig:
     """The arm as if all its sites had the task of this one."""
     return arm.model_copy(update={"task": lay_over(arm.task, arm.site_tasks.get(site, {})), "site_tasks": {}})
+
+
+def _refuse_with_pairs(arm: str, run: ScenarioConfig) -> None:
+    """Raise ConfigError for what needs all sites in one run. `run` is the scenario as the arm runs it."""
+    if run.global_model is not None:
+        raise ConfigError(
+            f"the arm {arm!r}: a global model needs a connected graph, and {PAIR!r} leaves the sites in separate pairs: "
+            "choose 'line', which has the fewest edges, or another graph"
+        )
+    if run.faults:
+        raise ConfigError(
+            f"the arm {arm!r}: faults need all sites in one run, and {PAIR!r} leaves them in separate pairs: remove the "
+            "faults, or choose another graph"
+        )
 
 
 def _refuse_repetition(what: str, values: Sequence[object]) -> None:

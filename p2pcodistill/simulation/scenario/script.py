@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.assembly.mirror.originals import mirrored
 from p2pcodistill.core.config.site import GroupConfig
@@ -50,6 +50,21 @@ def check_script(scenario: ScenarioConfig, arm: ArmConfig) -> None:
     for site in scenario.sites:
         if site.data:
             raise ConfigError(f"the site {site.name!r} lists data, but {_INSTEAD}")
+
+
+def budget_shares(scenario: ScenarioConfig, arm: ArmConfig) -> dict[str, Any]:
+    """The fields of a script's `Simulation` by which all arms train on equally many tokens.
+
+    If the user has asked for a global model, each site of the other arms gets an equal share of its budget. Otherwise, the
+    budget is each site's, and an extra global model pools these.
+    """
+    tables = [(each, table) for each in scenario.arms if (table := scenario.of_arm(each).global_model)]
+    asked = [(each, table) for each, table in tables if each.name not in scenario.report.extra_arms]
+    if scenario.of_arm(arm).global_model is not None:
+        return {"num_budgets": 1 if asked else len(scenario.sites_of(arm))}
+    for each, table in asked:
+        return {"num_tokens": table.num_tokens, "num_shares": len(scenario.sites_of(each))}
+    return {}
 
 
 def script_group(scenario: ScenarioConfig, arm: ArmConfig, site: str, seed: int, folder: Path) -> GroupConfig:

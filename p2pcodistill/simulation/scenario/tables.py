@@ -88,5 +88,8 @@ class ReportConfig(StrictModel):
     """Metrics of evaluations, such as `accuracy` and `teacher_distance`, that are also plotted over steps."""
     bars: tuple[Literal["final-loss", "churn", "calibration-error", "diversity"], ...] = ()
     """Measures that are shown as a bar for each arm."""
+    compares_graphs: bool = False
+    """Set all arms that have a topology against the first lone one, and name the cheapest that is not clearly worse than
+    the best. Several graphs after `--topology` set this."""
     extra_arms: tuple[str, ...] = ()
     """Arms of a script that are left out if they fail. `summary.json` lists them under `ways`, but not `against_alone`."""

@@ -26,10 +26,11 @@ from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.part import obstacles_of
 from p2pcodistill.report.script_result import OLD_FILES, refusal_in, require_result
 from p2pcodistill.simulation.faults import joiners
-from p2pcodistill.simulation.files import NodeFiles, node_files
+from p2pcodistill.simulation.files import NodeFiles
 from p2pcodistill.simulation.jobs import Job
 from p2pcodistill.simulation.processes.start_line import StartLine
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scenario.script import budget_shares
 from p2pcodistill.simulation.scripts.gpus import only_gpus
 
 
@@ -52,7 +53,8 @@ class ScriptJob:
         self._originals = originals
         self._run_root = run_root
         self._folders = ExitStack()
-        self._start_file = node_files(job, folder.absolute())[0].run_folder.parent / "started"
+        self._start_file = folder.absolute() / job.run / f".started-{job.sites[0].name}"
+        self._start_file.unlink(missing_ok=True)  # of an earlier launch, if the job shares its folder
         late = joiners(scenario.of_arm(job.arm).faults)
         self._start_line = StartLine(
             self._start_file, (site.name for site in job.sites if site.name not in late)
@@ -75,7 +77,7 @@ class ScriptJob:
     def environment(self, site: str, others: Mapping[str, str]) -> dict[str, str]:
         """The variables for the node of `site`, on top of `others`. A lone site keeps its number, and so its data."""
         python_path = {**os.environ, **others}.get("PYTHONPATH")
-        simulation = self._simulation()
+        simulation = Simulation(start_file=self._start_file, **budget_shares(self._scenario, self._job.arm))
         variables = {
             **self._originals.environment(self._start_file.parent / site, python_path),
             NUMBER_VARIABLE: str(self._scenario.site_names.index(site)),
@@ -86,19 +88,6 @@ class ScriptJob:
         if self._gpus or self._scenario.group.device == "cpu":
             variables |= only_gpus(self._gpus.get(site, ""))
         return variables
-
-    def _simulation(self) -> Simulation:
-        """All arms train on equally many tokens. If the user has asked for a global model, each site of the other arms
-        gets an equal share of its budget. Otherwise, the budget is each site's, and an extra global model pools these."""
-        scenario, own = self._scenario, self._job.arm
-        tables = [(arm, table) for arm in scenario.arms if (table := scenario.of_arm(arm).global_model)]
-        asked = [(arm, table) for arm, table in tables if arm.name not in scenario.report.extra_arms]
-        if scenario.of_arm(own).global_model is not None:
-            return Simulation(start_file=self._start_file, num_budgets=1 if asked else len(self._job.sites))
-        for arm, table in asked:
-            num_shares = len(scenario.sites_of(arm))
-            return Simulation(start_file=self._start_file, num_tokens=table.num_tokens, num_shares=num_shares)
-        return Simulation(start_file=self._start_file)
 
     def note(self, site: str, record: Record) -> None:
         """`site` has logged `record`."""

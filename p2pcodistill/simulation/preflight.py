@@ -1,0 +1,50 @@
+"""Checks all arms of a scenario as their nodes would, before the first one runs."""
+
+from __future__ import annotations
+
+import tempfile
+from dataclasses import replace
+from pathlib import Path
+
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.plan import SitePlan
+from p2pcodistill.core.config.strict import load_toml, parse_model
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.simulation.data import ScenarioText
+from p2pcodistill.simulation.files import write_node_files, write_scenario
+from p2pcodistill.simulation.jobs import Job, make_jobs
+from p2pcodistill.simulation.loopback import loopback
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.search import search_scenario
+
+_FIRST_PORT = 5600
+"""Nobody listens there, but node files need an address."""
+
+
+def check_arms(scenario: ScenarioConfig, text: ScenarioText | None) -> None:
+    """Raise ConfigError, which names the arm, if a site would refuse its file in an arm or in a trial of the search.
+
+    `text` is what `prepare_data` has returned. Extra arms pass, since they are left out if they fail.
+    """
+    if scenario.synthetic is not None:
+        return
+    evaluated = text and replace(text, shard_documents={}, unlabelled_documents=())  # the rest may be large
+    for each in (scenario, *([search_scenario(scenario)] if scenario.search else [])):
+        with tempfile.TemporaryDirectory(prefix="p2pcodistill-arms-") as folder:
+            written = write_scenario(
+                each.model_copy(update={"seeds": each.seeds[:1]}), evaluated, Path(folder)
+            )
+            for job in make_jobs(written):
+                if job.arm.name not in each.report.extra_arms:
+                    _check_job(job, written, Path(folder))
+
+
+def _check_job(job: Job, scenario: ScenarioConfig, folder: Path) -> None:
+    addresses = [loopback(_FIRST_PORT + index) for index in range(len(job.sites))]
+    try:
+        places = write_node_files(job, scenario, folder, addresses=addresses)
+        for place in places if scenario.mode == "processes" else ():
+            config = parse_model(NodeConfig, load_toml(place.node_file), source=f"the site {place.site}")
+            SitePlan(config, base_folder=place.node_file.parent).check_run_folder()
+    except ConfigError as error:
+        raise ConfigError(f"the arm {job.arm.name!r}: {error}") from None

@@ -1,0 +1,124 @@
+"""The table of graphs, and the choice among them."""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted
+from p2pcodistill.report.arms import ArmResult
+from p2pcodistill.report.graphs import compare_graphs, graph_lines, graphs_table
+from p2pcodistill.report.history import SiteHistory
+
+
+class Sent(SiteHistory):
+    """A history whose bytes are simply given."""
+
+    num_bytes_sent = 0
+
+
+def site(loss: float, num_bytes: int, seconds: float) -> SiteHistory:
+    events = (
+        TrainingStarted(0, 10, 1000, 1, "cpu", "float32"),
+        Evaluated(10, loss, 0.1),
+        TrainingEnded(10, True, 0.1, seconds),
+    )
+    history = Sent.of(map(to_record, events))
+    history.num_bytes_sent = num_bytes
+    return history
+
+
+def runs(name: str, num_bytes: int, *of_seeds: Sequence[float]) -> list[ArmResult]:
+    """Under each seed, the losses of the sites `a` and `b`. The latter sends three times as much, and takes longer."""
+    kind = "alone" if name == "alone" else "codistilled"
+    return [
+        ArmResult(name, kind, seed, {"a": site(a, num_bytes, 4.0), "b": site(b, 3 * num_bytes, 6.0)})
+        for seed, (a, b) in enumerate(of_seeds)
+    ]
+
+
+def compared(*arms: list[ArmResult], **options: Any) -> dict[str, Any]:
+    """Alone, `a` ends at 1 and `b` at 10."""
+    lone = runs("alone", 0, *[(1.0, 10.0)] * len(arms[0]))
+    results = [*lone, *(run for arm in arms for run in arm)]
+    found = compare_graphs(results, [arm[0].name for arm in arms], "alone", **options)
+    assert found is not None
+    assert json.loads(json.dumps(found, allow_nan=False)) == found
+    return found
+
+
+def against_best(found: Mapping[str, Any]) -> list[str]:
+    return [row["against_best"] for row in found["arms"]]
+
+
+def test_a_row_has_the_gain_the_worst_site_the_bytes_and_the_time() -> None:
+    found = compared(
+        runs("full", 3000, (0.7, 9.0)), runs("ring", 2000, (0.72, 9.0)), runs("star", 1000, (0.9, 9.8))
+    )
+    assert graphs_table(found).rows == [
+        ("full", "+20.0%", "+10.0% (b)", "6.0 kB", "9.0 kB", "6.0 s", "best"),
+        ("ring", "+19.0%", "+10.0% (b)", "4.0 kB", "6.0 kB", "6.0 s", "probably worse"),
+        ("star", "+6.0%", "+2.0% (b)", "2.0 kB", "3.0 kB", "6.0 s", "worse"),
+        ("alone", "–", "–", "–", "–", "6.0 s", "–"),
+    ]
+    choice, seeds = graph_lines(found)
+    assert "the best is ring. It sends 67% of the bytes of full" in choice and "--seeds" in seeds
+
+
+def test_seeds_tell_a_small_steady_gap_from_a_large_one_that_is_chance() -> None:
+    found = compared(
+        runs("full", 3, (0.80, 8.0), (0.70, 7.0), (0.90, 9.0)),
+        runs("steady", 1, (0.81, 8.1), (0.71, 7.1), (0.911, 9.1)),
+        runs("shaky", 2, (0.95, 9.5), (0.80, 8.0), (0.75, 7.5)),
+    )
+    assert against_best(found) == ["best", "worse", "tie"]
+    assert found["cheapest"] == "shaky"
+    assert graphs_table(found).rows[0][1] == "+20.0% ± 10.0"
+
+
+def test_a_cheap_graph_that_harms_a_site_is_not_named_for_its_mean() -> None:
+    found = compared(runs("full", 2, (0.8, 8.0)), runs("star", 1, (0.51, 11.0)))
+    assert against_best(found) == ["best", "harms more"]
+    assert (found["cheapest"], found["arms"][1]["worst_site"]) == ("full", "b")
+
+
+def test_harm_and_a_lack_of_gain_are_told_with_the_choice() -> None:
+    told = " ".join(graph_lines(compared(runs("full", 2, (1.0, 11.0)), runs("ring", 1, (1.0, 11.1)))))
+    assert "With ring, site b ended worse than alone" in told
+    assert "No graph was clearly better than training alone" in told
+
+
+def test_a_graph_on_which_a_site_diverged_has_no_gain() -> None:
+    found = compared(runs("full", 2, (0.9, 9.0)), runs("ring", 1, (0.1, math.nan)))
+    assert graphs_table(found).rows[1][1:3] == ("–", "diverged (b)")
+    assert (found["best"], found["cheapest"]) == ("full", "full")
+
+
+def test_an_unfair_comparison_gives_no_gain() -> None:
+    arms = runs("full", 2, (0.9, 9.0)), runs("ring", 1, (0.1, 10.0))
+    ways = [{"arm": arm, "site": site, "verdict": "unknown"} for arm in ("ring", "full") for site in "ab"]
+    found = compared(*arms, ways=ways[:1])
+    assert found["best"] == "full" and graphs_table(found).rows[1][1] == "+0.0%*"
+    found = compared(*arms, ways=ways)
+    assert found["cheapest"] is None and "No graph can be named" in graph_lines(found)[0]
+
+
+@pytest.mark.parametrize("has_lone", [True, False])
+def test_no_graph_is_named_before_all_have_finished(has_lone: bool) -> None:
+    (full,), (ring,), (lone,) = (
+        runs("full", 2, (0.9, 9)),
+        runs("ring", 1, (0.5, 5)),
+        runs("alone", 0, (1, 10)),
+    )
+    arms = [full, replace(ring, is_finished=False), replace(lone, is_finished=has_lone)]
+    found = compare_graphs(arms, ["full", "ring"], "alone", is_complete=False)
+    if found is None:
+        assert not has_lone
+    else:
+        assert has_lone and [row["arm"] for row in found["arms"]] == ["full"] and found["cheapest"] is None
