@@ -257,7 +257,7 @@ def a_script_may_call_loss_on_more_validation_batches_at_one_rank() -> None:
 
 
 def the_ranks_own_losses_give_one_weight() -> None:
-    tokens = torch.arange(NUM_TOKENS)[dist.get_rank() :: 2]
+    tokens = torch.arange(NUM_TOKENS)[dist.get_rank() :: 2].repeat(32)  # few rows would cap the weight
     for prepare in (shard, nn.parallel.DistributedDataParallel):
         run = Run(prepare)
         with torch.no_grad():  # so the best mixture has equal shares
@@ -270,7 +270,7 @@ def the_ranks_own_losses_give_one_weight() -> None:
 
         run.codistiller.context.judge.serve(validate=validate, advice="")
         run.codistiller.step()
-        assert run.codistiller.context.fit.weights == {"tokyo": 0.25}, "the most that so few rows give"
+        assert run.codistiller.context.fit.weights == {"tokyo": 1.0}
         run._advance(tokens)
 
 
