@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 import zmq
 from children.processor import hide_bfloat16
-from helpers import forking, isolation, patience, slowness
+from helpers import forking, isolation, patience, ports, slowness
 from hypothesis import HealthCheck, settings
 
 from p2pcodistill.core import diagnostics
@@ -83,6 +83,12 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         paths = sorted({item.path for item in items if item.path.parent.name == folder})
         places |= {path: index / len(paths) for index, path in enumerate(paths)}
     items.sort(key=lambda item: places.get(item.path, 1.0))
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _ports_of_the_file() -> Iterator[None]:
+    yield
+    ports.release_ports()
 
 
 @pytest.fixture(autouse=True)

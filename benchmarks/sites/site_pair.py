@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -13,7 +12,7 @@ from typing import Any
 import tomli_w
 
 from benchmarks.origin import environment_of_children
-from p2pcodistill.core.identity import Identity
+from p2pcodistill.simulation.loopback import Ports, loopback, member_at
 
 SITES = ("berlin", "tokyo")
 _STOP_S = 30.0
@@ -23,24 +22,15 @@ def write_node_files(
     folder: Path, worker_module: str, settings: Mapping[str, Any], *, sites: Sequence[str] = SITES
 ) -> None:
     """Write a node file for each site. Its script runs `worker()` of that module, with the results file as argument."""
-    identities = {site: Identity.generate() for site in sites}
-    sockets = {site: socket.create_server(("127.0.0.1", 0)) for site in sites}
-    ports = {site: sock.getsockname()[1] for site, sock in sockets.items()}
-    for sock in sockets.values():
-        sock.close()
+    with Ports() as ports:
+        members = {
+            site: member_at(site, folder / f"{site}.key", loopback(port))
+            for site, port in zip(sites, ports.take(len(sites)), strict=True)
+        }
     script = folder / "worker.py"
     script.write_text(f"from {worker_module} import worker\nworker()\n")
     for index, site in enumerate(sites):
-        identities[site].save(folder / f"{site}.key")
-        peers = [
-            {
-                "name": other,
-                "address": f"tcp://127.0.0.1:{ports[other]}",
-                "public_identity": str(identities[other].public),
-            }
-            for other in sites
-            if other != site
-        ]
+        peers = [members[other].model_dump(exclude_defaults=True) for other in sites if other != site]
         group = {
             "script": str(script),
             "script_arguments": [str(folder / f"{site}.json")],
@@ -48,7 +38,7 @@ def write_node_files(
         }
         table = {
             "name": site,
-            "listen": f"tcp://127.0.0.1:{ports[site]}",
+            "listen": members[site].address,
             "peers": peers,
             "run_folder": site,
             "group": group,

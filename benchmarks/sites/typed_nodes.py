@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import socket
 import subprocess
 import sys
 import time
@@ -16,7 +15,7 @@ from typing import Any
 import psutil
 
 from benchmarks.origin import environment_of_children
-from p2pcodistill.core.identity import Identity
+from p2pcodistill.simulation.loopback import Ports, loopback, member_at
 
 _POLL_S = 0.1
 _TAIL_CHARACTERS = 2500
@@ -108,24 +107,28 @@ def typed_nodes(
 ) -> Iterator[Nodes]:
     """Start a node for each name in `flags`, with all others as its peers. Scripts are not restarted."""
     with contextlib.ExitStack() as stack:
-        addresses = {name: stack.enter_context(_reserved_address()) for name in flags}
-        identities = {name: Identity.generate() for name in flags}
+        ports = stack.enter_context(Ports()).take(len(flags))
+        members = {
+            name: member_at(name, folder / f"{name}.key", loopback(port))
+            for name, port in zip(flags, ports, strict=True)
+        }
         processes = {}
         for name, own in flags.items():
-            identities[name].save(folder / f"{name}.key")
-            peers = [f"{peer}={addresses[peer]}#{identities[peer].public}" for peer in flags if peer != name]
-            place = ["--name", name, "--listen", addresses[name], "--peers", *peers, "--run-folder", name]
+            peers = [
+                f"{peer}={of.address}#{of.public_identity}" for peer, of in members.items() if peer != name
+            ]
+            place = [
+                "--name",
+                name,
+                "--listen",
+                str(members[name].address),
+                "--peers",
+                *peers,
+                "--run-folder",
+                name,
+            ]
             arguments = ["-m", "p2pcodistill", "node", *place, "--set", "group.max_restarts=0", *own]
             processes[name] = stack.enter_context(
                 started(arguments, folder, folder / f"{name}.log", variables)
             )
         yield Nodes(folder, processes)
-
-
-@contextlib.contextmanager
-def _reserved_address() -> Iterator[str]:
-    """While a socket is bound and does not listen, Linux gives its port to nobody else, but a node can listen there."""
-    with socket.socket() as holder:
-        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        holder.bind(("127.0.0.1", 0))
-        yield f"tcp://127.0.0.1:{holder.getsockname()[1]}"

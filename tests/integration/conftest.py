@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import itertools
 import os
 import random
 import signal
 import string
-import sys
 import tomllib
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
@@ -24,8 +22,11 @@ from helpers.ports import free_ports
 
 from p2pcodistill.core.group.orphans import adopt_orphans
 from p2pcodistill.core.identity import Identity
-from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.core.telemetry.records import Record
+from p2pcodistill.errors import GroupError
+from p2pcodistill.simulation.loopback import loopback
+from p2pcodistill.simulation.processes.site_process import NODE_COMMAND
+from p2pcodistill.testing.watched import WatchedSite
 
 TINY = {
     "task": {
@@ -69,20 +70,14 @@ def merged(*tables: dict[str, Any]) -> dict[str, Any]:
     return result
 
 
-class Site:
-    """One site: its file, its node process (when started) and its events."""
+class Site(WatchedSite):
+    """One site of `p2pcodistill.testing`, but with a file that tests change, any command, and no help at its start."""
 
     def __init__(self, folder: Path, name: str, port: int, identity: Identity) -> None:
-        self.folder, self.name, self.port, self.identity = folder, name, port, identity
+        super().__init__(name, folder / f"{name}.log", folder / "runs" / f"test-{name}")
+        self.node.has_own_session = False  # it ends with all else if the tests are interrupted
+        self.folder, self.port, self.identity = folder, port, identity
         self.file = folder / f"{name}.toml"
-        self.process: asyncio.subprocess.Process | None = None
-        self.records: list[Record] = []
-        self.follow_run("test")
-
-    def follow_run(self, run: str) -> None:
-        """Read the events of the run with this name."""
-        self.run_folder = self.folder / "runs" / f"{run}-{self.name}"
-        self._tail = EventTail(self.run_folder / "events.jsonl")
 
     def write(self, table: dict[str, Any]) -> None:
         self.file.write_text(tomli_w.dumps(table))
@@ -110,19 +105,14 @@ class Site:
     def model_bytes(self) -> bytes:
         return (self.run_folder / "model.safetensors").read_bytes()
 
-    async def start(self, *arguments: str, command: tuple[str, ...] = ()) -> asyncio.subprocess.Process:
-        command = command or (sys.executable, "-m", "p2pcodistill", "node", str(self.file))
+    async def start(self, *arguments: str, command: tuple[str, ...] = ()) -> None:
+        command = command or (*NODE_COMMAND, str(self.file))
         training = tomllib.loads(self.file.read_text()).get("training", {})
         environment = dict(os.environ)
         if training.get("num_steps") == ENDLESS:
             path = os.pathsep.join(filter(None, [str(CHILDREN), os.environ.get("PYTHONPATH")]))
             environment |= {"PYTHONPATH": path, "STEP_PAUSE_S": "0.08"}
-        log = (self.folder / f"{self.name}.log").open("ab")
-        with log:
-            self.process = await asyncio.create_subprocess_exec(
-                *command, *arguments, stdout=log, stderr=log, env=environment
-            )
-        return self.process
+        await self.launch([*command, *arguments], environment)
 
     async def pause(self) -> list[psutil.Process]:
         """Wait until training has begun, and stop the ranks there (SIGSTOP); these, to be resumed."""
@@ -134,62 +124,47 @@ class Site:
 
     async def wait(self) -> int:
         """Wait for the node to end, while it works or tells of something new; its exit status."""
-        assert self.process is not None
         while True:
-            num_records = len(self.read())
+            num_records = len(self.events)
             try:
                 async with while_working():
-                    return await self.process.wait()
+                    return await self.node.wait()
             except TimeoutError:
-                if len(self.read()) == num_records:
+                if len(self.events) == num_records:
                     raise AssertionError(f"{self.name} did not end:\n{self.log()}") from None
 
     def kill(self, number: int = signal.SIGKILL) -> None:
-        assert self.process is not None
-        os.kill(self.process.pid, number)
+        assert self.node.is_running, self.log()
+        self.node.send(number)
 
     def tree(self) -> list[psutil.Process]:
         """The node and all its descendants."""
-        assert self.process is not None
-        node = psutil.Process(self.process.pid)
-        return [node, *node.children(recursive=True)]
-
-    def read(self) -> list[Record]:
-        """All events so far."""
-        self.records += self._tail.read()
-        return self.records
+        assert self.node.process is not None
+        return [psutil.Process(self.node.process.pid), *self.node.descendants()]
 
     def all(self, event: str, **fields: Any) -> list[Record]:
         """The events of that name so far whose fields have these values."""
         return [
             record
-            for record in self.read()
+            for record in self.events
             if record["event"] == event and all(record.get(key) == value for key, value in fields.items())
         ]
 
     async def until(
         self, event: str, condition: Callable[[Record], bool] = lambda _: True, *, count: int = 1
     ) -> Record:
-        """The `count`-th event of that name that meets the condition, as soon as it is there."""
-        num_read = num_found = 0
+        """With patience."""
         try:
             async with while_working():
-                while True:
-                    for record in itertools.islice(self.read(), num_read, None):
-                        num_read += 1
-                        num_found += record["event"] == event and condition(record)
-                        if num_found == count:
-                            return record
-                    if self.process is None or self.process.returncode is not None:
-                        raise AssertionError(f"{self.name} ended before {event!r}:\n{self.log()}")
-                    await asyncio.sleep(0.025)
-        except TimeoutError:
-            raise AssertionError(f"{self.name} did not say {event!r}:\n{self.log()}") from None
+                return await super().until(event, condition, count=count)
+        except TimeoutError, GroupError:
+            how = "did not say" if self.node.is_running else "ended before"
+            raise AssertionError(f"{self.name} {how} {event!r}:\n{self.log()}") from None
 
     def log(self) -> str:
         """What there is to say about a failure."""
         texts = [
-            self.folder / f"{self.name}.log",
+            self.node.log,
             self.run_folder / "group.log",
             self.run_folder / "events.jsonl",
         ]
@@ -216,7 +191,7 @@ class Sites:
             peers = [
                 {
                     "name": s.name,
-                    "address": f"tcp://127.0.0.1:{s.port}",
+                    "address": loopback(s.port),
                     "public_identity": str(s.identity.public),
                 }
                 for s in made
@@ -225,7 +200,7 @@ class Sites:
             own = {
                 "name": site.name,
                 "run": "test",
-                "listen": f"tcp://127.0.0.1:{site.port}",
+                "listen": loopback(site.port),
                 "peers": peers,
                 "task": {"data": [str(self.folder / f"{site.name}.txt")]},
             }
@@ -253,7 +228,7 @@ class Sites:
     async def clean(self) -> list[psutil.Process]:
         """Kill the nodes that still run, and only them; the processes that did not go with their node."""
         for site in self.all:
-            if site.process is not None and site.process.returncode is None:
+            if site.node.is_running:
                 site.kill()
                 await site.wait()
         _, outlived = psutil.wait_procs(living_descendants("p2pcodistill"), timeout=GENEROUS_S)

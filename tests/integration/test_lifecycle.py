@@ -118,7 +118,7 @@ async def kill_every_part_in_turn(site, until_launched):
         process_of(site, part).send_signal(signal.SIGKILL)
         exited = await site.until("group-exited", count=number + 1)
         assert exited["restart_in_s"] is not None, part
-        _, alive = psutil.wait_procs([p for p in tree if p.pid != site.process.pid], timeout=GENEROUS_S)
+        _, alive = psutil.wait_procs(tree[1:], timeout=GENEROUS_S)
         assert alive == [], f"after kill -9 of the {part}"
         await until_launched(number + 2)
     tree = site.tree()
@@ -279,7 +279,7 @@ async def test_a_full_disk_ends_the_node_with_one_line_and_keeps_what_was_comple
     assert await site.wait() == 2
     lines = (sites.folder / "berlin.log").read_text().splitlines()
     assert "is full" in lines[-1] and not [line for line in lines if "Traceback" in line]
-    assert all(record["event"] for record in site.read()), "the log is readable up to its last whole line"
+    assert all(record["event"] for record in site.events), "the log is readable up to its last whole line"
 
 
 async def test_a_disk_that_fails_a_running_node_ends_it_with_one_line_and_is_worth_another_start(sites):

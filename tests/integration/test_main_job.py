@@ -48,7 +48,7 @@ def make(sites, run: str, *names: str):
     """Sites that only use their keys and ports."""
     made = sites.make(*names)
     for site in made:
-        site.follow_run(run)
+        site.follow(site.folder / "runs" / f"{run}-{site.name}")
     return made
 
 

@@ -45,6 +45,8 @@ class SiteProcess:
     command_prefix: Sequence[str] = ()
     """It precedes every command, and must `exec` it."""
     working_folder: Path | None = None
+    has_own_session: bool = True
+    """Ctrl-C then only reaches this process, which stops the nodes."""
     is_expected_to_end: bool = False
     """Whether this object ended the current or last process."""
     process: asyncio.subprocess.Process | None = None
@@ -69,7 +71,7 @@ class SiteProcess:
                 stdout=log,
                 stderr=log,
                 env=self.environment,
-                start_new_session=True,  # Ctrl-C should only reach this process, which then stops the nodes
+                start_new_session=self.has_own_session,
             )
 
     async def wait(self) -> int:

@@ -7,14 +7,17 @@ from collections.abc import AsyncIterator
 
 import psutil
 import pytest
+from helpers.ports import release_ports
 
 from p2pcodistill.core.transport.zeromq import ZeroMQTransport
 
 
 @pytest.fixture
 async def nothing_left_behind(zero_copy: None) -> AsyncIterator[None]:
+    release_ports()
     num_files_before = psutil.Process().num_fds()
     yield
+    release_ports()
     assert asyncio.all_tasks() == {asyncio.current_task()}
     assert psutil.Process().num_fds() <= num_files_before  # what an earlier test has left may close meanwhile
 
