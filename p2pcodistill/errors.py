@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import errno
 import re
+import shlex
 
 _PASSING = frozenset(
     (
@@ -31,6 +32,19 @@ _CONTROL = re.compile("[\x00-\x08\x0a-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069]")
 def escaped(text: str) -> str:
     """`text` with its control characters written as Python writes them, so that a terminal shows it as one line."""
     return _CONTROL.sub(lambda found: ascii(found[0])[1:-1], text)
+
+
+def install_command(extra: str) -> str:
+    """The command that installs the libraries of an extra. It names these, since the package itself is on no index."""
+    from importlib import metadata
+
+    try:
+        requirements = metadata.requires("p2pcodistill") or []
+    except metadata.PackageNotFoundError:  # it runs from a folder on the path
+        requirements = []
+    marker = f'; extra == "{extra}"'
+    libraries = [each.removesuffix(marker) for each in requirements if each.endswith(marker)]
+    return shlex.join(["pip", "install", *(libraries or [f"/path/to/p2pcodistill[{extra}]"])])
 
 
 class P2PCodistillError(Exception):

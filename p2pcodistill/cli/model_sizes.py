@@ -10,7 +10,7 @@ from typing import Any
 
 from p2pcodistill.core.files.encoding import decode
 from p2pcodistill.core.words import printable
-from p2pcodistill.errors import ConfigError
+from p2pcodistill.errors import ConfigError, install_command
 
 MAX_FILE_BYTES = 4 << 20
 MAX_REPEATS = 65_536
@@ -29,8 +29,7 @@ def read_tensor_sizes(path: Path) -> dict[str, int]:
         import transformers
     except ImportError:
         raise ConfigError(
-            "--model needs the library transformers: pip install '.[transformers]' in the clone of p2pcodistill, or "
-            f"{_OTHERWISE}"
+            f"--model needs the library transformers: {install_command('transformers')}, or {_OTHERWISE}"
         ) from None
     from p2pcodistill.core.checkpoint.codec.frames import MAX_TENSORS
 

@@ -11,7 +11,7 @@ import pytest
 
 from p2pcodistill.cli.checking.check import require_all
 from p2pcodistill.core.identity import Identity
-from p2pcodistill.errors import AddressError, ConfigError, UserError
+from p2pcodistill.errors import AddressError, ConfigError, UserError, install_command
 
 
 def site(**changes: Any) -> dict[str, Any]:
@@ -77,7 +77,7 @@ def test_peft_is_asked_for_only_where_adapters_are_trained(
         require_all(
             site(task=keys | {"classes": ["x", "y"], "data": ["gone"]}), tmp_path, source="berlin.toml"
         )
-    assert ("peft: pip install '.[fine-tuning]'" in str(raised.value)) == is_needed
+    assert (f"peft: {install_command('fine-tuning')}" in str(raised.value)) == is_needed
 
 
 def test_a_mistake_is_listed_once_and_not_for_what_follows_from_it(tmp_path: Path) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from p2pcodistill.errors import ConfigError
+from p2pcodistill.errors import ConfigError, install_command
 from p2pcodistill.federated.privacy.config import PrivacyPlan
 
 
@@ -22,9 +22,7 @@ def import_opacus() -> Any:
         import opacus
         from opacus.grad_sample.grad_sample_module import GradSampleHooks  # noqa: F401
     except ImportError:
-        raise ConfigError(
-            "[privacy] needs Opacus 1.6 or later: pip install '.[privacy]' in the clone of p2pcodistill"
-        ) from None
+        raise ConfigError(f"[privacy] needs Opacus 1.6 or later: {install_command('privacy')}") from None
     finally:
         logging.root.handlers[:] = handlers
     return opacus

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.assembly.config.tasks.base import HUB_PREFIX
-from p2pcodistill.errors import DataError, MachineError, UserError
+from p2pcodistill.errors import DataError, MachineError, UserError, install_command
 
 _MAX_SHOWN_CHARS = 200
 _TOO_MANY_REQUESTS = 429
@@ -64,9 +64,7 @@ def load_hub_dataset(source: HubSource, *, streaming: bool = False) -> Any:
     try:
         import datasets
     except ImportError:
-        raise DataError(
-            f"{source} needs the datasets library: pip install '.[datasets]' in the clone of p2pcodistill"
-        ) from None
+        raise DataError(f"{source} needs the datasets library: {install_command('datasets')}") from None
     try:
         return datasets.load_dataset(source.name, source.subset, split=source.split, streaming=streaming)
     except Exception as error:  # the library passes on errors of everything that it uses

@@ -103,5 +103,5 @@ def test_a_hub_that_cannot_be_reached_is_worth_another_start(error: Exception, k
 
 def test_without_the_library_the_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "datasets", None)
-    with pytest.raises(DataError, match=r"pip install '\.\[datasets\]'"):
+    with pytest.raises(DataError, match=r"pip install .*datasets"):
         load_hub_dataset(HubSource("ylecun/mnist", None, "train"))

@@ -16,7 +16,7 @@ from typing import Any, TypeAlias
 
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat, simplified
 from p2pcodistill.core.diagnostics import warn
-from p2pcodistill.errors import DataError, escaped
+from p2pcodistill.errors import DataError, escaped, install_command
 from p2pcodistill.training.data.columns import ColumnNames, listed
 from p2pcodistill.training.data.formats.blocks import Block
 from p2pcodistill.training.data.recoding import Recoding
@@ -354,5 +354,5 @@ def library_for(source: object, name: str, extra: str = "tables") -> Any:
         return importlib.import_module(name)
     except ImportError:
         raise DataError(
-            f"{source} needs the {name.partition('.')[0]} library: pip install '.[{extra}]' in the clone of p2pcodistill"
+            f"{source} needs the {name.partition('.')[0]} library: {install_command(extra)}"
         ) from None

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.core.files.atomic import write_durably
-from p2pcodistill.errors import ConfigError, MachineError, RunFolderError, UserError
+from p2pcodistill.errors import ConfigError, MachineError, RunFolderError, UserError, install_command
 from p2pcodistill.training.data.hub import causes_of, first_line, is_outage
 from p2pcodistill.training.tasks.confinement import ADAPTER_CONFIG, CONFIG, refuse_links, refuse_outside_paths
 
@@ -43,9 +43,7 @@ def import_library(name: str) -> Any:
 
 
 def _missing_library(name: str) -> ConfigError:
-    return ConfigError(
-        f"this pretrained model needs the library {name}: pip install '.[fine-tuning]' in the clone of p2pcodistill"
-    )
+    return ConfigError(f"this pretrained model needs the library {name}: {install_command('fine-tuning')}")
 
 
 def import_transformers() -> Any:

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.files.encoding import decode
-from p2pcodistill.errors import ConfigError
+from p2pcodistill.errors import ConfigError, install_command
 from p2pcodistill.training.data.hub import first_line
 from p2pcodistill.training.tasks.confinement import refuse_foreign_parts
 from p2pcodistill.training.tasks.fine_tuning.network_model import NetworkModel
@@ -48,7 +48,7 @@ def make_hugging_face_model(config: LanguageModelConfig, num_tokens: int) -> Hug
     except ImportError:
         raise ConfigError(
             f"the architecture {architecture!r} needs the transformers library: "
-            "pip install '.[language-model]' in the clone of p2pcodistill"
+            f"{install_command('language-model')}"
         ) from None
     model_type, options = _read_architecture(architecture)
     options |= config.architecture_options

@@ -24,7 +24,7 @@ from typing import Any, Protocol
 
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.files.encoding import declared_encoding, to_utf8
-from p2pcodistill.errors import DataError
+from p2pcodistill.errors import DataError, install_command
 
 NUM_BYTE_VALUES = 256
 MAX_VOCABULARY_FILE_BYTES = 64 << 20
@@ -284,6 +284,6 @@ def import_tokenizers() -> Any:
         import tokenizers
     except ImportError:
         raise DataError(
-            "word pieces need the tokenizers library: pip install '.[language-model]' in the clone of p2pcodistill"
+            f"word pieces need the tokenizers library: {install_command('language-model')}"
         ) from None
     return tokenizers

@@ -130,7 +130,7 @@ def test_a_file_that_is_no_configuration_is_named(tmp_path: Path, content: str) 
 
 def test_a_missing_library_is_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "transformers", None)
-    with pytest.raises(ConfigError, match=r"pip install '\.\[language-model\]'"):
+    with pytest.raises(ConfigError, match=r"pip install .*tokenizers"):
         make_hugging_face_model(config_of("gpt2"), 300)
 
 

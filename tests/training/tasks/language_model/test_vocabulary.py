@@ -228,7 +228,7 @@ def test_the_vocabulary_of_a_run_is_kept_and_must_not_change(path: Path, tmp_pat
 
 def test_a_missing_library_is_one_line(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "tokenizers", None)
-    with pytest.raises(DataError, match=r"pip install '\.\[language-model\]'"):
+    with pytest.raises(DataError, match=r"pip install .*tokenizers"):
         train_word_pieces(DOCUMENTS, SIZE)
-    with pytest.raises(DataError, match=r"pip install '\.\[language-model\]'"):
+    with pytest.raises(DataError, match=r"pip install .*tokenizers"):
         load_vocabulary(path)
