@@ -113,7 +113,8 @@ class JobConfig(StrictModel):
     """A job that you launch yourself, on any number of machines, in place of workers that the node launches."""
 
     listen: Annotated[str, read_by(tidy_address)] | None = None
-    """Address at which the node waits for the job, such as `tcp://0.0.0.0:5610`; none: the node launches its workers."""
+    """Address at which the node waits for the job, such as `tcp://0.0.0.0:5610`, with an IPv6 host in brackets; none: the
+    node launches its workers."""
     stops_with_node: bool = True
     """Whether a node that is stopped asks its job to stop, and waits for that up to `group.stop_grace_s`. Otherwise, the job
     trains on, and attaches again when the node is back."""
