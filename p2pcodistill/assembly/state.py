@@ -15,6 +15,7 @@ from p2pcodistill.assembly.simulation_status import SimulationStatus
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import FramePublished, NodeStarted
 from p2pcodistill.core.telemetry.records import EventTypes
+from p2pcodistill.core.telemetry.state.ending import shows_finish
 from p2pcodistill.core.telemetry.state.saving import adapter_of, read_state_of
 from p2pcodistill.core.telemetry.state.site import Shortfall
 from p2pcodistill.core.telemetry.training_events import TrainingStarted
@@ -83,10 +84,17 @@ class SiteState(ComparisonStatus, ResultStatus, ScriptStatus, SimulationStatus):
         return [*map(feature, self.parts)]
 
     @property
+    def owes_comparison(self) -> bool:
+        """Whether the baseline or the own model has been begun, and is not done."""
+        return bool(self.later_progress) and not (self.scores.compared or self.script_compared)
+
+    @property
     def state_in_words(self) -> str:
         """See `CoreState`."""
         if self.state == "training" and self.is_exact:
             return "fitting"
+        if self.state == "stopped" and shows_finish(self) and not self.owes_comparison:
+            return "finished"  # the node was only serving its peers
         told = (part.state_in_words(self) for part in self.parts.values())
         return next(filter(None, told), super().state_in_words)
 

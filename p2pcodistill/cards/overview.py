@@ -447,8 +447,7 @@ def _problems(state: SiteState, members: Sequence[Member]) -> Iterable[str]:
     yield from (f"{site} {result_news(event)}" for event in state.untested.values())
     if withheld := state.notices.get(f"withheld {site}"):
         yield f"at {site}, {withheld}"
-    has_compared = state.scores.compared or state.script_compared
-    if state.state in ("stopped", "killed") and state.later_progress and not has_compared:
+    if state.state in ("stopped", "killed") and state.owes_comparison:
         what = "baseline" if isinstance(state.later_progress, BaselineAdvanced) else "own model"
         yield f"{site} was stopped before its {what} was done: run its node again"
     if state.last_crash is not None:

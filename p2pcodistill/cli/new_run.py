@@ -64,6 +64,11 @@ def tell_what_comes_back(record: Record, words: Sequence[str], config: NodeConfi
         )
 
 
+def another_training(config: NodeConfig) -> str:
+    """What a new training needs, once the run has finished."""
+    return f"A new training needs another {'--run' if config.consortium is None else 'name, which the lead gives'}."
+
+
 def _clean_start(words: Sequence[str], config: NodeConfig, base_folder: Path) -> str:
     if config.study is not None:
         return "For a clean start, the lead submits the run again."

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.assembly.features import feature, used_by
 from p2pcodistill.cli.hooks import CommandHooks
-from p2pcodistill.cli.new_run import advising_new_run, tell_what_comes_back
+from p2pcodistill.cli.new_run import advising_new_run, another_training, tell_what_comes_back
 from p2pcodistill.cli.node_ranks import GROUP_KEYS, add_ranks, ranks_in_words, use_device, with_group_flags
 from p2pcodistill.cli.parsing import (
     CommandParser,
@@ -218,6 +218,7 @@ def _node(options: argparse.Namespace) -> int:
         from p2pcodistill.core.node.process import RESTARTING, Node
         from p2pcodistill.core.node.workers.program import require_program
         from p2pcodistill.core.runfolder import RunPaths
+        from p2pcodistill.core.telemetry.state.ending import shows_finish
         from p2pcodistill.report.part import parts_of
         from p2pcodistill.report.terminal.progress import gain_in_words
         from p2pcodistill.report.terminal.tee import echoing
@@ -246,8 +247,8 @@ def _node(options: argparse.Namespace) -> int:
         baseline = ScriptBaseline(config, base_folder)
         if baseline.is_all_that_is_left():
             print(
-                "The run has finished, so only its baseline is trained. To extend the run, leave out --baseline; a new "
-                f"training needs another {'--run' if config.consortium is None else 'name, which the lead gives'}."
+                "The run has finished, so only its baseline is trained. To extend the run, leave out --baseline. "
+                + another_training(config)
             )
             status = asyncio.run(baseline.conclude())
             of_result = _show_result(options, config, base_folder)
@@ -281,7 +282,11 @@ def _node(options: argparse.Namespace) -> int:
                     await baseline.train_beside_node(report, stop)
                     screen.enter_context(view)
 
+            start_steps: list[int] = []
+
             def show(record: Record) -> None:
+                if record.get("event") == "training-started":
+                    start_steps.append(record.get("start_step", 0))
                 view.update(config.run, config.name, record)
                 tell_what_comes_back(record, options.words, config, started_in / base_folder)
 
@@ -296,6 +301,9 @@ def _node(options: argparse.Namespace) -> int:
             is_back = config.trains_baseline and baseline is None and node.state.state == "finished"
             if is_back and not gain_in_words(node.state):
                 node.served_step = node.state.step
+            trains = config.trains and not (options.evaluate or options.describe)
+            if finished_step := node.state.step if trains and shows_finish(node.state) else 0:
+                print(f"This run has already finished, at step {finished_step}.")
             if node.warning is not None:
                 print(f"p2pcodistill: {node.warning}", file=sys.stderr)
             if config.could_average and node.has_teachers and not (options.evaluate or options.describe):
@@ -315,7 +323,8 @@ def _node(options: argparse.Namespace) -> int:
         status = outcome.exit_status
         if baseline is not None and not status:
             status = await baseline.conclude()
-        of_result = _show_result(options, config, started_in / base_folder)
+        is_repeated = finished_step > 0 and {*start_steps, node.state.step} == {finished_step}
+        of_result = _show_result(options, config, started_in / base_folder, is_repeated=is_repeated)
         return status or of_result
 
     with contextlib.ExitStack() as contexts:
@@ -333,13 +342,22 @@ def _hooks_of(config: NodeConfig, options: argparse.Namespace) -> list[CommandHo
     return [make() for make in made if make]
 
 
-def _show_result(options: argparse.Namespace, config: NodeConfig, base_folder: Path) -> int:
+def _show_result(
+    options: argparse.Namespace, config: NodeConfig, base_folder: Path, *, is_repeated: bool = False
+) -> int:
     """Returns the exit status that the result calls for."""
     from p2pcodistill.cli.node_result import lacks_result, show_result
     from p2pcodistill.core.config.site import run_folder_of
 
     folder = run_folder_of(config, base_folder)
-    show_result(config, folder, options.file, has_model=not options.describe, words=options.words)
+    show_result(
+        config,
+        folder,
+        options.file,
+        has_model=not options.describe,
+        words=options.words,
+        is_repeated=is_repeated,
+    )
     return ConfigError.exit_status if lacks_result(config, folder) else 0
 
 

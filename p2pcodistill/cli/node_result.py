@@ -9,9 +9,10 @@ from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.state import SiteState, read_state
-from p2pcodistill.cli.new_run import earlier_training_lines
+from p2pcodistill.cli.new_run import another_training, earlier_training_lines
 from p2pcodistill.cli.output import drop_output
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE
+from p2pcodistill.core.telemetry.state.ending import shows_finish
 from p2pcodistill.core.words import whole
 from p2pcodistill.report.federation import read_overview
 from p2pcodistill.report.history import SiteHistory
@@ -28,10 +29,16 @@ _UNMEASURED = "The gain against training alone is unmeasured: repeat this with -
 
 
 def show_result(
-    config: NodeConfig, folder: Path, file: Path | None, *, has_model: bool = True, words: Sequence[str] = ()
+    config: NodeConfig,
+    folder: Path,
+    file: Path | None,
+    *,
+    has_model: bool = True,
+    words: Sequence[str] = (),
+    is_repeated: bool = False,
 ) -> None:
     """Print what has come of the run in `folder`. `file` is the site's, and `words` are those of the command. Without
-    `has_model`, it only took sums."""
+    `has_model`, it only took sums. `is_repeated`: the run had finished before, and the command has made no step."""
     state = read_state(folder / EVENTS_FILE)
     tables, result = list[str](), list[str]()
     if state.has_finished and has_model and not config.only_relays:
@@ -55,14 +62,31 @@ def show_result(
     if state.unsaved_model is not None and not config.uses_task:  # which has a file of its own
         headline = [*unsaved_lines(folder, state, config.run if config.consortium is None else None)]
         warnings = [each for each in warnings if not each.endswith(whole(state.unsaved_model.why))]
+    if is_repeated and state.has_finished:
+        result[:0] = [f"This run had finished before, so no step was made. {another_training(config)}"]
     if result or headline:
         (result or headline).extend(earlier_lines(folder, state))
+    if state.state == "stopped" and config.trains and has_model and config.study is None:
+        result += _going_on(state)
     try:
         LastScreen(tables, result, warnings, [_folder_line(config, folder)], headline).show(
             sys.stdout, sys.stderr
         )
     except OSError:  # nobody reads the output any more, which must not change the exit status
         drop_output()
+
+
+def _going_on(state: SiteState) -> Iterator[str]:
+    """What the same command does after a signal has stopped it."""
+    if state.abandoned or not (state.owes_comparison if shows_finish(state) else state.is_interrupted):
+        return
+    stopped = f"{state.site} was stopped{f' at step {state.step}' if state.step else ''}."
+    if state.has_checkpoints or shows_finish(state):
+        yield f"{stopped} The same command resumes the run."
+    elif state.step and state.counts_steps:
+        yield f"{stopped} The same command starts it again, but its script only resumes from a checkpoint of its own."
+    else:
+        yield f"{stopped} The same command starts it again."
 
 
 def lacks_result(config: NodeConfig, folder: Path) -> bool:

@@ -16,9 +16,23 @@ from p2pcodistill.cli.node_result import show_result
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.log import EventLog
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
+from p2pcodistill.core.telemetry.node_events import (
+    GroupExited,
+    GroupStarted,
+    NodeStarted,
+    NodeStopped,
+    NodeStopping,
+)
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.training_events import (
+    StateKept,
+    TrainingEnded,
+    TrainingStarted,
+    WorkerWarned,
+)
 from p2pcodistill.federated.cross_site.events import ConsensusSaved
 from p2pcodistill.report.terminal.last_screen import LastScreen
+from p2pcodistill.report.terminal.plain import PlainView
 from p2pcodistill.results.events import MEMBER, OWN, ModelNotSaved, ModelSaved, ModelTested
 
 SCRIPT = {"group": {"script": "train.py"}}
@@ -131,3 +145,36 @@ def test_warnings_that_lack_room_stand_above_the_result_and_none_is_cut() -> Non
     assert all(warning in " ".join(terminal.lines) for warning in warnings)
     screen.show(pipe := io.StringIO())
     assert pipe.getvalue().splitlines()[-21:] == [*warnings, "the folder"]
+
+
+BEGUN = (
+    NodeStarted("berlin", "run", "tcp://127.0.0.1:1", 1, ["tokyo"], 1),
+    GroupStarted(0, 1, 1),
+    TrainingStarted(0, 60, 1000, 1, "cpu", "float32", is_counted=True),
+)
+
+
+@pytest.mark.parametrize(
+    ("saved", "told"), [([StateKept()], "resumes the run"), ([], "a checkpoint of its own")]
+)
+def test_a_stopped_site_is_told_what_the_same_command_does(saved: list[Event], told: str) -> None:
+    Path("stopped").mkdir()
+    log("stopped", *BEGUN, NodeStopping("SIGTERM"), *saved, TrainingEnded(20, False, 0.0, 1.0))
+    log("stopped", GroupExited(0, None), NodeStopped("berlin", "stopped"))
+    assert " ".join(screen_of("stopped", SCRIPT).split()) == Naming("step 20", "same command", told)
+
+
+def test_a_site_that_is_stopped_while_it_only_serves_has_finished() -> None:
+    Path("served").mkdir()
+    log("served", *BEGUN, TrainingEnded(60, True, 0.0, 1.0), GroupExited(0, None))
+    log("served", NodeStopping("SIGTERM"), NodeStopped("berlin", "stopped"))
+    screen = screen_of("served", SCRIPT)
+    assert "berlin: finished, step 60/60" in screen and "stopped" not in screen
+
+
+@pytest.mark.parametrize("signal", ["SIGINT", "SIGTERM"])
+def test_only_who_has_pressed_ctrl_c_is_told_of_a_second_one(signal: str) -> None:
+    view = PlainView("title", stream := io.StringIO())
+    for event in (*BEGUN, NodeStopping(signal)):
+        view.update("run", "berlin", to_record(event))
+    assert "state_dict()" in stream.getvalue() and ("Ctrl-C" in stream.getvalue()) == (signal == "SIGINT")

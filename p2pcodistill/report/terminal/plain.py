@@ -270,7 +270,7 @@ def _news(event: Event, progress: SiteState) -> str | None:
         case NodeStopping(signal=""):
             return f"its node cannot go on, and ends once the workers have saved or finished: {event.failure}"
         case NodeStopping():
-            return troubles.unsaved_stop(progress)
+            return troubles.unsaved_stop(progress, is_by_keys=event.signal == "SIGINT")
         case Refused(peer=None, reason="configuration") | ConfigReloaded():
             return reload_in_words(event)
         case GroupExited() if progress.state == "stopping" and event.exit_status != 0:

@@ -90,15 +90,16 @@ def warnings_of(state: SiteState) -> list[str]:
     return [*cautions_of(state), *state.notices.values(), *untested, *state.warnings]
 
 
-def unsaved_stop(state: SiteState) -> str | None:
-    """What follows from stopping a script that has not shown the node a training checkpoint."""
+def unsaved_stop(state: SiteState, *, is_by_keys: bool = False) -> str | None:
+    """What follows from stopping a script that has not shown the node a training checkpoint. `is_by_keys`: Ctrl-C has
+    just been pressed."""
     is_trained = state.has_finished or state.mean_awaited is not None or state.step == state.num_steps
     if state.has_checkpoints or is_trained or state.abandoned or not state.counts_steps:
         return None
     return (
         f"{next_start_in_words(state)}. A script should save codistiller.state_dict() with its model once "
-        "stop_requested (docs/how-to/training-loop.md). A second Ctrl-C stops at once"
-    )
+        "stop_requested (docs/how-to/training-loop.md)"
+    ) + ". A second Ctrl-C stops at once" * is_by_keys
 
 
 def failed_publishing(state: SiteState) -> str | None:
