@@ -18,7 +18,11 @@ def watch_blocked_loop() -> Callable[[], bool]:
     try:
         before = {task: task.cancelling() for task in asyncio.all_tasks()}
     except RuntimeError:  # no loop runs in this thread
-        before = {}
+        return lambda: False
+    if getattr(
+        asyncio.current_task(), "_must_cancel", False
+    ):  # it came after the last `await`, as while rows were written
+        return lambda: True
     return lambda: any(task.cancelling() > count for task, count in before.items())
 
 

@@ -14,8 +14,8 @@ import tomli_w
 from helpers.patience import GENEROUS_S
 from helpers.ports import free_ports
 
-from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.telemetry.log import EventTail
+from p2pcodistill.simulation.loopback import loopback, member_at
 
 
 class Nodes:
@@ -102,22 +102,25 @@ def test_members_come_and_go_while_nodes_run_and_the_lead_is_away(desks: Any, no
 
 def test_a_ring_without_a_lead_closes_where_members_have_retired(desks: Any, nodes: Nodes) -> None:
     names = ("berlin", "lima", "oslo", "tokyo")
-    keys = {name: Identity.generate() for name in names}
-    addresses = dict(zip(names, (f"tcp://127.0.0.1:{port}" for port in free_ports(4)), strict=True))
+    members = {
+        name: member_at(name, desks.folder(name) / f"{name}.key", loopback(port))
+        for name, port in zip(names, free_ports(4), strict=True)
+    }
 
     def write(name: str, **more: Any) -> None:
-        peers = [
-            {"name": peer, "public_identity": str(keys[peer].public), "address": addresses[peer]}
-            for peer in names
-            if peer != name
-        ]
-        table = {"name": name, "run": "trial", "listen": addresses[name], "topology": "ring", "peers": peers}
+        peers = [members[peer].model_dump(exclude_defaults=True) for peer in names if peer != name]
+        table = {
+            "name": name,
+            "run": "trial",
+            "listen": members[name].address,
+            "topology": "ring",
+            "peers": peers,
+        }
         table |= {"group": {"script": "sleep.py"}, "global_model": {}} | more
         (desks.folder(name) / f"{name}.toml").write_text(tomli_w.dumps(table))
 
     for name in ("berlin", "oslo"):
         write(name)
-        keys[name].save(desks.folder(name) / f"{name}.key")
         (desks.folder(name) / "sleep.py").write_text("import time\ntime.sleep(1000)\n")
         nodes.start(name)
     for name in ("berlin", "oslo"):

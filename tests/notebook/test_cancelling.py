@@ -64,6 +64,16 @@ async def test_a_timeout_around_its_thread_ends_the_site(
     assert ('"node-stopped"' in Path("runs/run-a/events.jsonl").read_text()) != is_deaf
 
 
+async def test_a_cancellation_that_its_task_has_yet_to_meet_ends_the_call() -> None:
+    async def run() -> None:
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            p2pcodistill.run_site(**KEYS)
+
+    await asyncio.wait([task := asyncio.create_task(run())])
+    assert task.cancelled()
+
+
 @pytest.mark.parametrize(
     "call",
     [
