@@ -130,11 +130,16 @@ def _gains(sites: _Sites) -> dict[str, Any]:
     diverged = _having("diverged", sites)
     is_known = bool(of_sites) and not diverged
     worst = diverged[0] if diverged else min(of_sites, key=of_sites.__getitem__, default=None)
+    outcome = verdict(shares) if is_known else "diverged" if diverged else "unknown"
+    if outcome == "better" and not _having(
+        "better", sites
+    ):  # only their verdicts know how few rows they rest on
+        outcome = "probably better"
     return {
         "num_seeds": len(gains),
         "gain_ratio": fmean(gains) if is_known else None,
         "gain_half_range": (max(gains) - min(gains)) / 2 if is_known and len(gains) > 1 else None,
-        "against_alone": verdict(shares) if is_known else "diverged" if diverged else "unknown",
+        "against_alone": outcome,
         "worst_site": worst,
         "worst_gain_ratio": of_sites[worst] if is_known and worst is not None else None,
         "harmed_sites": _having("worse", sites),
@@ -190,7 +195,7 @@ def graphs_table(compared: Mapping[str, Any]) -> FittedTable:
     ]
     caption = (
         "The gain is the fall of the validation loss against training alone, as a mean over the sites. The time is that "
-        "of the slowest site, with its waiting."
+        "of the slowest site from its first step, with its waiting."
     )
     if (num_seeds := max(row["num_seeds"] for row in graphs)) > 1:
         caption += f" Means of {num_seeds} seeds, ± half their range."

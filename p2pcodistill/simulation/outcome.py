@@ -262,6 +262,9 @@ def _compare(
         raise RunFolderError(
             f"{folder} has no arm {baseline!r} to compare with: choose one of {', '.join(figures)}"
         )
+    if baseline is None and wanted.compares_graphs:
+        lone = next(arm.name for arm in scenario.arms if arm.kind == "alone")
+        baseline = lone if lone in figures else None
     num_seeds = len(scenario.seeds)
     return compare(figures, scenario.claims, baseline=baseline, num_seeds=num_seeds, measures=wanted.bars)
 

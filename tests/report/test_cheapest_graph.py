@@ -94,6 +94,13 @@ def test_harm_and_a_lack_of_gain_are_told_with_the_choice() -> None:
     assert "No graph was clearly better than training alone" in told
 
 
+def test_a_gain_that_rests_on_too_few_rows_at_every_site_is_not_clear() -> None:
+    ways = [{"arm": "ring", "site": site, "verdict": "tie"} for site in "ab"]
+    for entries, is_clear in ((ways, False), (ways[:1], True)):
+        told = " ".join(graph_lines(compared(runs("ring", 1, (0.9, 9.0)), ways=entries)))
+        assert ("No graph was clearly better" in told) != is_clear
+
+
 def test_a_graph_on_which_a_site_diverged_has_no_gain() -> None:
     found = compared(runs("full", 2, (0.9, 9.0)), runs("ring", 1, (0.1, math.nan)))
     assert graphs_table(found).rows[1][1:3] == ("–", "diverged (b)")

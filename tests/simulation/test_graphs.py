@@ -133,6 +133,7 @@ def test_pairs_are_runs_of_two_real_nodes_each() -> None:
         ("train.py --sites 3 --topology ring ours.edgelist", "not a member"),
         ("train.py --sites 5 --topology ring pair", "'pair'"),
         ("train.py --topology ring pair --global-model", "global model needs a connected graph"),
+        ("train.py --topology ring pair --cross-site", "separate pairs"),
         ("train.py --sites 2 --site a --site b", "leave one out"),
         ('small.toml --topology pair --set \'links=[{between=["1","2"]}]\'', "separate pairs"),
         (
@@ -164,6 +165,7 @@ def test_a_built_in_task_ends_with_the_table_of_graphs(capsys: pytest.CaptureFix
     gains = [1 - together / alone for together, alone in losses]
     assert (pair["gain_ratio"], pair["worst_gain_ratio"]) == pytest.approx((sum(gains) / 4, min(gains)))
     assert 0 < 2 * pair["bytes_sent"] < full["bytes_sent"] and 0 < pair["seconds"] < full["seconds"]
+    assert summary["comparison"]["baseline"] == "alone"
     states = [SiteHistory.read(RUN / "pair-seed0" / name / "events.jsonl").state for name in "0123"]
     assert [[*state.learning.teachers] for state in states] == [["1"], ["0"], ["3"], ["2"]]
     for shown in (

@@ -372,11 +372,12 @@ def _refuse_with_pairs(arm: str, run: ScenarioConfig) -> None:
             f"the arm {arm!r}: a global model needs a connected graph, and {PAIR!r} leaves the sites in separate pairs: "
             "choose 'line', which has the fewest edges, or another graph"
         )
-    if run.faults:
-        raise ConfigError(
-            f"the arm {arm!r}: faults need all sites in one run, and {PAIR!r} leaves them in separate pairs: remove the "
-            "faults, or choose another graph"
-        )
+    for key in ("faults", "cross_site"):
+        if getattr(run, key):
+            raise ConfigError(
+                f"the arm {arm!r}: with {key}, all sites have to be in one run, and {PAIR!r} leaves them in separate "
+                "pairs: leave out one of the two"
+            )
 
 
 def _refuse_repetition(what: str, values: Sequence[object]) -> None:
