@@ -19,6 +19,8 @@ from p2pcodistill.report.figure_words import ABSENT, byte_count, score
 from p2pcodistill.report.history import SiteHistory
 
 _CLEARLY_WORSE = ("worse", "harms more", "diverged")
+_ALIKE_BYTES_RATIO = 0.95
+"""Two graphs send about as much if the lower traffic is this share of the higher."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,8 +82,18 @@ def compare_graphs(
         "alone": {"arm": baseline, **_figures(lone, metric)},
         "metric": metric,
         "best": best,
-        "cheapest": min(fit, key=lambda name: rows[name]["bytes_sent"], default=None),
+        "cheapest": _cheapest([rows[name] for name in fit]),
     }
+
+
+def _cheapest(rows: Sequence[Mapping[str, Any]]) -> str | None:
+    """The graph with the fewest bytes. Of those with about as few, as all have with a global model, the busiest site
+    decides."""
+    if not rows:
+        return None
+    least = min(row["bytes_sent"] for row in rows)
+    close = [row for row in rows if _ALIKE_BYTES_RATIO * row["bytes_sent"] <= least]
+    return str(min(close, key=lambda row: row["max_bytes_sent"])["arm"])
 
 
 def _sites(
@@ -238,10 +250,11 @@ def graph_lines(compared: Mapping[str, Any]) -> list[str]:
             f"The cheapest graph that is not clearly worse than the best is the best itself: {best['arm']}, with {gain}."
         ]
     else:
-        share = cheapest["bytes_sent"] / best["bytes_sent"] if best["bytes_sent"] else 1
+        mean, most = (cheapest[key] / (best[key] or 1) for key in ("bytes_sent", "max_bytes_sent"))
         told = [
-            f"The cheapest graph that is not clearly worse than the best is {cheapest['arm']}. It sends {share:.0%} of the "
-            f"bytes of {best['arm']}, and has a gain of {_gain(cheapest['gain_ratio'])} against {_gain(best['gain_ratio'])}."
+            f"The cheapest graph that is not clearly worse than the best is {cheapest['arm']}, with a gain of "
+            f"{_gain(cheapest['gain_ratio'])} against {_gain(best['gain_ratio'])} on {best['arm']}. Its sites send "
+            f"{mean:.0%} of the bytes, and its busiest {most:.0%}."
         ]
     if harmed := cheapest["harmed_sites"]:
         told.append(f"With {cheapest['arm']}, {sites_in_words(harmed)} ended worse than alone.")

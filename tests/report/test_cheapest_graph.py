@@ -68,7 +68,14 @@ def test_a_row_has_the_gain_the_worst_site_the_bytes_and_the_time() -> None:
         ("alone", "–", "–", "–", "–", "6.0 s", "–"),
     ]
     choice, seeds = graph_lines(found)
-    assert "the best is ring. It sends 67% of the bytes of full" in choice and "--seeds" in seeds
+    assert "the best is ring," in choice and "67% of the bytes" in choice and "--seeds" in seeds
+
+
+def test_the_busiest_site_decides_between_graphs_that_send_about_as_much() -> None:
+    star, (ring,) = runs("star", 1000, (0.8, 8.0)), runs("ring", 0, (0.8, 8.0))
+    for num_bytes, cheapest in ((2020, "ring"), (2500, "star")):
+        even = replace(ring, sites={"a": site(0.8, num_bytes, 1.0), "b": site(8.0, num_bytes, 1.0)})
+        assert compared(star, [even])["cheapest"] == cheapest
 
 
 def test_seeds_tell_a_small_steady_gap_from_a_large_one_that_is_chance() -> None:
