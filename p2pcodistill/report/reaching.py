@@ -17,6 +17,9 @@ from statistics import fmean
 
 from p2pcodistill.report.history import SiteHistory
 
+_MAX_GAP_SHARE = 0.25
+"""Of a run. Over a longer stretch without an evaluation, a straight line says little."""
+
 
 @dataclass(frozen=True, slots=True)
 class Point:
@@ -29,6 +32,8 @@ class Point:
     num_bytes: int
     """Sent so far by all sites together."""
     metrics: Mapping[str, float]
+    follows_gap: bool = False
+    """Whether the way here from the last point is part of a long stretch in which a site was not evaluated."""
 
 
 AXES: Mapping[str, Callable[[Point], float]] = {
@@ -72,6 +77,7 @@ def mean_curve(histories: Sequence[SiteHistory], *, is_joint: bool = False) -> l
                     seconds,
                     sum(point.num_bytes for point in known),
                     {name: fmean(point.metrics[name] for point in known) for name in names},
+                    any(point.follows_gap for point in known),
                 )
             )
     return points
@@ -111,12 +117,14 @@ def _by_progress(curves: Sequence[Sequence[Point]], lengths: Sequence[float]) ->
 
 def _at(share: float, shares: Sequence[float], curve: Sequence[Point]) -> Point | None:
     index = bisect.bisect_left(shares, share)
-    if shares[index] == share:
-        return curve[index]
     if index == 0:
-        return None
+        return curve[0] if shares[0] == share else None
     one, other = curve[index - 1 : index + 1]
-    weight = (share - shares[index - 1]) / (shares[index] - shares[index - 1])
+    gap = shares[index] - shares[index - 1]
+    follows_gap = other.follows_gap or round(gap, 6) > _MAX_GAP_SHARE
+    if shares[index] == share:
+        return replace(other, follows_gap=follows_gap)
+    weight = (share - shares[index - 1]) / gap
 
     def between(before: float, after: float) -> float:
         return before + weight * (after - before)
@@ -130,6 +138,7 @@ def _at(share: float, shares: Sequence[float], curve: Sequence[Point]) -> Point 
             name: between(one.metrics[name], other.metrics[name])
             for name in one.metrics.keys() & other.metrics
         },
+        follows_gap,
     )
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
+import numpy as np
 import pytest
 
 from p2pcodistill.core.telemetry.event import Event
@@ -17,7 +18,7 @@ from p2pcodistill.report.reaching import mean_curve
 from p2pcodistill.report.summary import summarise
 from p2pcodistill.simulation.report.arm_figures import arm_figures
 from p2pcodistill.simulation.report.comparison import compare
-from p2pcodistill.simulation.report.comparison_figures import loss_curves
+from p2pcodistill.simulation.report.comparison_figures import curve_numbers, loss_curves
 
 
 def history(events: Iterable[tuple[float, Event]]) -> SiteHistory:
@@ -56,6 +57,17 @@ def test_a_mean_is_interpolated_and_is_of_all_sites_from_its_first_point() -> No
     assert [point.step for point in curve] == [20, 30, 40]
     assert [point.loss for point in curve] == pytest.approx([2.15, 1.6, 1.05])
     assert [point.metrics["accuracy"] for point in curve] == pytest.approx([0.215, 0.16, 0.105])
+
+
+def test_a_stretch_in_which_a_site_was_not_evaluated_does_not_look_measured() -> None:
+    often, rarely = (site(1, *map(float, range(8, 0, -1))) for _ in range(2))
+    del rarely.evaluations[2:6]
+    arms = arm_figures([ArmResult("ring", "codistilled", 0, {"a": often, "b": rarely})], {})
+    assert curve_numbers(arms, "steps")["follows_gap"] == [False] * 2 + [True] * 5 + [False]
+    figure = loss_curves(arms, "steps", loss_unit="nats")
+    assert figure is not None
+    strong = [[*np.asarray(line.get_xdata())] for line in figure.axes[0].lines if line.get_alpha() is None]
+    assert [steps for steps in strong if len(steps) > 1] == [[1, 2], [7, 8]]
 
 
 def test_a_run_that_goes_on_is_shown_as_far_as_its_slowest_site_has_come() -> None:

@@ -100,6 +100,7 @@ def _draw_line(axes: Axes, line: _Line, colours: Mapping[str, str], summary: Sum
         [loss for _, loss in middle],
         color=colour,
         linestyle=line.style,
+        marker="o" if len(steps) == 1 else "",  # a single point makes no line
         linewidth=1.8 if line.is_first else 1.2,
         zorder=3,
     )

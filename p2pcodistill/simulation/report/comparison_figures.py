@@ -1,10 +1,12 @@
 """Arms side by side: loss over steps, time or bytes, and bars of other measures.
 
-A line is the mean over sites and seeds, its band the range over seeds. An arm keeps its colour in every picture.
+A line is the mean over sites and seeds, its band the range over seeds. It is faint where evaluations are far apart, and
+ends with a dot. An arm keeps its colour in every picture.
 """
 
 from __future__ import annotations
 
+import itertools
 import math
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, TypeAlias
@@ -41,6 +43,16 @@ class Look(NamedTuple):
 
     colour: str
     line: Any
+
+
+class _Mean(NamedTuple):
+    """A point of a line, with the range over seeds."""
+
+    amount: float
+    mean: float
+    lowest: float
+    highest: float
+    follows_gap: bool
 
 
 def looks_of_arms(arms: Sequence[str]) -> dict[str, Look]:
@@ -83,11 +95,11 @@ def loss_curves(
     """
     value = _value_of(metric)
     means = {name: _mean_over_seeds(arm, AXES[axis], value) for name, arm in arms.items()}
-    amounts_taken = [point[0] for line in means.values() for point in line if point[0] > 0]
+    amounts_taken = [point.amount for line in means.values() for point in line if point.amount > 0]
     if not amounts_taken:
         return None
     largest = max(amounts_taken)
-    totals = [line[-1][0] for line in means.values() if line and line[-1][0] > 0]
+    totals = [line[-1].amount for line in means.values() if line and line[-1].amount > 0]
     smallest = EARLY_SHARE * min(totals) if axis == "bytes" else 0.0
     looks = looks or looks_of_arms(list(arms))
     with style():
@@ -97,19 +109,19 @@ def loss_curves(
             colour, shape = looks[name]
             if not line:
                 continue
-            if line[-1][0] <= 0:
-                line = [(smallest, *line[-1][1:]), (largest, *line[-1][1:])]
-            if axis == "bytes":
-                line = [point for point in line if point[0] > 0]
-            amounts, losses, lows, highs = zip(*line, strict=True)
-            axes.plot(amounts, losses, color=colour, linestyle=shape, zorder=3)
-            axes.fill_between(amounts, lows, highs, color=colour, alpha=0.15, linewidth=0)
+            if line[-1].amount <= 0:
+                line = [line[-1]._replace(amount=amount, follows_gap=False) for amount in (smallest, largest)]
+            else:
+                axes.scatter(line[-1].amount, line[-1].mean, s=22, color=colour, zorder=4, clip_on=False)
+            _draw_line(axes, [point for point in line if axis != "bytes" or point.amount > 0], looks[name])
             mark = _LINE_MARKS[_LINES.index(shape)]
             is_whole = all(map(math.isfinite, arms[name].final(value).values()))
-            last = f"{losses[-1]:.3f}" if is_whole else _why_no_figure(arms[name])
-            ends.append(LineEnd(amounts[-1], losses[-1], f"{mark}{name}  {last}", colour))
+            last = f"{line[-1].mean:.3f}" if is_whole else _why_no_figure(arms[name])
+            ends.append(LineEnd(line[-1].amount, line[-1].mean, f"{mark}{name}  {last}", colour))
         axes.set_ylim(*_loss_range([line for line in means.values() if line]))
         axes.set_xlabel(_LABELS[axis])
+        if any(point.follows_gap for line in means.values() for point in line[1:]):
+            axes.set_title("faint: too few evaluations to tell", loc="right", fontsize=9, fontweight="normal")
         name = "held-out loss" if metric is None else metric_in_words(metric)
         axes.set_ylabel(f"{name} ({loss_unit})" if metric is None else name)
         axes.set_title(f"{name[:1].upper()}{name[1:]} over {axis}")
@@ -125,13 +137,23 @@ def loss_curves(
         return figure
 
 
+def _draw_line(axes: Axes, line: Sequence[_Mean], look: Look) -> None:
+    amounts, means, lows, highs, _ = zip(*line, strict=True)
+    starts = [0, *(index for index in range(1, len(line)) if line[index].follows_gap)]
+    has_gaps = len(starts) > 1
+    axes.plot(amounts, means, color=look.colour, linestyle=look.line, alpha=0.25 if has_gaps else 1, zorder=3)
+    for start, end in itertools.pairwise([*starts, len(line)]) if has_gaps else ():
+        axes.plot(amounts[start:end], means[start:end], color=look.colour, linestyle=look.line, zorder=3)
+    axes.fill_between(amounts, lows, highs, color=look.colour, alpha=0.15, linewidth=0)
+
+
 def curve_numbers(arms: Mapping[str, ArmFigures], axis: CurveAxis, metric: str | None = None) -> Part:
     """The points of `loss_curves`, with the range over seeds. An arm that used none of `axis` only has its last one."""
     rows = []
     for name, arm in arms.items():
         line = _mean_over_seeds(arm, AXES[axis], _value_of(metric))
-        rows += [(name, *point) for point in (line if line and line[-1][0] > 0 else line[-1:])]
-    headings = "arm", axis, "mean", "lowest", "highest"
+        rows += [(name, *point) for point in (line if line and line[-1].amount > 0 else line[-1:])]
+    headings = "arm", axis, *_Mean._fields[1:]
     return {heading: [row[index] for row in rows] for index, heading in enumerate(headings)}
 
 
@@ -216,24 +238,27 @@ def _why_no_figure(arm: ArmFigures) -> str:
 
 def _mean_over_seeds(
     arm: ArmFigures, amount: Callable[[Point], float], value: Callable[[Point], float]
-) -> list[tuple[float, float, float, float]]:
-    """(amount, mean value, lowest, highest) at each progress at which every seed has a finite one."""
+) -> list[_Mean]:
+    """A point at each progress at which every seed has a finite one."""
     line = []
     for points in side_by_side([*arm.curves.values()], are_finished=arm.is_finished):
         values = list(map(value, points))
         if all(map(math.isfinite, values)):
             mean_amount = math.fsum(map(amount, points)) / len(points)
-            line.append((mean_amount, math.fsum(values) / len(values), min(values), max(values)))
+            follows_gap = any(point.follows_gap for point in points)
+            line.append(
+                _Mean(mean_amount, math.fsum(values) / len(values), min(values), max(values), follows_gap)
+            )
     return line
 
 
-def _loss_range(lines: Sequence[Sequence[tuple[float, float, float, float]]]) -> tuple[float, float]:
+def _loss_range(lines: Sequence[Sequence[_Mean]]) -> tuple[float, float]:
     """The range of losses to show: all but each arm's steep start."""
     late = [
         loss
         for line in lines
-        for amount, *losses in (line if line[-1][0] > 0 else line[-1:])
-        if amount >= EARLY_SHARE * line[-1][0]
+        for amount, *losses, _ in (line if line[-1].amount > 0 else line[-1:])
+        if amount >= EARLY_SHARE * line[-1].amount
         for loss in losses
     ]
     low, high = min(late), max(late)
