@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from p2pcodistill.core.config.strict import load_toml
 from p2pcodistill.core.runfolder import SCENARIO_FILE
 from p2pcodistill.core.topology.build import files_of
 from p2pcodistill.errors import RunFolderError
@@ -35,10 +36,16 @@ def is_edited(folder: Path) -> bool:
 
 
 def correct(scenario: ScenarioConfig, text: ScenarioText | None, folder: Path, *, is_own_file: bool) -> None:
-    """Replace the scenario of the run in `folder`. `is_own_file`: it is the folder's own, with any choice of a search.
+    """Replace the scenario of the run in `folder`. `is_own_file`: it is read from there, with any choice of a search.
 
-    Raises RunFolderError, and changes nothing, if no finished job could be told to be still valid.
+    Raises RunFolderError, and changes nothing, if the run is of another scenario, or no finished job could be told to be
+    still valid.
     """
+    file = folder / SCENARIO_FILE
+    if not is_own_file and (name := load_toml(file).get("name")) != scenario.name:
+        raise RunFolderError(
+            f"{folder} is a run of {name!r}, and not of {scenario.name!r}: give --resume the folder of the run to correct"
+        )
     require_arm_digests(folder)
     if text is not None and not text.is_in(folder):
         raise RunFolderError(
@@ -48,6 +55,7 @@ def correct(scenario: ScenarioConfig, text: ScenarioText | None, folder: Path, *
     if not is_own_file:
         (folder / SEARCH_FILE).unlink(missing_ok=True)
     graphs = [Path(file) for spec in scenario.topologies() for file in files_of(spec)]
-    is_complete = scenario.search is None and all(file.parent.samefile(folder) for file in graphs)
-    if not (is_own_file and is_complete):  # else it stays as the user has written it
-        lay_out(scenario, text, folder)
+    is_complete = scenario.search is None and all(graph.parent.samefile(folder) for graph in graphs)
+    if is_own_file and is_complete and as_written(load_scenario(file)) == as_written(scenario):
+        return  # it stays as the user has written it
+    lay_out(scenario, text, folder)

@@ -426,6 +426,21 @@ def test_the_run_folders_own_scenario_can_be_edited_and_nothing_is_lost(played: 
         assert (file.parent / f"replaced/together-seed0-{number}/berlin/events.jsonl").exists()
 
 
+def test_options_correct_the_run_folders_own_scenario_too(played: PlayedJobs) -> None:
+    played.run(arms=[TOGETHER], search=None)
+    folder = newest(played.folder)
+    command = [str(folder / SCENARIO_FILE), "--seeds", "0", "1", "--resume", str(folder)]
+    assert main(["simulate", *command, "--runs", str(folder.parent)]) == 0
+    assert [line.split()[0] for line in played.begun] == ["together-seed0", "together-seed1"]
+
+
+def test_the_run_of_another_scenario_is_not_corrected(played: PlayedJobs) -> None:
+    played.run(search=None)
+    with pytest.raises(RunFolderError, match="a run of 'small', and not of 'other'"):
+        played.correct(search=None, name="other")
+    assert load_scenario(newest(played.folder) / SCENARIO_FILE).name == "small"
+
+
 def test_a_corrected_graph_file_changes_its_arm(played: PlayedJobs) -> None:
     settings: dict[str, Any] = {"arms": [TOGETHER, ALONE], "search": None, "topology": "ours.edgelist"}
     (played.folder / "ours.edgelist").write_text("berlin tokyo\n")

@@ -89,10 +89,9 @@ def simulate(
 
     Everything is kept in a new folder in `run_root` (see `simulation/files.py`), where `resume` can continue. `data`
     replaces the scenario's data, `overrides` are `key=value` assignments, and `graphs` are those of `--topology`.
-    `in_namespaces`: each site of a codistilled
-    arm gets its own network namespace and address (Linux, root). `node_command` runs a node when the path of its file is
-    appended. `show` makes the view of the jobs from a title; by default, the view is on `stream`. `how_to_go_on` is the
-    advice after an early end, for a caller whose own work `resume` would not finish.
+    `in_namespaces`: each site of a codistilled arm gets its own network namespace and address (Linux, root). `node_command`
+    runs a node when the path of its file is appended. `show` makes the view of the jobs from a title; by default, the view
+    is on `stream`. `how_to_go_on` is the advice after an early end, for a caller whose own work `resume` would not finish.
 
     With `corrects`, the scenario replaces that of this earlier run, which resumes with the arms that have not changed.
 
@@ -159,7 +158,7 @@ def resume(run: Path, *, run_root: Path, stream: TextIO, node_command: Sequence[
     """
     folder = find_run_folder(run, run_root)
     with lock_folder(folder, "simulation"):
-        read_setup(folder)
+        read_setup(folder)  # which refuses a folder of another format before its scenario is read
         if is_edited(folder):
             scenario = load_scenario(folder / SCENARIO_FILE)
             _correct(scenario, _checked(scenario, folder.parent), folder, "", is_own_file=True)
