@@ -6,6 +6,7 @@ package gives out the same examples as this clone has.
 
 from __future__ import annotations
 
+import importlib
 import re
 import shlex
 import subprocess
@@ -14,7 +15,6 @@ import tempfile
 import time
 from pathlib import Path
 
-from helpers.ports import free_ports
 from helpers.readme import node_arguments
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -39,6 +39,11 @@ def run(*words: str, folder: str | None = None) -> str:
 
 def run_nodes(command: str) -> None:
     """Each site makes its identity, and all train with one rank."""
+    importlib.invalidate_caches()
+    from helpers.ports import (
+        free_ports,
+    )  # it needs the package, which the README's first command has installed
+
     identities = [run("p2pcodistill", "keygen", name).strip() for name in SITES]
     places = dict(zip(SITES, zip(free_ports(len(SITES)), identities, strict=True), strict=True))
     nodes = [subprocess.Popen(["p2pcodistill", *node_arguments(command, name, places, 1)]) for name in SITES]
