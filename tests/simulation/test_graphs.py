@@ -102,6 +102,7 @@ def test_graphs_of_the_same_name_get_arms_of_their_own() -> None:
     [
         ("--topology ring train.py", ()),
         ("--topology ring train.py -- -n 3", ("-n", "3")),
+        ("--topology ring train.py -- config.py", ("config.py",)),
         ("--topology ring pair", ()),
     ],
 )
@@ -109,6 +110,23 @@ def test_the_file_may_follow_the_graph(command: str, arguments: tuple[str, ...])
     scenario = prepared(command)
     assert (scenario.topology, scenario.group.script_arguments) == ("ring", arguments)
     assert not scenario.report.compares_graphs
+
+
+def test_every_site_on_the_graphs_has_a_lone_run_to_be_compared_with() -> None:
+    arms = [*SMALL["arms"], {"name": "few", "kind": "alone", "num_sites": 2}]
+    Path("small.toml").write_text(tomli_w.dumps(SMALL | {"arms": arms}))
+    scenario = prepared("small.toml --topology ring star")
+    assert {arm.name: len(scenario.sites_of(arm)) for arm in scenario.arms} == {
+        "ring": 4,
+        "star": 4,
+        "few": 4,
+    }
+
+
+@pytest.mark.parametrize(("sites", "has_global_model"), [("--sites 4", False), ("--sites 2", True)])
+def test_pairs_try_the_ways_that_need_no_connected_graph(sites: str, has_global_model: bool) -> None:
+    ways = ["codistilled", "averaged", *["global-model"] * has_global_model]
+    assert names(prepared(f"train.py --topology pair {sites}")) == [*ways, "alone"]
 
 
 def test_pairs_are_runs_of_two_real_nodes_each() -> None:
@@ -134,6 +152,9 @@ def test_pairs_are_runs_of_two_real_nodes_each() -> None:
         ("train.py --sites 5 --topology ring pair", "'pair'"),
         ("train.py --topology ring pair --global-model", "global model needs a connected graph"),
         ("train.py --topology ring pair --cross-site", "separate pairs"),
+        ("train.py --sites 4 --topology pair --global-model", "global model needs a connected graph"),
+        ("train.py --topology ring config.py", "put it after --"),
+        ("train.py --topology ring star --set topology=full", "leave out --set topology"),
         ("train.py --sites 2 --site a --site b", "leave one out"),
         ('small.toml --topology pair --set \'links=[{between=["1","2"]}]\'', "separate pairs"),
         (

@@ -207,10 +207,15 @@ def _simulate(options: argparse.Namespace) -> int:
 def _take_file_from_graphs(options: argparse.Namespace) -> None:
     """If FILE follows `--topology`, argparse takes it for a further graph, and a script's first argument for the FILE."""
     *graphs, last = options.topology or [""]
-    if graphs and options.module is None and (options.file is None or last.endswith((".py", ".toml"))):
-        if options.file is not None:
-            options.arguments = [options.file, *(options.arguments or ())]
-        options.topology, options.file = graphs, last
+    if not graphs or options.module is not None:
+        return
+    if options.file is not None:
+        if not last.endswith((".py", ".toml")):
+            return
+        if last not in options.words[: options.words.index(options.file) + 1]:
+            raise ConfigError(f"{last} is no graph: if it is an argument of {options.file}, put it after --")
+        options.arguments = [options.file, *(options.arguments or ())]
+    options.topology, options.file = graphs, last
 
 
 def _located(graph: str) -> str:
@@ -245,9 +250,15 @@ def _scenario_of_script(path: Path, options: argparse.Namespace) -> dict[str, An
     """What a scenario file would say in place of these options."""
     from p2pcodistill.core.config.strict import override
     from p2pcodistill.simulation.scenario.graphs import implied_sites
+    from p2pcodistill.simulation.scenario.model import PAIR
 
     assigned = override({}, options.set)
+    if "topology" in assigned and len(options.topology or ()) > 1:
+        raise ConfigError("--topology lists the graphs to compare: leave out --set topology")
+    graphs = [str(assigned["topology"])] if "topology" in assigned else options.topology or ["full"]
     ways = _ways(options, assigned)
+    if graphs == [PAIR] and (options.sites or len(options.site or ())) > 2:
+        ways[1:] = [way for way in ways[1:] if way["kind"] != "global-model"]  # it needs a connected graph
     table: dict[str, Any] = {
         "name": "-".join(re.findall(r"[A-Za-z0-9]+", path.stem))[:40] or "script",
         "report": {"title": options.module or path.name},
@@ -268,7 +279,6 @@ def _scenario_of_script(path: Path, options: argparse.Namespace) -> dict[str, An
         )
     if options.site and options.sites:
         raise ConfigError("--site lists the sites, and --sites counts them: leave one out")
-    graphs = [str(assigned["topology"])] if "topology" in assigned else options.topology or ["full"]
     if options.site:
         table["sites"] = [_site(text) for text in options.site]
     elif options.sites or ("sites" not in assigned and implied_sites(graphs, Path()) is None):
