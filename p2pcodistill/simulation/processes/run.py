@@ -270,14 +270,15 @@ class _Simulation:
             else:
                 kept += [place.node_file for place in node_files(job, folder) if place.node_file.exists()]
                 progress.end(stage[job.name], duration_s)
-        if not waiting:
-            print(f"{folder} is complete", file=self._stream)
-            return None
         script = scenario.group.script
-        if script and any(script.stat().st_mtime > node_file.stat().st_mtime for node_file in kept):
+        edited_s = script.stat().st_mtime if script and script.exists() else 0.0
+        if any(edited_s > node_file.stat().st_mtime for node_file in kept):
             print(
                 f"warning: {script} has changed, but the runs that have finished are kept", file=self._stream
             )
+        if not waiting:
+            print(f"{folder} is complete", file=self._stream)
+            return None
         originals = originals_of(scenario, self._setup.started_in) if scenario.has_script else None
         if originals is not None:
             originals.require_safe()
