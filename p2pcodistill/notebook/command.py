@@ -59,8 +59,10 @@ def run_command(
                 stderr=subprocess.PIPE,
                 pass_fds=[reply.fileno()],
                 env=command_environment(),
-                # Or it would get the interrupts of a terminal or of Jupyter twice. Other threads hear of none.
-                start_new_session=threading.current_thread() is threading.main_thread(),
+                # Or it would get the interrupts of a terminal or of Jupyter twice. Other threads hear of none, but in
+                # Jupyter, these are meant for another cell.
+                start_new_session=threading.current_thread() is threading.main_thread()
+                or "ipykernel" in sys.modules,
             ) as child:
                 last_words = _Output(child, reword, verbose).follow()
             reply.seek(0)
