@@ -11,7 +11,7 @@ from p2pcodistill.errors import RunFolderError
 from p2pcodistill.report.results import RESULT_FILE
 from p2pcodistill.simulation.data import ScenarioText
 from p2pcodistill.simulation.files import as_written, write_scenario
-from p2pcodistill.simulation.finished import has_other_scenario, require_arm_digests
+from p2pcodistill.simulation.finished import has_other_scenario, keeps_nothing, require_arm_digests
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.search import SEARCH_FILE, SEARCH_FOLDER, search_scenario
@@ -50,6 +50,11 @@ def correct(scenario: ScenarioConfig, text: ScenarioText | None, folder: Path, *
     if text is not None and not text.is_in(folder):
         raise RunFolderError(
             f"the corrected scenario has other text or sites than {folder}, so no arm would be kept: start a new run with it"
+        )
+    if not is_own_file and scenario.search is None and keeps_nothing(scenario, folder):
+        raise RunFolderError(
+            f"these settings change every arm that {folder} has finished: leave out --resume to start a new run, or "
+            "pass only --resume to go on with that one"
         )
     (folder / RESULT_FILE).unlink(missing_ok=True)
     if not is_own_file:

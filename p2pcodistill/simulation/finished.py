@@ -58,6 +58,18 @@ def require_arm_digests(folder: Path) -> None:
         )
 
 
+def keeps_nothing(scenario: ScenarioConfig, folder: Path) -> bool:
+    """Whether the run has finished jobs, and none of them would count for this `scenario`."""
+    record = _read(folder)
+    finished, were = {*map(_arm_of, record["finished"])}, record.get("arms", {})
+    kept = (
+        arm
+        for arm in scenario.arms
+        if arm.name in finished and were.get(arm.name) == arm_digest(scenario, arm)
+    )
+    return bool(finished and were) and not any(kept)
+
+
 class FinishedJobs:
     """The finished jobs of the scenario in the run folder `folder`."""
 

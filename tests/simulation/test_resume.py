@@ -400,7 +400,6 @@ def test_all_arms_are_checked_before_the_first_runs(
         ),
         ({"arms": [TOGETHER, ALONE | {"training": {"learning_rate": 0.5}}]}, LONE_JOBS),
         ({"arms": [TOGETHER | {"initialisation": "same"}, ALONE]}, ["together-seed0"]),
-        ({"training": TRAINING["training"] | {"num_steps": 61}}, [*LONE_JOBS, "together-seed0"]),
         ({"arms": [TOGETHER], "seeds": [0, 1]}, ["together-seed1"]),
     ],
 )
@@ -410,6 +409,13 @@ def test_a_corrected_scenario_only_runs_what_has_changed(
     played.run(arms=[TOGETHER, ALONE], search=None)
     assert played.correct(**{"arms": [TOGETHER, ALONE], "search": None} | changes) == expected
     assert len([*(played.folder / "runs").glob("small-*")]) == 1
+
+
+def test_a_correction_that_would_keep_no_finished_arm_is_refused(played: PlayedJobs) -> None:
+    played.run(arms=[TOGETHER, ALONE], search=None)
+    with pytest.raises(RunFolderError, match="leave out --resume"):
+        played.correct(arms=[TOGETHER, ALONE], search=None, training=TRAINING["training"] | {"num_steps": 61})
+    assert "is complete" in played.resume()
 
 
 def test_the_run_folders_own_scenario_can_be_edited_and_nothing_is_lost(played: PlayedJobs) -> None:
