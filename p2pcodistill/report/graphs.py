@@ -256,6 +256,8 @@ def graph_lines(compared: Mapping[str, Any]) -> list[str]:
             f"{_gain(cheapest['gain_ratio'])} against {_gain(best['gain_ratio'])} on {best['arm']}. Its sites send "
             f"{mean:.0%} of the bytes, and its busiest {most:.0%}."
         ]
+        if mean >= 1:
+            told.append("Between graphs that send about as much, the busiest site decides.")
     if harmed := cheapest["harmed_sites"]:
         told.append(f"With {cheapest['arm']}, {sites_in_words(harmed)} ended worse than alone.")
     if not any(row["against_alone"] == "better" for row in rows.values()):

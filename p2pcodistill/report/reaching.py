@@ -50,10 +50,21 @@ def _site_curve(history: SiteHistory, late_s: float) -> list[Point]:
     curve = []
     for step, loss in history.evaluations:
         detail = history.evaluation_details[step]
-        curve.append(Point(step, loss, late_s + detail.time_s, detail.num_bytes_sent, detail.metrics))
+        curve.append(Point(step, loss, late_s + detail.time_s, _bytes_at(history, step), detail.metrics))
     if curve and history.reached_end:
         curve[-1] = replace(curve[-1], num_bytes=history.num_bytes_sent)
     return curve
+
+
+def _bytes_at(history: SiteHistory, step: int) -> int:
+    """What the site had sent at the evaluation of this `step`. Between two counts of its node, the bytes go by the steps."""
+    detail, counts = history.evaluation_details[step], history.traffic
+    index = bisect.bisect_right(counts, detail.time_s, key=lambda count: count.time_s)
+    first_step = counts[index - 1].step if index else 0
+    if index == len(counts) or not first_step < step <= counts[index].step:
+        return detail.num_bytes_sent
+    share = (step - first_step) / (counts[index].step - first_step)
+    return round(detail.num_bytes_sent + share * (counts[index].num_bytes_sent - detail.num_bytes_sent))
 
 
 def mean_curve(histories: Sequence[SiteHistory], *, is_joint: bool = False) -> list[Point]:

@@ -326,7 +326,7 @@ def test_an_arm_of_several_sites_has_the_curve_of_their_mean(tmp_path: Path) -> 
     )
     figures = arm_figures([ArmResult("ours", "codistilled", 7, sites)], {("ours", 7): tmp_path})["ours"]
     first, last = figures.curves[7]
-    assert (first.step, first.loss, first.num_bytes) == (10, 4.0, 0)
+    assert (first.step, first.loss, first.num_bytes) == (10, 4.0, 600), "both counts were made at that step"
     assert (last.step, last.loss, last.seconds, last.num_bytes) == (20, 3.0, 6.0, 600)
     assert first.metrics == pytest.approx({"accuracy": 0.6})
     assert list(figures.predictions[7]) == ["a"]

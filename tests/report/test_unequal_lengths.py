@@ -106,7 +106,7 @@ def test_bytes_that_a_node_counts_after_the_last_evaluation_are_not_lost() -> No
         (2.0, Evaluated(20, 2.0, 0.0)),
         (4.0, TrafficMeasured(800, 0, {}, {})),
     ]
-    assert [point.num_bytes for point in mean_curve([history(events)])] == [200, 800]
+    assert [point.num_bytes for point in mean_curve([history(events)])] == [500, 800]
 
 
 def test_a_loss_of_validate_is_not_ranked_against_one_that_the_script_logs() -> None:
@@ -120,3 +120,11 @@ def test_a_loss_of_validate_is_not_ranked_against_one_that_the_script_logs() -> 
     taught = arm("codistilled", Evaluated(10, 0.05, 0.0, validate_loss=2.0))
     for together, losses in ((averaged, [3.0, 2.0]), (taught, [0.1, 0.05])):
         assert [of.sites["a"].final_val_loss for of in with_like_losses([alone, together])] == losses
+
+
+def test_bytes_between_two_counts_of_the_node_go_by_the_steps() -> None:
+    events: list[Event] = [TrainingStarted(0, 40, 1000, 1, "cpu", "float32"), TrafficMeasured(100, 0, {}, {})]
+    events += [Evaluated(step, 1.0, 0.0, {}) for step in (10, 20, 30, 40)]
+    events += [TrafficMeasured(900, 0, {}, {}), TrainingEnded(40, True, 0.0, 40)]
+    curve = mean_curve([history(enumerate(events))], is_joint=True)
+    assert [point.num_bytes for point in curve] == [300, 500, 700, 900]
