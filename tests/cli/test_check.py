@@ -53,7 +53,7 @@ def test_a_missing_extra_is_listed_beside_missing_data(
     Identity.generate().save(tmp_path / "berlin.key")
     monkeypatch.setitem(sys.modules, "transformers", None)
     task = {"name": "text-classification", "pretrained": "a/b", "classes": ["x", "y"], "data": ["notes.csv"]}
-    with pytest.raises(ConfigError, match=r"(?s)2 things keep.*notes\.csv.*\[fine-tuning\]"):
+    with pytest.raises(ConfigError, match=r"(?s)2 things keep.*notes\.csv.*pip install .*transformers>="):
         require_all(site(task=task), tmp_path, source="berlin.toml")
     assert require_all(site(), tmp_path, source="berlin.toml").name == "berlin"
 
