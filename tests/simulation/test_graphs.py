@@ -129,6 +129,10 @@ def test_pairs_try_the_ways_that_need_no_connected_graph(sites: str, has_global_
     assert names(prepared(f"train.py --topology pair {sites}")) == [*ways, "alone"]
 
 
+def test_no_arm_keeps_the_name_of_a_graph_that_it_does_not_run_on() -> None:
+    assert names(prepared("graphs --topology star")) == ["alone", "star"]
+
+
 def test_pairs_are_runs_of_two_real_nodes_each() -> None:
     scenario = prepared("train.py --sites 4 --topology pair --average")
     jobs = [job for job in make_jobs(scenario) if job.arm.has_graph]
@@ -149,7 +153,7 @@ def test_pairs_are_runs_of_two_real_nodes_each() -> None:
         ("train.py --topology ring full ring", "ring twice"),
         ("train.py --topology ring missing.graphml", "no topology file"),
         ("train.py --sites 3 --topology ring ours.edgelist", "not a member"),
-        ("train.py --sites 5 --topology ring pair", "'pair'"),
+        ("train.py --sites 5 --topology ring pair", "'pair' needs an even number"),
         ("train.py --topology ring pair --global-model", "global model needs a connected graph"),
         ("train.py --topology ring pair --cross-site", "separate pairs"),
         ("train.py --sites 4 --topology pair --global-model", "global model needs a connected graph"),

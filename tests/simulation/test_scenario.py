@@ -159,7 +159,7 @@ def test_a_codistilled_arm_sets_keys_of_its_own() -> None:
 @pytest.mark.parametrize(
     ("topology", "message"),
     [
-        ("pair", "'pair' .* two members.* 3"),
+        ("pair", "'pair' needs an even number.* 3"),
         ("stars", "unknown topology 'stars'"),
         ("gone.gml", "no topology file .*gone.gml"),
     ],

@@ -152,7 +152,8 @@ def curve_numbers(arms: Mapping[str, ArmFigures], axis: CurveAxis, metric: str |
     rows = []
     for name, arm in arms.items():
         line = _mean_over_seeds(arm, AXES[axis], _value_of(metric))
-        rows += [(name, *point) for point in (line if line and line[-1].amount > 0 else line[-1:])]
+        shown = line if line and line[-1].amount > 0 else line[-1:]
+        rows += [(name, round(point.amount, 6), *point[1:]) for point in shown]
     headings = "arm", axis, *_Mean._fields[1:]
     return {heading: [row[index] for row in rows] for index, heading in enumerate(headings)}
 

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.topology.graph import Topology
-from p2pcodistill.errors import ConfigError
+from p2pcodistill.errors import ConfigError, TopologyError
 from p2pcodistill.simulation.scenario.links import LinkConfig
 from p2pcodistill.simulation.scenario.model import PAIR, ScenarioConfig
 from p2pcodistill.simulation.scenario.tables import SiteConfig
@@ -62,6 +62,11 @@ def check_graphs(scenario: ScenarioConfig) -> None:
         if not arm.has_graph:
             continue
         run, components = scenario.of_arm(arm), scenario.components_of(arm)
+        if run.topology == PAIR and len(components[0]) % 2:
+            raise TopologyError(
+                f"the topology {PAIR!r} needs an even number of sites, and there are {len(components[0])}: change their "
+                "number, or choose 'line'"
+            )
         for link in run.links:
             if link.between != "all" and not any({*link.between} <= {*names} for names in components):
                 raise ConfigError(

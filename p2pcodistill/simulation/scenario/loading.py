@@ -49,20 +49,22 @@ def load_scenario(
 
     `overrides` are `dotted.key=value` assignments; relative paths in them mean the same as in the file. `data`, relative to
     the working directory, replaces all data in the file. `table` stands for the file's contents, if `path` is a script.
-    One of `graphs` replaces the scenario's topology, and several are compared (see `on_each_graph`).
+    One of `graphs` replaces the scenario's topology, and several are compared (see `on_each_graph`). So is one, if an arm
+    is named after the topology that it would replace.
 
     Raises ConfigError or TopologyError: one line that says what to do.
     """
     table = table or load_scenario_table(path)
-    table = override(table | {"topology": graphs[0]} if len(graphs) == 1 else table, overrides)
+    compares = len(graphs) > 1 or (bool(graphs) and _has_arm_of_topology(table))
+    table = override(table | {"topology": graphs[0]} if graphs and not compares else table, overrides)
     with _naming(path):
         if "sites" not in table and "num_sites" not in table:
             table |= _sites_of_topology(graphs, table.get("topology"), base_folder(path))
         table = complete_table(with_named_sites(table, graphs, base_folder(path)))
-    if len(graphs) > 1:
+    if compares:
         table["topology"] = "full"  # fits any sites
     scenario = parse_model(ScenarioConfig, table, source=str(path), flags=flags_of(overrides))
-    if len(graphs) > 1:
+    if compares:
         with _naming(path):
             table = on_each_graph(table, scenario, graphs)
         scenario = parse_model(ScenarioConfig, table, source=str(path))
@@ -91,6 +93,12 @@ def _naming(path: Path) -> Iterator[None]:
         raise ConfigError(f"{path}: {error}") from None
     except TopologyError as error:
         raise TopologyError(f"{path}: {error}") from None
+
+
+def _has_arm_of_topology(table: dict[str, Any]) -> bool:
+    arms = table.get("arms")
+    tables = [arm for arm in arms if isinstance(arm, dict)] if isinstance(arms, list) else []
+    return any("topology" not in arm and arm.get("name") == table.get("topology", "") for arm in tables)
 
 
 def _sites_of_topology(graphs: Sequence[str], own: object, base: Path) -> dict[str, Any]:
