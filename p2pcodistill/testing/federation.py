@@ -99,7 +99,7 @@ class Site(WatchedSite):
             flags: Further flags for this start, such as `"-- --resume"`.
 
         Raises:
-            GroupError: It is still running, it refuses to start, or any site has failed.
+            GroupError: It is still running, it refuses to start, or a site had failed.
         """
         self._check_all()
         if self.node.is_running:
@@ -117,6 +117,7 @@ class Site(WatchedSite):
             GroupError: Another site has failed.
         """
         self._is_end_known = True
+        await asyncio.sleep(0)  # under `gather`, the other sites' ends are then expected, too
         await self.wait_for(lambda: not self.node.is_running, "its end")
         return self.result()
 
@@ -125,12 +126,14 @@ class Site(WatchedSite):
         self._is_end_known = False
 
     async def _listening(self) -> None:
-        """With flags such as `--check`, a node ends well without that."""
+        """With flags such as `--check`, a node ends well without that. What fails later, or at another site, is left to
+        the next wait: otherwise, chance would decide where it is raised."""
         read = self.news()
-        await self.wait_for(
-            lambda: self.status == 0 or any(record["event"] == NodeStarted.name for record in read()),
-            "it listened",
-        )
+        while self.status != 0 and not any(record["event"] == NodeStarted.name for record in read()):
+            if not self.node.is_running:
+                self._is_end_known = True
+                raise GroupError(self.ending(" before it listened"))
+            await asyncio.sleep(POLL_S)
 
     def _check(self) -> None:
         self._check_all()
