@@ -16,9 +16,12 @@ from p2pcodistill.simulation.jobs import Job, make_jobs
 from p2pcodistill.simulation.loopback import loopback
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.search import search_scenario
+from p2pcodistill.training.config.length import of_length
 
 _FIRST_PORT = 5600
 """Nobody listens there, but node files need an address."""
+_SOME_STEPS = 1_000_000
+"""In place of those that `training.num_passes` will give, once the rows have been counted."""
 
 
 def check_arms(scenario: ScenarioConfig, text: ScenarioText | None) -> None:
@@ -30,10 +33,10 @@ def check_arms(scenario: ScenarioConfig, text: ScenarioText | None) -> None:
         return
     evaluated = text and replace(text, shard_documents={}, unlabelled_documents=())  # the rest may be large
     for each in (scenario, *([search_scenario(scenario)] if scenario.search else [])):
+        training = of_length(each.training, _SOME_STEPS) if each.training.num_passes else each.training
+        checked = each.model_copy(update={"seeds": each.seeds[:1], "training": training})
         with tempfile.TemporaryDirectory(prefix="p2pcodistill-arms-") as folder:
-            written = write_scenario(
-                each.model_copy(update={"seeds": each.seeds[:1]}), evaluated, Path(folder)
-            )
+            written = write_scenario(checked, evaluated, Path(folder))
             for job in make_jobs(written):
                 if job.arm.name not in each.report.extra_arms:
                     _check_job(job, written, Path(folder))

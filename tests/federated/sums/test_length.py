@@ -4,6 +4,7 @@ import io
 import json
 import random
 import re
+from pathlib import Path
 
 import numpy as np
 import pytest
@@ -157,6 +158,8 @@ def test_all_arms_of_a_scenario_make_the_same_steps(tmp_path):
         if record["event"] == TrainingEnded.name
     ]
     assert ends == [(15, True)] * 7
+    again = {"corrects": Path("latest"), "run_root": tmp_path / "runs", "stream": (told := io.StringIO())}
+    assert in_process(simulate, path, **again) == 0 and "begin anew" not in told.getvalue()
 
 
 def steps_of(num_steps, learning_rate):
