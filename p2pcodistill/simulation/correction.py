@@ -51,7 +51,8 @@ def correct(scenario: ScenarioConfig, text: ScenarioText | None, folder: Path, *
         raise RunFolderError(
             f"the corrected scenario has other text or sites than {folder}, so no arm would be kept: start a new run with it"
         )
-    is_settled = scenario.search is None and not scenario.training.num_passes  # these change the arms later
+    # A search and `num_passes` rewrite the arms once the run begins, so these cannot be compared yet.
+    is_settled = scenario.search is None and not scenario.training.num_passes
     if not is_own_file and is_settled and keeps_nothing(scenario, folder):
         raise RunFolderError(
             f"these settings change every arm that {folder} has finished: leave out --resume to start a new run, or "

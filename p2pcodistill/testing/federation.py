@@ -126,8 +126,8 @@ class Site(WatchedSite):
         self._is_end_known = False
 
     async def _listening(self) -> None:
-        """With flags such as `--check`, a node ends well without that. What fails later, or at another site, is left to
-        the next wait: otherwise, chance would decide where it is raised."""
+        """Wait until the node listens, or has ended well, as with `--check`. Later failures, and those of other sites, are
+        left to the next wait, so that timing does not decide which call raises them."""
         read = self.news()
         while self.status != 0 and not any(record["event"] == NodeStarted.name for record in read()):
             if not self.node.is_running:
