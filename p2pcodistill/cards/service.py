@@ -62,9 +62,9 @@ class CardService(Service[NodeConfig, SiteState]):
     async def run(self, node: Node[NodeConfig, SiteState]) -> None:
         """Publish changes until cancelled."""
         while True:
-            await self._publish(node)
             if self._ended_s is not None and node.afterwards is not None:
                 self._ended_s = time.monotonic()  # its own baseline does not use up the time for the others'
+            await self._publish(node)  # the baseline may end meanwhile
             await asyncio.sleep(max(MIN_INTERVAL_S, INTERVAL_PER_MEMBER_S * len(self.site.role.members)))
 
     async def finish(self, node: Node[NodeConfig, SiteState]) -> None:

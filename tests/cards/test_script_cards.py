@@ -20,9 +20,10 @@ from p2pcodistill.assembly.node import FEATURES
 from p2pcodistill.assembly.script import ignored_keys
 from p2pcodistill.cards import notices
 from p2pcodistill.cards import service as cards
-from p2pcodistill.cards.card import Card
+from p2pcodistill.cards.card import Card, read_card
 from p2pcodistill.cards.config import FIELDS
 from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.gossip.events import KeepStatement
 from p2pcodistill.core.group.program import digest_script
 from p2pcodistill.core.node import process
 from p2pcodistill.core.node.process import Node
@@ -141,6 +142,13 @@ async def test_a_long_baseline_is_awaited_if_it_will_be_told_and_leaves_time_for
         assert bool(seen_at(lima, 0).is_pending) == (num_rows == 50)
         (tmp_path / "tokyo").touch()
 
+    async def with_a_slow_disk(action: Any, perform: Any = berlin._site.perform) -> Any:
+        """The baseline ends after its card has been sent, but before that is stored."""
+        if isinstance(action, KeepStatement) and read_card(action.statement).progress.step == 9:
+            await until(lambda: berlin.afterwards is None)
+        return await perform(action)
+
+    monkeypatch.setattr(berlin._site, "perform", with_a_slow_disk)
     async with asyncio.timeout(2 * GENEROUS_S), asyncio.TaskGroup() as tasks:
         running = [*map(tasks.create_task, (berlin.run(baseline), tokyo.run(), lima.run()))]
         await until(lambda: seen_at(berlin, 2))
