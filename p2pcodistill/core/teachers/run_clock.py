@@ -134,6 +134,13 @@ class RunClock:
             else usual
         )
 
+    def exchange_number(self, step: int) -> int:
+        """The number of the last planned exchange after `step` updates, which is the same at sites with the same plan.
+        Early exchanges may have negative numbers."""
+        interval = self.planned_interval(step)
+        num_halvings = math.ceil(math.log2(self.usual_interval(step) / interval) - _ROUNDING)
+        return math.floor(self.progress(step) / interval + _ROUNDING) - round(num_halvings / EARLY_SHARE)
+
     def real_interval(self, step: int) -> float:
         """The last interval or the present one, if a link has made these longer than planned."""
         present = self.progress(step) - (self.published or 0.0) if self.is_put_off else 0.0

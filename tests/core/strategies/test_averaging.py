@@ -23,7 +23,6 @@ from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.losses.criterion import Criterion
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.averaging.moves import Move, Origin, floats_of
-from p2pcodistill.core.strategies.averaging.trials import shares_of
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
     Evaluated,
@@ -381,12 +380,7 @@ def test_a_site_without_teachers_ends_with_its_own_weights(exchange: ScriptedExc
     assert not codistiller.may_take_final_mean and try_final_mean(codistiller, lambda: 1.0) is False
 
 
-# --- schedules, turns and statistics -------------------------------------------------------------------------------
-
-
-def test_under_a_schedule_the_shares_add_up_to_the_share() -> None:
-    shares = shares_of(build_topology("random-matching", list("abcdefgh")).schedule_of("a"), 0.5)
-    assert len(shares) > 3 and sum(shares.values()) == pytest.approx(0.5)
+# --- turns and statistics ------------------------------------------------------------------------------------------
 
 
 def test_teachers_take_turns_if_versions_come_faster_than_means_are_tried() -> None:

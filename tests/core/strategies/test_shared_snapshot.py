@@ -96,7 +96,7 @@ def test_a_backup_shares_the_origin_only_while_that_has_the_present_weights() ->
     backup.take(state, state, kept.present(5))
     assert backup.tensors()["weight"] is origin.tensors["weight"] and backup.tensors()["buffer"].all()
     assert not kept.present(6)
-    kept.note_move("b")
+    kept.note_move("b", ["b"])
     assert not kept.present(5)
 
 

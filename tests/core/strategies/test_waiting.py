@@ -73,7 +73,7 @@ class Student:
 
 
 class Run:
-    """Sites on a ring, whose `lengths` are given by their names. Each `plans` so many times its steps. The uplinks of the
+    """Sites on a `graph`, whose `lengths` are given by their names. Each `plans` so many times its steps. The uplinks of the
     `thin` ones have `mbit`. Site a logs the validation losses that `logged` has for its steps."""
 
     def __init__(
@@ -82,6 +82,7 @@ class Run:
         step_time_s: float | Mapping[str, float] = 0.1,
         *,
         faults: Sequence[Mapping[str, Any]] = (),
+        graph: str = "ring",
         own_seeds: bool = False,
         plans: float = 1.0,
         mbit: float | None = None,
@@ -93,7 +94,7 @@ class Run:
         shapes = {name: LinkShape(mbit if name in thin else None, 40) for name in lengths}
         config = {"averaging_share": "auto", "wait_s": WAIT_S, "weight": 0.0}
         Copies(
-            build_topology("ring" if len(lengths) > 2 else "pair", [*lengths]),
+            build_topology(graph, [*lengths]),
             lambda name, join: Student(
                 join,
                 lengths[name],

@@ -77,10 +77,13 @@ class Origins:
             while len(announced) > MAX_ANNOUNCED:
                 del announced[next(iter(announced))]
 
-    def note_move(self, name: str) -> None:
-        """The student has moved towards the teacher `name`."""
+    def note_move(self, name: str, peers: Collection[str]) -> None:
+        """The student has moved towards the teacher `name`, which shares its turn in the schedule with these `peers`.
+
+        The mixing coefficients of one turn add up to at most 1. Those of several turns must not apply to one snapshot."""
+        outdated_for = self._teachers.difference(peers) | {name}
         for snapshot in self._snapshots.values():
-            snapshot.outdated_for.add(name)
+            snapshot.outdated_for |= outdated_for
 
     def is_new(self, name: str, version: Version) -> bool:
         """Whether this version of the teacher `name` has yet to be considered."""

@@ -2,7 +2,7 @@
 
     w_i += share * sum over teachers j of weight_ij * (w_j - w_i)
 
-The weights are those of the topology or, under a schedule, their means over its tables. Only the tensors that the site
+The weights are those of the topology at that exchange (`turns`). Only the tensors that the site
 trains move (`trained`), and running statistics stay at home (FedBN, Li et al. 2021).
 
 There are no rounds: each term is added when a newer checkpoint of j has arrived (`origins`, `moves`). With "auto", the

@@ -7,7 +7,7 @@ training batches, in a model of its own beside the teachers. It tries one mean a
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
@@ -38,6 +38,7 @@ from p2pcodistill.core.strategies.averaging.rule import (
     probe_share,
 )
 from p2pcodistill.core.strategies.averaging.trained import TrainedTensors
+from p2pcodistill.core.strategies.averaging.turns import Turns
 from p2pcodistill.core.strategies.averaging.validation import MoveValidation
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.teachers.bank import ADVICE_ON_ROOM
@@ -76,7 +77,8 @@ class RecentMean(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class _Proposal:
-    """`action` is None with a fixed share, for which the gate's margin alone decides. See the `rule` for `probation`."""
+    """`action` is None with a fixed share, for which the gate's margin alone decides. See the `rule` for `probation`.
+    `peers` are the teachers that share the turn."""
 
     teacher: str
     version: Version
@@ -85,6 +87,7 @@ class _Proposal:
     move: Move
     step: int
     probation: int | None
+    peers: Collection[str]
 
 
 class MeanTrials:
@@ -97,7 +100,7 @@ class MeanTrials:
         self._config, self._ranks, self._clock = context.config, context.ranks, context.link.run_clock
         self._student = student = context.teachers.student
         self.is_auto = context.config.averaging_share == "auto"
-        self._shares = shares_of(context.schedule, context.config.averaging_share)
+        self._turns = Turns(context.schedule, context.config.averaging_share, self._clock)
         with student.opened():
             self._buffers, self._statistics = student.read().buffers, running_statistics(student)
             self.owners = Owners.of(student, context.ranks)
@@ -133,6 +136,7 @@ class MeanTrials:
 
     def remember(self, step: int) -> Sequence[Snapshot]:
         """Call this when the student publishes, after `step` updates. Returns the copies that this rank has made."""
+        self._turns.note_exchange(step)
         if self._unlike.keys() == self._bank.teachers.keys():
             return ()
         with self._student.opened(), torch.profiler.record_function("p2pcodistill.origin"):
@@ -269,12 +273,17 @@ class MeanTrials:
             return
         lead = clock.lead(name, version.step, step)
         is_far = clock.is_far(name, lead, step)
+        like_step = step - lead * clock.length(step)
+        # A common start spreads along all edges, whoever's turn it is.
+        shares = self._turns.coefficients(name, step, like_step=like_step) if is_like else {name: 1.0}
+        if shares is None:
+            return
         origin: Origin | None = Origin()
         if is_like and is_new:
-            like_step = step - lead * clock.length(step)
             origin = self.origins.find(name, version, step, clock.interval_steps(step), like_step=like_step)
         if origin is None:
             return
+        self._turns.note_counted(name)
         told = self._bank.teachers[name].start
         assert told is not None, "it has told its start"
         self._bank.gather(name, but=self.owners.rank_of)
@@ -303,10 +312,8 @@ class MeanTrials:
                 )
             (self.suspected.add if is_suspect else self.suspected.discard)(name)
             if action is not Action.KEEP:
-                move = Move(
-                    theirs, origin, self._shares[name] if is_like else 1.0, self._buffers, self.owners
-                )
-                self._propose(_Proposal(name, version, told, action, move, step, probation))
+                move = Move(theirs, origin, shares[name], self._buffers, self.owners)
+                self._propose(_Proposal(name, version, told, action, move, step, probation, shares.keys()))
         if not (is_like or self.is_like(name)):
             is_over = tells_last(told) and self._trial is None
             if step - self._unlike.setdefault(name, step) >= self._patience_steps(name, step) or is_over:
@@ -461,7 +468,7 @@ class MeanTrials:
             self._begin_anew(proposal, loss if chosen_by == "validation" else None)
             self._report(WeightsAdopted(step, name, *version, loss, own_loss))
         else:
-            self.origins.note_move(name)
+            self.origins.note_move(name, proposal.peers)
             self._probation.note_mean(name, version)
             chosen_by = chosen_by if self.is_auto else ""
             self._report(
@@ -500,15 +507,3 @@ class MeanTrials:
         self.origins.load_state_dict(state)
         self.trained.load_state_dict(state)
         self._probation.load_state_dict(state)
-
-
-def shares_of(schedule: Sequence[Mapping[str, float]], share: float | str) -> dict[str, float]:
-    """The mixing coefficient of each teacher. With "auto", the site counts as much as each of them.
-
-    Every version of every teacher counts, whoever's turn it is. So the coefficients are means over the tables."""
-    shares = {name: 0.0 for table in schedule for name in table}
-    total = len(shares) / (len(shares) + 1) if isinstance(share, str) else share
-    for table in schedule:
-        for name, weight in table.items():
-            shares[name] += total * weight / sum(table.values()) / len(schedule)
-    return shares
