@@ -272,6 +272,7 @@ def _allocated_bytes(scale: Scale) -> int:
     if not scale.is_gpu:
         return 0
     gc.collect()
+    torch.cuda.empty_cache()  # until then, freed tensors that a side stream has used still count
     return int(torch.cuda.memory_stats(scale.device)["requested_bytes.all.current"])
 
 

@@ -38,6 +38,9 @@ _WORK_BYTES = 24
 """The most that the usual work on a piece takes, for each element."""
 MAX_STAND_IN_BYTES = 1 << 29
 """That is one turn of a billion weights in float32."""
+_PRIORITY = -2
+"""Of a side stream, whose short kernels must not queue behind those of training. PyTorch has 32 streams of each priority,
+and hands them out again and again. Those of 0, -1 and -3 go to FSDP2 and NCCL, and so may be held by a collective."""
 
 
 class Lane:
@@ -53,8 +56,7 @@ class Lane:
         )
         self._lock = threading.Lock()  # several threads share the room for one piece
         if gpu is not None:
-            self.stream = torch.cuda.Stream(gpu, priority=-1)  # type: ignore[no-untyped-call]
-            """With priority, its short kernels do not queue behind those of training."""
+            self.stream = torch.cuda.Stream(gpu, priority=_PRIORITY)  # type: ignore[no-untyped-call]
             self.pool = SidePool(self.stream)
             """The memory of that stream."""
 

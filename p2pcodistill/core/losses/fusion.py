@@ -28,6 +28,7 @@ _MIN_NUMBERS = {"cuda": 1 << 25}
 """By the type of the device. With fewer logits, compiling takes seconds to save a fraction of a millisecond a step."""
 _OPTIONS = {
     "triton.cudagraphs": False,
+    "triton.autotune_pointwise": False,  # tuning saves what a kernel changes, in pinned memory that is never freed
     "compile_threads": 1,  # a pool of workers takes longer to start than these few kernels to compile
     "online_softmax": False,  # it pays for the pass that it saves with a second `exp`
 }
