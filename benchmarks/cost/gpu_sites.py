@@ -3,10 +3,10 @@
     python -m benchmarks gpu_sites [CASE ...]     # such as 124M-waiting or 1B-global; by default, those of `make gpu-check`
 
 A case is a size (124M, 1B, or `tiny`, which also runs on a CPU) and a way: teachers that are `waiting`, one that is
-`teaching` in every step, `average` or `global`. Two real nodes on loopback begin a run of 20,000 steps with `--wait`.
-The first trains GPT-2's architecture with AdamW on PyTorch's source code, and reads its loss in every tenth step. Its blocks
-and its loss are compiled, in bfloat16. A GPU without that type trains in float16 and uncompiled, and one with little memory
-on fewer rows.
+`teaching` in every step, `average`, `global`, or a global model with the outer optimizer `orthogonal`. Two real nodes on
+loopback begin a run of 20,000 steps with `--wait`. The first trains GPT-2's architecture with AdamW on PyTorch's source
+code, and reads its loss in every tenth step. Its blocks and its loss are compiled, in bfloat16. A GPU without that type
+trains in float16 and uncompiled, and one with little memory on fewer rows.
 
 The figure is the time of whole intervals of 50 steps, from step 100 on, against that of the same steps before `join`.
 So it leaves out compilation and the first keyframe. Memory is what the peak grows by: that of PyTorch's tensors on the GPU,
@@ -81,10 +81,11 @@ WAYS: dict[str, tuple[str, ...]] = {
     ),
     "average": ("--average",),
     "global": ("--global-model",),
+    "orthogonal": ("--outer-optimizer", "orthogonal"),
 }
 """The flags of the nodes."""
 CASES = [f"{size}-{way}" for size in SIZES for way in WAYS]
-USUAL_CASES = ("124M-waiting", "124M-teaching", "124M-average", "124M-global", "1B-waiting", "1B-teaching")
+USUAL_CASES = (*(f"124M-{way}" for way in WAYS), "1B-waiting", "1B-teaching")
 
 
 @dataclass(frozen=True, slots=True)

@@ -61,6 +61,7 @@ class _Training:
     ) -> None:
         self._size, self._device, self.dtype = size, device, half_precision(device)
         self._num_rows, rows = num_rows, rows.to(device).long()
+        self.num_tokens = num_rows * size.window_tokens
         self._held_out = rows[: min(_NUM_HELD_OUT_ROWS, 4 * num_rows)]
         self._batches = itertools.cycle(rows[_NUM_HELD_OUT_ROWS:].split(num_rows)[:-1])
         config = LanguageModelConfig(
@@ -141,7 +142,7 @@ def _measure(training: _Training, size: Size, node: psutil.Process, device: torc
     def step() -> Tensor:
         loss = training.update()
         has_taught.append(codistiller.last_distillation_loss is not None)
-        codistiller.step()
+        codistiller.step(num_tokens=training.num_tokens)
         return loss
 
     ratios = []
@@ -173,7 +174,7 @@ def _stand_in(training: _Training) -> None:
         end_s = time.perf_counter() + step_s
         if codistiller.num_steps % MARK_STEPS == 0:
             training.update()
-        codistiller.step()
+        codistiller.step(num_tokens=training.num_tokens)
         time.sleep(max(0.0, end_s - time.perf_counter()))
     codistiller.close()
 

@@ -16,6 +16,7 @@ _WAYS = {
     "teaching": "while one teaches",
     "average": "with --average",
     "global": "with --global-model",
+    "orthogonal": "with orthogonal steps",
 }
 
 
@@ -47,6 +48,6 @@ def costs_in_words(costs: Mapping[str, Cost]) -> Iterator[str]:
                 f"(alone, a step takes {cost.step_ms:.0f} ms and {cost.gpu_gb_alone:.1f} GB):"
             )
         yield (
-            f"  {_WAYS[case.partition('-')[2]] + ':':21}{cost.time:.2f} times as long, "
+            f"  {_WAYS[case.partition('-')[2]] + ':':23}{cost.time:.2f} times as long, "
             f"{cost.gpu_gb:.1f} GB more on the GPU, {cost.host_gb:.1f} GB more on the host"
         )
