@@ -131,9 +131,10 @@ class _Operators(TorchDispatchMode):
 
 
 def _kernel_of(operator: Any, name: str, inputs: list[Tensor]) -> Hashable:
-    """cuBLAS also chooses by the shapes."""
-    kinds = [(each.dtype, each.shape if name.endswith("mm") else None) for each in inputs[:3]]
-    return operator, *dict.fromkeys(kinds)
+    """cuBLAS also chooses by the shapes, and first makes a handle for each thread."""
+    if name.endswith("mm"):
+        return operator, threading.current_thread(), *((each.dtype, each.shape) for each in inputs[:3])
+    return operator, *dict.fromkeys(each.dtype for each in inputs[:3])
 
 
 def _needs_values(operator: Any, name: str, args: Any, kwargs: Any) -> bool:

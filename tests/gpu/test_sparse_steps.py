@@ -20,6 +20,7 @@ from p2pcodistill.federated.global_model.sparse.coding import UNIT
 from p2pcodistill.federated.global_model.sparse.entries import Bodies
 from p2pcodistill.federated.global_model.sparse.optimizer import SparseOptimizer
 from p2pcodistill.federated.global_model.sparse.total import StepSum, Total, add
+from p2pcodistill.federated.global_model.warm_up import warm_up
 
 GPU = torch.device("cuda", 0)
 SHAPES = {"a_bias": (7,), "b_experts": (3, 20, 30), "c_gain": (9,), "d_empty": (0, 4), "e_weight": (300, 70)}
@@ -36,8 +37,8 @@ class Member:
         model = nn.ParameterDict({name: torch.empty(shape) for name, shape in shapes.items()})
         self.layout = Layout(ModelPart(model).read())
         self.owners = Owners(self.layout.fragment_sizes, gpu=gpu)
-        config = GlobalModelConfig(outer_optimizer=name, density=0.05)
-        self.optimizer = SparseOptimizer(config, self.layout, self.owners)
+        self.config = GlobalModelConfig(outer_optimizer=name, density=0.05)
+        self.optimizer = SparseOptimizer(self.config, self.layout, self.owners)
 
     def noise(self, seed: int) -> Tensor:
         values_N = torch.randn(self.layout.num_weights, generator=torch.Generator().manual_seed(seed)) / 100
@@ -88,6 +89,7 @@ def test_the_gpu_selects_what_the_host_would(
 @pytest.mark.parametrize("name", ["nesterov", "orthogonal"])
 def test_a_step_only_launches_kernels_that_are_loaded(gpu: Machine, name: str) -> None:
     member = Member(GPU, name)
+    warm_up(member.config, member.layout, member.owners.lane, 2)
     loaded = {*gpu.kernels}
     member.steps()
     assert loaded and gpu.kernels == loaded

@@ -28,7 +28,7 @@ from p2pcodistill.federated.global_model.training.local_training import SitePlan
 from p2pcodistill.federated.global_model.training.replica import Replica
 from p2pcodistill.federated.global_model.training.start import EarlierLaunch, StartWeights
 from p2pcodistill.federated.global_model.vectors import Amounts
-from p2pcodistill.federated.global_model.warm_up import warm_up
+from p2pcodistill.federated.global_model.warm_up import warm_up_owners
 from p2pcodistill.federated.global_model.work import Work
 
 
@@ -102,12 +102,13 @@ class Launcher:
             state.gone = []
         background = background_for(replica.layout.num_weights, self._config, replica.link)
         buffers, unpublished = state.read_resumed()
-        if replica.owners.is_spread and replica.owners.lane.gpu is not None:
-            warm_up(self._config, weights.held, replica.owners.lane, 1 + len(self._roster.others))
         correction_N = replica.owners.pair(weights.new_vector(replica.owners.size))
         vector = weights.paired(CorrectionVector(weights.held, replica.owners, correction_N, weights.wait))
         if replica.ranks.rank != 0:
             return correction_N, background, None
+        if replica.owners.is_spread and replica.owners.lane.gpu is not None:
+            num_members = 1 + len(self._roster.others)
+            warm_up_owners(self._config, weights.held, replica.owners, num_members, background)
         origin = self._origin(num_spent)
         saved = None
         if state.own is not None:

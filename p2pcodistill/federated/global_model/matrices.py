@@ -13,6 +13,8 @@ _NEWTON_SCHULZ = (3.4445, -4.775, 2.0315)
 """Muon's coefficients: five steps take all but the smallest singular values to between 0.7 and 1.2."""
 _NUM_NEWTON_SCHULZ_STEPS = 5
 _MAX_FLOAT32_TERMS = 1 << 20
+_MIN_BFLOAT16_SIDE = 512
+"""A GPU takes about as long to launch the products of a smaller matrix as to compute them in float32."""
 
 
 def is_expert_stack(name: str, shape: Sequence[int]) -> bool:
@@ -47,6 +49,14 @@ def inner_product(one: Tensor, other: Tensor) -> Tensor:
     return torch.stack([*map(torch.dot, *parts, strict=True)]).sum(dtype=torch.float64)
 
 
+def _product_dtype(matrix: Tensor) -> torch.dtype:
+    """As in Muon, tensor cores multiply in bfloat16. Only the owner computes this step, so nobody needs the same bits."""
+    if not matrix.is_cuda or min(matrix.shape) < _MIN_BFLOAT16_SIDE:
+        return torch.float32
+    with torch.cuda.device(matrix.device):
+        return torch.bfloat16 if torch.cuda.is_bf16_supported(including_emulation=False) else torch.float32
+
+
 def orthogonalised(matrix: Tensor) -> tuple[Tensor, Tensor]:
     """A new `matrix` with nearly equal singular values, scaled to be as close to it as possible; and the share of `matrix`
     that this keeps, along its own direction. Zeros stay zeros."""
@@ -54,12 +64,13 @@ def orthogonalised(matrix: Tensor) -> tuple[Tensor, Tensor]:
     is_zero = squares == 0
     is_tall = matrix.shape[0] > matrix.shape[1]
     wide = (matrix.T if is_tall else matrix) / squares.sqrt().masked_fill_(is_zero, 1).float()
+    wide = wide.to(_product_dtype(matrix))
     linear, cubic, quintic = _NEWTON_SCHULZ
     with torch.autocast(matrix.device.type, enabled=False):  # a small model's step runs within the script's
         for _ in range(_NUM_NEWTON_SCHULZ_STEPS):
             gram = wide @ wide.T
             wide = wide.addmm(gram.addmm(gram, gram, beta=cubic, alpha=quintic), wide, beta=linear)
-    orthogonal = (wide.T if is_tall else wide).contiguous()
+    orthogonal = (wide.T if is_tall else wide).contiguous().float()
     product = inner_product(orthogonal, matrix)
     scale = (product / inner_product(orthogonal, orthogonal)).masked_fill_(is_zero, 0)
     return orthogonal.mul_(scale.float()), (scale * product / squares).masked_fill_(is_zero, 1).float()

@@ -1,12 +1,15 @@
 """Loads the kernels of an outer step, before training begins.
 
 CUDA loads a kernel at its first launch, and may wait for an idle device to do so. A rank's device is never idle while it
-waits in a collective for rank 0, which may in turn be waiting for that rank's part of an outer step.
+waits in a collective for rank 0, which may in turn be waiting for that rank's part of an outer step. The same
+goes for the handle of cuBLAS, which each thread makes for itself.
 """
 
 from __future__ import annotations
 
 import contextlib
+import functools
+from collections.abc import Sequence
 from dataclasses import replace
 
 import torch
@@ -14,6 +17,8 @@ import torch
 from p2pcodistill.core.checkpoint.slabs import HOST
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.distributed.calls import remote
+from p2pcodistill.federated.global_model.background import Background
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
 from p2pcodistill.federated.global_model.contribution_sum import Sum, Term, exact_length
@@ -24,19 +29,56 @@ from p2pcodistill.federated.global_model.outer import OuterOptimizer
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.rebalancing import Move
 from p2pcodistill.federated.global_model.shares import Shares
+from p2pcodistill.federated.global_model.sparse.optimizer import SparseOptimizer
 from p2pcodistill.federated.global_model.vectors import Amounts
 
-_SHAPES = (3,), (96, 128)
-"""A window of them begins off a word's border, and is longer than the period of the rounding's dither."""
+_MODELS = ((3,), (2, 3)), ((3,), (96, 512))
+"""The shapes of two models, since PyTorch has other kernels for few numbers than for many. A window of the second begins
+off a word's border, and is longer than the period of the rounding's dither."""
+
+
+def warm_up_owners(
+    config: GlobalModelConfig, held: Layout, owners: Owners, num_members: int, background: Background | None
+) -> None:
+    """At rank 0, while the other ranks wait for it on the host. They answer each of its threads on another of theirs, so
+    the call comes from the one that takes the outer steps beside training."""
+    job = functools.partial(owners.each, _at_owner, config, held, owners, num_members)
+    if background is None:
+        job()
+    else:
+        background.start(job)
+        background.collect()
+
+
+@remote
+def _at_owner(config: GlobalModelConfig, held: Layout, owners: Owners, num_members: int) -> None:
+    warm_up(config, held, owners.lane, num_members)
 
 
 def warm_up(config: GlobalModelConfig, held: Layout, lane: Lane, num_members: int) -> None:
-    """Take the outer steps of a tiny model with the dtypes of the `held` weights. That is done on the `lane` of the real
+    """Take the outer steps of tiny models with the dtypes of the `held` weights. That is done on the `lane` of the real
     ones, since no other stream could use the memory that it leaves in PyTorch's cache."""
+    for shapes in _MODELS:
+        _take_steps(config, shapes, {*held.dtypes.values()}, lane, num_members)
+    if config.outer_optimizer == "orthogonal":  # cuBLAS has kernels for each shape
+        for shape in {
+            stacked[1:] for name, each in held.shapes.items() if (stacked := as_matrices(name, each))
+        }:
+            with contextlib.suppress(torch.OutOfMemoryError), lane.entered():  # the step will tell
+                orthogonalised(torch.ones(shape, dtype=torch.float32, device=lane.gpu))
+
+
+def _take_steps(
+    config: GlobalModelConfig,
+    shapes: Sequence[Sequence[int]],
+    dtypes: set[torch.dtype],
+    lane: Lane,
+    num_members: int,
+) -> None:
     tensors = {
         f"{dtype} {shape}": torch.ones(shape, dtype=dtype, device=HOST)
-        for dtype in {*held.dtypes.values()}
-        for shape in _SHAPES
+        for dtype in dtypes
+        for shape in shapes
     }
     layout = Layout(Snapshot(0, tensors, {}))
     owners, ones_N = Owners(layout.fragment_sizes), torch.ones(layout.num_weights, device=HOST).float()
@@ -51,6 +93,8 @@ def warm_up(config: GlobalModelConfig, held: Layout, lane: Lane, num_members: in
     with_step(
         owners, layout, amounts, outer, ones_N, turns, share=0.5, factor=0.5, moves=moves, num_intervals=1
     )
+    if config.density is not None:
+        SparseOptimizer(config, layout, owners).step(ones_N, turns, 0.5, 0.5, 1.0)
     exact_length(amounts, owners)
     owners.rms(ones_N, turns)
     vector, start = CorrectionVector(layout, owners, ones_N.clone(), lambda: None), Sum(ones_N, {})
@@ -58,9 +102,3 @@ def warm_up(config: GlobalModelConfig, held: Layout, lane: Lane, num_members: in
     vector.zero(turns)
     vector.subtract_global_model(start, turns)
     vector.follow(start, model, turns, turns)
-    if config.outer_optimizer == "orthogonal":  # cuBLAS has kernels for each shape
-        for shape in {
-            stacked[1:] for name, each in held.shapes.items() if (stacked := as_matrices(name, each))
-        }:
-            with contextlib.suppress(torch.OutOfMemoryError), lane.entered():  # the step will tell
-                orthogonalised(torch.ones(shape, dtype=torch.float32, device=lane.gpu))

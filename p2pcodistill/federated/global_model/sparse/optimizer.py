@@ -16,7 +16,6 @@ sample of each, which gives its threshold, and what is selected. K counts that.
 from __future__ import annotations
 
 import bisect
-import contextlib
 import copy
 import functools
 import itertools
@@ -105,19 +104,6 @@ class SparseOptimizer:
         if config.outer_optimizer == "orthogonal" and self._matrices:
             largest = max(self._matrices, key=lambda name: math.prod(self._matrices[name]))
             [self._direction_T] = layout.empty([largest], torch.float32, self._lane)
-        if self._lane.gpu is not None and self._matrices:
-            self._load_kernels(self._lane.gpu)
-
-    def _load_kernels(self, gpu: torch.device) -> None:
-        """While no rank has returned to the script. CUDA loads a kernel at its first launch, and may wait for an idle device
-        to do so. Later, this rank may be in a collective that waits for rank 0, which waits for the outer step."""
-        shapes = set() if self._direction_T is None else {each[1:] for each in self._matrices.values()}
-        with contextlib.suppress(torch.OutOfMemoryError), self._lane.entered():  # the step will tell
-            ones_P = torch.ones(64, dtype=torch.float32, device=gpu)
-            error_P = accumulated(ones_P.half(), ones_P, self._decay, 0.5)
-            error_P.index_select(0, largest_places(error_P, [32, 32], [0.5, math.inf]) + 1)
-            for shape in shapes:  # cuBLAS has kernels for each
-                _shortened_orthogonal(torch.ones(shape, dtype=torch.float32, device=gpu))
 
     def step(
         self,
