@@ -1,10 +1,12 @@
-"""`graphs`: what a pair, a ring and a full graph give their sites, and what these send.
+"""`graphs`: what graphs and a schedule give their sites, and what these send.
 
     python -m benchmarks graphs text
     python -m benchmarks graphs photos DATA
+    python -m benchmarks graphs digits
 
 `text` is `p2pcodistill simulate graphs`, whose four sites only codistil. In `photos`, eight sites of unequal size and with
 skewed labels run `--average --wait`; their DATA is that of the benchmark `photos`, and `pair` divides them into four pairs.
+In `digits`, 16 sites with 60 of scikit-learn's digits each do the same, also with one peer at a time.
 All run in virtual time with three seeds, and frames come some steps late. The same command with the same code resumes.
 """
 
@@ -21,6 +23,7 @@ from typing import Any
 
 from benchmarks.figure import print_figure
 from benchmarks.kept_runs import KeptRuns
+from benchmarks.learning.digit_site import DigitSite, train_alone
 from benchmarks.learning.late_links import TABLES, train_together
 from benchmarks.learning.photo_site import PhotoSite
 from benchmarks.learning.photos import Job, deal, read_photos
@@ -30,8 +33,15 @@ SEEDS = (0, 1, 2)
 GRAPHS = {
     "text": ("alone", "pair", "ring", "full"),
     "photos": ("alone", "pair", "ring", "exponential", "full"),
+    "digits": ("alone", "ring", "exponential", "one-peer-exponential"),
 }
 JOB = Job(500, num_pixels=32, num_sites=8, num_steps=500, alpha=0.5)
+DIGIT_ROWS, DIGIT_STEPS = (60,) * 16, 150
+_UNITS = {
+    "text": "final loss",
+    "photos": "test accuracy on all classes",
+    "digits": "test loss on all classes",
+}
 
 
 class _Site(PhotoSite):
@@ -78,18 +88,36 @@ def _make(files: list[Path], index: int, join: Any) -> _Site:
     return _Site(files[index], join)
 
 
+def on_digits(graph: str, seed: int) -> dict[str, Any]:
+    """The sites' mean test loss on all classes as the `value`, their mean `error`, and a site's bytes."""
+    make, num_sites = functools.partial(DigitSite, seed, DIGIT_ROWS, DIGIT_STEPS), len(DIGIT_ROWS)
+    if graph == "alone":
+        sites, sent = train_alone(make, num_sites), [0]
+    else:
+        sites, sent = train_together(make, num_sites, TABLES["averaged"], seed, graph)
+    loss, error = fmean(site.test_loss() for site in sites), fmean(site.error() for site in sites)
+    return {"value": round(loss, 4), "error": round(error, 4), "bytes": round(fmean(sent))}
+
+
 def main(arguments: list[str]) -> None:
     """Train on each graph with each seed."""
-    if arguments != ["text"] and (len(arguments), arguments[:1]) != (2, ["photos"]):
+    if arguments not in (["text"], ["digits"]) and (len(arguments), arguments[:1]) != (2, ["photos"]):
         raise SystemExit(__doc__)
     job, *data = arguments
-    measure = functools.partial(on_photos, read_photos(*data)) if data else on_text
-    unit = "test accuracy on all classes" if data else "final loss"
+    measure = (
+        functools.partial(on_photos, read_photos(*data))
+        if data
+        else {"text": on_text, "digits": on_digits}[job]
+    )
     kept = KeptRuns("graphs", str([job, *(Path(each).resolve() for each in data)]))
     for seed, graph in itertools.product(SEEDS, GRAPHS[job]):
         case = f"{job}-{graph} seed {seed}"
         print_figure(
-            "graphs", unit=unit, on="virtual time", case=case, **kept.result(case, measure, graph, seed)
+            "graphs",
+            unit=_UNITS[job],
+            on="virtual time",
+            case=case,
+            **kept.result(case, measure, graph, seed),
         )
 
 
