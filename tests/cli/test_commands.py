@@ -164,14 +164,14 @@ def test_files_that_make_no_sense(folder):
 
 
 def test_graphs_that_do_not_fit_the_members(folder):
-    (folder / "g.edgelist").write_text("berlin tokyo\nberlin berlin\n")
-    assert_one_line(run("node", "berlin.toml", "--topology", "g.edgelist", cwd=folder), "berlin", "self-loop")
+    (folder / "g.edgelist").write_text("berlin tokyo 0\n")
+    assert_one_line(run("node", "berlin.toml", "--topology", "g.edgelist", cwd=folder), "berlin", "weight")
     (folder / "g.edgelist").write_text("berlin lima\n")
     assert_one_line(
         run("node", "berlin.toml", "--topology", "g.edgelist", cwd=folder), "'lima' is not a member"
     )
     (folder / "g.gml").write_text('graph [ node [ id 0 label "berlin" ] node [ id 1 label "tokyo" ] ]')
-    assert_one_line(run("node", "berlin.toml", "--topology", "g.gml", cwd=folder), "tokyo cannot be reached")
+    assert_one_line(run("node", "berlin.toml", "--topology", "g.gml", cwd=folder), "2 components")
 
 
 def test_the_own_identity_is_no_peers(folder):

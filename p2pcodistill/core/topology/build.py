@@ -34,6 +34,7 @@ def build_topology(spec: str, members: Sequence[str], *, base_folder: Path = Pat
         return Topology(members, [], source=spec)
     phases: list[Sequence[Edge]] = []
     links: dict[tuple[str, str], LinkAttributes] = {}
+    notes: list[str] = []
     parts = _parts(spec)
     for part in parts:
         if is_graph_file(part):
@@ -44,6 +45,7 @@ def build_topology(spec: str, members: Sequence[str], *, base_folder: Path = Pat
                         f"{base_folder / part}: the link {ends[0]} -> {ends[1]} has other attributes in an earlier file"
                     )
             phases.append(file.edges)
+            notes += file.notes
             continue
         named = [
             [(members[a], members[b], 1.0) for a, b in pairs] for pairs in named_phases(part, len(members))
@@ -52,7 +54,7 @@ def build_topology(spec: str, members: Sequence[str], *, base_folder: Path = Pat
             raise TopologyError(f"{spec}: {part!r} is itself a schedule: only list fixed graphs")
         phases += named
     source = str(base_folder / spec) if is_graph_file(spec) and len(parts) == 1 else spec
-    return Topology(members, *phases, source=source, links=links)
+    return Topology(members, *phases, source=source, links=links, notes=notes)
 
 
 def default_members(spec: str, *, base_folder: Path = Path()) -> tuple[str, ...] | None:

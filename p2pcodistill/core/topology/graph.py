@@ -15,6 +15,7 @@ from functools import cached_property
 
 import msgpack
 
+from p2pcodistill.core.words import printable
 from p2pcodistill.errors import TopologyError
 
 Edge = tuple[str, str, float]
@@ -41,6 +42,7 @@ class Topology:
     `members` are the sites in the order that all nodes agree on. Each of `phases` has the edges of one exchange, with
     positive weights, which the student normalises over the teachers that it has. `source` names the topology in messages.
     `links` has the attributes of links by (teacher, student), as far as a file gives them; they are not part of the digest.
+    Neither are `notes`, the lines that say what was merged or renamed when its files were read.
 
     Raises TopologyError, also if the edges of all phases together do not connect all members.
     """
@@ -51,10 +53,12 @@ class Topology:
         *phases: Iterable[Edge],
         source: str,
         links: Mapping[tuple[str, str], LinkAttributes] | None = None,
+        notes: Iterable[str] = (),
     ) -> None:
         self.members = tuple(members)
         self.source = source
         self.links = dict(links or {})
+        self._notes = tuple(dict.fromkeys(notes))
         self._rank = {member: rank for rank, member in enumerate(self.members)}
         if len(self._rank) != len(self.members):
             twice = next(m for m in self.members if self.members.count(m) > 1)
@@ -79,6 +83,14 @@ class Topology:
     def period(self) -> int:
         """The number of exchanges after which the schedule repeats."""
         return len(self._phases)
+
+    def notes(self, *, averages: bool) -> tuple[str, ...]:
+        """The lines that a command says once: what was merged or renamed and, if sites average, that weights are ignored."""
+        weights = (weight for phase in self._phases for table in phase for weight in table.values())
+        if averages and any(weight != 1 for weight in weights):
+            ignored = "averaging ignores the weights of its edges, and only uses who is connected to whom"
+            return (*self._notes, f"{printable(self.source, max_characters=1000)}: {ignored}")
+        return self._notes
 
     def teachers_at(self, member: str, exchange_index: int) -> Mapping[str, float]:
         """{teacher: weight}, in member order, for `member` at its exchange `exchange_index`, counted from 0."""
@@ -145,14 +157,19 @@ class Topology:
         return tuple(sorted(names, key=self._rank.__getitem__))
 
     def _require_connected(self) -> None:
-        if not self.members:
-            return
-        reached = reached_from(self.members[0], self.neighbours_of)
-        missing = [member for member in self.members if member not in reached]
-        if missing:
+        components: list[tuple[str, ...]] = []
+        reached: set[str] = set()
+        for member in self.members:
+            if member not in reached:
+                components.append(self._in_order(reached_from(member, self.neighbours_of)))
+                reached.update(components[-1])
+        if len(components) > 1:
+            components.sort(key=len, reverse=True)
+            shown = [f"({_listed(component, 6)})" for component in components]
+            notes = "".join(f". {note}" for note in self._notes)
             raise TopologyError(
-                f"{self.source}: {_listed(missing)} cannot be reached from {self.members[0]}, but the graph must be "
-                "connected: add an edge, or remove the member"
+                f"{self.source}: the graph must be connected, but has {len(components):,} components, {_listed(shown, 8)}: "
+                f"add edges between them, or remove the members of all but one{notes}"
             )
 
 

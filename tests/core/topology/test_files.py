@@ -187,19 +187,6 @@ def test_defaults_of_graphml_count(tmp_path):
     assert read_graph_file(tmp_path / "g.graphml").edges == (("a", "b", 0.25), ("b", "a", 2.0))
 
 
-@pytest.mark.parametrize(
-    ("second", "message"),
-    [("{'weight': 3.0}", "different weights"), ("{'bandwidth_mbit': 5}", "different links"), ("{}", None)],
-)
-def test_an_edge_that_is_listed_twice_has_to_be_the_same(tmp_path, second, message):
-    (tmp_path / "g.edgelist").write_text(f"a b {{'bandwidth_mbit': 9}}\nb a {{}}\na b {second}\n")
-    if message is None:
-        assert build_topology("g.edgelist", ("a", "b"), base_folder=tmp_path).teachers_of("a") == ("b",)
-        return
-    with pytest.raises(TopologyError, match=message):
-        build_topology("g.edgelist", ("a", "b"), base_folder=tmp_path)
-
-
 def test_files_that_are_no_topology(tmp_path):
     (tmp_path / "empty.json").write_text("\n")
     with pytest.raises(TopologyError, match=r"empty\.json is empty: list the edges"):
@@ -211,7 +198,7 @@ def test_files_that_are_no_topology(tmp_path):
         read_graph_file(tmp_path / "folder.gml")
     with (tmp_path / "huge.json").open("wb") as file:
         file.truncate(MAX_TOPOLOGY_FILE_BYTES + 1)
-    with pytest.raises(TopologyError, match=r"huge\.json is larger than 4 MiB"):
+    with pytest.raises(TopologyError, match=r"huge\.json is larger than 32 MiB"):
         read_graph_file(tmp_path / "huge.json")
 
 

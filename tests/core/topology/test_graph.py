@@ -72,7 +72,7 @@ def test_the_digest_is_of_what_is_meant_not_of_how_it_was_written():
     ("edges", "message"),
     [
         ([("a", "a", 1.0)], "graph: 'a' teaches itself: remove the self-loop"),
-        ([("a", "b", 1.0)], "graph: c cannot be reached from a"),
+        ([("a", "b", 1.0)], r"graph: .* 2 components, \(a, b\), \(c\)"),
         ([("a", "z", 1.0)], r"graph: 'z' .*\(a, b, c\)"),
         ([("a", "b", 0.0)], "a -> b must be greater than 0, not 0.0"),
         ([("a", "b", float("nan"))], "must be greater than 0"),

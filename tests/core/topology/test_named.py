@@ -211,7 +211,7 @@ def test_the_files_of_a_spec_can_be_moved():
         ("small-world:20,4,1.5", 20, "0 to 1 .* 1.5"),
         ("full:2000", 2000, "3,998,000 edges.* 2,000,000"),
         ("random-matching:1,2000", 4, "can have 1 to 1024 matchings, not 2000"),
-        ("random-matching:1,1", 4, "from 0.* connected"),
+        ("random-matching:1,1", 4, "connected, but has 2 components"),
         ("alternating:ring", 4, "two graphs.* alternating:ring,full"),
         ("alternating:", 4, "lists fewer than two graphs"),
         ("alternating", 4, "unknown topology 'alternating'"),
