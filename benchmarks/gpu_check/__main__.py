@@ -48,6 +48,8 @@ VALUE_CHECKS: dict[str, Callable[[Scale], Iterator[Finding]]] = {
     "averaging": averaging.averaging,
     "process_groups": values.process_groups,
     "cuda_graph": jobs.cuda_graph,
+    "compiled_term": jobs.compiled_term,
+    "side_streams": jobs.side_streams,
     "deterministic_text": jobs.deterministic_text,
     "room": jobs.room,
 }

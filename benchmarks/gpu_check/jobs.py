@@ -1,4 +1,4 @@
-"""The checks on the habits of large jobs: CUDA graphs, peaks that are reset, deterministic mode, and sharded gradients."""
+"""The checks on the habits of large jobs: CUDA graphs, many logits and streams, reset peaks, determinism, and shards."""
 
 from __future__ import annotations
 
@@ -16,14 +16,18 @@ from benchmarks.gpu_check.student import Scale
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
+from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.gpu_memory import note_update, spare_bytes
 from p2pcodistill.core.distributed.shards import full_tensor
+from p2pcodistill.core.losses.distillation import distillation_loss, is_fused
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.simulation.board import MemoryBoard
 
 _NUM_STEPS = 6
 _BLOCK_BYTES = 1 << 30
+_NUM_STREAMS = 32
+"""PyTorch has so many of each priority."""
 
 
 def _train_member(device: torch.device, *, captures: bool) -> Tensor:
@@ -72,6 +76,35 @@ def cuda_graph(scale: Scale) -> Iterator[Finding]:
         return
     error = float((_train_member(scale.device, captures=True) - expected).norm() / expected.norm())
     yield Finding("weights after captured updates", error, "at most 0.01 from those without", error <= 0.01)
+
+
+def compiled_term(scale: Scale) -> Iterator[Finding]:
+    """The distillation loss of so many logits that it is compiled: its gradient, and what compiling leaves on the host."""
+    if not scale.is_gpu:
+        yield Finding("the compiled loss", "needs a GPU", "none", None)
+        return
+    own, theirs = torch.randn(2, 1024, scale.large.num_tokens, device=scale.device)
+    own.requires_grad_()
+    (gradient,) = torch.autograd.grad(distillation_loss(own, [theirs], [1.0]), own)
+    pinned_bytes = torch.cuda.host_memory_stats().get("allocated_bytes.peak", 0)
+    is_compiled = is_fused(theirs)
+    yield Finding("it is compiled", is_compiled, "true", is_compiled)
+    yield Finding("pinned bytes", pinned_bytes, "at most 1% of the logits", pinned_bytes <= own.nbytes / 100)
+    exact = (own.detach().softmax(1) - theirs.softmax(1)) / len(own)
+    error = float((gradient - exact).norm() / exact.norm())
+    yield Finding("gradient", error, "at most 1e-4 from the definition", error <= 1e-4)
+
+
+def side_streams(scale: Scale) -> Iterator[Finding]:
+    """However many sharded teachers a site has, no collective can hold a stream on which frames are made."""
+    if not scale.is_gpu:
+        yield Finding("side streams", "needs a GPU", "none", None)
+        return
+    own = {Lane(scale.device).stream for _ in range(_NUM_STREAMS)}
+    _, highest = torch.cuda.Stream.priority_range()
+    priorities = (0, -1, highest) * _NUM_STREAMS  # FSDP2 takes the first two, and NCCL the first or the last
+    shared = own & {torch.cuda.Stream(scale.device, each) for each in priorities}  # type: ignore[no-untyped-call]
+    yield Finding("those that FSDP2 or NCCL can get, too", len(shared), "none", not shared)
 
 
 def room(scale: Scale) -> Iterator[Finding]:
