@@ -11,6 +11,7 @@ import ast
 import csv
 import itertools
 import re
+import unicodedata
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
@@ -48,6 +49,7 @@ class _Header(NamedTuple):
 
 def rows_of(text: str) -> list[Row]:
     """The lines of a table, without comments and empty rows."""
+    text = unicodedata.normalize("NFC", text)  # an accent can be written in two ways that look the same
     lines = (_COMMENT.sub("", line) if "#" in line else line for line in text.splitlines())
     return [(number, line) for number, line in enumerate(lines, 1) if not _NO_EDGE.fullmatch(line)]
 
@@ -63,6 +65,7 @@ def parse_edge_list(rows: Sequence[Row], *, may_be_undirected: bool = False) -> 
         counts = [rows[0]]
     links, notes = _links(rows[len(counts) :], may_have_counts=not counts)
     nodes = [*dict.fromkeys(end for link in links for end in link[:2])]
+    notes += _lookalikes(nodes)
     if counts:
         nodes += _without_edges(counts, nodes, len(links), may_count_edges=not may_be_undirected)
     if len(counts) == 1 and may_be_undirected:
@@ -86,6 +89,15 @@ def split_line(line: str, separator: str) -> list[str]:
     while fields and not fields[-1]:
         fields.pop()
     return fields
+
+
+def _lookalikes(nodes: list[str]) -> list[str]:
+    """A clause on two names that only differ in case or in a final point. In an edge list, a typo makes a new site."""
+    first: dict[str, str] = {}
+    for node in nodes:
+        if (other := first.setdefault(node.lower().rstrip("."), node)) != node:
+            return [f"{other[:40]!r} and {node[:40]!r} are two sites: spell them alike if they are one"]
+    return []
 
 
 def _only_counts(line: str) -> bool:
@@ -140,10 +152,12 @@ def _parsed(
         try:
             links += parse(line)
         except ValueError, TypeError, SyntaxError, RecursionError, csv.Error:
-            advice = ": if it is a header, call the columns source and target" * (number == rows[0][0])
-            raise TopologyError(
-                f"{_where((number, line))} is not a teacher, a student and perhaps a weight{advice * may_have_header}"
-            ) from None
+            problem = "is not a teacher, a student and perhaps a weight"
+            if number != rows[0][0] and names_columns(line):
+                problem = "names the columns, but is not the first line: remove what stands above it"
+            elif number == rows[0][0] and may_have_header:
+                problem += ": remove it if it is a title, or call the columns source and target"
+            raise TopologyError(f"{_where((number, line))} {problem}") from None
         sites.update(links[-1][:2])
         require_within_limits(len(sites) - 2)  # the first line may yet turn out to be a header
     return links
@@ -179,7 +193,8 @@ def _header(line: str) -> _Header | None:
         if source and target:
             return _Header(names, separator, source, target)
         if len(names) > 2 and names[0] != names[1] and all(names) and _ATTRIBUTE.fullmatch(names[2]):
-            if any(map(is_count, names[:2])) or (names[2] == "w" and len(names) > 3):
+            is_end_missing = any(name != "w" and _ATTRIBUTE.fullmatch(name) for name in names[:2])
+            if is_end_missing or any(map(is_count, names[:2])) or (names[2] == "w" and len(names) > 3):
                 return None
             columns = ["weight" if name in ("w", "weights") else name for name in names[2:]]
             return _Header([*names[:2], *columns], separator, *names[:2])

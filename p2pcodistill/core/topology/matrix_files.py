@@ -136,13 +136,14 @@ def _names_and_rows(table: list[list[str]]) -> tuple[Sequence[Any], list[list[st
     """The names of the nodes, and the rows of numbers."""
     header, width = [cell.strip() for cell in table[0]], len(table[-1])
     index = [row[0].strip() for row in table]
-    # An empty corner can also be a 0.
+    # The first cell can also be an entry: an empty one for 0, or a faulty one.
     are_named = width > 2 and (
-        (_are_names(header[1:]) and _are_names(index[1:]))
+        not any(map(_is_number, header[1:]))
+        or (_are_names(header[1:]) and _are_names(index[1:]))
         or (set(header[1:]) == set(index[1:]) and len(set(header)) == width)
     )
-    has_corner = len(header) == width == len(table) and (
-        not _is_number(header[0]) or (not header[0] and are_named)
+    has_corner = (
+        len(header) == width == len(table) and are_named and not (header[0] and _is_number(header[0]))
     )
     if has_corner or len(header) + 1 == width == len(table):  # R leaves out the corner
         names = header[has_corner:]
@@ -162,14 +163,17 @@ def _are_names(cells: list[str]) -> bool:
 
 def _in_order_of[Cells](columns: list[str], index: list[str], rows: list[Cells]) -> list[Cells]:
     """`rows`, whose names are `index`, in the order of the `columns`. Rows that are only counted stay as they are."""
-    if sorted(index) == sorted(columns) and len(index) == len(rows):
-        by_name = dict(zip(index, rows, strict=True))
-        return [by_name[name] for name in columns]
+    for spelt in (str, str.lower):
+        by_name = dict(zip(map(spelt, index), rows, strict=False))
+        if by_name.keys() == set(map(spelt, columns)) and len(by_name) == len(rows):
+            return [by_name[spelt(name)] for name in columns]
     if any(index == [str(number + start) for number in range(len(index))] for start in (0, 1)):
         return rows
-    odd = min(set(index) ^ set(columns), default="")
+    odd = min(
+        set(index) ^ set(columns) or {name for name, count in Counter(index).items() if count > 1}, default=""
+    )
     raise TopologyError(
-        f"its rows and columns name different nodes, such as {odd[:40]!r}: use the same names"
+        f"its rows and columns name different nodes, such as {odd[:40]!r}: name each once in both"
     )
 
 
@@ -225,7 +229,7 @@ def _from_cells(names: Sequence[Any], rows: Sequence[Sequence[Any]]) -> ListedGr
         if len(cells) != len(rows):
             raise TopologyError(
                 f"its matrix has {counted(len(rows), 'row')}, but row {row + 1} has {counted(len(cells), 'column')}: "
-                "give a square matrix, or an edge list whose columns are called source and target"
+                "give a square matrix without titles or totals, or an edge list with the columns source and target"
             )
         # Most cells are equal, so each spelling is parsed once.
         try:

@@ -65,12 +65,13 @@ def _made_from_ids(graph: ListedGraph) -> tuple[list[str], str]:
         node, name = changed[0]
         more = f", and {len(changed) - 1:,} more likewise" if len(changed) > 1 else ""
         return names, f"renamed {str(node)[:40]!r} to {name} to make it a valid site name{more}"
-    if not graph.lists_nodes:
-        for node, name in changed:
-            if name in graph.nodes:
-                raise TopologyError(
-                    f"it has both {str(node)[:40]!r} and {name!r}: spell each site in one way"
-                )
+    first: dict[str, Hashable] = {}
+    for node, name in zip(graph.nodes, names, strict=True):
+        if not graph.lists_nodes and name and (other := first.setdefault(name, node)) != node:
+            raise TopologyError(
+                f"it has both {str(other)[:40]!r} and {str(node)[:40]!r}, which would be the site {name}: spell each "
+                "site in one way, with ASCII letters and digits"
+            )
     names = [str(position) for position in range(len(names))]
     return names, (
         f"the sites are numbered in the order of the nodes ({_first_of(names)}), as their ids, such as "

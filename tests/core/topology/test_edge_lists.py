@@ -205,3 +205,21 @@ def test_a_stray_sign_makes_no_second_site(tmp_path: Path) -> None:
     (tmp_path / "g.edgelist").write_text("berlin: tokyo\ntokyo berlin\n")
     with pytest.raises(TopologyError, match="both 'berlin:' and 'berlin'"):
         read_graph_file(tmp_path / "g.edgelist")
+
+
+def test_names_that_look_alike_are_one_site_or_are_pointed_out() -> None:
+    assert len(parse_edge_list(rows_of("Z\u00fcrich bern\nbern Zu\u0308rich\n")).nodes) == 2
+    (note,) = parse_edge_list(rows_of("elm oak\noak Elm\n")).notes
+    assert "'elm' and 'Elm' are two sites" in note
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        ("Our network\nsource,target,weight\na,b,1\n", "line 2 .* names the columns"),
+        ("target,weight,latency_ms\na,1,20\n", "line 1 .* call the columns source and target"),
+    ],
+)
+def test_a_header_that_is_misplaced_or_incomplete_is_named(text: str, message: str) -> None:
+    with pytest.raises(TopologyError, match=message):
+        links_in(text)
