@@ -97,6 +97,7 @@ nav:
       - reference/commands.md
       - reference/python.md
       - reference/data-files.md
+      - reference/graph-files.md
       - reference/thresholds.md
       - reference/promises.md
       - reference/exchange.md

@@ -71,12 +71,16 @@ def _merged(
     links: dict[tuple[str, str], LinkAttributes] = {}
     num_loops = num_parallel = 0
     kept: dict[str, None] = {}
+    last_attributes: Attributes | None = None
+    last_read: tuple[float, LinkAttributes | None] = (1.0, None)
     for a, b, attributes in graph.links:
         ends = names[a], names[b]
         if ends[0] == ends[1]:
             num_loops += 1
             continue
-        weight, link = _read(attributes, *ends) if attributes else (1.0, None)
+        if attributes is not last_attributes:  # the links of a matrix share theirs
+            last_attributes, last_read = attributes, _read(attributes, *ends) if attributes else (1.0, None)
+        weight, link = last_read
         if ends in weights:
             num_parallel += 1
             if weight != weights[ends]:

@@ -125,8 +125,8 @@ def matrix_in_table(lines: Sequence[Row]) -> ListedGraph | None:
 
 
 def _cells(line: str, separator: str) -> list[str]:
-    if separator == " " and '"' not in line:
-        return line.split()
+    if '"' not in line:
+        return line.split(separator.strip(" ") or None)
     if separator == " ":
         return split_line(line, separator)
     return next(csv.reader([line], delimiter=separator, skipinitialspace=True))
@@ -231,13 +231,12 @@ def _from_cells(names: Sequence[Any], rows: Sequence[Sequence[Any]]) -> ListedGr
                 f"its matrix has {counted(len(rows), 'row')}, but row {row + 1} has {counted(len(cells), 'column')}: "
                 "give a square matrix without titles or totals, or an edge list with the columns source and target"
             )
-        # Most cells are equal, so each spelling is parsed once.
         try:
-            values = {cell: _value(cell) for cell in set(cells)}
+            spellings = set(cells)  # most cells are equal, so each is parsed once
         except TypeError:
             raise TopologyError(f"row {row + 1} of its matrix has lists or objects: give numbers") from None
-        others = {cell for cell, value in values.items() if value != 0}
-        for column in itertools.compress(itertools.count(), map(others.__contains__, cells)):
+        values = {cell: value for cell in spellings if (value := _value(cell)) != 0}
+        for column in itertools.compress(itertools.count(), map(values.__contains__, cells)):
             if (value := values[cells[column]]) is None:
                 raise TopologyError(f"{_place(row, column)} is not a number: {str(cells[column])[:40]!r}")
             entries.append((row, column, value))
@@ -272,8 +271,9 @@ def _graph(names: Sequence[Any], entries: list[_Entry]) -> ListedGraph:
             if is_mixing
             else "read as a directed adjacency matrix, in which row i teaches column j"
         )
+    attributes = {value: {"weight": value} for value in set(weights.values())}  # shared, as few are distinct
     links: list[Link] = [
-        (names[b], names[a], {"weight": value}) if is_mixing else (names[a], names[b], {"weight": value})
+        (names[b], names[a], attributes[value]) if is_mixing else (names[a], names[b], attributes[value])
         for (a, b), value in weights.items()
     ]
     return ListedGraph({name: {} for name in names}, links, notes=tuple(notes))
