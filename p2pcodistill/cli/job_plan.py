@@ -21,7 +21,7 @@ MAX_RANKS = 65_536
 USUAL_LINKS_MBIT = (100.0, 1000.0)
 _TRAINED_BYTES = 16
 """A weight, its gradient and Adam's two moments, in float32."""
-_FROZEN_BYTES = _KEYFRAME_BYTES = 2
+_FROZEN_BYTES = KEYFRAME_BYTES = 2
 _TEACHER_BYTES = 4
 _FRAGMENT_FRAME_BYTES = 3
 _AVERAGING_BYTES = 8
@@ -89,6 +89,16 @@ class Job:
         return len(self.fragments) + (len(self.fragments) > 1)
 
     @property
+    def max_frame_bytes_per_weight(self) -> int:
+        """That of a frame which cannot be compressed."""
+        return _FRAGMENT_FRAME_BYTES if self.has_global_model else self.keyframe_bytes_per_weight
+
+    @property
+    def keyframe_bytes_per_weight(self) -> int:
+        """At most. Between sites that average, fp16 may be too coarse."""
+        return _TEACHER_BYTES if self.averages else KEYFRAME_BYTES
+
+    @property
     def busy_share(self) -> float:
         """The share of an interval for which the link may be busy."""
         is_in_one_piece = self.has_global_model and len(self.fragments) == 1
@@ -129,14 +139,12 @@ def plan(
         "node": num_node_bytes * _NODE_S_PER_BYTE,
         "frames": job.num_frames / MAX_FRAMES_PER_S,
     }
-    keyframe_bytes = _TEACHER_BYTES if job.averages else _KEYFRAME_BYTES  # at most, if fp16 is too coarse
     return {
         "num_parameters": job.num_trained + job.num_frozen,
         "num_trained": job.num_trained,
         "num_fragments": len(fragments),
-        "largest_frame_bytes": max(fragments)
-        * (_FRAGMENT_FRAME_BYTES if job.has_global_model else keyframe_bytes),
-        "keyframe_bytes": job.num_trained * keyframe_bytes,
+        "largest_frame_bytes": max(fragments) * job.max_frame_bytes_per_weight,
+        "keyframe_bytes": job.num_trained * job.keyframe_bytes_per_weight,
         "memory": [_memory(job, num_ranks, num_others) for num_ranks in job.ranks],
         "host_times": [{"num_ranks": num_ranks, "exchange_s": each} for num_ranks, each in ranks_s.items()],
         "node_s": limits_s["node"],

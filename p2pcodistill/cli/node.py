@@ -119,7 +119,7 @@ def add_node(commands: Commands) -> None:
     members.add_argument(
         "--topology",
         metavar="SPEC",
-        help="who teaches whom (default: pair); see 'p2pcodistill topology --help'",
+        help="who teaches whom (default: full); see 'p2pcodistill topology --help'",
     )
     exchange = node.add_argument_group("how the sites learn from each other")
     add_ways(exchange, "also average with the neighbours' weights")
@@ -304,8 +304,8 @@ def _node(options: argparse.Namespace) -> int:
             trains = config.trains and not (options.evaluate or options.describe)
             if finished_step := node.state.step if trains and shows_finish(node.state) else 0:
                 print(f"This run has already finished, at step {finished_step}.")
-            if node.warning is not None:
-                print(f"p2pcodistill: {node.warning}", file=sys.stderr)
+            for line in filter(None, (*node.graph_notes, node.warning)):
+                print(f"p2pcodistill: {line}", file=sys.stderr)
             if config.could_average and node.has_teachers and not (options.evaluate or options.describe):
                 print(_COULD_AVERAGE)
             with advising_new_run(options.words, config, base_folder, lambda: node.state.is_refused):
@@ -445,7 +445,7 @@ def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]
     from p2pcodistill.core.config.codistillation import CHOSEN_PACE, USUAL_MIN_EXCHANGES
     from p2pcodistill.core.config.site import parse_peer
     from p2pcodistill.core.config.strict import load_toml, override
-    from p2pcodistill.core.topology.build import map_files
+    from p2pcodistill.core.topology.build import located
 
     program = [name for name in (options.script, options.module) if name is not None]
     require_file_first(options.file, options.peers, options.data, program)
@@ -457,7 +457,7 @@ def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]
     flags = {
         "name": options.name,
         "listen": options.listen,
-        "topology": options.topology and map_files(options.topology, lambda path: str(Path(path).absolute())),
+        "topology": options.topology and located(options.topology, Path()),
         "run": options.run,
         "trains_baseline": options.baseline,
         "cross_site": options.cross_site,

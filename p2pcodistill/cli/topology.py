@@ -9,13 +9,14 @@ import argparse
 import functools
 import json
 import math
+import sys
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, replace
-from pathlib import Path
 from typing import Any
 
 from p2pcodistill.cli.job_plan import (
     CONTRIBUTION_BITS,
+    KEYFRAME_BYTES,
     USUAL_LINKS_MBIT,
     Job,
     advise,
@@ -27,14 +28,17 @@ from p2pcodistill.cli.link_time import transfer_s
 from p2pcodistill.cli.model_sizes import read_tensor_sizes
 from p2pcodistill.core.config.site import CoreSpec
 from p2pcodistill.core.identity import check_site_name
-from p2pcodistill.core.topology.build import build_topology, default_members, map_files
+from p2pcodistill.core.topology.build import build_topology, default_members
 from p2pcodistill.core.topology.density import CODEC_BITS, adaptive_bits
+from p2pcodistill.core.topology.flooded import undirected
 from p2pcodistill.core.topology.graph import LinkAttributes, Topology
 from p2pcodistill.core.topology.named import MAX_SITES
 from p2pcodistill.core.topology.statistics import (
     diameter,
+    hub_of,
     longest_way_s,
     measure_spread,
+    num_flooded_uploads,
     num_students,
     num_teachers,
     num_teachers_at_once,
@@ -51,6 +55,13 @@ ADAPTED_TEACHER_SHARE = 1 / 2
 """The same if most weights are frozen: the backward pass computes no gradients for them."""
 PICTURE_SUFFIXES = (".png", ".svg", ".pdf")
 _FP32_BYTES = 4
+_NOT_OF_A_GLOBAL_MODEL = (
+    "spectral_gap",
+    "spread_exchanges",
+    "spread_mean_exchanges",
+    "spread_s",
+    "teacher_compute_ratio",
+)
 _LIMITS = {
     "link": "the link",
     "ranks": "the ranks' processor time",
@@ -109,19 +120,13 @@ class Assumptions:
 
 
 def members_for(spec: str, members: Sequence[str] | None, num_sites: int | None) -> tuple[str, ...]:
-    """The sites to build `spec` over: `members` if given, else `num_sites` named 0, 1, ..., else those that `spec` itself
-    implies. Raises TopologyError or ConfigError."""
-    if members is None and num_sites is None:
-        members = default_members(spec)
-        if members is None:
-            raise ConfigError(
-                f"{spec} takes any number of sites: give the number, as in -n 8, or the names, as in --members a,b,c"
-            )
-    elif members is None:
-        assert num_sites is not None
-        if not 1 <= num_sites <= MAX_SITES:
-            raise ConfigError(f"-n must be between 1 and {MAX_SITES:,}, not {num_sites:,}")
-        members = tuple(map(str, range(num_sites)))
+    """The sites to build `spec` over: `members` if given, else its `default_members`. Raises UserError."""
+    if num_sites is not None and not 1 <= num_sites <= MAX_SITES:
+        raise ConfigError(f"-n must be between 1 and {MAX_SITES:,}, not {num_sites:,}")
+    if members is None and (members := default_members(spec, num_sites=num_sites)) is None:
+        raise ConfigError(
+            f"{spec} takes any number of sites: give the number, as in -n 8, or the names, as in --members a,b,c"
+        )
     try:
         return tuple(check_site_name(member) for member in members)
     except IdentityError as error:
@@ -131,14 +136,21 @@ def members_for(spec: str, members: Sequence[str] | None, num_sites: int | None)
 def describe(options: argparse.Namespace) -> int:
     """Print the figures of the topology and the plan of any job, and draw the graph. Raises UserError or OSError."""
     assumptions, job = _assumed(options)
-    spec, picture = map_files(options.spec, _find_graph_file), options.draw
+    spec, picture = options.spec, options.draw
     if picture is not None and picture.suffix not in PICTURE_SUFFIXES:
         raise ConfigError(f"--draw {picture}: the file must end in {', '.join(PICTURE_SUFFIXES)}")
     members = None if options.members is None else options.members.split(",")
     topology = build_topology(spec, members_for(spec, members, options.num_sites))
-    facts = figures(topology, assumptions)
+    for note in topology.notes(averages=bool(options.average)):
+        print(f"p2pcodistill: {note}", file=sys.stderr)
+    if options.global_model:
+        topology = undirected(topology)
+    facts = figures(topology, assumptions, averages=bool(options.average))
     if job is not None:
         facts |= _job_figures(topology, facts, job, assumptions)
+    if options.codec == "adaptive" and options.bits is None:
+        max_bits = 8 * (KEYFRAME_BYTES if job is None else job.max_frame_bytes_per_weight)
+        facts["max_traffic_bytes"] = _busiest_bytes(facts) * max_bits / assumptions.bits
     if picture is not None:
         from p2pcodistill.core.topology.drawing import save_picture  # late: matplotlib takes time
 
@@ -150,14 +162,6 @@ def describe(options: argparse.Namespace) -> int:
     if picture is not None:
         print(f"drawn in {picture}")
     return 0
-
-
-def _find_graph_file(given: str) -> str:
-    """`given`; but if there is no such file, and one of that name comes with the package, that one."""
-    path = Path(given)
-    installed = Path(__file__).parents[1] / "topologies" / path.name
-    is_by_name = path.parent in (Path(), Path("topologies"))
-    return str(installed) if is_by_name and not path.exists() and installed.is_file() else given
 
 
 def _assumed(options: argparse.Namespace) -> tuple[Assumptions, Job | None]:
@@ -187,7 +191,7 @@ def _assumed(options: argparse.Namespace) -> tuple[Assumptions, Job | None]:
     return assumptions, Job(trained, num_frozen, ranks, options.global_model, *link, options.average)
 
 
-def figures(topology: Topology, assumptions: Assumptions) -> dict[str, Any]:
+def figures(topology: Topology, assumptions: Assumptions, *, averages: bool = False) -> dict[str, Any]:
     """All figures as one JSON object; None for those that are not known."""
     spread = measure_spread(topology)
     at_once, teachers = num_teachers_at_once(topology), num_teachers(topology)
@@ -199,12 +203,13 @@ def figures(topology: Topology, assumptions: Assumptions) -> dict[str, Any]:
     return {
         "num_sites": count,
         "num_edges": sum(len(topology.teachers_of(member)) for member in topology.members),
+        "hub": hub_of(topology),
         "period_exchanges": topology.period,
         "teachers_at_once": asdict(at_once),
         "teachers": asdict(teachers),
         "students": asdict(students),
         "diameter_hops": diameter(topology),
-        "spectral_gap": spectral_gap(topology),
+        "spectral_gap": spectral_gap(topology, averages=averages),
         "spread_exchanges": None if spread.cut_off else spread.most,
         "spread_mean_exchanges": spread.mean,
         "spread_s": None if spread.cut_off else _spread_s(topology, spread.most, assumptions, slowest),
@@ -212,6 +217,7 @@ def figures(topology: Topology, assumptions: Assumptions) -> dict[str, Any]:
         "checkpoint_bytes": num_bytes,
         "upload_bytes": {key: value * num_bytes for key, value in asdict(students).items()},
         "download_bytes": {key: value * num_bytes for key, value in asdict(teachers).items()},
+        "max_traffic_bytes": None,
         "all_reduce_bytes": num_step_bytes * assumptions.interval_steps,
         "has_losses": any(link.loss_ratio for link in topology.links.values()),
         "slowest_link": slowest and {"from": slowest[0][0], "to": slowest[0][1], "checkpoint_s": slowest[1]},
@@ -219,6 +225,11 @@ def figures(topology: Topology, assumptions: Assumptions) -> dict[str, Any]:
             key: min(1, value) * assumptions.teacher_share for key, value in asdict(at_once).items()
         },
     }
+
+
+def _busiest_bytes(facts: dict[str, Any]) -> float:
+    """The most that any site sends or receives in an exchange."""
+    return float(max(facts["upload_bytes"]["most"], facts["download_bytes"]["most"]))
 
 
 def _job_figures(
@@ -230,8 +241,13 @@ def _job_figures(
     if job.has_global_model:
         # Each member fetches the contributions of all others once, so on average it sends as much.
         num_others = facts["num_sites"] - 1
-        traffic = dict.fromkeys(("least", "most", "mean"), num_others * facts["checkpoint_bytes"])
-        changed = {"upload_bytes": traffic, "download_bytes": traffic, "teacher_compute_ratio": None}
+        num_bytes, uploads = facts["checkpoint_bytes"], asdict(num_flooded_uploads(topology))
+        changed = {
+            "teachers_at_once": dict.fromkeys(uploads, num_others),
+            "upload_bytes": {key: count * num_bytes for key, count in uploads.items()},
+            "download_bytes": dict.fromkeys(uploads, num_others * num_bytes),
+        }
+        changed |= dict.fromkeys(_NOT_OF_A_GLOBAL_MODEL)
     elif job.averages:
         changed = {"teacher_compute_ratio": dict.fromkeys(("least", "most", "mean"), 0.0)}
     each_way_bytes = [(facts | changed)[key]["most"] for key in ("upload_bytes", "download_bytes")]
@@ -290,14 +306,22 @@ def _spread_s(
 # --- text --------------------------------------------------------------------------------------------------------------
 
 
-def _rows(facts: dict[str, Any], assumptions: Assumptions, job: Job | None) -> dict[str, str]:
-    """What there is to say, by its heading."""
+def _global_model_rows(facts: dict[str, Any]) -> dict[str, str]:
+    return {
+        "links": f"{facts['num_edges'] // 2:,}: a global model ignores directions, weights and schedules",
+        "neighbours per site": _range(facts["teachers"]),
+        "peers per exchange": f"{_range(facts['teachers_at_once'])}: all other members, whose frames the neighbours pass on",
+        "diameter": counted(facts["diameter_hops"], "hop"),
+    }
+
+
+def _teaching_rows(facts: dict[str, Any], assumptions: Assumptions, *, averages: bool) -> dict[str, str]:
     period, gap, hops = facts["period_exchanges"], facts["spectral_gap"], facts["diameter_hops"]
     slowest, interval_s = facts["slowest_link"], assumptions.interval_s
-    rows = {"sites": f"{facts['num_sites']:,}", "edges, teacher -> student": f"{facts['num_edges']:,}"}
+    rows = {"edges, teacher -> student": f"{facts['num_edges']:,}"}
     if period > 1:
         rows["schedule"] = f"repeats after {period:,} exchanges"
-        rows["teachers at a time"] = _range(facts["teachers_at_once"])
+        rows["peers per exchange" if averages else "teachers at a time"] = _range(facts["teachers_at_once"])
     rows["teachers per site"] = _range(facts["teachers"])
     rows["students per site"] = _range(facts["students"])
     rows["diameter"] = (
@@ -322,14 +346,37 @@ def _rows(facts: dict[str, Any], assumptions: Assumptions, job: Job | None) -> d
             pace += f" ({assumptions.exchange_interval_steps} steps of {assumptions.step_s:g} s)"
         on_links = ", plus the time on the links" if slowest else ""
         rows["  which takes"] = f"{_seconds(facts['spread_s'])}, at {pace}{on_links}"
+    return rows
+
+
+def _rows(facts: dict[str, Any], assumptions: Assumptions, job: Job | None) -> dict[str, str]:
+    """What there is to say, by its heading."""
+    slowest, interval_s = facts["slowest_link"], assumptions.interval_s
+    has_global_model, averages = bool(job and job.has_global_model), bool(job and job.averages)
+    rows = {"sites": f"{facts['num_sites']:,}"} | ({"hub": facts["hub"]} if facts["hub"] else {})
+    rows |= (
+        _global_model_rows(facts)
+        if has_global_model
+        else _teaching_rows(facts, assumptions, averages=averages)
+    )
 
     what = "parameters" if assumptions.num_trained is None else "trained parameters"
     size = f"{_scaled(assumptions.num_travelling)} {what} at {assumptions.bits:.3g} bits"
     rows["checkpoint size"] = f"{_bytes(facts['checkpoint_bytes'])}: {size}"
     rows["upload per site and exchange"] = _range_of_bytes(facts["upload_bytes"])
+    if has_global_model and facts["upload_bytes"]["least"] != facts["upload_bytes"]["most"]:
+        rows["upload per site and exchange"] += (
+            "; the range is a bound, as timing decides who passes a frame on"
+        )
     rows["download per site and exchange"] = _range_of_bytes(facts["download_bytes"])
+    if facts["period_exchanges"] > 1:
+        rows["  also out of turn"] = "a site fetches from all its teachers, since frames build on each other"
+    if facts["max_traffic_bytes"]:
+        rows["  upper bound"] = (
+            f"{_bytes(facts['max_traffic_bytes'])} each way: the sizes above are estimates, and depend on the training"
+        )
     all_reduce = facts["all_reduce_bytes"]
-    if all_reduce and (most_bytes := max(facts["upload_bytes"]["most"], facts["download_bytes"]["most"])):
+    if all_reduce and (most_bytes := _busiest_bytes(facts)):
         rows["  fp32 ring all-reduce"] = (
             f"{_bytes(all_reduce)} each way in these {assumptions.interval_steps:,.0f} steps, "
             f"{all_reduce / most_bytes:,.0f} times as much"
@@ -341,7 +388,7 @@ def _rows(facts: dict[str, Any], assumptions: Assumptions, job: Job | None) -> d
             f"up to {MAX_STREAMS} times as slow through a proxy, under gVisor or on macOS"
         )
 
-    if (compute := facts["teacher_compute_ratio"]) is not None and not (job and job.averages):
+    if (compute := facts["teacher_compute_ratio"]) is not None and not averages:
         share = f"+{compute['mean']:.0%} of a training step"
         if compute["least"] != compute["most"]:
             share += f" ({compute['least']:+.0%} to {compute['most']:+.0%})"

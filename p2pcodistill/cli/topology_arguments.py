@@ -7,6 +7,7 @@ from pathlib import Path
 
 from p2pcodistill.cli.parsing import Commands, positive
 from p2pcodistill.core.topology.density import CODEC_BITS, NUM_EXCHANGES
+from p2pcodistill.core.topology.named import DEFAULT_TOPOLOGY
 
 _EPILOG = """\
 SPEC is a graph:
@@ -31,10 +32,11 @@ number, -n 8, or their names, --members berlin,tokyo.
 what the figures mean:
   Knowledge is assumed to move along one edge per exchange. The spectral gap is
   1 - |lambda_2| of the mixing matrix, which uses Metropolis weights if all edges go
-  both ways, and else weights each site and its teachers equally; for a schedule, it
-  is the mean per exchange. At every exchange, a site fetches from all teachers that
-  the schedule ever gives it. Times on a link include TCP's slow start and its
-  losses, as on a host without BBR. The host's time is for one core at each rank.
+  both ways, and else weights each site and its teachers equally; with --average, it
+  is the one that nodes use. For a schedule, it is the mean per exchange. At every
+  exchange, a site fetches from all teachers that the schedule ever gives it. Times
+  on a link include TCP's slow start and its losses, as on a host without BBR. The
+  host's time is for one core at each rank.
 
 examples:
   p2pcodistill topology torus:4x4 --draw torus.png
@@ -54,7 +56,13 @@ def add_topology(commands: Commands) -> None:
         description="Print how fast knowledge spreads in a graph of sites, and what it costs each of them.",
         epilog=_EPILOG,
     )
-    topology.add_argument("spec", metavar="SPEC", help="a graph or schedule, by name or file, such as ring:8")
+    topology.add_argument(
+        "spec",
+        metavar="SPEC",
+        nargs="?",
+        default=DEFAULT_TOPOLOGY,
+        help=f"a graph or schedule, by name or file, such as ring:8 (default: {DEFAULT_TOPOLOGY})",
+    )
     sites = topology.add_mutually_exclusive_group()
     sites.add_argument("-n", dest="num_sites", metavar="SITES", type=int, help="number of sites")
     sites.add_argument("--members", metavar="A,B,...", help="names of the sites, in the order of the run")

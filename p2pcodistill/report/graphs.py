@@ -57,11 +57,12 @@ def compare_graphs(
     metric: str | None = None,
     ways: Sequence[Mapping[str, Any]] = (),
     is_complete: bool = True,
+    hubs: Mapping[str, str | None] | None = None,
 ) -> dict[str, Any] | None:
     """For `summary.json`: the finished arms named in `graphs` against the lone arm `baseline`; None if either are missing.
 
     `metric` is the task's main one. `ways` has the verdicts on a script's sites, which know when a comparison is unfair.
-    No graph is named as the `best` or the `cheapest` unless the run `is_complete`.
+    No graph is named as the `best` or the `cheapest` unless the run `is_complete`. `hubs` has the hub of each star.
     """
     runs = {name: [arm for arm in arms if arm.name == name and arm.is_finished] for name in graphs}
     lone = [arm for arm in arms if arm.name == baseline and arm.is_finished]
@@ -73,6 +74,7 @@ def compare_graphs(
     ranked = [name for name, row in rows.items() if row["gain_ratio"] is not None] if is_complete else []
     best = max(ranked, key=lambda name: rows[name]["gain_ratio"], default=None)
     for name, row in rows.items():
+        row["hub"] = (hubs or {}).get(name)
         row["against_best"] = row["against_alone"] if row["gain_ratio"] is None else "unknown"
         if best is not None and name in ranked:
             row["against_best"] = "best" if name == best else _against(sites[name], sites[best])
@@ -193,7 +195,7 @@ def graphs_table(compared: Mapping[str, Any]) -> FittedTable:
     graphs, metric = compared["arms"], compared["metric"]
     rows = [*graphs, compared["alone"]]
     columns = [
-        Column("graph", [row["arm"] for row in rows], is_text=True),
+        Column("graph", [*map(_graph_cell, rows)], is_text=True),
         Column("gain", [*map(_gain_cell, graphs), ABSENT]),
         Column("worst site", [*map(_worst_cell, graphs), ABSENT], is_text=True),
     ]
@@ -214,6 +216,10 @@ def graphs_table(compared: Mapping[str, Any]) -> FittedTable:
     if any(row["sites_without_verdict"] and row["gain_ratio"] is not None for row in graphs):
         caption += " * Sites without a verdict count as unchanged."
     return FittedTable("", columns, caption=caption)
+
+
+def _graph_cell(row: Mapping[str, Any]) -> str:
+    return f"{row['arm']} (hub {row['hub']})" if row.get("hub") else str(row["arm"])
 
 
 def _gain(ratio: float) -> str:

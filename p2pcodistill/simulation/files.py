@@ -18,6 +18,7 @@
   lock                       held (flock) while the simulation runs
   workers.lock               held while any of its jobs in virtual time lives
   summary.json, report.html  the results
+  recommended-graph.json     the graph of the recommended arm, with the sites' names; a schedule has several
 <run root>/latest            symbolic link to the newest run folder
 """
 

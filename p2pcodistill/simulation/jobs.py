@@ -13,7 +13,6 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from p2pcodistill.assembly.config.training import TrainingConfig
-from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.simulation.arms.kinds import POOLED_SITE
 from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
@@ -109,7 +108,7 @@ def _cost(scenario: ScenarioConfig, arm: ArmConfig) -> float:
     num_steps = max(1, scenario.of_arm(arm).training.num_steps)  # a run without steps takes time, too
     match arm.kind:
         case "codistilled" | "global-model":
-            topology = build_topology(arm.topology or scenario.topology, names)
+            topology = scenario.graph_of(arm)
             schedules = [topology.schedule_of(name) for name in names]
             num_teachers = [sum(map(len, tables)) / len(tables) for tables in schedules]
             # In virtual time, one process trains all sites in turn.
@@ -136,10 +135,10 @@ def seeded_training(
 ) -> TrainingConfig:
     """The arm's `training` under one of the scenario's seeds. Each site derives its own from it (`TrainingConfig.of_site`).
 
-    If a site has several workers but one model, its batch size is that of all workers together. Codistilled sites with a
-    fixed `averaging_share` start alike, as those of other arms that average weights do.
+    If a site has several workers but one model, its batch size is that of all workers together. Codistilled sites with an
+    `averaging_share` start alike, as those of other arms that average weights do.
     """
-    averages = arm.of_kind.starts_alike or (arm.kind == "codistilled" and averaging_share not in (0, "auto"))
+    averages = arm.of_kind.starts_alike or (arm.kind == "codistilled" and averaging_share != 0)
     initialisation = arm.initialisation or ("same" if averages else None)
     initialisation_seed = training.initialisation_seed
     if initialisation == "same" and initialisation_seed is None:

@@ -14,6 +14,7 @@ from p2pcodistill.core.runfolder import KEPT_MODEL_FILE, SCENARIO_FILE
 from p2pcodistill.core.telemetry.log import read_events
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.core.topology.statistics import hub_of
 from p2pcodistill.errors import GroupError, RunFolderError
 from p2pcodistill.report.against_alone import sites_in_words, verdict_lines, verdict_table
 from p2pcodistill.report.arms import KINDS, ArmResult, headline_arms, with_like_losses
@@ -28,6 +29,7 @@ from p2pcodistill.report.results import REPORT_FILE, RESULT_FILE, tell, write_su
 from p2pcodistill.report.story import harmed_sites, story
 from p2pcodistill.report.summary import Summary, summarise
 from p2pcodistill.report.table import table
+from p2pcodistill.simulation.deploying import Deployment, remove_saved_graph
 from p2pcodistill.simulation.files import NodeFiles, node_files, simulator_events
 from p2pcodistill.simulation.finished import total_duration_s
 from p2pcodistill.simulation.jobs import Job, make_jobs
@@ -99,7 +101,7 @@ def report(
     if graphs := _compare_graphs(scenario, summary, arms, is_complete=not missing):
         summary["graphs"] = graphs
         remarks += _describe_equal_graphs(scenario)
-    best = [] if missing or graphs else advice(scenario, summary, arms)
+    best = [] if missing else _recommend(scenario, summary, arms, out)
     summary["notes"] = [
         *best,
         *warnings,
@@ -131,7 +133,7 @@ def report(
         edges=_read_edges(scenario, folder, arms),
         topology=None
         if codistilled is None or len(scenario.components_of(codistilled)) > 1
-        else build_topology(codistilled.topology or scenario.topology, scenario.sites_of(codistilled)),
+        else scenario.graph_of(codistilled),
     )
     if not missing:
         facts = [
@@ -160,6 +162,27 @@ def report(
     saved = _saved_lines(scenario, folder, advised) if scenario.has_script else []
     notes = [*missing, *remarks, *told, *best, *convergence_of_arms(arms), *saved, *written]
     tell(tables, notes, out, stream, warnings=warnings)
+
+
+def _recommend(scenario: ScenarioConfig, summary: Summary, arms: Sequence[ArmResult], out: Path) -> list[str]:
+    """What to run at real sites, with its graph saved in `out`: the cheapest graph, the best way, or the only arm."""
+    remove_saved_graph(out)
+    with_graph = {arm.name: arm for arm in scenario.arms if arm.has_graph}
+    if "graphs" in summary:
+        name = summary["graphs"]["cheapest"]
+        return [] if name is None else Deployment(scenario, with_graph[name], out).lines()
+    if len(with_graph) == 1 and not scenario.report.extra_arms:
+        (arm,) = with_graph.values()
+        has_choice = scenario.has_script or (arm.kind == "codistilled" and len(scenario.sites_of(arm)) > 2)
+        return [
+            *advice(scenario, summary, arms),
+            *(Deployment(scenario, arm, out).lines() if has_choice else ()),
+        ]
+    if (name := summary.get("best_way")) not in with_graph:
+        return advice(scenario, summary, arms)
+    deployment = Deployment(scenario, with_graph[name], out)
+    flags = deployment.graph_flags
+    return [*advice(scenario, summary, arms, flags), *(deployment.graph_lines() if flags else ())]
 
 
 def _screen_of_arms(
@@ -205,6 +228,7 @@ def _compare_graphs(
         metric=summary["main_metric"],
         ways=summary.get("ways", ()),
         is_complete=is_complete,
+        hubs={arm.name: hub_of(scenario.graph_of(arm)) for arm in scenario.arms if arm.has_graph},
     )
 
 
@@ -214,7 +238,7 @@ def _describe_equal_graphs(scenario: ScenarioConfig) -> list[str]:
     for arm in scenario.arms:
         if arm.has_graph:
             spec = arm.topology or scenario.topology
-            graph = build_topology(spec, scenario.components_of(arm)[0])
+            graph = scenario.graph_of(arm)
             key = len(scenario.sites_of(arm)), graph.digest, frozenset(graph.links.items())
             arms_of.setdefault(key, {}).setdefault(spec, arm.name)
     return [

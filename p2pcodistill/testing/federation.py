@@ -8,7 +8,7 @@ import os
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.assembly.mirror.folders import own_folder
 from p2pcodistill.assembly.state import SiteState
@@ -23,8 +23,12 @@ from p2pcodistill.notebook.settings import path_of
 from p2pcodistill.simulation.loopback import Ports
 from p2pcodistill.simulation.processes.site_process import LINGER_S, NODE_COMMAND, tied
 from p2pcodistill.simulation.processes.start_line import StartLine
-from p2pcodistill.testing.commands import Flags, Plan, options_of, plan_site, words_of
+from p2pcodistill.testing.commands import Flags, Plan, plan_site, words_of
+from p2pcodistill.testing.graphs import placed_sites
 from p2pcodistill.testing.watched import POLL_S, Result, WatchedSite, end_all
+
+if TYPE_CHECKING:
+    import networkx
 
 _LOOK_INTERVAL_S = 0.1
 
@@ -251,9 +255,10 @@ class Sites(Mapping[str, Site]):
 @contextlib.asynccontextmanager
 async def sites(
     script: str | os.PathLike[str] | None,
-    sites: int | Iterable[str] | Mapping[str, Mapping[str, Any]] = 2,
+    sites: int | Iterable[str] | Mapping[str, Mapping[str, Any]] | None = None,
     *,
     folder: str | os.PathLike[str],
+    topology: str | os.PathLike[str] | networkx.Graph[Any] | None = None,
     flags: Flags = (),
     environment: Mapping[str, object] | None = None,
     **settings: Any,
@@ -265,8 +270,11 @@ async def sites(
     Args:
         script: The training script of all sites; None for a built-in task, or for a module in `flags`.
         sites: The number of sites, which are called berlin, lagos, lima, oslo, perth, quito, seoul and tokyo; or their
-            names; or for each name, a dictionary with that site's own `flags`, `environment` and keys.
+            names; or for each name, a dictionary with that site's own `flags`, `environment` and keys. By default, as many
+            as `topology` has, or else two. Sites that are not named take their names from a graph's nodes.
         folder: Where all files go, such as pytest's `tmp_path`. With the same folder, a later block resumes.
+        topology: Who teaches whom: a name such as `ring`, a graph file, or a networkx graph. Node k of a numbered graph is
+            site number k.
         flags: Flags of `p2pcodistill node`, as a list or one text. What follows `--` goes to the script.
         environment: Further variables for the nodes and their ranks.
         **settings: Any keys of a site's file, with tables as dictionaries. Paths start from the current folder.
@@ -276,7 +284,7 @@ async def sites(
 
     Raises:
         ConfigError: An argument is not valid.
-        UserError: A name or a key file is not valid, or another test uses the folder.
+        UserError: A name, the graph or a key file is not valid, or another test uses the folder.
         GroupError: A node refuses to start, or has failed when the block ends.
 
     Examples:
@@ -285,12 +293,14 @@ async def sites(
             results = await sites.finished()
         ```
     """
-    options, root = options_of(sites), path_of(folder, "folder").absolute() / "sites"
+    root = path_of(folder, "folder").absolute() / "sites"
     common = {"flags": flags, "environment": environment, **settings}
     start_file, federation = root / "started", Sites()
     with contextlib.ExitStack() as stack:
         make_folder(root)
         stack.enter_context(lock_folder(root, "test"))
+        options, keys = placed_sites(sites, topology, root / "graph.json")
+        common = keys | common
         ports, plans = stack.enter_context(Ports()).take(len(options)), dict[str, Plan]()
         for (name, own), port in zip(options.items(), ports, strict=True):
             make_folder(home := root / "nodes" / name)

@@ -20,7 +20,7 @@ def parse(table):
 
 def test_a_minimal_file_has_the_documented_defaults():
     config = parse({"name": "berlin"})
-    assert config.topology == "pair"
+    assert config.topology == "full"
     assert config.codistillation.exchange_interval_steps == 50
     assert config.codistillation.loss == "soft-cross-entropy"
     assert config.training.learning_rate_schedule == "cosine"

@@ -192,3 +192,31 @@ def test_a_reader_may_stop_reading(tmp_path):
     command = f"{shlex.quote(sys.executable)} -m p2pcodistill topology ring:8 | true; echo ${{PIPESTATUS[0]}}"
     result = subprocess.run(["bash", "-c", command], capture_output=True, text=True, cwd=tmp_path)
     assert result.stdout.strip() in ("0", "141") and result.stderr == ""
+
+
+def test_a_star_has_its_hub_in_the_table_and_the_picture(show, tmp_path):
+    output = show("star", "--members", "zurich,leuven,tartu", "--draw", tmp_path / "star.svg")[1]
+    assert rows(output)["hub"].strip() == "zurich" and "hub: zurich" in (tmp_path / "star.svg").read_text()
+    assert "hub" not in show("-n", 3)[1], "the default is the full graph"
+
+
+def test_the_hub_of_a_global_model_passes_on_all_frames(show):
+    told = rows(show("star:5", "--global-model", "--bits", 1, "--parameters", 8e6)[1])
+    assert told["upload per site and exchange"] == Naming("1 MB to 16 MB", "mean 4 MB", "bound")
+    assert "spectral gap" not in told
+    assert "schedule" not in rows(show("one-peer-exponential:8", "--global-model")[1])
+
+
+def test_averaging_has_the_spectral_gap_of_its_own_coefficients(show):
+    gaps = [json.loads(show("star:5", "--json", *mode)[1])["spectral_gap"] for mode in ((), ("--average",))]
+    assert gaps == pytest.approx([0.2, 0.5])
+
+
+def test_sizes_that_depend_on_the_training_come_with_a_bound(show):
+    assert rows(show("ring:8", "--average")[1])["upper bound"] == Naming("800 MB", "estimates")
+
+
+def test_a_number_of_sites_takes_the_names_of_a_file_and_what_was_merged_is_said(show, tmp_path):
+    (tmp_path / "g.edgelist").write_text("b a\nc a\na a\n")
+    status, output, errors = show(tmp_path / "g.edgelist", "-n", 3, "--json")
+    assert (status, json.loads(output)["hub"], errors.count("self-loop")) == (0, "a", 1)

@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import Any
 
+import networkx
 import pytest
 
 import p2pcodistill
@@ -10,8 +11,10 @@ from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.cli.node import settings_in
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.identity import Identity
+from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import UserError
 from p2pcodistill.testing.commands import plan_site
+from p2pcodistill.testing.graphs import placed_sites
 
 
 def configs(folder: Path, script: str | None, common: dict[str, Any], **sites: Any) -> list[NodeConfig]:
@@ -77,6 +80,29 @@ def test_a_deployed_file_gives_its_settings_but_not_its_place(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize(
+    ("sites", "topology", "members", "last_teachers"),
+    [
+        (None, None, "berlin lagos", {"berlin": 1}),
+        (3, None, "berlin lagos lima", {"berlin": 1, "lagos": 1}),
+        (None, "line:3", "berlin lagos lima", {"lagos": 1}),
+        (None, networkx.DiGraph([(0, 2, {"weight": 3}), (1, 2)]), "0 1 2", {"0": 3, "1": 1}),
+        (11, networkx.path_graph(11), "0 1 2 3 4 5 6 7 8 9 10", {"9": 1}),
+        (None, networkx.Graph([("zurich", "bern"), ("bern", "genf")]), "bern genf zurich", {"bern": 1}),
+        (["a", "b", "c"], networkx.Graph([(2, 0), (0, 1)]), "a b c", {"a": 1}),
+        (None, networkx.grid_2d_graph(2, 2), "0-0 0-1 1-0 1-1", {"0-1": 1, "1-0": 1}),
+    ],
+)
+def test_a_graph_gives_the_sites_and_their_order(
+    tmp_path: Path, sites: Any, topology: Any, members: str, last_teachers: dict[str, float]
+) -> None:
+    options, keys = placed_sites(sites, topology, tmp_path / "graph.json")
+    config = configs(tmp_path, "train.py", keys, **options)[0]
+    graph = build_topology(config.topology, config.ordered_members)
+    assert graph.members == tuple(members.split())
+    assert graph.teachers_at(graph.members[-1], 0) == last_teachers
+
+
+@pytest.mark.parametrize(
     ("sites", "settings", "message"),
     [
         (0, {}, "from 1 to 8"),
@@ -89,6 +115,8 @@ def test_a_deployed_file_gives_its_settings_but_not_its_place(tmp_path: Path) ->
         (2, {"flags": 3}, "list of words"),
         (2, {"environment": "A=1"}, "dictionary"),
         (2, {"peers": ["lima"]}, "know each other"),
+        (None, {"topology": [(0, 1)]}, "networkx graph"),
+        (None, {"topology": networkx.Graph()}, "no nodes"),
         (2, {"name": "oslo"}, "give the names"),
         (2, {"run_folder": "runs"}, "same run folder"),
     ],

@@ -159,6 +159,7 @@ def check_site(config: NodeConfig, plan: SitePlan, base_folder: Path) -> Iterato
         yield f"trains nothing, and tests the models of those with cross_site among {', '.join(plan.neighbours)}"
     else:
         yield f"learns from: {', '.join(plan.teachers) or 'nobody'}; teaches: {', '.join(plan.students) or 'nobody'}"
+    yield from plan.graph_notes
     if config.cross_site and config.trains:
         yield "its final weights go to all members with cross_site or only_tests"
     if blind := ", ".join(plan.detours.relays):

@@ -34,6 +34,7 @@ from p2pcodistill.core.config.site import identity_file_of
 from p2pcodistill.core.config.strict import override, parse_model
 from p2pcodistill.core.identity import Identity, check_site_name, is_site_name
 from p2pcodistill.core.topology.build import default_members
+from p2pcodistill.core.topology.named import DEFAULT_TOPOLOGY
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.federated.sums.terms import among_whom
@@ -239,7 +240,9 @@ def _is_pretraining(table: dict[str, Any]) -> bool:
 
 def _whole_table(options: argparse.Namespace, run: str) -> dict[str, Any]:
     """What the flags say of the run and of the lead's site."""
-    table: dict[str, Any] = {"run": run, "topology": options.topology or "full"} | own_table(options)
+    table: dict[str, Any] = {"run": run, "topology": options.topology or DEFAULT_TOPOLOGY} | own_table(
+        options
+    )
     given = {"name": options.task, "classes": options.classes}
     if task := {key: value for key, value in given.items() if value} | table.get("task", {}):
         table["task"] = task

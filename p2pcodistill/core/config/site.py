@@ -30,6 +30,7 @@ from p2pcodistill.core.config.strict import (
     with_defaults,
 )
 from p2pcodistill.core.identity import PublicIdentity, check_site_name, tidy_address
+from p2pcodistill.core.topology.named import DEFAULT_TOPOLOGY
 from p2pcodistill.errors import ConfigError, IdentityError
 from p2pcodistill.migrations import site_file
 
@@ -159,12 +160,12 @@ class CoreConfig(StrictModel):
     """The identity file; none: `<name>.key`."""
     run_folder: Path | None = None
     """Folder for everything that this site keeps of the run; none: `runs/<run>-<name>`."""
-    topology: str = "pair"
+    topology: str = DEFAULT_TOPOLOGY
     """Who teaches whom: a name such as `ring`, a graph file, or a schedule; see `p2pcodistill topology --help`."""
     peers: tuple[PeerConfig, ...] = ()
     """The other members, one `[[peers]]` table each; empty for a site on its own."""
     members: tuple[SiteName, ...] = ()
-    """Sites that train, in the order in which named topologies place them; the same everywhere. Empty: sorted by name."""
+    """Sites that train, in the order of a named or numbered graph; the same everywhere. Empty: sorted by name."""
     relays: tuple[SiteName, ...] = ()
     """Members to connect to besides the neighbours, so that they can relay checkpoints (between two sites behind NAT)."""
     is_relay: bool = True

@@ -181,6 +181,11 @@ class CorePlan[ConfigT: CoreConfig]:
         }
 
     @property
+    def graph_notes(self) -> tuple[str, ...]:
+        """What was merged, renamed or ignored in the files of the graph, a line each."""
+        return self._graph.notes(averages=bool(self._codistillation.averaging_share))
+
+    @property
     def warning(self) -> str | None:
         """What the user should know at once, although the site can start."""
         weight = self._codistillation.weight

@@ -229,6 +229,11 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
         return self._plan.run_folder
 
     @property
+    def graph_notes(self) -> tuple[str, ...]:
+        """See `CorePlan`."""
+        return self._plan.graph_notes
+
+    @property
     def warning(self) -> str | None:
         """What the user should know at once, although the site can start."""
         return self._plan.warning

@@ -1,5 +1,7 @@
 """Builds a `Topology` from what users write: a name, a file, or a list of them.
 
+Nodes, simulations, tests and the command `topology` all get their graphs from `build_topology`.
+
 ring            ring:8          torus:4x4        graph.json          a fixed graph
 one-peer-exponential            random-matching:7                    a named schedule
 alternating:ring,full           files:day.json,night.json            graphs used in turn
@@ -7,14 +9,17 @@ alternating:ring,full           files:day.json,night.json            graphs used
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from p2pcodistill.core.topology.files import FILE_SUFFIXES, is_graph_file, read_graph_file
 from p2pcodistill.core.topology.graph import Edge, LinkAttributes, Topology
 from p2pcodistill.core.topology.named import is_named, named_phases, num_sites_of, unknown_name
+from p2pcodistill.core.topology.numbering import in_order_of_numbers, numbered_sites, on_members
 from p2pcodistill.errors import TopologyError
 
+_SHIPPED = Path(__file__).parents[2] / "topologies"
 _LIST_PREFIXES = ("alternating:", "files:")
 _HOW_TO_SAY_MORE = (
     "alternating:A,B,...",
@@ -27,7 +32,8 @@ def build_topology(spec: str, members: Sequence[str], *, base_folder: Path = Pat
     """Build the topology `spec` over `members`.
 
     `spec` is the name of a graph or schedule (see `named`), the path of a graph file (see `files`), where relative paths
-    start from `base_folder`, or `alternating:` or `files:` followed by a list of them. Raises TopologyError.
+    start from `base_folder`, or `alternating:` or `files:` followed by a list of them. The numbered nodes of a file stand
+    for the `members` in their order, unless they are their names. Raises TopologyError.
     """
     members = tuple(members)
     if len(members) <= 1:  # a site on its own needs no graph, whatever `spec` says
@@ -38,11 +44,12 @@ def build_topology(spec: str, members: Sequence[str], *, base_folder: Path = Pat
     parts = _parts(spec)
     for part in parts:
         if is_graph_file(part):
-            file = read_graph_file(base_folder / part, members)
+            path = graph_path(part, base_folder)
+            file = on_members(read_graph_file(path, members), members, source=str(path))
             for ends, link in file.links.items():
                 if links.setdefault(ends, link) != link:
                     raise TopologyError(
-                        f"{base_folder / part}: the link {ends[0]} -> {ends[1]} has other attributes in an earlier file"
+                        f"{path}: the link {ends[0]} -> {ends[1]} has other attributes in an earlier file"
                     )
             phases.append(file.edges)
             notes += file.notes
@@ -53,20 +60,40 @@ def build_topology(spec: str, members: Sequence[str], *, base_folder: Path = Pat
         if len(parts) > 1 and len(named) > 1:
             raise TopologyError(f"{spec}: {part!r} is itself a schedule: only list fixed graphs")
         phases += named
-    source = str(base_folder / spec) if is_graph_file(spec) and len(parts) == 1 else spec
+    source = str(graph_path(spec, base_folder)) if is_graph_file(spec) and len(parts) == 1 else spec
     return Topology(members, *phases, source=source, links=links, notes=notes)
 
 
-def default_members(spec: str, *, base_folder: Path = Path()) -> tuple[str, ...] | None:
-    """The sites that `spec` itself implies: `0` to `7` for `ring:8`, the nodes of a file, or None if it takes any number."""
+def default_members(
+    spec: str, *, base_folder: Path = Path(), num_sites: int | None = None
+) -> tuple[str, ...] | None:
+    """The sites that `spec` itself implies: `0` to `7` for `ring:8`, the nodes of a file, or None if it takes any number.
+
+    Numbered nodes are in the order of their numbers, and others in that of the file. With `num_sites`, the result has so
+    many sites, which are numbered unless a file names as many. Raises TopologyError.
+    """
+    numbered = numbered_sites(num_sites or 0)
     members: tuple[str, ...] = ()
     for part in _parts(spec):
         if is_graph_file(part):
-            nodes = read_graph_file(base_folder / part).nodes
-        else:
-            nodes = tuple(map(str, range(num_sites_of(part) or 0)))
-        members = tuple(dict.fromkeys((*members, *nodes)))
-    return members or None
+            members = (*members, *read_graph_file(graph_path(part, base_folder), numbered).nodes)
+    members = in_order_of_numbers([*dict.fromkeys(members)])
+    if num_sites is not None:
+        return members if len(members) == num_sites else numbered
+    sizes = [num_sites_of(part) or 0 for part in _parts(spec) if not is_graph_file(part)]
+    return members or numbered_sites(max(sizes, default=0)) or None
+
+
+def located(spec: str, base_folder: Path) -> str:
+    """`spec` with the absolute paths of the files that it means in `base_folder`."""
+    return map_files(spec, lambda file: str(graph_path(file, base_folder).absolute()))
+
+
+def graph_path(file: str, base_folder: Path) -> Path:
+    """The path that `file` means. The project's topologies/ are found from any folder that has no such file."""
+    path, shipped = base_folder / file, _SHIPPED / Path(file).name
+    is_by_name = Path(file).parent in (Path(), Path(_SHIPPED.name))
+    return shipped if is_by_name and not os.path.lexists(path) and os.path.lexists(shipped) else path
 
 
 def files_of(spec: str) -> tuple[str, ...]:

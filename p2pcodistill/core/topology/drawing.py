@@ -23,6 +23,7 @@ from matplotlib.transforms import IdentityTransform
 
 from p2pcodistill.core.topology.graph import LinkAttributes, Topology
 from p2pcodistill.core.topology.layout import Layout, Point
+from p2pcodistill.core.topology.statistics import hub_of
 
 MAX_PANELS = 6
 MAX_NAMED_SITES = 64
@@ -98,6 +99,8 @@ def draw_topology(
     )
     if count <= MAX_NAMED_SITES:
         _name_sites(axes, layout, radius)
+    if (hub := hub_of(topology)) is not None:
+        axes.text(0.5, 0.0, f"hub: {hub}", transform=axes.transAxes, ha="center", va="bottom", fontsize=9)
     axes.set_aspect("equal")
     axes.set_axis_off()
 

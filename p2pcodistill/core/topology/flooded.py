@@ -47,6 +47,12 @@ class FloodedTopology(Topology):
         return hashlib.sha256(b"p2pcodistill-global-model-1" + self._graph.digest).digest()
 
 
+def undirected(graph: Topology) -> Topology:
+    """What a global model uses of `graph`: a fixed graph with one edge each way between neighbours."""
+    edges = [(member, other, 1.0) for member in graph.members for other in graph.neighbours_of(member)]
+    return Topology(graph.members, edges, source=graph.source, links=graph.links)
+
+
 def flooded_neighbours(topology: Topology) -> Mapping[str, frozenset[str]] | None:
     """The neighbours of each member if frames are flooded along `topology`; None otherwise."""
     if not isinstance(topology, FloodedTopology):

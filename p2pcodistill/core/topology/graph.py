@@ -85,10 +85,10 @@ class Topology:
         return len(self._phases)
 
     def notes(self, *, averages: bool) -> tuple[str, ...]:
-        """The lines that a command says once: what was merged or renamed and, if sites average, that weights are ignored."""
+        """The lines that a command says once: what was merged or renamed and, if sites average, how weights count."""
         weights = (weight for phase in self._phases for table in phase for weight in table.values())
         if averages and any(weight != 1 for weight in weights):
-            ignored = "averaging ignores the weights of its edges, and only uses who is connected to whom"
+            ignored = "averaging ignores the weights as mixing coefficients: at most, they divide the neighbours' share"
             return (*self._notes, f"{printable(self.source, max_characters=1000)}: {ignored}")
         return self._notes
 

@@ -6,6 +6,7 @@ import math
 from typing import Literal
 
 from p2pcodistill.core.topology.graph import Topology
+from p2pcodistill.core.topology.statistics import hub_of
 
 Point = tuple[float, float]
 Kind = Literal["circle", "star", "line", "torus", "tree", "hypercube"]
@@ -22,7 +23,7 @@ class Layout:
     def __init__(self, topology: Topology) -> None:
         self._rank = {member: rank for rank, member in enumerate(topology.members)}
         count = len(self._rank)
-        hub = _hub(topology)
+        hub = hub_of(topology) if count > 3 else None
         self.kind: Kind = "star" if hub else _KINDS.get(topology.source.partition(":")[0], "circle")
         if self.kind == "hypercube" and count > _MAX_CUBE_SITES:
             self.kind = "circle"
@@ -62,16 +63,6 @@ class Layout:
         if self.kind != "circle" or count < 4 or is_beside or 2 * num_clockwise == count:
             return 0.0
         return _INWARD_BEND if 2 * num_clockwise < count else -_INWARD_BEND
-
-
-def _hub(topology: Topology) -> str | None:
-    """The hub of a star: the only neighbour of every other site."""
-    num_others = len(topology.members) - 1
-    if num_others < 3:
-        return None
-    counts = {member: len(topology.neighbours_of(member)) for member in topology.members}
-    hubs = [member for member, num_neighbours in counts.items() if num_neighbours == num_others]
-    return hubs[0] if len(hubs) == 1 and sum(counts.values()) == 2 * num_others else None
 
 
 def _on_circle(rank: int, count: int) -> Point:

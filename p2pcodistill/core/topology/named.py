@@ -14,6 +14,8 @@ from dataclasses import dataclass
 from p2pcodistill.core.topology.draws import Pair, random_matchings, random_regular, small_world
 from p2pcodistill.errors import TopologyError
 
+DEFAULT_TOPOLOGY = "full"
+"""That of nodes, scenarios and all commands."""
 MAX_SITES = 10_000
 MAX_EDGES = 2_000_000
 """Directed edges of one graph."""

@@ -6,6 +6,7 @@ next. This is how far knowledge can have travelled, not how much of it distillat
 
 from __future__ import annotations
 
+import functools
 import heapq
 import math
 from collections.abc import Callable
@@ -63,6 +64,35 @@ def num_students(topology: Topology) -> Range:
 
 def _range(counts: list[int]) -> Range:
     return Range(min(counts), sum(counts) / len(counts), max(counts))
+
+
+def hub_of(topology: Topology) -> str | None:
+    """The hub of a star: the only neighbour of every other site. None for other graphs, and for fewer than three sites."""
+    num_others = len(topology.members) - 1
+    counts = {member: len(topology.neighbours_of(member)) for member in topology.members}
+    hubs = [member for member, num_neighbours in counts.items() if num_neighbours == num_others]
+    return hubs[0] if num_others > 1 and len(hubs) == 1 and sum(counts.values()) == 2 * num_others else None
+
+
+def num_flooded_uploads(topology: Topology) -> Range:
+    """How many frames a site sends if one of each member reaches all others on shortest paths. All edges go both ways.
+
+    Where several neighbours are equally near to the origin, timing decides which sends, so `least` and `most` are bounds.
+    """
+    members = topology.members
+    if num_teachers(topology).least == len(members) - 1:
+        return _range([len(members) - 1])
+    rank = {member: index for index, member in enumerate(members)}
+    senders, receivers = np.array([(rank[a], rank[b]) for a in members for b in topology.students_of(a)]).T
+    least, most = np.zeros((2, len(members)), dtype=int)
+    for origin in members:
+        hops = distances_from(topology, origin)
+        hops_by_rank = np.array([hops[member] for member in members])
+        is_used = hops_by_rank[senders] + 1 == hops_by_rank[receivers]
+        has_one_sender = np.bincount(receivers[is_used], minlength=len(members)) == 1
+        most += np.bincount(senders[is_used], minlength=len(members))
+        least += np.bincount(senders[is_used & has_one_sender[receivers]], minlength=len(members))
+    return Range(int(least.min()), len(members) - 1.0, int(most.max()))
 
 
 def distances_from(topology: Topology, origin: str) -> dict[str, int]:
@@ -146,29 +176,33 @@ def longest_way_s(topology: Topology, hop_s: Callable[[str, str], float]) -> flo
     return longest_s
 
 
-def mixing_matrix(topology: Topology, exchange_index: int) -> Matrix:
+def mixing_matrix(topology: Topology, exchange_index: int, *, averages: bool = False) -> Matrix:
     """W, whose rows give the mean that each site would hold after this exchange if models were averaged. Rows sum to 1.
 
     If all edges go both ways, these are Metropolis weights, 1 / (1 + the larger of both degrees), with the rest for the site
     itself. Otherwise, each site weights itself and its teachers equally. The weights of the edges are ignored.
+    With `averages`, they are those of `--average` instead: k teachers share k / (k + 1) by the weights of their edges.
     """
     count = len(topology.members)
     rank = {member: index for index, member in enumerate(topology.members)}
-    joined = np.zeros((count, count), dtype=bool)
+    given = np.zeros((count, count))
     for site, member in enumerate(topology.members):
-        for teacher in topology.teachers_at(member, exchange_index):
-            joined[site, rank[teacher]] = True
+        table = topology.teachers_at(member, exchange_index)
+        total = sum(table.values())
+        for teacher, weight in table.items():
+            given[site, rank[teacher]] = weight * len(table) / total
+    joined = given > 0
     degrees = joined.sum(axis=1)
-    if (joined == joined.T).all():
+    if not averages and (joined == joined.T).all():
         weights: Matrix = joined / (1.0 + np.maximum.outer(degrees, degrees))
         weights[np.diag_indices(count)] = 1.0 - weights.sum(axis=1)
         return weights
-    equal: Matrix = joined + np.eye(count)
+    equal: Matrix = (given if averages else joined) + np.eye(count)
     equal /= equal.sum(axis=1, keepdims=True)
     return equal
 
 
-def spectral_gap(topology: Topology) -> float | None:
+def spectral_gap(topology: Topology, *, averages: bool = False) -> float | None:
     """1 - |lambda_2| of `mixing_matrix`: the share by which averaging reduces differences between sites at each exchange.
 
     For a schedule, lambda_2 is that of the product over a period, as a geometric mean per exchange. Long periods are cut
@@ -181,8 +215,9 @@ def spectral_gap(topology: Topology) -> float | None:
         return None
     if count == 1:
         return 1.0
+    matrix_at = functools.partial(mixing_matrix, topology, averages=averages)
     if topology.period == 1:
-        values = np.linalg.eigvals(mixing_matrix(topology, 0))
+        values = np.linalg.eigvals(matrix_at(0))
         others = np.delete(values, np.abs(values - 1.0).argmin())  # which belongs to what all have in common
         return max(0.0, 1.0 - float(np.abs(others).max()))
     num_exchanges = max(1, min(topology.period, int(MAX_GAP_OPERATIONS / (2 * count**3))))
@@ -192,10 +227,10 @@ def spectral_gap(topology: Topology) -> float | None:
         if topology.period >= 10 * count:
             return if_exact
     # W preserves vectors of ones. Subtracting the mean of every column sets this eigenvalue to 0 and keeps all others.
-    product, log_scale = _without_means(mixing_matrix(topology, 0)), 0.0
+    product, log_scale = _without_means(matrix_at(0)), 0.0
     for index in range(num_exchanges):
         if index:
-            product = _without_means(mixing_matrix(topology, index) @ product)
+            product = _without_means(matrix_at(index) @ product)
         scale = float(np.abs(product).max())
         if scale < _VANISHED:  # no differences are left, apart from rounding errors
             return if_exact

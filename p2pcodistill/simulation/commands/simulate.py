@@ -249,13 +249,14 @@ def _given(options: argparse.Namespace, *names: str) -> dict[str, Any]:
 def _scenario_of_script(path: Path, options: argparse.Namespace) -> dict[str, Any]:
     """What a scenario file would say in place of these options."""
     from p2pcodistill.core.config.strict import override
+    from p2pcodistill.core.topology.named import DEFAULT_TOPOLOGY
     from p2pcodistill.simulation.scenario.graphs import implied_sites
     from p2pcodistill.simulation.scenario.model import PAIR
 
     assigned = override({}, options.set)
     if "topology" in assigned and len(options.topology or ()) > 1:
         raise ConfigError("--topology lists the graphs to compare: leave out --set topology")
-    graphs = [str(assigned["topology"])] if "topology" in assigned else options.topology or ["full"]
+    graphs = [str(assigned["topology"])] if "topology" in assigned else options.topology or [DEFAULT_TOPOLOGY]
     ways = _ways(options, assigned)
     if graphs == [PAIR] and (options.sites or len(options.site or ())) > 2:
         ways[1:] = [way for way in ways[1:] if way["kind"] != "global-model"]  # it needs a connected graph

@@ -54,6 +54,7 @@ from p2pcodistill.simulation.run_record import (
     read_shared_files,
     write_run_record,
 )
+from p2pcodistill.simulation.scenario.checks import graph_notes
 from p2pcodistill.simulation.scenario.file import scenario_digest
 from p2pcodistill.simulation.scenario.loading import find_scenario, load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
@@ -108,6 +109,7 @@ def simulate(
         _require_processes(scenario)
         require_namespaces()
     text = _checked(scenario, run_root)
+    stream.writelines(f"{note}\n" for note in graph_notes(scenario))
     digest = scenario_digest(path, overrides, data=data) if table is None and not graphs else ""
     if corrects is None:
         folder = create_run_folder(run_root, scenario.name, datetime.now())

@@ -6,7 +6,7 @@ import itertools
 from collections.abc import Mapping, Sequence
 
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
-from p2pcodistill.core.topology.build import build_topology
+from p2pcodistill.core.topology.build import build_topology, files_of
 from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.errors import ConfigError, TopologyError
 from p2pcodistill.simulation.scenario.links import LinkConfig
@@ -76,6 +76,16 @@ def check_graphs(scenario: ScenarioConfig) -> None:
         for names in components:
             links = [link for link in run.links if link.between == "all" or link.between[0] in names]
             check_edges(run.topology, [site for site in run.sites if site.name in names], links)
+
+
+def graph_notes(scenario: ScenarioConfig) -> list[str]:
+    """What was merged, renamed or ignored in the graph files of the arms. Each line is there once."""
+    notes: dict[str, None] = {}
+    for arm in scenario.arms:
+        if arm.has_graph and files_of((run := scenario.of_arm(arm)).topology):
+            averages = arm.kind != "codistilled" or bool(run.codistillation.averaging_share)
+            notes |= dict.fromkeys(scenario.graph_of(arm).notes(averages=averages))
+    return [*notes]
 
 
 def check_edges(spec: str, sites: Sequence[SiteConfig], links: Sequence[LinkConfig]) -> None:

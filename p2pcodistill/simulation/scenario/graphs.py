@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Any
 
 from p2pcodistill.core.topology.build import default_members, files_of, map_files
-from p2pcodistill.core.topology.files import read_graph_file
+from p2pcodistill.core.topology.numbering import numbered_sites
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.model import PAIR, ScenarioConfig
-from p2pcodistill.simulation.scenario.synthetic import MAX_SITES, numbered_sites
+from p2pcodistill.simulation.scenario.synthetic import MAX_SITES
 
 _MAX_NAME_CHARACTERS = 36
 """An arm's name has room for these, and for a number that tells it from another."""
@@ -33,10 +33,9 @@ def with_named_sites(table: dict[str, Any], graphs: Sequence[str], base: Path) -
     num_sites = table.get("num_sites")
     if not isinstance(num_sites, int) or num_sites > MAX_SITES or "sites" in table:
         return table
-    numbered = numbered_sites(num_sites)
-    for file in itertools.chain.from_iterable(map(files_of, graphs)):
-        nodes = read_graph_file(base / file, numbered).nodes
-        if len(nodes) == num_sites and set(nodes) != set(numbered):
+    for graph in filter(files_of, graphs):
+        nodes = default_members(graph, base_folder=base, num_sites=num_sites) or ()
+        if nodes != numbered_sites(num_sites):
             others = {key: value for key, value in table.items() if key != "num_sites"}
             return others | {"sites": [{"name": node} for node in nodes]}
     return table

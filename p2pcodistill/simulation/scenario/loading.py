@@ -9,6 +9,8 @@ from typing import Any
 
 from p2pcodistill.assembly.config.tasks.base import entry_in
 from p2pcodistill.core.config.strict import flags_of, override, parse_model
+from p2pcodistill.core.topology.build import graph_path
+from p2pcodistill.core.topology.numbering import numbered_sites
 from p2pcodistill.errors import ConfigError, DataError, TopologyError
 from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.checks import check_graphs, refuse_overlaps, refuse_waiting
@@ -16,7 +18,7 @@ from p2pcodistill.simulation.scenario.file import load_scenario_table
 from p2pcodistill.simulation.scenario.graphs import implied_sites, on_each_graph, with_named_sites
 from p2pcodistill.simulation.scenario.groups import base_folder, in_its_group, listed_scenarios
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
-from p2pcodistill.simulation.scenario.synthetic import complete_table, numbered_sites
+from p2pcodistill.simulation.scenario.synthetic import complete_table
 
 INSTALLED_SCENARIOS = Path(__file__).parents[2] / "scenarios"
 
@@ -110,7 +112,7 @@ def _sites_of_topology(graphs: Sequence[str], own: object, base: Path) -> dict[s
         raise ConfigError(
             "there are no sites: list [[sites]], set num_sites, or choose a topology with a size, such as 'ring:8'"
         )
-    if list(members) == numbered_sites(len(members)):
+    if members == numbered_sites(len(members)):
         return {"num_sites": len(members)}
     return {"sites": [{"name": member} for member in members]}
 
@@ -123,7 +125,7 @@ def _resolve(scenario: ScenarioConfig, base: Path) -> ScenarioConfig:
         task = scenario.of_arm(arm).task.located_in(base).model_dump(mode="json")
         return arm.model_copy(update={"task": {key: task[key] for key in arm.task}})
 
-    scenario = scenario.with_topology_files(lambda path: str(base / path))
+    scenario = scenario.with_topology_files(lambda path: str(graph_path(path, base)))
     if scenario.has_script:
         group = scenario.group
         if shared := tuple(base / folder.expanduser() for folder in group.shared_folders):

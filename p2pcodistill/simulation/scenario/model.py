@@ -20,7 +20,9 @@ from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.config.site import GroupConfig
 from p2pcodistill.core.config.strict import NonNegativeInt, StrictModel, parse_model
-from p2pcodistill.core.topology.build import map_files
+from p2pcodistill.core.topology.build import build_topology, map_files
+from p2pcodistill.core.topology.graph import Topology
+from p2pcodistill.core.topology.named import DEFAULT_TOPOLOGY
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.sums.config import SumsConfig
@@ -82,7 +84,7 @@ class ScenarioConfig(StrictModel):
     """`processes`: real nodes on this machine. `virtual`: a discrete-event simulation in virtual time."""
     seeds: Annotated[tuple[NonNegativeInt, ...], Field(min_length=1)] = (0,)
     """Every arm runs once with each seed."""
-    topology: str = "full"
+    topology: str = DEFAULT_TOPOLOGY
     """Who teaches whom in codistilled arms: a named graph or schedule, or a graph file, as in a site's file. `pair`
     divides an even number of sites into separate pairs."""
     num_sites: Annotated[int, Field(ge=2, le=MAX_SITES)] | None = None
@@ -198,6 +200,10 @@ class ScenarioConfig(StrictModel):
         if arm.kind == "codistilled" and (arm.topology or self.topology) == PAIR and len(names) % 2 == 0:
             return [*itertools.batched(names, 2, strict=True)]
         return [names]
+
+    def graph_of(self, arm: ArmConfig) -> Topology:
+        """The arm's graph; that of its first pair, if it has several. Raises TopologyError."""
+        return build_topology(arm.topology or self.topology, self.components_of(arm)[0])
 
     def pool_of(self, arm: ArmConfig) -> tuple[str, ...]:
         """The sites whose data is pooled, in an arm with one site for all."""

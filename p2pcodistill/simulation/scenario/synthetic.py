@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from p2pcodistill.core.config.strict import NonNegativeInt, PositiveFloat, PositiveInt, StrictModel
+from p2pcodistill.core.topology.numbering import numbered_sites
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 
@@ -86,8 +87,3 @@ def complete_table(table: dict[str, Any]) -> dict[str, Any]:
             raise ConfigError('[synthetic] is for mode = "virtual": set that, or remove the table')
         table = table | {"arms": [{"name": SYNTHETIC_ARM, "kind": "codistilled"}]}
     return table
-
-
-def numbered_sites(num_sites: int) -> list[str]:
-    """The names of sites that are only given by their number, as in `ring:8`."""
-    return [str(index) for index in range(num_sites)]

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import json
+import shlex
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from p2pcodistill.core.config.codistillation import USUAL_MIN_EXCHANGES
 from p2pcodistill.report.against_alone import best_arms, is_harmed
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.summary import Summary
-from p2pcodistill.simulation.scenario.arms import ArmConfig
+from p2pcodistill.simulation.deploying import way_of
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 
 _OWN_ROWS = (
@@ -19,8 +19,10 @@ _OWN_ROWS = (
 )
 
 
-def advice(scenario: ScenarioConfig, summary: Summary, arms: Sequence[ArmResult]) -> list[str]:
-    """Which ways were left out, which of the others was best, and the flags and keys that select it."""
+def advice(
+    scenario: ScenarioConfig, summary: Summary, arms: Sequence[ArmResult], graph_flags: Sequence[str] = ()
+) -> list[str]:
+    """Which ways were left out, which of the others was best, and the flags and keys that select it with its graph."""
     if not (ways := summary.get("ways")):
         return []
     left_out = [name for name in scenario.report.extra_arms if all(arm.name != name for arm in scenario.arms)]
@@ -30,7 +32,7 @@ def advice(scenario: ScenarioConfig, summary: Summary, arms: Sequence[ArmResult]
         has_lost = any(of["arm"] in with_global_model and of["verdict"].endswith("worse") for of in ways)
         return [_OWN_ROWS] if has_lost else []
     if best := best_arms(ways, arms):
-        return told + _on_best(scenario, ways, best, arms)
+        return told + _on_best(scenario, ways, best, arms, graph_flags)
     if any(entry["verdict"] == "unknown" for entry in ways):
         return told
     untried = (
@@ -44,6 +46,7 @@ def _on_best(
     ways: Sequence[Mapping[str, Any]],
     best: Sequence[str],
     arms: Sequence[ArmResult],
+    graph_flags: Sequence[str],
 ) -> list[str]:
     """What to say of the first of the `best` ways."""
     name, *close = best
@@ -58,12 +61,12 @@ def _on_best(
             f"Since it took the least time, the best way was {name}" if is_timed else f"Just ahead was {name}"
         )
     arm = next(arm for arm in scenario.arms if arm.name == name)
-    flags, tables = _selection(scenario, arm)
+    flags, tables = way_of(scenario, arm)
     budgets = [history.state.budget for run in arms if run.name == name for history in run.sites.values()]
     if name in scenario.report.extra_arms and (budget := next(filter(None, budgets), None)):
         tables["global_model"]["num_tokens"] = budget.spent.budget_tokens  # it has pooled those of the script
-    if flags:
-        line += f", which p2pcodistill node {' '.join(flags)} selects"
+    if flags := [*flags, *graph_flags]:
+        line += f", which p2pcodistill node {shlex.join(flags)} selects"
     if any(map(is_harmed, own)):
         line += ", though not every site should take part"
     needs = [
@@ -72,30 +75,3 @@ def _on_best(
         if keys
     ]
     return [f"{line}.", *([f"In each site's file, write {'; and '.join(needs)}"] if needs else [])]
-
-
-def _selection(scenario: ScenarioConfig, arm: ArmConfig) -> tuple[list[str], dict[str, dict[str, Any]]]:
-    """The flags with which a node trains as in this `arm`, and by table, the keys that it needs beside them."""
-    run, flags, tables = scenario.of_arm(arm), [], {}
-    for name in ("codistillation", "frames", "global_model"):
-        common = getattr(scenario, name) if getattr(run, name) is not None else None
-        keys = {} if common is None else common.model_dump(mode="json", exclude_unset=True)
-        tables[name] = keys | (getattr(arm, name) or {})
-    keys, model = tables["codistillation"], run.global_model
-    if model is not None:
-        flags.append("--global-model")
-        keys.pop("wait_s", None)
-        if model.has_outer_optimizer:
-            flags.append(f"--outer-optimizer {tables['global_model'].pop('outer_optimizer')}")
-        is_usual = keys.get("min_exchanges") == USUAL_MIN_EXCHANGES and "exchange_interval_steps" not in keys
-        if model.wait_s and is_usual:
-            flags.append(f"--wait {model.wait_s:g}")
-            del keys["min_exchanges"]
-            tables["global_model"].pop("wait_s", None)
-        return flags, tables
-    if keys.get("averaging_share") == "auto":
-        flags.append("--average")
-        del keys["averaging_share"]
-    if keys.get("wait_s") and not keys.get("averaging_share"):
-        flags.append(f"--wait {keys.pop('wait_s'):g}")
-    return flags, tables

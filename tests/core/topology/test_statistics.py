@@ -132,7 +132,9 @@ def test_the_gap_takes_no_more_operations_than_it_may(monkeypatch):
 
         __array_priority__ = 1000
 
-    monkeypatch.setattr(statistics, "mixing_matrix", lambda *where: mixing_matrix(*where).view(Counted))
+    monkeypatch.setattr(
+        statistics, "mixing_matrix", lambda *where, **how: mixing_matrix(*where, **how).view(Counted)
+    )
     monkeypatch.setattr(statistics, "MAX_GAP_OPERATIONS", 20 * 2 * 16**3)
     spectral_gap(named("random-matching:3,40", 16))
     assert 0.8 * 20 * 2 * 16**3 < num_operations <= 20 * 2 * 16**3

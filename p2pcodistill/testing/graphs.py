@@ -1,0 +1,60 @@
+"""The graph of a test: a name, a file or a networkx graph, and the sites that it implies."""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Collection, Iterable, Mapping
+from pathlib import Path
+from typing import Any
+
+from p2pcodistill.core.topology.build import default_members, files_of
+from p2pcodistill.core.topology.file_graph import from_networkx
+from p2pcodistill.core.topology.numbering import are_numbered
+from p2pcodistill.core.topology.saving import save_graph
+from p2pcodistill.errors import ConfigError
+from p2pcodistill.testing.commands import NAMES, options_of
+
+_USUAL_NUM_SITES = 2
+
+
+def placed_sites(
+    sites: int | Iterable[str] | Mapping[str, Mapping[str, Any]] | None, topology: object, path: Path
+) -> tuple[dict[str, Mapping[str, Any]], dict[str, Any]]:
+    """Each site's name with its own options, and the keys that put all sites on the `topology`. A networkx graph is saved at
+    `path`. Raises UserError."""
+    if topology is None:
+        return options_of(_USUAL_NUM_SITES if sites is None else sites), {}
+    if not (sites is None or isinstance(sites, int)):
+        options = options_of(sites)
+        spec = _spec_of(topology, path, options)
+        nodes = default_members(spec) if files_of(spec) else None
+        return options, _keys(spec, nodes if nodes and {*nodes} <= {*options} else ())
+    spec = _spec_of(topology, path, ())
+    nodes = default_members(spec) or ()
+    if (files_of(spec) or len(nodes) > len(NAMES)) and sites in (None, len(nodes)):
+        return options_of(nodes), _keys(spec, nodes)
+    return options_of((len(nodes) or _USUAL_NUM_SITES) if sites is None else sites), _keys(spec, ())
+
+
+def _keys(spec: str, nodes: tuple[str, ...]) -> dict[str, Any]:
+    """Nodes sort their members by name, which would give site 10 the number 2."""
+    return {"topology": spec} | ({"members": [*nodes]} if are_numbered(nodes) else {})
+
+
+def _spec_of(topology: object, path: Path, members: Collection[str]) -> str:
+    if isinstance(topology, str | os.PathLike):
+        return str(os.fspath(topology))
+    import networkx  # late: few tests need it
+
+    if not isinstance(topology, networkx.Graph):
+        raise ConfigError(
+            f"topology is of the type {type(topology).__name__}: give a name, a path or a networkx graph"
+        )
+    graph = from_networkx(topology, members)
+    if not graph.nodes:
+        raise ConfigError("the networkx graph has no nodes: add one for each site")
+    for note in graph.notes:
+        print(f"p2pcodistill: {note}", file=sys.stderr)
+    save_graph(path, graph.nodes, graph.edges, graph.links)
+    return str(path)
