@@ -138,6 +138,8 @@ def way_of(scenario: ScenarioConfig, arm: ArmConfig) -> tuple[list[str], dict[st
     if keys.get("averaging_share") == "auto":
         flags.append("--average")
         del keys["averaging_share"]
+        if keys.get("burn_in_steps") == 0:  # the flag implies it
+            del keys["burn_in_steps"]
     if keys.get("wait_s") and not keys.get("averaging_share"):
         flags += ["--wait", f"{keys.pop('wait_s'):g}"]
     return flags, tables
@@ -150,6 +152,8 @@ def _keys_of(run: ScenarioConfig, name: str, table: StrictModel) -> dict[str, An
     if run.has_script:
         return keys
     suggested = {*run.task.suggested().get(name, ()), *run.task.suggested_with_global_model().get(name, ())}
+    if run.global_model is not None:
+        suggested.add("exchange_interval_steps")  # its default may be another one there
     for key in [key for key in keys if key not in suggested]:
         others = {each: value for each, value in keys.items() if each != key}
         with contextlib.suppress(ConfigError):  # the others need this key
