@@ -101,8 +101,8 @@ class HostileNode:
 
 
 def checkpoint_to_ruin(store: FrameStore, site: str) -> Sequence[StoredFrame]:
-    """The chain of the site's newest checkpoint. A site drops its old keyframe, so a teacher's of the same model will do.
-    Raises ConfigError."""
+    """The chain of the site's newest checkpoint. A site drops its old keyframe, so a teacher's of the same model will do, or
+    else its own newest delta frame alone. Raises ConfigError."""
     if not (own := store.frames(site)):
         raise ConfigError(
             f"{site} has not published a checkpoint yet, so none can be ruined: choose a later moment"
@@ -110,25 +110,32 @@ def checkpoint_to_ruin(store: FrameStore, site: str) -> Sequence[StoredFrame]:
     for chain in map(store.chain, (site, *sorted(store.origins))):
         if chain and chain[-1].signed.manifest.schema_hash == own[-1].signed.manifest.schema_hash:
             return chain
-    raise ConfigError(
-        f"{site} no longer stores a keyframe to ruin: choose an earlier moment, or mode=virtual"
-    )
+    return own[-1:]
 
 
 def ruin(chain: Sequence[StoredFrame], step: int) -> tuple[bytes, str, bytes]:
     """A keyframe (bytes, codec, schema hash) of `step`: the checkpoint of this `chain` with random weights.
 
-    Tensors with fewer than two dimensions are kept, because they may have to be positive.
+    Tensors with fewer than two dimensions are kept, because they may have to be positive. A delta frame without its
+    keyframe only tells their shapes, so they become ones.
     """
     import torch  # late: only this deed needs it
 
     from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
     from p2pcodistill.core.checkpoint.codec.encoder import encode_reference_keyframe
+    from p2pcodistill.core.checkpoint.codec.frames import read_header
     from p2pcodistill.core.checkpoint.codec.reference import Reference, checksum_tensors
+    from p2pcodistill.core.checkpoint.snapshot import METADATA, START
 
     held: Reference | None = None
-    for stored in chain:
-        held = decode_frame(stored.path.read_bytes(), held, max_bytes=_MAX_DECODED_BYTES)
+    if chain[0].signed.base is None:
+        for stored in chain:
+            held = decode_frame(stored.path.read_bytes(), held, max_bytes=_MAX_DECODED_BYTES)
+    else:
+        header = read_header(memoryview(chain[-1].path.read_bytes()), max_bytes=_MAX_DECODED_BYTES)
+        entries = [each for each in header.entries if each.name not in (START, METADATA)]
+        ones = {each.name: torch.ones(each.shape, dtype=each.wire_dtype) for each in entries}
+        held = Reference(step, ones, {each.name: each.dtype for each in entries}, header.aliases, 0)
     assert held is not None
     tensors = {
         name: torch.randn(tensor.shape).to(tensor.dtype)
