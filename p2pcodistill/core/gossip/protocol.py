@@ -49,6 +49,7 @@ from p2pcodistill.core.transport.bandwidth import LinkEstimate
 from p2pcodistill.errors import (
     ChecksumError,
     FloodedError,
+    NoRoomError,
     OversizedError,
     ReplayedError,
     SchemaMismatchError,
@@ -325,6 +326,8 @@ class Gossip:
                 return self._sessions.blame(peer, reason, num_times, now_s)
             case events.FetchRefused(frame_id, reason, why):
                 if (download := self._transfers.give_up(frame_id)) is not None:
+                    if reason == NoRoomError.reason:
+                        self._transfers.retry_later(download.origin, now_s)
                     refused = Report(node_events.Refused(download.origin, reason, why))
                     return [events.AbandonFrame(frame_id), *self._sharing.abandon(frame_id), refused]
             case events.ChainBroken(origin) if origin == self._site:

@@ -549,6 +549,21 @@ def test_a_frame_that_the_store_refuses_is_reported_and_the_next_is_fetched(site
     assert actions[-1] == BeginFetch(second.signed)
 
 
+def test_a_last_frame_that_found_no_room_is_asked_for_ever_more_rarely_until_it_fits(sites: Any) -> None:
+    tokyo, berlin = sites.node("tokyo", students=("berlin",)), sites.node("berlin", teachers=("tokyo",))
+    net, (first, last) = sites.net(tokyo, berlin), sites.chain("tokyo", 1)
+    for frame, berlin.refuses in ((first, None), (last, "no-room")):
+        tokyo.publish(frame)
+        net.settle()
+    for _ in range(120):
+        net.wait(1)
+    assert 3 <= len(berlin.refusals()) <= 6 and berlin.offered[-1:] != [last.signed]
+    berlin.refuses = None
+    for _ in range(61):
+        net.wait(1)
+    assert berlin.store.held("tokyo") == last.version
+
+
 # --- serving -------------------------------------------------------------------------------------------------
 
 

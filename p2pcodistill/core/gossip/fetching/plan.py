@@ -478,6 +478,11 @@ class Plan:
         self.frames.pop(0)
         self._drop_dangling()
 
+    def retry(self) -> None:
+        """The store may accept by now what it has refused."""
+        if not self.frames:
+            self._needs_path, self._num_requests = True, 0
+
     def lose_head(self) -> None:
         """Nobody can send the head."""
         head = self.frames.pop(0)

@@ -16,6 +16,7 @@ After an event, only what it has changed is worked out again: most events change
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping, Sequence
 
 from p2pcodistill.core.checkpoint.manifest import SignedManifest, Version
@@ -41,6 +42,8 @@ FASTER_FACTOR = 4.0
 """An origin whose link is this many times as fast as those of all others together is not held back to spare it."""
 OUTRUN_FACTOR = 2.0
 """To spare the origin's link, a chunk from a peer may take this many times as long as all the rest would from the origin."""
+FIRST_RETRY_S, MAX_RETRY_S = 5.0, 60.0
+"""A frame that a full disk has refused is asked for again after a pause that doubles within these limits."""
 
 
 class Transfers:
@@ -73,6 +76,9 @@ class Transfers:
         self._detours: dict[str, Detour] = {}  # by origin
         self._late_bytes: dict[str, int] = {}  # what peers that are not ready may still send
         self._plans = {origin: Plan(version) for origin, version in held.items()}
+        self._retries: dict[
+            str, tuple[float, float]
+        ] = {}  # by origin: when to ask again, and after what pause
         # What has changed since the last `next_actions`: plans, detours, downloads that may be asked for, and credit.
         self._moved: dict[str, None] = {}
         self._unreviewed: dict[str, None] = {}
@@ -363,6 +369,7 @@ class Transfers:
         plan = self._plans[download.origin]
         plan.download = None
         del self.downloads[frame_id]
+        self._retries.pop(download.origin, None)
         download.leads_further = plan.store(frame_id, download.frame.version, held)
         self._moved[download.origin] = None
         return download
@@ -379,8 +386,18 @@ class Transfers:
             self._moved[download.origin] = None
         return download
 
+    def retry_later(self, origin: str, now_s: float) -> None:
+        """The disk had no room for a frame. It may be the last of `origin`, after which nothing is announced any more."""
+        pause_s = min(2 * self._retries[origin][1], MAX_RETRY_S) if origin in self._retries else FIRST_RETRY_S
+        self._retries[origin] = now_s + pause_s, pause_s
+
     def tick(self, now_s: float) -> None:
-        """Time has passed: requests to silent peers are void."""
+        """Time has passed: requests to silent peers are void, and refused frames may be due again."""
+        for origin, (due_s, pause_s) in self._retries.items():
+            if now_s >= due_s and (plan := self._plans.get(origin)) is not None:
+                self._retries[origin] = math.inf, pause_s
+                plan.retry()
+                self._moved[origin] = None
         for peer, window in self._windows.items() if self.downloads else ():
             if window.is_stalled(now_s) or (window.is_dragging(now_s) and self._can_spare(peer, now_s)):
                 self._paces[peer].stall(now_s)
