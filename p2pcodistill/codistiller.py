@@ -78,6 +78,7 @@ class Codistiller(CoreCodistiller):
             self._result_spec,
             self._collaboration.attempt,
             self._planned_steps,
+            self.write_retries,
             has_consensus=testing.has_consensus,
         )
         if self._global is not None:
@@ -207,6 +208,12 @@ class Codistiller(CoreCodistiller):
             raise ConfigError(
                 "this site has only_tests, and trains nothing: if p2pcodistill.site().only_tests, let the script call "
                 "p2pcodistill.join(model, test=...).finish() in place of its training"
+            )
+        if method == "step" and self.has_global_model and self._finished_in and not self.stop_requested:
+            raise ConfigError(
+                "the script trains on after finish(), which has fixed the global model of all members: call finish() once, "
+                "after the last step. To go on from that model in a second stage, all sites run `p2pcodistill continue "
+                "FILE`, or add --set global_model.stage=2 to the node's command, and start their nodes again"
             )
         if self._has_global_weights:
             raise ConfigError(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Mapping
+from pathlib import Path
 from typing import Any
 
 from p2pcodistill.codistiller import Codistiller
@@ -25,7 +26,7 @@ class Updates:
     """
 
     def __init__(self, codistiller: Codistiller, step: int, num_steps: int | None) -> None:
-        self._codistiller, self._step = codistiller, step
+        self._codistiller, self._step, self._first_step = codistiller, step, step
         codistiller.plan_steps(num_steps if num_steps is not None and num_steps >= 0 else None)
         if codistiller.exchanging is not None:
             codistiller.exchanging.repeats_from_zero = not (step or codistiller.has_budget)
@@ -53,11 +54,20 @@ class Updates:
         elif (exchanging := self._codistiller.exchanging) is not None:
             exchanging.poll()  # shows the node that training goes on, and hears a request to stop
 
-    def finish(self, evaluate: Callable[[], float] | None) -> None:
-        """In place of `Codistiller.finish`. `evaluate` is None without validation data."""
+    def finish(self, evaluate: Callable[[], float] | None, folder: Path | None = None) -> None:
+        """In place of `Codistiller.finish`. `evaluate` is None without validation data. The trainer saves the final model
+        into `folder` next."""
+        codistiller = self._codistiller
         if self._is_repeating:
+            if self._step > self._first_step and not codistiller.stop_requested:
+                codistiller.ending.save_replaced(self._step, is_uncounted=True)
             self._drop_progress()
-        self._codistiller.finish(*(() if evaluate is None else (evaluate,)), has_trainer=True)
+        codistiller.finish(*(() if evaluate is None else (evaluate,)), has_trainer=True)
+        if folder is not None and not codistiller.context.ranks.rank:
+            trained = (each for each in codistiller.context.model.parameters() if each.requires_grad)
+            codistiller.write_retries.await_room(
+                folder, sum(each.numel() * each.itemsize for each in trained)
+            )
 
     def lacks_final_loss(self) -> bool:
         """After `finish`, on every rank: whether the trainer should validate its model, and log that."""

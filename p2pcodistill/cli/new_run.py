@@ -1,4 +1,4 @@
-"""The command with which a site begins a new training, once its run has finished or holds earlier training."""
+"""How a site goes on or begins a new training, once its run has finished, has failed, or holds earlier training."""
 
 from __future__ import annotations
 
@@ -10,10 +10,11 @@ from typing import TYPE_CHECKING
 from p2pcodistill.cli.hooks import hooks_of
 from p2pcodistill.cli.parsing import command_with
 from p2pcodistill.core.words import named, next_run_name
-from p2pcodistill.errors import GroupError
+from p2pcodistill.errors import GroupError, UserError
 
 if TYPE_CHECKING:
     from p2pcodistill.assembly.config import NodeConfig
+    from p2pcodistill.assembly.state import SiteState
     from p2pcodistill.core.telemetry.node_events import EarlierTrainingFound
     from p2pcodistill.core.telemetry.records import Record
 
@@ -31,6 +32,28 @@ def advising_new_run(
         if not is_refused():
             raise
         raise GroupError(f"{error}. {_new_run(words, config, base_folder)}") from None
+
+
+@contextlib.contextmanager
+def naming_saved_weights(folder: Path, read: Callable[[], SiteState]) -> Iterator[None]:
+    """If the node ends with an error, add what has become of the script's weights. `read` returns the site's state."""
+    try:
+        yield
+    except UserError as error:
+        from p2pcodistill.report.unkept import set_aside_lines  # late: a node starts sooner without it
+
+        if not (state := read()).is_refused and (lines := [*set_aside_lines(folder, state)]):
+            if state.is_fixed:
+                lines.append("A new training needs a new run.")
+            else:
+                start = (
+                    "resumes from the script's last checkpoint"
+                    if state.has_checkpoints
+                    else "starts the script again"
+                )
+                lines.append(f"To go on, remove the cause, and run the same command: it {start}.")
+            error.args = ("\n".join([str(error), *lines]),)
+        raise
 
 
 def earlier_training_lines(
@@ -62,6 +85,12 @@ def tell_what_comes_back(record: Record, words: Sequence[str], config: NodeConfi
             f"have removed or corrected. {_clean_start(words, config, base_folder)}",
             flush=True,
         )
+
+
+def after_replacement(words: Sequence[str], config: NodeConfig, base_folder: Path) -> list[str]:
+    """How to go on if a finished run has kept its result in place of a new training."""
+    stage = ["To go on from the global model instead, see `p2pcodistill continue --help`."]
+    return [*_clean_start(words, config, base_folder).split("\n"), *stage * bool(config.global_model)]
 
 
 def another_training(config: NodeConfig) -> str:

@@ -13,7 +13,12 @@ from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.assembly.features import feature, used_by
 from p2pcodistill.cli.hooks import CommandHooks
-from p2pcodistill.cli.new_run import advising_new_run, another_training, tell_what_comes_back
+from p2pcodistill.cli.new_run import (
+    advising_new_run,
+    another_training,
+    naming_saved_weights,
+    tell_what_comes_back,
+)
 from p2pcodistill.cli.node_ranks import GROUP_KEYS, add_ranks, ranks_in_words, use_device, with_group_flags
 from p2pcodistill.cli.parsing import (
     CommandParser,
@@ -308,7 +313,10 @@ def _node(options: argparse.Namespace) -> int:
                 print(f"p2pcodistill: {line}", file=sys.stderr)
             if config.could_average and node.has_teachers and not (options.evaluate or options.describe):
                 print(_COULD_AVERAGE)
-            with advising_new_run(options.words, config, base_folder, lambda: node.state.is_refused):
+            with (
+                naming_saved_weights(node.run_folder, lambda: node.state),
+                advising_new_run(options.words, config, base_folder, lambda: node.state.is_refused),
+            ):
                 while (outcome := await node.run(train_baseline if tells_gain else None)) is RESTARTING:
                     node = node.successor()
                     if baseline is not None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.state import SiteState, read_state
-from p2pcodistill.cli.new_run import another_training, earlier_training_lines
+from p2pcodistill.cli.new_run import after_replacement, another_training, earlier_training_lines
 from p2pcodistill.cli.output import drop_output
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE
 from p2pcodistill.core.telemetry.state.ending import shows_finish
@@ -23,6 +23,7 @@ from p2pcodistill.report.site_result import figure_lines, gain_lines, site_warni
 from p2pcodistill.report.teaching import sources_in_words
 from p2pcodistill.report.terminal.last_screen import LastScreen
 from p2pcodistill.report.time_shares import time_lines
+from p2pcodistill.report.unkept import missing_steps_lines, set_aside_lines
 
 _MAX_ESTIMATE_LINES = 10
 _UNMEASURED = "The gain against training alone is unmeasured: repeat this with --baseline."
@@ -41,8 +42,11 @@ def show_result(
     `has_model`, it only took sums. `is_repeated`: the run had finished before, and the command has made no step."""
     state = read_state(folder / EVENTS_FILE)
     tables, result = list[str](), list[str]()
+    base_folder, aside = file.parent if file else Path(), [*set_aside_lines(folder, state)]
+    is_replaced = bool(aside and state.set_aside and state.set_aside.cause == "replaced")
     if state.has_finished and has_model and not config.only_relays:
         result += [*figure_lines(state, str(file or "FILE")), *sources_in_words(state)]
+        result += [] if is_repeated or is_replaced or config.uses_task else missing_steps_lines(state)
         result += time_lines(state, config)
         tables += filter(None, ["\n".join(estimates_of(state, _MAX_ESTIMATE_LINES))])
         if state.tested or state.consensus:
@@ -56,7 +60,6 @@ def show_result(
         # A stop has ended its wait for other sites.
         result, warnings = [*model_lines(folder, state, None)], site_warnings(state)
     if result and state.earlier_training is not None:
-        base_folder = file.parent if file else Path()
         warnings[:0] = earlier_training_lines(state.earlier_training, words, config, base_folder)
     headline = []
     if state.unsaved_model is not None and not config.uses_task:  # which has a file of its own
@@ -65,9 +68,11 @@ def show_result(
     if is_repeated and state.has_finished:
         result[:0] = [f"This run had finished before, so no step was made. {another_training(config)}"]
     if result or headline:
-        (result or headline).extend(earlier_lines(folder, state))
+        named = Path(state.set_aside.path).name if aside and state.set_aside else ""
+        (result or headline).extend(earlier_lines(folder, state, but=named))
     if state.state == "stopped" and config.trains and has_model and config.study is None:
         result += _going_on(state)
+    result += [*aside, *(after_replacement(words, config, base_folder) if is_replaced else ())]
     try:
         LastScreen(tables, result, warnings, [_folder_line(config, folder)], headline).show(
             sys.stdout, sys.stderr

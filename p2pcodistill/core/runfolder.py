@@ -17,7 +17,7 @@
     set-aside/       what training had left whenever it began again; only the user deletes this
   kept-model.safetensors  the result, for `p2pcodistill.load_weights`
   earlier-results/   results whose place a later one has taken (results/writing.py); only the user deletes this
-  interrupted-model.safetensors  the weights at a KeyboardInterrupt
+  interrupted-model.safetensors, replaced-model.safetensors  trained weights that are no result (results/unkept.py)
   exports.json       where a library's trainer has saved the result in its own format
   model.safetensors  the final model of a built-in task
   model/             the final model instead, if a pretrained one was fine-tuned: a folder for `from_pretrained`
@@ -65,6 +65,7 @@ STUDY_FILE = "study.json"
 """Likewise, in the folder of a study."""
 KEPT_MODEL_FILE = "kept-model.safetensors"
 INTERRUPTED_MODEL_FILE = "interrupted-model.safetensors"
+REPLACED_MODEL_FILE = "replaced-model.safetensors"
 EARLIER_FOLDER = "earlier-results"
 CONSENSUS_FILE = "consensus.safetensors"
 OWN_MODEL_FILE = "own-model.safetensors"
@@ -94,7 +95,8 @@ _KNOWN_BY = {
 _WRITTEN = (
     *_SAVED_MODELS,
     *(*_KNOWN_BY, BASELINE_FOLDER, "outbox", "checkpoints/*.part", "cross-site", "token-ids", "link"),
-    *(EVENTS_FILE, "group.json", "group*.log", "group-*", EARLIER_FOLDER, INTERRUPTED_MODEL_FILE),
+    *(EVENTS_FILE, "group.json", "group*.log", "group-*", EARLIER_FOLDER),
+    *(INTERRUPTED_MODEL_FILE, REPLACED_MODEL_FILE),
     *(START_FILE, CONSENSUS_FILE, RECOMMENDATION_FILE, PREDICTIONS_FILE, f"own-{PREDICTIONS_FILE}"),
     *("vocabulary.json", "evaluation.json", "site-intercepts.json", "table1.csv", "table1.html"),
 )
@@ -103,12 +105,22 @@ _FIRST_EVENT = re.compile(rb'{"event":"[\w-]+","time_unix_s":')
 _OF_A_LONGER_RUN = ("members", "stage", "task.data", "task.held_out", "training.num_steps")
 _GLANCE_S = 0.05
 FULL_DISK = "the disk with the run folder is full, or the quota on it"
+WRITE_PATIENCE_S, RETRY_S = 60.0, 2.0
+"""For how long, and how often, a write that fails at the end of a run is tried again."""
 _NO_ROOM = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 def is_full_disk(error: OSError) -> bool:
     """Whether the disk, or the user's quota on it, is full."""
     return error.errno in _NO_ROOM
+
+
+def awaiting_disk(what: str, error: OSError) -> str:
+    """The warning while the site tries again to write `what`."""
+    why = FULL_DISK if is_full_disk(error) else error.strerror or error
+    return (
+        f"the site waits to write {what}: {why}. Make room there, or mend the disk: the write is tried again"
+    )
 
 
 def lock_folder(path: Path, user: str) -> IO[bytes]:

@@ -31,6 +31,7 @@ from p2pcodistill.lightning.budget import Budget
 from p2pcodistill.lightning.checkpoints import Checkpoints
 from p2pcodistill.lightning.ending import (
     end_training,
+    last_checkpoint,
     on_trial,
     save_at_stop,
     save_results,
@@ -260,7 +261,8 @@ class Codistillation(Callback):  # type: ignore[misc]
         # With a correction, the validation loss is for the classes of all sites, and would blame members for theirs.
         is_fair = can_validate and codistiller.logit_shift is None
         with on_trial(trainer, self):
-            self._updates.finish((lambda: validate(trainer)) if is_fair else None)
+            folder = last_checkpoint(trainer).parent if trainer.checkpoint_callbacks else None
+            self._updates.finish((lambda: validate(trainer)) if is_fair else None, folder)
         self._can_validate = can_validate and not codistiller.stop_requested
         self._has_new_weights = (
             self._updates.lacks_final_loss() if can_validate else codistiller.ending.has_changed

@@ -14,6 +14,7 @@ from p2pcodistill.core.runfolder import (
     EARLIER_FOLDER,
     EVENTS_FILE,
     INTERRUPTED_MODEL_FILE,
+    REPLACED_MODEL_FILE,
     RunPaths,
 )
 from p2pcodistill.core.words import counted, next_run_name, whole
@@ -21,6 +22,10 @@ from p2pcodistill.report.sample import lone_advice
 from p2pcodistill.results.writing import earlier_results
 
 _MAX_EARLIER = 6
+_NO_RESULTS = {
+    INTERRUPTED_MODEL_FILE: "The weights of an interrupted training are",
+    REPLACED_MODEL_FILE: "The weights of a repeated training are",
+}
 
 
 def model_lines(folder: Path, state: SiteState, entry: Mapping[str, Any] | None) -> Iterator[str]:
@@ -74,23 +79,19 @@ def unsaved_lines(folder: Path, state: SiteState, run: str | None) -> Iterator[s
         yield f"Unless the script has saved the model itself, correct that, and {resumes * state.has_checkpoints}{anew}."
 
 
-def earlier_lines(folder: Path, state: SiteState) -> Iterator[str]:
-    """The earlier results in the run `folder`, and beside the models that a trainer has saved."""
+def earlier_lines(folder: Path, state: SiteState, *, but: str = "") -> Iterator[str]:
+    """The earlier results in the run `folder`, and beside the models that a trainer has saved, `but` for the file of this
+    name."""
     step = state.kept_model.step if state.kept_model else state.step
     homes = dict.fromkeys(
         each.resolve() for each in (folder, *(each.parent for each in read_exports(folder, step).values()))
     )
     for home in homes:
-        found = earlier_results(home)
+        found = [each for each in earlier_results(home) if each != home / but]
         if (num_more := len(found) - _MAX_EARLIER) > 0:
             yield f"{counted(num_more, 'earlier result')} more: see {_short(home / EARLIER_FOLDER)}"
         for each in found[-_MAX_EARLIER:]:
-            words = (
-                "The weights of an interrupted training are"
-                if each.name == INTERRUPTED_MODEL_FILE
-                else "An earlier result is"
-            )
-            yield f"{words} in {_short(each)}"
+            yield f"{_NO_RESULTS.get(each.name, 'An earlier result is')} in {_short(each)}"
 
 
 def task_model_lines(folder: Path, state: SiteState, task: str) -> list[str]:

@@ -16,6 +16,7 @@ from p2pcodistill.core.codistill.ending import Conclusion
 from p2pcodistill.core.distributed.meeting import awaiting_rank_zero
 from p2pcodistill.core.models.copying import buffers_of
 from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.models.sharding import has_shards
 from p2pcodistill.core.strategies.averaging.batch_norm import share_statistics
 from p2pcodistill.core.strategies.averaging.strategy import Averaging
 from p2pcodistill.core.strategies.base import Context
@@ -45,22 +46,49 @@ class WriteAndTest(Conclusion):
     ) -> None:
         self._context, self._run, self._site, self._kept = context, run, testing.site, kept
         self._averaging, self._global = averaging, global_model
+        self._is_unsaved = False
         self.tester = Tester(testing.test, context, kept, is_reported=is_connected)
         self.cross_site = testing.across_sites(context, kept.attempt, self.tester)
         if self.cross_site is not None:
             self.only_tests, self.needs_others = self.cross_site.only_tests, True
 
+    def note_update(self) -> None:
+        """See `Conclusion`."""
+        self._is_unsaved = True
+
     def recall(self, step: int) -> bool:
         """The node of a global model holds all that the model is made of."""
-        return self.cross_site is not None and self._global is None and self.cross_site.recall(step)
+        if self.cross_site is None or self._global is not None:
+            return False
+        return self.cross_site.recall(step, lambda: self.save_replaced(step))
 
     def restore(self, step: int) -> bool:
         """See `Conclusion`."""
-        return self._kept.restore(step, self._global_digest)
+        return self._kept.restore(step, self._global_digest, lambda: self.save_replaced(step))
 
-    def save_interrupted(self, step: int) -> None:
+    def save_after_error(self, step: int, error: str) -> None:
         """See `Conclusion`."""
-        self._kept.save_interrupted(step)
+        if self._take_unsaved():
+            self._kept.unkept.save_after_error(step, error)
+
+    def save_after_stop(self, step: int, *, is_checkpointed: bool) -> None:
+        """See `Conclusion`."""
+        if self._take_unsaved():
+            if has_shards(self._context.model):
+                is_checkpointed = self._context.ranks.broadcast_object(is_checkpointed)
+            if not is_checkpointed:
+                self._kept.unkept.save_after_stop(step)
+
+    def save_replaced(self, step: int) -> None:
+        """See `Conclusion`."""
+        if self._take_unsaved():
+            with awaiting_rank_zero(self._context.ranks, "replacing"):
+                self._kept.unkept.save_replaced(step)
+
+    def _take_unsaved(self) -> bool:
+        """Whether the model has updates of this launch that no file has. The caller sees to them."""
+        is_unsaved, self._is_unsaved = self._is_unsaved, False
+        return is_unsaved
 
     @property
     def _global_digest(self) -> str | None:
@@ -82,7 +110,11 @@ class WriteAndTest(Conclusion):
         kept, digest = self._kept, self._global_digest
         if kept.step != step and not self.only_tests:
             with awaiting_rank_zero(self._context.ranks):
-                if not kept.spares(step, digest, has_changed=has_changed):
+                is_unsaved = self._take_unsaved()
+                if kept.spares(step, digest, has_changed=has_changed):
+                    if is_unsaved:
+                        kept.unkept.save_replaced(step)
+                else:
                     is_global = digest is not None and not is_partial
                     kept.save(step, has_changed=has_changed, is_global=is_global, global_digest=digest or "")
         return self._kept.is_fixed

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 from p2pcodistill.core.config.strict import StrictModel
@@ -47,6 +48,23 @@ class ModelNotSaved(Event, name="model-not-saved"):
     """Whether no such site writes that file, whatever its weights and its disk."""
     may_follow: bool = False
     """Whether rank 0 tries again as it exits, when it may no longer reach the node. Any file at `path` is then that one."""
+
+
+class WeightsSetAside(Event, name="weights-set-aside"):
+    """The weights after `step` updates do not become the result, and are at `path` unless there is a `failure`.
+
+    The `cause` is `error`, `stop`, or `replaced` for an earlier result that has taken their place."""
+
+    step: int
+    path: str
+    cause: str
+    error: str = ""
+    """The type of the exception."""
+    failure: str = ""
+
+    def failed(self, failure: BaseException) -> WeightsSetAside:
+        """The same for weights that this `failure` has kept from being saved."""
+        return replace(self, failure=str(failure) or type(failure).__name__)
 
 
 class ModelTested(Event, name="model-tested"):

@@ -1,8 +1,5 @@
 """Writes the model that a site has kept into its run folder.
 
-The file holds all that has changed since `join`, and the persistent buffers. Of the rest, such as the base of adapters, it
-has `fingerprints`, by which `loading` notices a model that was built otherwise.
-
 The script may have yet to save its own file, which must not fail for ours. So if the disk is short, ours waits for the exit.
 """
 
@@ -10,10 +7,9 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import functools
 import os
 import shutil
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -21,34 +17,27 @@ from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.snapshot import own_tensors
 from p2pcodistill.core.codistill.attempt import Attempt
+from p2pcodistill.core.codistill.write_retries import WriteRetries
 from p2pcodistill.core.distributed.meeting import have_all_met
-from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.distributed.whole import Whole, gathered, require_room
+from p2pcodistill.core.distributed.whole import Whole, require_room
 from p2pcodistill.core.group.host_memory import spare_bytes
 from p2pcodistill.core.models.copying import in_training_mode
-from p2pcodistill.core.models.garbage import without_collections
-from p2pcodistill.core.models.local import SMALL_BUFFER_BYTES
 from p2pcodistill.core.models.sharding import has_shards
-from p2pcodistill.core.runfolder import INTERRUPTED_MODEL_FILE, KEPT_MODEL_FILE
+from p2pcodistill.core.runfolder import KEPT_MODEL_FILE
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.errors import MalformedError, NonFiniteError
 from p2pcodistill.results import weights
-from p2pcodistill.results.changes import Changes, checksum_of, is_plain, is_writable, transient_buffers
+from p2pcodistill.results.changes import Changes, is_plain, transient_buffers
 from p2pcodistill.results.events import ModelNotSaved, ModelSaved, ResultSpec
-from p2pcodistill.results.fingerprints import are_same, fingerprint_of
+from p2pcodistill.results.model_file import SAVING_ERRORS, Contents, ModelReader, UnwritableError
+from p2pcodistill.results.unkept import UnkeptWeights
 from p2pcodistill.results.writing import require_room_for_another, retire, write_result
 
-_BASE_BYTES = 1 << 25
-"""Unchanged buffers count as a base if together they have more than this, and more than the rest of the file."""
 _COPY_SHARE = 0.25
 """Of the host's spare memory, for weights that wait for the exit. The script's own save may need copies, too."""
 _TOPIC = "kept model"
 _WAITING: dict[KeptModel, None] = {}
 """Those whose files wait for the exit, in that order."""
-
-
-class _UnwritableError(OSError):
-    """See `ModelNotSaved.is_unwritable`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,15 +61,18 @@ class KeptModel:
         spec: ResultSpec | None,
         attempt: Attempt,
         planned_steps: Callable[[], int],
+        retries: WriteRetries,
         *,
         has_consensus: bool,
     ) -> None:
         self._context, self._spec, self.attempt, self._planned_steps = context, spec, attempt, planned_steps
         self.changes = Changes(context.model if spec or has_consensus else nn.Module(), context.ranks)
-        buffers = {} if context.ranks.rank or spec is None else transient_buffers(context.model)
-        self._transient = {
-            name: (each.dtype, checksum_of(each), fingerprint_of(each)) for name, each in buffers.items()
-        }
+        self._retries = retries
+        self._reader = ModelReader(
+            context.model, context.ranks, self.changes, watches_buffers=spec is not None
+        )
+        self.unkept = UnkeptWeights(context, spec, self._reader, self._describe, retries)
+        """Saves trained weights that do not go into this file."""
         self._found: weights.Header | None = None
         self._first_update: int | None = None
         self._has_room = self._is_new = self._has_saved = False
@@ -166,8 +158,9 @@ class KeptModel:
                 self._is_intact = _holds(self._spec.run_folder / KEPT_MODEL_FILE, self._earlier)
         return is_final and bool(self._is_intact)
 
-    def restore(self, step: int, global_digest: str | None) -> bool:
-        """On every rank: load the file if it `is_given_again`. Another ending would take another mean."""
+    def restore(self, step: int, global_digest: str | None, before: Callable[[], None]) -> bool:
+        """On every rank: load the file if it `is_given_again`, after a call of `before`. Another ending would take another
+        mean."""
         context, ranks = self._context, self._context.ranks
         # Without a global model, a script may call `finish` on rank 0 alone.
         if self._spec is None or (
@@ -181,6 +174,7 @@ class KeptModel:
             return False  # some ranks of a job do not see the run folder
         from p2pcodistill.results.loading import load_weights  # late: few endings need it
 
+        before()
         load_weights(context.model, self._spec.run_folder)
         return True
 
@@ -232,9 +226,10 @@ class KeptModel:
         )
         saved = ModelSaved(step, str(spec.run_folder / KEPT_MODEL_FILE), has_changed)
         try:
-            with in_training_mode(model):
-                self._write(model, header, Path(saved.path), saved)
-        except (OSError, RuntimeError, MemoryError, NonFiniteError) as error:
+            with self._reader.read(model, header, spec.run_folder) as contents:
+                if contents is not None:
+                    self._write(model, contents, saved)
+        except SAVING_ERRORS as error:
             if has_shards(model) and isinstance(error, RuntimeError | MemoryError):
                 raise  # the other ranks may be in a collective
             if not context.ranks.rank:
@@ -243,23 +238,6 @@ class KeptModel:
             self._tell_failure(saved, error)
         else:
             self._tell_success(saved)
-
-    def save_interrupted(self, step: int) -> None:
-        """Write the student under a name of its own, since it is no result. A sharded one needs all ranks."""
-        context, model, spec = self._context, self._context.model, self._spec
-        if spec is None or not step or (context.ranks.rank and not has_shards(model)):
-            return
-        path = spec.run_folder / INTERRUPTED_MODEL_FILE
-        try:
-            if has_shards(model) and not have_all_met(context.ranks, context.teachers.device):
-                raise OSError("the model is sharded, and not all ranks have been interrupted")
-            with in_training_mode(model):
-                self._write(model, self._describe(spec, step), path, None)
-            told = f"its weights are in {path}, which p2pcodistill.load_weights takes"
-        except (OSError, RuntimeError, MemoryError, NonFiniteError) as error:
-            told = f"its weights were not saved: {error}"
-        if not context.ranks.rank:
-            context.warn(f"the script was interrupted after step {step}, so the run has not finished; {told}")
 
     def _describe(self, spec: ResultSpec, step: int) -> weights.Header:
         return weights.Header(
@@ -273,69 +251,37 @@ class KeptModel:
             local=tuple(sorted(self._context.teachers.student.local)),
         )
 
-    def _has_changed(self, name: str, buffer: Tensor) -> bool:
-        """Whether this non-persistent `buffer` has changed since `join`, other than by a cast."""
-        if name not in self._transient:
-            return self._spec is not None
-        dtype, checksum, told = self._transient[name]
-        if buffer.dtype == dtype:
-            return checksum_of(buffer) != checksum
-        return told is not None and (now := fingerprint_of(buffer)) is not None and not are_same(told, now)
+    def _write(self, model: nn.Module, contents: Contents, saved: ModelSaved) -> None:
+        """If it fails, the result may wait for the exit."""
+        path = Path(saved.path)
 
-    @without_collections()
-    def _write(self, model: nn.Module, header: weights.Header, path: Path, saved: ModelSaved | None) -> None:
-        """The result, which is then `saved`, may wait for the exit."""
-        tensors = dict(own_tensors(model))
-        left_out, first_names = _to_leave_out(tensors, self.changes.unchanged(model)), dict[int, str]()
-        firsts = {name: first_names.setdefault(id(each), name) for name, each in tensors.items()}
-        held = {firsts[name] for name in tensors.keys() - left_out}
-        left_out = {name for name in left_out if firsts[name] not in held}  # it may have been tied since
-        if odd := [name for name in held if not is_plain(tensors[name])]:
-            raise _UnwritableError(f"{min(odd)!r} is no plain tensor")
-        plain = {name: tensors[name] for name in first_names.values() if is_plain(tensors[name])}
-        with gathered(self._context.ranks if has_shards(model) else Ranks(), plain) as wholes:
-            if wholes is None:
-                return
-            if not os.access(path.parent, os.W_OK | os.X_OK):  # a job may run under another account
-                raise _UnwritableError("rank 0 does not see the node's run folder, or may not write to it")
-            described = {firsts[name] for name in left_out}
-            prints = {name: fingerprint_of(tensors[name], wholes.get(name)) for name in sorted(described)}
-            transient = transient_buffers(model)
-            buffers = [
-                name for name, each in transient.items() if is_plain(each) and self._has_changed(name, each)
-            ]
-            found = {
-                "buffers": tuple(buffers),
-                "aliases": {name: to for name, to in firsts.items() if name != to and name not in left_out},
-                "left_out": {name: prints[firsts[name]] for name in sorted(left_out)},
-                "transient": {
-                    name: fingerprint_of(each) for name, each in transient.items() if name not in buffers
-                },
-            }
-            header = header.model_copy(update=found)
-            stored = {name: _checked(name, tensors[name], wholes[name]) for name in sorted(held)}
-            stored = dict(sorted((stored | {name: Whole.of(transient[name]) for name in buffers}).items()))
-            if saved is None:
-                _store(stored, header, path, num_files=1)
-                return
+        def write() -> OSError | None:
+            """Returns the error of a disk that only has room for the script's own file, which is no reason to wait."""
             try:
-                self._is_new = _store(stored, header, path, num_files=2, replaces_draft=self._is_new)
-            except OSError:
-                header = header.model_copy(update={"digest": weights.digest_of(stored.items())})
-                with contextlib.suppress(MalformedError):
-                    if _holds(path, header):  # as after a restart at the last step
-                        return
-                self._defer(model, stored, header, saved)
+                self._is_new = _store(contents, path, num_files=2, replaces_draft=self._is_new)
+            except OSError as error:
+                with contextlib.suppress(MalformedError):  # as after a restart at the last step
+                    if _holds(path, contents.header.model_copy(update={"digest": contents.digest()})):
+                        return None
+                if contents.num_bytes <= shutil.disk_usage(path.parent).free < 2 * contents.num_bytes:
+                    return error
                 raise
+            return None
 
-    def _defer(
-        self, model: nn.Module, stored: Mapping[str, Whole], header: weights.Header, saved: ModelSaved
-    ) -> None:
+        try:
+            if (shortage := self._retries(path, write)) is not None:
+                raise shortage
+        except OSError:
+            self._defer(model, contents, saved)
+            raise
+
+    def _defer(self, model: nn.Module, contents: Contents, saved: ModelSaved) -> None:
         """A copy outlasts whatever the script does to its model, and the ranks that have the shards."""
-        has_memory = sum(each.nbytes for each in stored.values()) <= _COPY_SHARE * spare_bytes()
+        has_memory = contents.num_bytes <= _COPY_SHARE * spare_bytes()
         if has_memory or not has_shards(model):
-            copies = {name: each.tensor() for name, each in stored.items()} if has_memory else None
-            self._deferred = _Deferred(header, model, [*stored], copies, saved, os.getpid())
+            copies = {name: each.tensor() for name, each in contents.tensors.items()} if has_memory else None
+            header = contents.header.model_copy(update={"digest": contents.digest()})
+            self._deferred = _Deferred(header, model, [*contents.tensors], copies, saved, os.getpid())
             atexit.register(self.save_deferred)
             _WAITING[self] = None
 
@@ -355,12 +301,13 @@ class KeptModel:
                     own_tensors(deferred.model)
                 )
                 names = [name for name in deferred.names if name in tensors and is_plain(tensors[name])]
-                stored = {name: Whole.of(tensors[name]) for name in names}
-                if weights.digest_of(stored.items()) != deferred.header.digest:
+                contents = Contents({name: Whole.of(tensors[name]) for name in names}, deferred.header)
+                if contents.digest() != deferred.header.digest:
                     raise OSError(
                         "the disk was short at finish(), and the script has changed the weights since"
                     )
-                _store(stored, deferred.header, Path(deferred.saved.path), num_files=1)
+                path = Path(deferred.saved.path)
+                self._retries(path, lambda: _store(contents, path, num_files=1))
         except (OSError, RuntimeError, MemoryError) as error:
             self._tell_failure(deferred.saved, error)
         else:
@@ -377,7 +324,7 @@ class KeptModel:
         )
         if isinstance(error, NonFiniteError):
             failure = replace(failure, why=f"training has diverged, so {failure.why}", has_diverged=True)
-        elif isinstance(error, _UnwritableError):
+        elif isinstance(error, UnwritableError):
             failure = replace(failure, is_unwritable=True)
         elif self._deferred is not None:
             why = f"{saved.path} was not written by finish(), and is tried once more as the script exits: {error}"
@@ -393,43 +340,12 @@ def save_all_deferred() -> None:
         each.save_deferred()
 
 
-def _to_leave_out(tensors: Mapping[str, Tensor], unchanged: Collection[str]) -> set[str]:
-    """The `unchanged` weights, what could not be loaded, and large buffers that amount to a base."""
-    left_out = {
-        name
-        for name in unchanged
-        if isinstance(tensors[name], nn.Parameter) or not is_writable(tensors[name])
-    }
-    sizes = {
-        name: each.numel() * each.itemsize
-        for name, each in tensors.items()
-        if name not in left_out and is_plain(each)
-    }
-    large = {name for name in sizes if name in unchanged and sizes[name] >= SMALL_BUFFER_BYTES}
-    num_bytes = sum(sizes[name] for name in large)
-    return left_out | large if num_bytes > max(_BASE_BYTES, sum(sizes.values()) - num_bytes) else left_out
-
-
-def _checked(name: str, tensor: Tensor, whole: Whole) -> Whole:
-    """A buffer may be infinite by design, as a mask is."""
-    is_learnt = isinstance(tensor, nn.Parameter) or name.endswith(("running_mean", "running_var"))
-    return whole.finite(name) if is_learnt else whole
-
-
-def _store(
-    tensors: Mapping[str, Whole],
-    header: weights.Header,
-    path: Path,
-    *,
-    num_files: int,
-    replaces_draft: bool = False,
-) -> bool:
+def _store(contents: Contents, path: Path, *, num_files: int, replaces_draft: bool = False) -> bool:
     """`write_result`, if the disk has room for so many such files."""
     for left in (*path.parent.glob(".*.part"), *path.parent.glob("cross-site/.*.part")):  # by a kill
         shutil.rmtree(left, ignore_errors=True)
-    require_room(path.parent, num_files * sum(each.nbytes for each in tensors.values()))
-    write = functools.partial(weights.save, tensors, header, with_digest=True)
-    return write_result(path, write, replaces_draft=replaces_draft)
+    require_room(path.parent, num_files * contents.num_bytes)
+    return write_result(path, contents.save, replaces_draft=replaces_draft)
 
 
 def _holds(path: Path, header: weights.Header) -> bool:

@@ -19,6 +19,7 @@ from p2pcodistill.results.events import (
     ModelNotTested,
     ModelSaved,
     ModelTested,
+    WeightsSetAside,
     model_in_words,
 )
 
@@ -42,6 +43,8 @@ class ResultStatus(CoreState):
     untested: dict[str, ModelNotTested] = field(default_factory=dict)
     kept_model: ModelSaved | None = None
     unsaved_model: ModelNotSaved | None = None
+    set_aside: WeightsSetAside | None = None
+    """The last weights that were no result, since the node has started; None once a later launch has made up for them."""
     testing_members: tuple[str, ...] = ()
     _of_last_launch: tuple[dict[str, Cell], ModelSaved | None, ModelNotSaved | None] | None = None
 
@@ -53,6 +56,8 @@ class ResultStatus(CoreState):
                 self._of_last_launch = self.tested, self.kept_model, self.unsaved_model
                 self.tested, self.untested = {}, {}
                 self.kept_model = self.unsaved_model = None
+                if self.set_aside and self.set_aside.cause == "replaced":
+                    self.set_aside = None
             case TrainingRefused() if self._of_last_launch is not None:
                 self.tested, self.kept_model, self.unsaved_model = self._of_last_launch
             case ModelTested(kind, owner):
@@ -63,10 +68,14 @@ class ResultStatus(CoreState):
                 self.untested[model] = event
             case ModelSaved():
                 self.kept_model, self.unsaved_model = event, None
+                if self.set_aside and self.set_aside.cause != "replaced":
+                    self.set_aside = None
             case ModelNotSaved():
                 self.kept_model, self.unsaved_model = None, event
+            case WeightsSetAside():
+                self.set_aside = event
             case NodeStarted():
-                self.testing_members = tuple(event.testing_members)
+                self.testing_members, self.set_aside = tuple(event.testing_members), None
 
     def locate_in(self, run_folder: Path) -> None:
         """Name the files in the folder whose log was read. Events say where they were written, but the folder may have

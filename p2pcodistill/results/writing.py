@@ -27,6 +27,7 @@ from p2pcodistill.core.runfolder import (
     OWN_MODEL_FILE,
     PREDICTIONS_FILE,
     RECOMMENDATION_FILE,
+    REPLACED_MODEL_FILE,
     RunPaths,
 )
 from p2pcodistill.errors import RunFolderError
@@ -104,7 +105,7 @@ def retire(path: Path, *also: Path) -> Path | None:
 
 
 def earlier_results(folder: Path) -> list[Path]:
-    """The models that have had a place in `folder`, and those that an interrupt has left there; the latest come last."""
+    """The models that have had a place in `folder`, and weights that have not become a result; the latest come last."""
     homes = (folder / f"{hidden}{EARLIER_FOLDER}" for hidden in ("", "_"))
     moved = [
         each
@@ -114,7 +115,8 @@ def earlier_results(folder: Path) -> list[Path]:
         if each.is_dir() or (each.suffix in (".safetensors", ".ckpt") and PREDICTIONS_FILE not in each.name)
     ]
     of_stages = sorted(RunPaths(folder).aside.glob(f"*/{BASELINE_FOLDER}"))
-    left = filter(Path.is_file, (folder / EARLIER_MODEL_FILE, folder / INTERRUPTED_MODEL_FILE))
+    names = (EARLIER_MODEL_FILE, INTERRUPTED_MODEL_FILE, REPLACED_MODEL_FILE)
+    left = filter(Path.is_file, map(folder.joinpath, names))
     return [*left, *of_stages, *moved]
 
 

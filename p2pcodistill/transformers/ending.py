@@ -53,7 +53,7 @@ def end_training(trainer: Any) -> None:
     # Outside of training, some evaluations leave the model in half precision.
     with replaced(trainer, is_in_train=True):
         with on_trial(trainer):
-            updates.finish(evaluate if can_evaluate else None)
+            updates.finish(evaluate if can_evaluate else None, Path(trainer.args.output_dir))
         if codistiller.stop_requested:  # the trainer may have made all of its steps
             updates.conclude()
             return

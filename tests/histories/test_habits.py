@@ -9,6 +9,7 @@ from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.global_model.training.jumps import Trail
 from p2pcodistill.results import writing
 from p2pcodistill.results.kept import KeptModel
+from p2pcodistill.results.unkept import UnkeptWeights
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -22,9 +23,14 @@ def test_a_history(seed: int) -> None:
         ("lost", "teachers", ["longer"], (writing, "retire", lambda _: None)),
         ("again", "average", ["again"], (KeptModel, "_is_final", lambda *_: False)),
         ("again", "global", ["again"], (GlobalModel, "_last_repeated", lambda _: 0)),
-        ("failed", "teachers", ["finally", "crash"], (CoreCodistiller, "_new_error", lambda _: None)),
+        ("failed", "teachers", ["finally", "crash"], (CoreCodistiller, "_loop_error", lambda _: None)),
         ("empty", "teachers", ["empty"], (CoreCodistiller, "_owes_steps", False)),
-        ("interrupt", "global", ["finally", "interrupt"], (KeptModel, "save_interrupted", lambda *_: None)),
+        (
+            "interrupt",
+            "global",
+            ["finally", "interrupt"],
+            (UnkeptWeights, "save_after_error", lambda *_: None),
+        ),
         ("taken back", "global", ["overwrite"], (Trail, "is_jump", lambda *_, **__: False)),
     ],
 )

@@ -41,6 +41,22 @@ if site.name == "berlin" and mistake == "raises":
         codistiller.close()
 torch.save(model.state_dict(), f"{site.name}.pt")
 """
+LOGGING = """
+import logging, torch, p2pcodistill
+model = torch.nn.Linear(2, 2)
+codistiller = p2pcodistill.join(model, num_steps=20)
+try:
+    for step in codistiller.updates():
+        if step == 5:
+            if open("mistake").read() == "breaks":
+                break
+            raise MemoryError
+        model.bias.data += 1
+        codistiller.step()
+except Exception:
+    logging.exception("training has failed")
+codistiller.finish()
+"""
 FAILING_NODE = """
 import os, sys
 from p2pcodistill.cli import main
@@ -78,6 +94,7 @@ async def test_an_error_after_finish_leaves_the_result_and_only_the_last_lines_r
     await berlin.start("--set", "linger_s=0")
     assert await berlin.wait() == 0, berlin.log()
     assert (sites.folder / "berlin.pt").exists() and kept.read_bytes() == result
+    assert "replaced-model.safetensors" in berlin.log().rpartition("its earlier result stays")[2]
 
 
 @pytest.mark.parametrize(
@@ -89,6 +106,19 @@ async def test_a_killed_script_and_one_without_a_result_end_with_2(sites, mistak
     await site.start()
     assert await site.wait() == 2 and told in site.log(), site.log()
     assert len(site.all("group-started")) == 1
+
+
+async def test_a_logged_error_is_no_finish_and_a_break_is_one_that_lacks_steps(sites, mistake):
+    (sites.folder / "train.py").write_text(LOGGING)
+    mistake.write_text("raises")
+    (site,) = sites.make("berlin", peers=[], group={"script": "train.py"})
+    await site.start()
+    assert await site.wait() == 2, site.log()
+    assert "interrupted-model" in site.log().rpartition("MemoryError has ended")[2], site.log()
+    assert [each.name for each in site.run_folder.glob("*.safetensors")] == ["interrupted-model.safetensors"]
+    mistake.write_text("breaks")
+    await site.start()
+    assert await site.wait() == 0 and "15 steps are missing" in site.log(), site.log()
 
 
 async def test_a_node_that_cannot_go_on_lets_a_script_without_checkpoints_finish(sites, mistake):

@@ -1,5 +1,6 @@
 """Two ranks write the kept model, test it without a trace, and load it."""
 
+import contextlib
 import math
 import time
 from pathlib import Path
@@ -21,7 +22,7 @@ from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.results import restoring, weights
 from p2pcodistill.results.changes import Changes, checksum_of
-from p2pcodistill.results.events import ResultSpec
+from p2pcodistill.results.events import ResultSpec, WeightsSetAside
 
 ROWS = torch.linspace(-1, 1, 12).view(4, 3)
 
@@ -64,6 +65,7 @@ def rank_main(rank: int, root: Path) -> None:
     check_waiting(root)
     check_finishing_alone(rank, root)
     check_short_disk(rank, root / "short")
+    check_unkept_weights(rank, root)
     check_other_shards()
     check_backup(rank, root)
     dist.destroy_process_group()
@@ -84,6 +86,54 @@ def check_short_disk(rank: int, folder: Path) -> None:
             other = build()
             other[2].reset_parameters()
             torch.testing.assert_close(load_weights(other, folder).state_dict(), build().state_dict())
+
+
+def check_unkept_weights(rank: int, root: Path) -> None:
+    """An exception at rank 0 alone meets no other rank. A stop, and an earlier result, also let a sharded model be saved."""
+
+    def trained(wrapper, folder, value, state=None):
+        folder.mkdir(exist_ok=True)
+        model, exchange = build(wrapper), ScriptedExchange()
+        result = ResultSpec(run_folder=folder, run="trial", site="a")
+        site = make_codistiller(model, EACH_STEP, exchange=exchange, teachers=[], result=result, num_steps=9)
+        if state is not None:
+            site.load_state_dict(state)
+        nn.init.constant_([*model.parameters()][-1], value)
+        site.step()
+        return site, exchange
+
+    def bias_in(file):
+        return load_weights(build(), file)[2].bias.item()
+
+    for wrapper in ("ddp", "fsdp"):
+        site, exchange = trained(wrapper, folder := root / f"failed {wrapper}", 1.0)
+        if rank == 0:
+            with contextlib.suppress(MemoryError):
+                try:
+                    raise MemoryError
+                finally:
+                    site.finish()
+            (told,) = (each for each in exchange.events if isinstance(each, WeightsSetAside))
+            assert "sharded" in told.failure if wrapper == "fsdp" else bias_in(told.path) == 1
+        dist.barrier()
+        site.close()
+
+        site, exchange = trained(wrapper, folder := root / f"stopped {wrapper}", 2.0)
+        exchange.stop_requested = True
+        assert site._stop_vote.poll()
+        site.finish()
+        assert rank or bias_in(folder / "interrupted-model.safetensors") == 2
+        site.close()
+
+        site, _ = trained(wrapper, folder := root / f"repeated {wrapper}", 3.0)
+        state = site.state_dict()
+        site.step()
+        site.finish()
+        site.close()
+        site, _ = trained(wrapper, folder, 4.0, state)
+        site.finish()
+        assert (bias_in(folder), bias_in(folder / "replaced-model.safetensors")) == (3, 4)
+        site.close()
 
 
 def check_statistics(rank: int, folder: Path) -> None:

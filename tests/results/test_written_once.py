@@ -13,9 +13,8 @@ from torch import nn
 
 from p2pcodistill import load_weights
 from p2pcodistill.core.run_state import RunState
-from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError, RunFolderError
-from p2pcodistill.results.events import ModelSaved
+from p2pcodistill.results.events import ModelSaved, WeightsSetAside
 from p2pcodistill.results.writing import earlier_results, write_result
 
 
@@ -128,12 +127,9 @@ def ends_in(site, error):
 def test_an_exception_before_the_end_finishes_nothing(tmp_path, error, num_steps):
     site = Site(tmp_path, num_steps=num_steps).train()
     assert ends_in(site, error) is RunState.BEGUN and not (tmp_path / FILE).exists()
-    if isinstance(error, Exception):
-        assert not [*tmp_path.iterdir()]
-    else:
-        (file,) = earlier_results(tmp_path)
-        assert str(file) in site.said(WorkerWarned)[-1].why
-        assert (load_weights(build(), file).head.weight == 2).all()
+    (file,), (told,) = earlier_results(tmp_path), site.said(WeightsSetAside)
+    assert (told.path, told.error) == (str(file), type(error).__name__)
+    assert (load_weights(build(), file).head.weight == 2).all()
 
 
 def test_an_exception_after_the_declared_steps_does(tmp_path):

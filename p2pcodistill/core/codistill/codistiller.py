@@ -15,7 +15,6 @@ import atexit
 import contextlib
 import os
 import sys
-import threading
 import time
 from collections.abc import Iterator, Mapping
 from typing import Any, Self
@@ -26,11 +25,13 @@ from torch import Tensor, nn
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checks.registry import checks_of_training
 from p2pcodistill.core.codistill.ending import Conclusion, Ending
+from p2pcodistill.core.codistill.loop_errors import LoopError, LoopErrors
 from p2pcodistill.core.codistill.reporter import Reporter
 from p2pcodistill.core.codistill.resuming import Resuming
 from p2pcodistill.core.codistill.schedule import Schedule, follower_of
 from p2pcodistill.core.codistill.training_log import Number, TimeLog, to_float
 from p2pcodistill.core.codistill.wiring import Options, Parts
+from p2pcodistill.core.codistill.write_retries import WriteRetries
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.distributed.gpu_memory import note_update
@@ -41,7 +42,7 @@ from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.base import Evaluate, unmeasured
 from p2pcodistill.core.teachers.schedule import agreement_is_due
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.training_events import Evaluated, StepsCounted
+from p2pcodistill.core.telemetry.training_events import Evaluated, LoopEnded, StepsCounted
 from p2pcodistill.errors import ConfigError
 
 POLL_S = 0.01
@@ -49,12 +50,6 @@ POLL_S = 0.01
 _POLL_GROWTH = 1.05
 """A wait then ends a twentieth late at most, and leaves the interpreter to the threads that it waits for."""
 _MAX_POLL_S = 0.1
-
-
-def _errors() -> list[BaseException]:
-    """The exception that is being handled, and the one with which the interpreter is exiting."""
-    fatal = None if threading.main_thread().is_alive() else getattr(sys, "last_value", None)
-    return [each for each in (sys.exception(), fatal) if each is not None]
 
 
 class CoreCodistiller:
@@ -69,8 +64,10 @@ class CoreCodistiller:
         given = Options(**options)
         self._exchange, self._run, self._sleep = given.exchange, given.run, given.sleep
         self._num_steps = 0
-        self._has_ended = self._has_failed = False
-        self._known_errors = _errors()
+        self._has_ended = False
+        self._failure: LoopError | None = None
+        self.loop_errors = LoopErrors()
+        """For `join`: finds the exception that has ended the loop."""
         self._pid = os.getpid()
         self._finished_in: int | None = None  # the process that has called `finish`
         self.exchange_s = 0.0
@@ -99,6 +96,8 @@ class CoreCodistiller:
                 context, self._teaching, self.validations, distils=self.distils, has_budget=has_budget
             )
         )
+        self.write_retries = WriteRetries(context.warn, self.hears_stop, given.sleep)
+        """For trainers: repeats writes that fail at the end."""
         self.ending = Ending(
             context,
             self._collaboration,
@@ -110,18 +109,19 @@ class CoreCodistiller:
             is_compared=self._is_compared,
         )
         """For trainers: what `finish` goes through."""
+        self._collaboration.before_replacing = self.ending.save_replaced
         self._resuming = Resuming(
             given.run, self._ranks, self._collaboration, self.ending, self._strategies, given.strategies
         )
         self._note_progress()
 
     def _note_progress(self, *, is_last: bool = False) -> None:
+        self.ending.note_progress(self._num_steps, self._done_share, is_last=is_last)
+
+    @property
+    def _done_share(self) -> float | None:
         of_all = self._collaboration.progress
-        self.ending.note_progress(
-            self._num_steps,
-            self._progress.known_share(self._num_steps) if of_all is None else of_all,
-            is_last=is_last,
-        )
+        return self._progress.known_share(self._num_steps) if of_all is None else of_all
 
     def _make_conclusion(self) -> Conclusion:
         return Conclusion()
@@ -297,7 +297,7 @@ class CoreCodistiller:
         self._stopwatch.switch("training")
         self.reporter.begin()
         self._num_steps += 1
-        self._known_errors = _errors()
+        self.loop_errors.note_step()
         self.ending.note_update()
         num_tokens = self._progress.end_update(num_tokens, self._ranks)
         for check in self._checks:
@@ -436,8 +436,9 @@ class CoreCodistiller:
         tries the final mean and publishes the result, or says why it cannot. After a stop, nothing waits, and only a site
         that has made all of its steps writes its model.
 
-        While an exception is under way, as in a `finally`, this acts as `close` does, unless all declared steps are made.
-        After a KeyboardInterrupt or SystemExit, it first saves the weights as `interrupted-model.safetensors`.
+        If an exception has ended the loop before all declared steps are made, this acts as `close` does: the run has not
+        finished. Trained weights that do not become the result, as then or after a stop, are saved under another name.
+        With a global model, no `step` may follow.
 
         A site that has declared no length, and calls this without any update, only teaches: it offers its model as it is,
         and learns from nobody. That does not hold after a stop, or with `only_tests`, sums or a global model.
@@ -456,15 +457,9 @@ class CoreCodistiller:
         Raises:
             ConfigError: The script has declared steps, and has made none.
         """
-        if self._has_failed:
-            return
-        if (error := self._new_error()) is not None and not self._collaboration.is_trained:
-            self._has_failed = True
-            try:
-                if not isinstance(error, Exception):
-                    self.ending.save_interrupted(self._num_steps)
-            finally:
-                self.close()
+        if self._failure is not None or (self._loop_error() and not self._collaboration.is_trained):
+            self._failure = self._failure or self._loop_error()
+            self.close()
             return
         self._check_call("finish")
         if not self._collaboration.has_start:  # there has been no update
@@ -481,13 +476,27 @@ class CoreCodistiller:
             self._stop_vote.poll()
             if not self.stop_requested:
                 self.ending.teach_only()
+        self._tell_end_of_loop()
         self.ending.begin(evaluate, self._num_steps, has_trainer=has_trainer)
-        self.wait()
+        try:
+            self.wait()
+        except BaseException as error:
+            self.ending.save_after_error(self._num_steps, type(error).__name__)
+            raise
         self._finished_in = os.getpid()
 
-    def _new_error(self) -> BaseException | None:
-        """The exception that has ended the loop. One in whose handler the script has trained has not."""
-        return next((each for each in _errors() if not any(each is old for old in self._known_errors)), None)
+    def _loop_error(self) -> LoopError | None:
+        """The exception that has ended the loop. One that the script has dealt with only counts if steps are missing."""
+        caught = self.loop_errors.caught if self._lacks_steps and not self.stop_requested else None
+        return self.loop_errors.under_way() or caught
+
+    @property
+    def _lacks_steps(self) -> bool:
+        return (share := self._done_share) is not None and share < 1
+
+    def _tell_end_of_loop(self) -> None:
+        if self.write_retries.patience_s and not (self.stop_requested or self.validations.is_closed):
+            self.report(LoopEnded(self._num_steps, self._done_share, self.has_budget))
 
     @property
     def _owes_steps(self) -> bool:
@@ -709,13 +718,20 @@ class CoreCodistiller:
     def close(self) -> None:
         """Deliver what was published and end the exchange. Safe to call twice.
 
-        If an exception is being handled, it reports that training has not finished, unless `finish` has returned.
+        If an exception has ended the loop, it saves the weights as `interrupted-model.safetensors`, and reports that
+        training has not finished, unless `finish` has returned.
         """
         atexit.unregister(self.close_at_exit)
         self._start.stop_watching()
-        error = self._new_error()
-        has_failed = error is not None and not (isinstance(error, SystemExit) and not error.code)
-        has_failed |= self._has_failed or self._owes_steps
+        error = self._failure or self._loop_error()
+        self.loop_errors.close()
+        has_failed = self._failure is not None or self._owes_steps
+        is_early = self._lacks_steps and not self._collaboration.is_trained
+        if error is not None and (has_failed or is_early or not error.is_clean_exit):
+            has_failed = True
+            self.ending.save_after_error(self._num_steps, error.kind)
+        elif not has_failed and self._finished_in is None:
+            self._tell_end_of_loop()
         if not self.validations.is_closed:
             self.ending.leave_loop(has_failed=has_failed)
         if error is None and not self.stop_requested:

@@ -29,6 +29,8 @@ class Collaboration:
     """Says whose training may be built on. `setup` replaces it at a site with a node."""
     has_start = False
     """Whether the initial weights are settled, by `fix_start` or by a training checkpoint."""
+    before_replacing: Callable[[int], None] = staticmethod(lambda _step: None)
+    """To be called before `step` puts the site's earlier result in place of repeated updates. The codistiller sets it."""
     is_trained = False
     """Whether the site has made all of its steps. The ending sets it."""
 
@@ -127,6 +129,11 @@ class Collaboration:
     def advice_after_stop(self) -> str:
         """On rank 0: what to add to the warning that the result of a stopped site lacks the others' last weights."""
         return "it has tried no final mean"
+
+    @property
+    def has_only_repeated(self) -> bool:
+        """Whether the last update has repeated one that the other sites have built on, so that it does not count."""
+        return False
 
     def teach_only(self) -> None:
         """The site is about to finish without any update, and only offers its model."""

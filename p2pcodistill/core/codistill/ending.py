@@ -6,6 +6,7 @@ test     and tell the node the figures
 finish   the node records that the result is final
 
 A stop ends all waiting and testing. If the run is trained by then (see `run_state`), its model is still written.
+Trained weights that do not become the result are saved under another name.
 """
 
 from __future__ import annotations
@@ -49,6 +50,9 @@ class Conclusion:
     needs_others = False
     """Whether `test` exchanges models with other sites, which another start has to make up for after a stop."""
 
+    def note_update(self) -> None:
+        """The model now has an update that is in no file."""
+
     def recall(self, step: int) -> bool:
         """Load the weights that an interrupted ending has chosen after this step, and return whether there are any."""
         return False
@@ -57,8 +61,14 @@ class Conclusion:
         """Load the result if the run has finished before and this launch has only repeated it, and return whether it has."""
         return False
 
-    def save_interrupted(self, step: int) -> None:
-        """Keep the weights of a training that the user has interrupted, under another name than a result's."""
+    def save_after_error(self, step: int, error: str) -> None:
+        """Without any collective: save such updates, since an exception of the type `error` keeps them from the result."""
+
+    def save_after_stop(self, step: int, *, is_checkpointed: bool) -> None:
+        """On every rank: the same for a stop, unless rank 0 has taken a training checkpoint since the last update."""
+
+    def save_replaced(self, step: int) -> None:
+        """On every rank: the same before an earlier result takes their place. `recall` and `restore` do it themselves."""
 
     def diverged(self) -> list[str]:
         """On rank 0: the members that are known to have ended without last weights."""
@@ -102,6 +112,7 @@ class Ending:
         self._running: Iterator[None] | None = None
         self._conclusion, self._is_compared = conclusion, is_compared
         self._is_unpublished = self._has_trainer = self._has_changed = self._has_updated = False
+        self._is_checkpointed = False
         self._ended_step: int | None = None  # a restart from its weights does not choose again
         self._concluded_step: int | None = None
         self._state = self._told = RunState.NEW
@@ -122,7 +133,8 @@ class Ending:
 
     def note_update(self) -> None:
         """This launch has trained, so a file of an earlier one is not its result, even after the same step."""
-        self._has_updated = True
+        self._has_updated, self._is_checkpointed = True, False
+        self._conclusion.note_update()
 
     def leave_loop(self, *, has_failed: bool = False) -> None:
         """The script makes no more updates."""
@@ -138,9 +150,15 @@ class Ending:
             self._told = told
             self._tell(told)
 
-    def save_interrupted(self, step: int) -> None:
+    def save_after_error(self, step: int, error: str) -> None:
         """See `Conclusion`."""
-        self._conclusion.save_interrupted(step)
+        self._conclusion.save_after_error(step, error)
+
+    def save_replaced(self, step: int, *, is_uncounted: bool = False) -> None:
+        """See `Conclusion`. A trainer's updates are `is_uncounted` if it has repeated them without calling `step`."""
+        if is_uncounted:
+            self._conclusion.note_update()
+        self._conclusion.save_replaced(step)
 
     @property
     def is_cut_short(self) -> bool:
@@ -161,6 +179,7 @@ class Ending:
 
     def state_dict(self) -> dict[str, Any]:
         """Entries for the codistiller's state."""
+        self._is_checkpointed = True
         return {} if self._ended_step is None else {"ended_step": self._ended_step}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -243,6 +262,8 @@ class Ending:
             is_unjudged = evaluate is unmeasured and bool(self._combiners) and not collaboration.endings
             if is_renewed := is_unjudged and sum(finish() for finish in self._unjudged) > 0:
                 self._note_final(step)
+        if collaboration.has_only_repeated and not collaboration.stop_requested:
+            self._conclusion.save_replaced(step)
         collaboration.before_finish()
         self._publish(is_recalled or is_renewed or collaboration.has_changed_since_publishing(step))
         has_changed: bool | None = False
@@ -255,6 +276,7 @@ class Ending:
             if has_script:
                 collaboration.after_finish()
         if self.is_cut_short:
+            self._conclusion.save_after_stop(step, is_checkpointed=self._is_checkpointed)
             return
         has_chosen = self._averages and evaluate is not unmeasured and not self._combiners
         if not collaboration.endings and (has_changed or has_chosen):

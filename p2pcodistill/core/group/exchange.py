@@ -71,7 +71,7 @@ from p2pcodistill.core.group.program import digest_program
 from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.group.sending import FrameSender
 from p2pcodistill.core.run_state import LastAttempt
-from p2pcodistill.core.runfolder import START_FILE
+from p2pcodistill.core.runfolder import START_FILE, WRITE_PATIENCE_S
 from p2pcodistill.core.series.encoding import Series
 from p2pcodistill.core.series.following import EarlierChain, Follower
 from p2pcodistill.core.series.teachers import TeacherFragments
@@ -79,6 +79,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
     AttemptBegun,
     EarlierTrainingAhead,
+    LoopEnded,
     OnlyTeaches,
     TrainingInterrupted,
 )
@@ -98,7 +99,7 @@ _MAX_FAILURE_CHARACTERS = 200
 
 def _failure(error: BaseException | None) -> str:
     """What a job's node is told of the exception that ends it; empty if there is none."""
-    if error is None:
+    if error is None or (isinstance(error, SystemExit) and not error.code):
         return ""
     first_line = str(error).strip().partition("\n")[0][:_MAX_FAILURE_CHARACTERS]
     told = f"has failed with {type(error).__name__}: {first_line}".removesuffix(": ")
@@ -150,7 +151,7 @@ class RankExchange:
         self._begun: AttemptBegun | None = None
         self._holders: tuple[str, ...] = ()
         self._ahead: EarlierTrainingAhead | None = None  # until it has holders
-        self._stop_requested = self._has_recovered = False
+        self._stop_requested = self._has_recovered = self._has_left_loop = False
         self._run_finished: RunFinished | None = None
         self._pace: bytes | None = None
         self._links: LinksKnown | None = None
@@ -169,7 +170,7 @@ class RankExchange:
         """The newest offers, the versions that teachers have announced, who may be trusted, and whether to stop."""
         now_s = self._clock()
         if self._sender is not None:
-            self._sender.log.retry()
+            self._sender.retry()
         with self._lock:
             known_ages_s = {
                 teacher: {version: now_s - time_s for version, time_s in since_s.items()}
@@ -318,6 +319,9 @@ class RankExchange:
         """Send an event to the node. Ranks other than 0 drop it."""
         if self._sender is not None:
             self._sender.report(event)
+            if isinstance(event, LoopEnded):
+                self._has_left_loop = True
+                self._sender.begin_ending()
 
     def close(self) -> None:
         """Encode and send what has been handed over, then end the threads. Safe to call twice."""
@@ -326,7 +330,8 @@ class RankExchange:
     def _end_threads(self, timeout_s: float) -> None:
         self._receiver.close()
         if self._sender is not None:
-            self._sender.close(timeout_s)
+            until_s = self._clock() + WRITE_PATIENCE_S * self._has_left_loop
+            self._sender.close(timeout_s, lambda: self._clock() < until_s and not self.inbox().stop_requested)
         while self._after_close:
             self._after_close.pop()()
 

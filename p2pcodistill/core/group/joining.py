@@ -46,6 +46,7 @@ from p2pcodistill.core.models.local import patterns_of
 from p2pcodistill.core.models.part import ModelPart, feature_names
 from p2pcodistill.core.models.sharding import has_shards
 from p2pcodistill.core.run_state import RunState
+from p2pcodistill.core.runfolder import WRITE_PATIENCE_S
 from p2pcodistill.core.strategies.counts import steps_of, tokens_of
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.strategies.shared_examples import Shared, predictions_of
@@ -182,8 +183,10 @@ def join(
     codistiller.report(FramesDescribed(has_predictions=predictions is not None))
     codistiller.reporter.tells_progress = True
     codistiller.times.start()
+    codistiller.write_retries.patience_s = WRITE_PATIENCE_S
     if launch is None or launch.group.program is not None:  # the reference loop loses nothing by a restart
         codistiller.ending.tell_states(functools.partial(_tell_state, launch, exchange, ranks))
+        codistiller.loop_errors.watch_handlers()
     preemption.listen()
     atexit.register(codistiller.close_at_exit)
     sys.excepthook = functools.partial(_tell_last_step, weakref.ref(codistiller), sys.excepthook)

@@ -47,6 +47,8 @@ class LogSender:
         self.untaken: FrameReady | None = None
         """The frame for which the node has yet to answer."""
         self.largest_bytes = 0
+        self.is_unwritten = False
+        """Whether the disk has not taken the next frame of the log."""
 
     def append(self, frame: LogFrame) -> None:
         """Publish this frame after all earlier ones."""
@@ -107,6 +109,7 @@ class LogSender:
         if self.untaken is not None or not (self._entries or self._checkpoint):
             return
         self.untaken = self._write(self._entries[0], "step") if self._entries else self._checkpoint[0]
+        self.is_unwritten = self.untaken is None
         if self.untaken is None:
             self._retry_s = self._machine.clock() + RETRY_S
         else:

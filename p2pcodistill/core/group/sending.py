@@ -5,12 +5,16 @@ Each frame builds on the one before, so none may be lost: the next one is encode
 Meanwhile, one snapshot waits; if a newer one arrives, the older one is skipped. The training thread never waits for any of
 this.
 
+A checkpoint that the disk does not take is skipped, too. At the end of a run no newer one follows, so it is tried again.
+
 A launch begins a new chain, unless it is told to `continue_chain` and the node agrees.
 """
 
 from __future__ import annotations
 
 import functools
+import itertools
+import math
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -22,11 +26,11 @@ from p2pcodistill.core.checkpoint.manifest import Part
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.config.codistillation import FramesConfig
-from p2pcodistill.core.diagnostics import note
+from p2pcodistill.core.diagnostics import Warner, note
 from p2pcodistill.core.group.link_messages import EventHappened, FrameReady, FrameTaken
 from p2pcodistill.core.group.log_sending import LogSender
 from p2pcodistill.core.group.machine import THIS_MACHINE, Machine, submit
-from p2pcodistill.core.runfolder import FULL_DISK, is_full_disk
+from p2pcodistill.core.runfolder import FULL_DISK, RETRY_S, awaiting_disk, is_full_disk
 from p2pcodistill.core.series.encoding import ChainEncoder, PendingFrame, Series
 from p2pcodistill.core.series.following import EarlierChain
 from p2pcodistill.core.series.whole import SnapshotEncoder
@@ -37,6 +41,7 @@ from p2pcodistill.core.transport.rate_limit import MAX_FRAMES_PER_S, publishing_
 from p2pcodistill.errors import NonFiniteError
 
 _SLOW_DISK_BYTES_PER_S = 20e6
+_UNWRITTEN = "unwritten checkpoint"
 
 
 class FrameSender:
@@ -74,6 +79,11 @@ class FrameSender:
         self._on_trial: Series[Any] | None = None  # until the node has taken that frame
         self._has_begun_again = False
         self._start_frame: StartFrame | None = None  # until the first frame is encoded
+        self._is_ending = False
+        self._skipped: Series[Any] | None = None  # the newest checkpoint, if the disk has not taken it
+        self._unwritten: SnapshotSkipped | None = None  # what to report if no retry succeeds
+        self._retry_s = math.inf
+        self._warn = Warner(lambda event: self._send(EventHappened(to_record(event))))
         self._thread = machine.start_thread("p2pcodistill-send")
         self.log = LogSender(outbox, send, machine, self._thread)
         """For a site that publishes a log instead."""
@@ -103,6 +113,25 @@ class FrameSender:
         """Send an event after everything handed over before it, but without waiting for the node to take a frame."""
         message = EventHappened(to_record(event))
         self._thread.put(functools.partial(self._send, message))
+
+    def begin_ending(self) -> None:
+        """Training is over, so the newest checkpoint must not be skipped for a disk that fails."""
+
+        def insist() -> None:
+            self._is_ending, skipped, self._skipped = True, self._skipped, None
+            if skipped is not None:
+                with self._lock:
+                    self._waiting = self._waiting or skipped
+                self._encode_next()
+
+        self._thread.put(insist)
+
+    def retry(self) -> None:
+        """Write a frame again if that is due. Call this now and then."""
+        self.log.retry()
+        if self._machine.clock() >= self._retry_s:
+            self._retry_s = math.inf
+            self._thread.put(self._encode_next)
 
     def continue_chain(self, earlier: EarlierChain) -> None:
         """Before anything is published: build on the site's `earlier` chain, if that has room. If the node refuses the first
@@ -135,18 +164,26 @@ class FrameSender:
         """Take the node's answer to a `FrameReady`."""
         self._thread.put(functools.partial(self._go_on, taken))
 
-    def close(self, timeout_s: float) -> None:
+    def close(self, timeout_s: float, awaits_disk: Callable[[], bool] = lambda: False) -> None:
         """Send what is waiting, and a last keyframe if the chain needs one. Waits at most `timeout_s` for each answer of the
-        node, and longer for large frames, which it reads and flushes first.
+        node, and longer for large frames, which it reads and flushes first. A frame that cannot be written is tried again
+        while the caller `awaits_disk`.
 
         Safe to call twice. Anything that the node has not taken by then is skipped.
         """
         self._is_closing = True
         self._thread.put(self._encode_next)
-        while not self._thread.is_closed and submit(self._thread, self._awaits_answer).result():
-            num_bytes = max(self._num_untaken_bytes, self.log.largest_bytes)
-            if not self._answered.wait(timeout_s + num_bytes / _SLOW_DISK_BYTES_PER_S):
-                break  # the node has ended or is too slow
+        while not self._thread.is_closed:
+            if submit(self._thread, self._awaits_answer).result():
+                num_bytes = max(self._num_untaken_bytes, self.log.largest_bytes)
+                if not self._answered.wait(timeout_s + num_bytes / _SLOW_DISK_BYTES_PER_S):
+                    break  # the node has ended or is too slow
+            elif (self._unwritten or self.log.is_unwritten) and awaits_disk():
+                if not submit(self._thread, lambda: self._thread.sleep(RETRY_S)).result():
+                    break
+                self.retry()
+            else:
+                break
         self._thread.put(self._say_farewell)
         self._thread.close()
 
@@ -179,15 +216,17 @@ class FrameSender:
 
     def _send_frame(self) -> None:
         """Hand over the next of the frames that are under way, or else the first of the checkpoint that waits."""
-        is_spare = False
+        pending: PendingFrame | None = None
         try:
             self._frames = self._frames or self._take_waiting()
             pending = next(self._frames)
-            is_spare = pending.is_spare
             path = self._outbox / pending.file_name
             with self._machine.create(path) as file:
                 frame = pending.write(file)
         except Exception as error:  # usually, the disk is full; training continues
+            is_spare = pending is not None and pending.is_spare
+            if isinstance(error, OSError) and pending and not is_spare and self._hold(pending, error):
+                return
             self._fail(error, is_spare=is_spare)
         else:
             self._hand_over(path, frame)
@@ -195,7 +234,27 @@ class FrameSender:
         if not is_spare:
             self._encode_next()  # only now, since the error has held on to the encoder's memory
 
+    def _hold(self, pending: PendingFrame, error: OSError) -> bool:
+        """The disk has not taken this frame. Returns whether it waits for `retry`."""
+        if (series := self._series) is None:
+            return False
+        if not (self._is_ending or series.is_last):
+            self._skipped = series if series.encoder is self.whole else None
+            return False
+        if series.encoder is self.whole:  # it encodes as it writes, so its reference may have moved
+            self._restart()
+            with self._lock:
+                self._waiting = self._waiting or series
+        else:  # the students may have the earlier fragments
+            self._frames = itertools.chain([pending], self._frames or ())
+        self._unwritten = SnapshotSkipped(series.number, "failed", _in_words(error))
+        self._retry_s = self._machine.clock() + RETRY_S
+        self._warn(awaiting_disk("its last checkpoint for the other sites", error), topic=_UNWRITTEN)
+        return True
+
     def _hand_over(self, path: Path, frame: EncodedFrame) -> None:
+        self._unwritten = None
+        self._warn.withdraw(_UNWRITTEN)
         ends_version = Part.FRAGMENT not in frame.codec.split()
         if ends_version and (self._series is None or frame.step >= self._series.step):
             self._frames = self._series = None
@@ -207,7 +266,7 @@ class FrameSender:
 
     def _take_waiting(self) -> Iterator[PendingFrame]:
         with self._lock:
-            self._series, self._waiting = self._waiting, None
+            self._series, self._waiting, self._skipped = self._waiting, None, None
         assert self._series is not None, "only this thread takes it"
         self._series = series = self.whole.cut_if_oversized(self._series)
         self._encoder = series.encoder
@@ -229,7 +288,8 @@ class FrameSender:
 
     def _fail(self, error: Exception, *, is_spare: bool) -> None:
         series = self._series
-        self._frames = self._series = None
+        self._frames = self._series = self._unwritten = None
+        self._warn.withdraw(_UNWRITTEN)
         if is_spare:
             self._keyframe_wanted = True  # retried with the next snapshot
             note(f"a keyframe could not be written: {error}")
@@ -242,8 +302,7 @@ class FrameSender:
         else:
             note(f"step {series.number} could not be encoded", error)
             self._restart()  # the reference may have changed without its receivers
-            is_full = isinstance(error, OSError) and is_full_disk(error)
-            self._skip(series.number, "failed", FULL_DISK if is_full else str(error))
+            self._skip(series.number, "failed", _in_words(error))
 
     def _restart(self) -> None:
         self._encoder.restart()
@@ -290,6 +349,9 @@ class FrameSender:
         self._send(EventHappened(to_record(SnapshotSkipped(step, reason, why))))
 
     def _say_farewell(self) -> None:
+        if (unwritten := self._unwritten) is not None:
+            self._warn.withdraw(_UNWRITTEN)
+            self._skip(unwritten.step, unwritten.reason, unwritten.why)
         if self._untaken is not None:
             with self._lock:
                 skipped, self._waiting = self._waiting, None
@@ -298,3 +360,7 @@ class FrameSender:
                 self._skip(skipped.number, "busy", f"the node did not take step {step} in time")
         if self.whole.wants_final_keyframe:
             self._start(self.whole.keyframes())  # after this, nobody could write one for a student
+
+
+def _in_words(error: Exception) -> str:
+    return FULL_DISK if isinstance(error, OSError) and is_full_disk(error) else str(error)

@@ -42,6 +42,7 @@ from p2pcodistill.core.group.link_messages import (
     ReferenceReady,
     Welcome,
 )
+from p2pcodistill.core.node.full_log import FullLog
 from p2pcodistill.core.node.linger import linger, wait_until, wait_until_delivered
 from p2pcodistill.core.node.membership.former_keys import FormerKeys
 from p2pcodistill.core.node.membership.trust import Trust
@@ -163,7 +164,7 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
             *([subscriber] if subscriber else []),
             recap=lambda: saved(self.state),
         )
-        self._events.on_error, self._runs_workers = self._fail, False
+        self._full_log, self._runs_workers = FullLog(self._events, self.state, self._fail), False
         self._stop = stop or StopSwitch(self._events)
         self._stop.serve(self._events)
         hooks = NodeHooks(
@@ -354,6 +355,7 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
                 for service in self._services
             ]
             outcome = await self._train()
+            await _until(self._stop.requested, self._full_log.drained())  # the last screen reads the log
             for pump in pumps:
                 pump.cancel()
         return outcome
@@ -534,6 +536,7 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
     async def _pump_ticks(self) -> None:
         while True:
             await asyncio.sleep(TICK_S)
+            self._full_log.retry()
             # Ranks that crash do not say that they have left.
             if self.state.state in ("restarting", "failed"):
                 await self._site.feed(gossip.RanksStopped())

@@ -20,7 +20,7 @@ import shutil
 import threading
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import IO, TextIO
+from typing import IO
 
 from pydantic_core import from_json
 
@@ -34,27 +34,30 @@ MAX_FILE_BYTES = 32 << 20
 RECAP_INTERVAL_BYTES = 1 << 20
 _MAX_RECAP_DISTANCE_BYTES = 4 * RECAP_INTERVAL_BYTES
 _BLOCK_BYTES = 1 << 20
+_MAX_UNWRITTEN_BYTES = 16 << 20
 
 
 class EventLog:
     """Appends events to a log and hands each to subscribers, in order.
 
     Lines are flushed one by one, so that a reader (the live view of `simulate`, `tail -F`) is never far behind and a killed
-    node loses at most the line being written. Only a log with a `recap` is split into several files.
+    node loses at most the line being written. Only a log with a `recap` is split into several files. What the disk
+    does not take waits in memory, and goes before the next line.
     """
 
     def __init__(
         self, path: Path, *subscribers: Callable[[Record], object], recap: Callable[[], Event] | None = None
     ) -> None:
         self._path, self._recap = path, recap
-        self._file: TextIO = _open(path)
+        self._file = _open(path)
+        self._unwritten = bytearray()
         self._subscribers = list(subscribers)
         self.on_error: Callable[[OSError], None] = _reraise
-        """Gets the errors of the disk. If it returns, the subscribers still get the event."""
+        """Gets the errors of the disk, after the subscribers have got the event."""
         self._packing: threading.Thread | None = None
         self._num_bytes = self._num_bytes_since_recap = path.stat().st_size
         if _ends_within_a_line(path):  # a killed writer left its last line incomplete
-            self._file.write("\n")
+            self._unwritten += b"\n"
 
     def write(self, event: Event) -> None:
         """Append one event."""
@@ -63,18 +66,30 @@ class EventLog:
     def write_record(self, record: Record) -> None:
         """Append a record that was stamped elsewhere (a rank's)."""
         with self._writing():
-            self._append(record)
-        for subscriber in list(self._subscribers):
             try:
-                subscriber(record)
-            except OSError:  # it prints into a pipe that nobody reads any more: the site goes on without it
-                self._subscribers.remove(subscriber)
-        if self._recap is not None and self._num_bytes_since_recap >= RECAP_INTERVAL_BYTES:
+                self._append(record)
+            finally:
+                self._notify(record)
+        is_due = self._num_bytes_since_recap >= RECAP_INTERVAL_BYTES and not self._unwritten
+        if self._recap is not None and is_due:
             with self._writing():
                 if self._num_bytes >= MAX_FILE_BYTES:
                     self._begin_file()
                 self._append(to_record(self._recap()))
             self._num_bytes_since_recap = 0
+
+    def _notify(self, record: Record) -> None:
+        for subscriber in list(self._subscribers):
+            try:
+                subscriber(record)
+            except OSError:  # it prints into a pipe that nobody reads any more: the site goes on without it
+                self._subscribers.remove(subscriber)
+
+    def flush(self) -> bool:
+        """Try again to write what the disk has not taken. Returns whether it has all events now."""
+        with self._writing():
+            self._drain()
+        return not self._unwritten
 
     def sync(self) -> None:
         """Let what has been written outlast a loss of power. Raises OSError."""
@@ -89,10 +104,15 @@ class EventLog:
 
     def _append(self, record: Record) -> None:
         line = json.dumps(record, separators=(",", ":"), allow_nan=False) + "\n"
-        self._file.write(line)
-        self._file.flush()
-        self._num_bytes += len(line)  # all of it is ASCII
-        self._num_bytes_since_recap += len(line)
+        if len(self._unwritten) < _MAX_UNWRITTEN_BYTES:
+            self._unwritten += line.encode()
+            self._num_bytes += len(line)  # all of it is ASCII
+            self._num_bytes_since_recap += len(line)
+        self._drain()
+
+    def _drain(self) -> None:
+        while self._unwritten:
+            del self._unwritten[: self._file.write(bytes(self._unwritten))]
 
     def _begin_file(self) -> None:
         if self._packing is not None:
@@ -108,8 +128,9 @@ class EventLog:
         """Close the file; further writes raise ValueError. If the disk is full, `write` has already said so."""
         if self._packing is not None:
             self._packing.join()
-        with contextlib.suppress(OSError):
-            self._file.close()
+        if not self._file.closed:
+            with contextlib.suppress(OSError), self._file:
+                self._drain()
 
 
 def _reraise(error: OSError) -> None:
@@ -121,8 +142,8 @@ def _ends_within_a_line(path: Path) -> bool:
         return file.seek(0, os.SEEK_END) > 0 and file.seek(-1, os.SEEK_END) >= 0 and file.read(1) != b"\n"
 
 
-def _open(path: Path) -> TextIO:
-    return open(path, "a+", encoding="utf-8", opener=private)
+def _open(path: Path) -> io.FileIO:
+    return open(path, "a+b", buffering=0, opener=private)
 
 
 def _earlier_file(path: Path, number: int) -> Path:

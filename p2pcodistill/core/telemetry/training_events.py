@@ -405,6 +405,15 @@ class TrainingRefused(Event, name="training-refused"):
     step: int
 
 
+class LoopEnded(Event, name="loop-ended"):
+    """The site makes no more updates, and begins its ending. Its `step` updates are this share of the declared length."""
+
+    step: int
+    done_share: float | None
+    has_budget: bool = False
+    """Whether that length is a number of tokens."""
+
+
 class TrainingEnded(Event, name="training-ended"):
     """The loop is over: `finished` is False when the ranks agreed to stop early."""
 

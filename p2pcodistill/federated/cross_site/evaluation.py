@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from pathlib import Path
 
 import torch
@@ -91,9 +91,9 @@ class CrossSite:
                 return self._open(self._site, offer.hash).header.digest
         return None
 
-    def recall(self, step: int) -> bool:
+    def recall(self, step: int, before: Callable[[], None]) -> bool:
         """Load the weights that an interrupted ending of this attempt has kept after this step, since the members may have
-        tested them and taken their mean. Returns whether there are any."""
+        tested them and taken their mean. Returns whether there are any, and only then calls `before`."""
         whole, file = self._part.with_local(), None
         schema = whole.schema()
         with contextlib.suppress(RefusedError):
@@ -104,6 +104,7 @@ class CrossSite:
                 file = kept if kept.header.digest == digest else None
         if not self._ranks.broadcast_object(file is not None):
             return False
+        before()
         weights.load(whole, file, self._ranks)
         self._context.warn(
             "the ending was interrupted, so the site ends with the weights that it had already sent to the members. A "

@@ -153,6 +153,7 @@ class GlobalModel(Collaboration):
         self._first_update = self._first_update or step
         if self.syncer.has_begun and step <= self._last_repeated():
             if step == self._repeats_until:  # the next update has to begin with the global model
+                self.before_replacing(step + self.plan.first_step)
                 self.syncer.hold()
             self.poll()
             return time.perf_counter() - start_s
@@ -253,6 +254,10 @@ class GlobalModel(Collaboration):
         self.syncer.hold()
 
     # --- the end ------------------------------------------------------------------------------------------------------
+
+    @property
+    def has_only_repeated(self) -> bool:
+        return bool(self._repeats_until) and not self.has_counted
 
     def before_finish(self) -> None:
         if not self.stop_requested:

@@ -50,7 +50,7 @@ def add_commands(commands: Commands) -> None:
         "--erase",
         choices=("revoked", "abandoned", "set-aside"),
         help="delete the checkpoints that are listed as such, or the folders training/set-aside and earlier-results; "
-        "`revoked` deletes these folders, too",
+        "`revoked` deletes these folders, too, and the weights of interrupted or repeated trainings",
     )
     parser.add_argument("--out", metavar="FOLDER", type=Path, help="a new folder for the exported model")
     parser.set_defaults(call=_checkpoints)
@@ -70,7 +70,12 @@ class GlobalModelHooks(CommandHooks):
 
 
 def _checkpoints(options: argparse.Namespace) -> int:
-    from p2pcodistill.core.runfolder import EARLIER_FOLDER, RunPaths
+    from p2pcodistill.core.runfolder import (
+        EARLIER_FOLDER,
+        INTERRUPTED_MODEL_FILE,
+        REPLACED_MODEL_FILE,
+        RunPaths,
+    )
     from p2pcodistill.federated.global_model.checkpoints.retention import always_kept, unabandoned
     from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStore
     from p2pcodistill.federated.global_model.rules import recorded_rollback
@@ -118,6 +123,10 @@ def _checkpoints(options: argparse.Namespace) -> int:
     ]
     for folder in (*aside, *store.folder.glob("*.part")):
         shutil.rmtree(folder)
+    for file in map(run.path.joinpath, (INTERRUPTED_MODEL_FILE, REPLACED_MODEL_FILE)):
+        if options.erase == "revoked" and file.exists():
+            file.unlink()
+            aside.append(file)
     tell(
         f"Erased {len(erased)} checkpoint(s){''.join(f' and {each}' for each in aside)}. Exports and what a script or a job "
         f"has saved are yours to delete. The present model stays, and moves to {EARLIER_FOLDER}/ once the run has a new one."

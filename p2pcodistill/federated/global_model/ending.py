@@ -45,7 +45,7 @@ class Ending:
         self._has_sent = self._is_sent_in_doubt = False
         self._result: Result | None = None
         self._flaw: str | None = None
-        self._confirming_s = 0.0
+        self._confirming_s = self._told_s = 0.0
         self._finished: set[str] = set()
         pace.waiting.begin_end(self._begun_s)
 
@@ -73,11 +73,21 @@ class Ending:
             self._result = Result(buffers, member.known.digest(buffers), recipe)
             self._flaw = self._find_flaw()
             self._publisher.repeat(*(("", "") if self._flaw else (self._result.digest, recipe)))
+            self._told_s = now_s
+        elif self._is_confirmation_lost(now_s):
+            self._publisher.repeat()
+            self._told_s = now_s
         if now_s - self._confirming_s < min(member.config.wait_s, self._patience_s(self._result)):
             return None
         if self._flaw is not None:
             raise GroupError(f"no global model is saved: {self._flaw}")
         return self._result
+
+    def _is_confirmation_lost(self, now_s: float) -> bool:
+        """The node of a job refuses a frame for which its own disk has no room."""
+        member = self._member
+        due_s = self._told_s + STORED_WAIT_S + member.origin.layout.num_weights / SLOW_WEIGHTS_PER_S
+        return now_s > due_s and bool(member.roster.others) and not self._publisher.is_stored
 
     def _patience_s(self, result: Result) -> float:
         """How long it is worth waiting for the others to confirm `result`."""

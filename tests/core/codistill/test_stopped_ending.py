@@ -107,14 +107,15 @@ def test_a_stopped_ending_replaces_the_result_of_another_attempt(tmp_path):
 
 
 def test_close_ends_a_run_early_unless_an_error_has_led_to_it(tmp_path):
-    for error, state in ((SystemExit(0), RunState.TRAINED), (RuntimeError(), RunState.BEGUN)):
+    for error in (None, SystemExit(0), RuntimeError()):
         site = Site(tmp_path).train(1)
         try:
-            raise error
+            if error is not None:
+                raise error
         except BaseException:
             site.codistiller.close()
         site.codistiller.close()
-        assert site.states[-1] is state
+        assert site.states[-1] is (RunState.TRAINED if error is None else RunState.BEGUN)
 
 
 def test_errors_that_no_change_of_the_tensors_explains_stay_as_they_are(tmp_path, monkeypatch):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import threading
 import weakref
 from collections.abc import Callable, Iterator
@@ -19,6 +20,7 @@ from p2pcodistill.assembly.events import from_record
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.manifest import Part
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.group import sending
@@ -32,7 +34,13 @@ from p2pcodistill.core.group.link_messages import (
 from p2pcodistill.core.group.machine import THIS_MACHINE, Machine
 from p2pcodistill.core.group.sending import FrameSender
 from p2pcodistill.core.runfolder import FULL_DISK
-from p2pcodistill.core.telemetry.training_events import Evaluated, SnapshotSkipped
+from p2pcodistill.core.series import whole
+from p2pcodistill.core.telemetry.training_events import (
+    Evaluated,
+    SnapshotSkipped,
+    WarningWithdrawn,
+    WorkerWarned,
+)
 from p2pcodistill.core.transport.rate_limit import TokenBucket
 from p2pcodistill.simulation.virtual.wiring import VirtualExchange
 
@@ -254,6 +262,72 @@ def test_a_full_disk_skips_the_snapshot_and_begins_a_new_chain(
     assert len(list(outgoing.outbox.iterdir())) == 1, "what was written takes no space"
     outgoing.publish(third)
     assert outgoing.steps == [(1, None), (3, None)], "nobody has what a delta could build on"
+
+
+class FullDisk:
+    """A machine whose outbox takes nothing while it `is_full`, and whose time only passes when it is asked for."""
+
+    def __init__(self) -> None:
+        self.is_full, self.num_faults, self._times_s = False, 0, itertools.count(step=10.0)
+        self.machine = Machine(self._times_s.__next__, THIS_MACHINE.start_thread, self._create)
+
+    def _create(self, path: Path):
+        if self.is_full:
+            self.num_faults += 1
+            raise OSError(28, "No space left on device")
+        return THIS_MACHINE.create(path)
+
+
+def warnings_of(outgoing: Outgoing) -> list[str]:
+    records = [each.record for each in outgoing.messages if isinstance(each, EventHappened)]
+    return [each["event"] for each in records if FULL_DISK in each["why"] and "reason" not in each]
+
+
+@pytest.mark.parametrize("fails", ["before the end", "at the end", "in fragments"])
+def test_the_last_checkpoint_is_written_once_the_disk_has_room(tmp_path, monkeypatch, fails) -> None:
+    disk, (first, last) = FullDisk(), snapshots(1, 2)
+    outgoing = Outgoing(tmp_path / "outbox", FramesConfig(), disk.machine)
+    if fails == "in fragments":
+        monkeypatch.setattr(whole, "max_whole_bytes", lambda: 1)
+        outgoing.sender.whole.cuts_oversized = True
+    else:
+        outgoing.publish(first)
+    disk.is_full = True
+    if fails == "before the end":
+        outgoing.publish(last)
+    outgoing.sender.begin_ending()
+    if fails != "before the end":
+        outgoing.sender.publish(last)
+    outgoing.wait_for(lambda: bool(warnings_of(outgoing)))
+    disk.is_full = False
+    outgoing.sender.retry()
+    outgoing.wait_for(lambda: len(warnings_of(outgoing)) == 2)
+    outgoing.sender.close(GENEROUS_S)
+    assert warnings_of(outgoing) == [WorkerWarned.name, WarningWithdrawn.name] and disk.num_faults
+    if fails == "in fragments":
+        steps = [each.step for each in outgoing.frames]
+        assert (
+            steps == sorted({*steps}) and len(steps) > 1 and Part.RECORD in outgoing.frames[-1].codec.split()
+        )
+    else:
+        assert read(outgoing.frames[-1], None).step == 2
+
+
+@pytest.mark.parametrize("gets_room", [True, False])
+def test_closing_waits_for_the_disk_as_long_as_the_caller_does(tmp_path, monkeypatch, gets_room) -> None:
+    monkeypatch.setattr("p2pcodistill.core.group.sending.RETRY_S", 0.0)
+    disk = FullDisk()
+    outgoing, disk.is_full = Outgoing(tmp_path / "outbox", FramesConfig(), disk.machine), True
+
+    def awaits_disk() -> bool:
+        disk.is_full = not (gets_room and disk.num_faults > 3)
+        return disk.num_faults < 9
+
+    outgoing.sender.begin_ending()
+    outgoing.sender.publish(*snapshots(1))
+    outgoing.sender.close(GENEROUS_S, awaits_disk)
+    assert outgoing.steps == [(1, None)] * gets_room
+    assert [each.why for each in outgoing.skipped] == [FULL_DISK] * (not gets_room)
 
 
 # --- keyframes that somebody needs -----------------------------------------------------------------------------

@@ -30,7 +30,7 @@ from p2pcodistill.core.group.link_messages import (
 from p2pcodistill.core.telemetry.records import CORE_EVENTS, EventTypes
 from p2pcodistill.errors import MalformedError
 
-JOB_LINK_VERSION = 13
+JOB_LINK_VERSION = 14
 """A node turns away a job of another version. Raise it for anything that the other end of an earlier release could not read:
 a message or field here or in `link_messages`, an event of training, a key of the spec. What only travels with a new setting
 needs no new version, since a job refuses a spec with a key that it does not know."""

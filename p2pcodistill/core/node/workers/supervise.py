@@ -238,7 +238,7 @@ class Supervisor:
             )
         return GroupError(
             "the script has exited without finishing its training, so there is no result: correct it, and run the same "
-            f"command again. After its last step, it has to call finish(), and not while it handles an error{said}"
+            f"command again. After its last step, it has to call finish(), and no error may end its loop before that{said}"
         )
 
     def _launch_advice(self, end: GroupEnd) -> str:

@@ -52,6 +52,7 @@ from p2pcodistill.core.telemetry.training_events import (
     FinalMeanAwaited,
     FinalMeanTried,
     LengthChanged,
+    LoopEnded,
     OnlyTeaches,
     SnapshotSkipped,
     StartAwaited,
@@ -186,6 +187,8 @@ class CoreState:
     _num_frame_bytes: int | None = None
     has_finished: bool = False
     """Whether training is over."""
+    loop_ended: LoopEnded | None = None
+    """How far the last launch had come when its ending began."""
     is_fixed: bool = False
     """Whether the last launch has come through its `finish`. It may still be running."""
     is_interrupted: bool = False
@@ -345,7 +348,7 @@ class CoreState:
                 self.neighbours = tuple(event.neighbours)
                 self.teachers, self.students = tuple(event.teachers), tuple(event.students)
                 self.links.clear()
-                self.last_crash = self.reloaded = None
+                self.last_crash = self.reloaded = self.loop_ended = None
                 self.failure = ""
             case ConfigReloaded():
                 self.reloaded = event
@@ -381,6 +384,9 @@ class CoreState:
                 self._forget_earlier_attempts()
             case GroupJoined():
                 self.has_joined, self.only_teaches, self.awaited_students = True, False, ()
+                self.loop_ended = None
+            case LoopEnded():
+                self.loop_ended = event
             case OnlyTeaches():
                 self.only_teaches = True
             case StudentsAwaited():

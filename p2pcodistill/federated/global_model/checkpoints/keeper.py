@@ -47,6 +47,7 @@ _ASSUMED_BYTES_PER_S = 2e8
 PATIENCE_S = 2.0
 """Training waits this long for the checkpoint of a small model, which is then usually on the disk."""
 _NUM_REMEMBERED = 32
+_UNWRITTEN = "final checkpoint"
 
 
 class Keeper:
@@ -64,7 +65,7 @@ class Keeper:
         self._last: Manifest | None = None
         self._writer = ThreadPoolExecutor(1, "p2pcodistill-writer", thread_initializer())
         self._jobs: deque[Future[None]] = deque()
-        self._is_closed = self._is_confirmed = False
+        self._is_closed = self._is_confirmed = self._lacks_final = False
         self._digest = ""  # of the last checkpoint, unless that has failed
         self._final_digest = ""
         self._thinned: deque[Checkpoint] = deque(maxlen=_NUM_REMEMBERED)  # for their validation losses
@@ -159,9 +160,12 @@ class Keeper:
         return None
 
     def close(self) -> None:
-        """Wait until all is written. From now on, `save` waits for the disk."""
+        """Wait until all is written, and try the final checkpoint again if it has failed. From now on, `save` waits for
+        the disk."""
         self._writer.shutdown()
-        self._is_closed = True
+        self._is_closed, lacks_final, self._lacks_final = True, self._lacks_final, False
+        if lacks_final:
+            self.save(is_final=True)
 
     def _keep(self, write: Callable[[], str] | None, notes: Notes | None, *, is_final: bool) -> None:
         """All that `save` does on the disk. Without `write`, the `notes` belong to the last checkpoint."""
@@ -171,6 +175,7 @@ class Keeper:
                 self._digest = write()
             if is_final:
                 self._final_digest = self._digest
+                self._member.warn.withdraw(_UNWRITTEN)
                 if self._is_confirmed:
                     self._store.pin(self._digest)
             if notes is not None and self._digest not in ("", self._exactly_measured):
@@ -180,9 +185,11 @@ class Keeper:
             self._review()
         except (OSError, MachineError) as error:
             self._last = None
+            self._lacks_final |= is_final and not self._is_closed
             why = getattr(error, "strerror", None) or error
             self._member.warn(
-                f"no checkpoint of the global model could be written to {self._store.folder}: {why}"
+                f"no checkpoint of the global model could be written to {self._store.folder}: {why}",
+                topic=_UNWRITTEN if is_final else "",
             )
 
     def _share_start(self) -> None:

@@ -41,9 +41,13 @@ class Publisher:
     def take_sent(self) -> bool:
         """Once the node has stored this site's last frame: replace its contribution by what that decodes to, which is what
         the others add. Returns whether it has."""
+        return self.is_stored and self.take_encoded()
+
+    @property
+    def is_stored(self) -> bool:
+        """Whether the node has this site's last frame."""
         member = self._member
-        is_stored = member.stored is not None and member.number_of(member.stored.step) == member.last_number
-        return is_stored and self.take_encoded()
+        return member.stored is not None and member.number_of(member.stored.step) == member.last_number
 
     def take_encoded(self) -> bool:
         """The same once that frame has been encoded, whether the node has it or not."""

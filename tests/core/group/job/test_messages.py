@@ -13,7 +13,7 @@ from p2pcodistill.core.group.link_messages import (
 from p2pcodistill.core.telemetry import training_events
 from p2pcodistill.federated.sums.asking import SumAnswered, SumAsked
 
-OF_VERSION_13 = [
+OF_VERSION_14 = [
     "Attach version token host pid num_ranks",
     "TurnedAway why",
     "Attached spec",
@@ -63,7 +63,7 @@ def test_other_messages_need_another_version():
         " ".join([kind.__name__, *(field.name for field in dataclasses.fields(kind))])
         for kind in (carried.get(kind, kind) for kind in kinds)
     ]
-    assert (JOB_LINK_VERSION, messages) == (13, OF_VERSION_13)
+    assert (JOB_LINK_VERSION, messages) == (14, OF_VERSION_14)
 
 
 def test_other_events_of_training_need_another_version():
@@ -75,6 +75,6 @@ def test_other_events_of_training_need_another_version():
         for field in dataclasses.fields(kind)
     )
     assert (JOB_LINK_VERSION, hashlib.sha256(repr(fields).encode()).hexdigest()[:16]) == (
-        13,
-        "8cb320580984fe6a",
+        14,
+        "7c1a168e664b9288",
     )
