@@ -208,7 +208,7 @@ def figures(topology: Topology, assumptions: Assumptions, *, averages: bool = Fa
         "teachers_at_once": asdict(at_once),
         "teachers": asdict(teachers),
         "students": asdict(students),
-        "diameter_hops": diameter(topology),
+        "diameter_hops": spread.most if topology.period == 1 and not spread.cut_off else diameter(topology),
         "spectral_gap": spectral_gap(topology, averages=averages),
         "spread_exchanges": None if spread.cut_off else spread.most,
         "spread_mean_exchanges": spread.mean,

@@ -18,8 +18,9 @@ SPEC is a graph:
   random-regular:16,3[,SEED]   every site has 3 neighbours
   small-world:20,4,0.1[,SEED]  a ring with 4 neighbours per site, and a tenth of
                                the edges rewired
-  graph.json                   a file: edge list, GraphML, GML or node-link JSON;
-                               those in topologies/ are found from any folder
+  graph.json                   a file: edge list, GraphML, GML, node-link JSON,
+                               SNDlib, or a matrix in CSV, JSON or .npy; those
+                               in topologies/ are found from any folder
 or a schedule, which changes from exchange to exchange:
   one-peer-exponential         in exchange k, site i teaches site i + 2^k
   random-matching[:SEED[,N]]   random pairs; repeats after N exchanges (default: 1024)

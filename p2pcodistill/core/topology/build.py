@@ -132,11 +132,18 @@ def _listed(spec: str) -> tuple[str, list[str]]:
 
 
 def _split(text: str) -> list[str]:
-    """Split a list at its commas, except before numbers, which belong to names such as `random-regular:16,3`."""
+    """Split a list at its commas, except for those in a path with folders, or in a name such as `random-regular:16,3`."""
     parts: list[str] = []
-    for part in text.split(","):
-        if parts and part.replace(".", "", 1).isdecimal():
-            parts[-1] += f",{part}"
+    pieces = text.split(",")
+    for index, piece in enumerate(pieces):
+        is_in_path = (
+            bool(parts)
+            and os.sep in parts[-1]
+            and not is_graph_file(parts[-1])
+            and any(map(is_graph_file, pieces[index:]))
+        )
+        if is_in_path or (parts and piece.replace(".", "", 1).isdecimal()):
+            parts[-1] += f",{piece}"
         else:
-            parts.append(part)
+            parts.append(piece)
     return parts

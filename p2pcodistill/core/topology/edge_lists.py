@@ -120,8 +120,8 @@ def _links(rows: Sequence[Row], *, may_have_counts: bool) -> tuple[list[Link], l
             not names.isdisjoint(re.split(r"""[\s;,"']""", line.lower())) for _, line in rows[1:]
         )
         if not is_repeated or names <= _NEVER_SITES or _ATTRIBUTE.fullmatch(header.columns[-1]):
-            note = f"read {_where(first)} as the names of the columns, although a site is called like one"
-            return _parsed(rows[1:], lambda line: _links_of_row(line, header)), [note] * is_repeated
+            clause = f"read {_where(first)} as the names of the columns, although a site is called like one"
+            return _parsed(rows[1:], lambda line: _links_of_row(line, header)), [clause] * is_repeated
     links = _parsed(rows, lambda line: [_link(line)], may_have_header=True)
     below = [link[:2] for link in links[1:]]
     if header:

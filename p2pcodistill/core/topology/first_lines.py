@@ -64,12 +64,15 @@ def _counts_or_edge(
     edge_counts = {len(below), 2 * len(below) if one_way else len(below) / 2}
     fits_nodes, fits_edges = num_nodes == len(sites), num_edges in edge_counts
     is_swapped = num_edges == len(sites) and num_nodes in edge_counts
+    if not _are_consecutive(sites) and _are_consecutive(sites | {a, b}):
+        fits_edges = is_swapped = False  # only with it are the nodes numbered without a gap
     leaves_gap = _are_consecutive(sites) and not _are_consecutive(sites | {a, b})
     is_no_edge = a == b or len(new) == 2 or leaves_gap
     if (fits_nodes and fits_edges and (is_no_edge or (a, b) in edges)) or (is_swapped and new and is_no_edge):
         return Reading(True, f"read {where} as the numbers of nodes and edges")
     if one_way == {(b, a)}:  # it is the only edge whose way back is missing
-        return Reading(False)
+        may_count = fits_nodes and fits_edges
+        return Reading(False, f"read {where} as an edge: remove it if it has counts" if may_count else None)
     if (fits_nodes and fits_edges) or (
         leaves_gap and (fits_nodes or (fits_edges and num_nodes > len(sites)))
     ):

@@ -57,18 +57,15 @@ def _has_two_arrowheads(attributes: Attributes) -> bool:
 
 def parse_graphml(content: bytes | str) -> ListedGraph:
     """Parse GraphML. Raises TopologyError if an edge ends at a node that is not listed."""
-    # networkx would overwrite parallel links that have the same key, so each gets its own.
+    # networkx would overwrite parallel links that have the same id, and numbers those whose key is None.
+    options: dict[str, Any] = {"edge_key_type": lambda _: None, "force_multigraph": True}
     graph = (
-        networkx.read_graphml(io.BytesIO(content), edge_key_type=_new_key, force_multigraph=True)
+        networkx.read_graphml(io.BytesIO(content), **options)
         if isinstance(content, bytes)
-        else networkx.parse_graphml(content, edge_key_type=_new_key, force_multigraph=True)
+        else networkx.parse_graphml(content, **options)
     )
     require_listed(graph, [node.get("id") for node in ElementTree.fromstring(content).iterfind(".//{*}node")])
     return ListedGraph.of(graph)
-
-
-def _new_key(_: str) -> None:
-    return None
 
 
 def parse_node_link(table: Any) -> ListedGraph:

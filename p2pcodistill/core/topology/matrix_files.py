@@ -182,7 +182,8 @@ def _are_edges(table: list[list[str]], rows: list[list[str]]) -> bool:
 
     A matrix has a diagonal of zeros, or fractions where an edge list has nodes, or would be a list with self-loops.
     """
-    if all(_value(row[position]) == 0 for position, row in enumerate(rows) if position < len(row)):
+    are_pairs = all(len(row) == 2 and _is_number(row[0]) for row in table)
+    if not are_pairs and all(_value(row[index]) == 0 for index, row in enumerate(rows) if index < len(row)):
         return False
     return not any(
         _is_fraction(row[0]) or _is_fraction(row[1]) or row[0] == row[1] for row in table if row[1:]

@@ -217,7 +217,8 @@ def spectral_gap(topology: Topology, *, averages: bool = False) -> float | None:
         return 1.0
     matrix_at = functools.partial(mixing_matrix, topology, averages=averages)
     if topology.period == 1:
-        values = np.linalg.eigvals(matrix_at(0))
+        matrix = matrix_at(0)
+        values = np.linalg.eigvalsh(matrix) if (matrix == matrix.T).all() else np.linalg.eigvals(matrix)
         others = np.delete(values, np.abs(values - 1.0).argmin())  # which belongs to what all have in common
         return max(0.0, 1.0 - float(np.abs(others).max()))
     num_exchanges = max(1, min(topology.period, int(MAX_GAP_OPERATIONS / (2 * count**3))))

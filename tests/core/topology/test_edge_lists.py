@@ -151,7 +151,7 @@ def test_a_line_that_may_be_a_header_never_adds_a_site_silently(text: str) -> No
 @pytest.mark.parametrize(
     "text",
     [
-        "2 1\n1 2\n",
+        "1 2\n2 1\n",
         "2 1\n0 3\n",
         "a b\nc d\n",
         "0 1\n1 2\n",

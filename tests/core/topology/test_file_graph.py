@@ -143,3 +143,10 @@ def test_any_path_works(tmp_path, name):
     (path := tmp_path / name).parent.mkdir(exist_ok=True)
     path.write_text(gml("abc", edge="weight 2"))
     assert build_topology(str(path), tuple("abc")).teachers_at("a", 0) == {"b": 2}
+
+
+def test_the_files_of_a_schedule_may_be_in_a_folder_with_commas(tmp_path):
+    (folder := tmp_path / "Ash, Elm,2").mkdir()
+    (folder / "day.csv").write_text("a,b\n")
+    (folder / "night.csv").write_text("b,a\n")
+    assert build_topology(f"files:{folder}/day.csv,{folder}/night.csv", ("a", "b")).period == 2
