@@ -24,7 +24,7 @@ from p2pcodistill.simulation.loopback import Ports
 from p2pcodistill.simulation.processes.site_process import LINGER_S, NODE_COMMAND, tied
 from p2pcodistill.simulation.processes.start_line import StartLine
 from p2pcodistill.testing.commands import Flags, Plan, plan_site, words_of
-from p2pcodistill.testing.graphs import placed_sites
+from p2pcodistill.testing.graphs import placed_sites, print_graph_notes
 from p2pcodistill.testing.watched import POLL_S, Result, WatchedSite, end_all
 
 if TYPE_CHECKING:
@@ -320,6 +320,7 @@ async def sites(
                 raise ConfigError(
                     f"two sites have the same {key.replace('_', ' ')}: give each its own, or none"
                 )
+        print_graph_notes(plans.values())
         for name, plan in plans.items():
             home = root / "nodes" / name
             federation._sites[name] = Site(

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 from collections.abc import Collection, Iterable, Mapping
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.core.topology.build import default_members, files_of
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.cli.node import settings_in
+from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.topology.build import build_topology, default_members, files_of
 from p2pcodistill.core.topology.file_graph import from_networkx
 from p2pcodistill.core.topology.numbering import are_numbered
 from p2pcodistill.core.topology.saving import save_graph
-from p2pcodistill.errors import ConfigError
-from p2pcodistill.testing.commands import NAMES, options_of
+from p2pcodistill.errors import ConfigError, UserError
+from p2pcodistill.testing.commands import NAMES, Plan, options_of
 
 _USUAL_NUM_SITES = 2
 
@@ -35,6 +39,21 @@ def placed_sites(
     if (files_of(spec) or len(nodes) > len(NAMES)) and sites in (None, len(nodes)):
         return options_of(nodes), _keys(spec, nodes)
     return options_of((len(nodes) or _USUAL_NUM_SITES) if sites is None else sites), _keys(spec, ())
+
+
+def print_graph_notes(plans: Collection[Plan]) -> None:
+    """Print once what the nodes of these `plans` write into their logs about the files of their graph."""
+    notes: dict[str, None] = {}
+    for plan in plans:
+        if not files_of(str(plan.table.get("topology", ""))):
+            continue
+        with contextlib.suppress(UserError):  # the node reports it, as it does all mistakes in its settings
+            _, table, base_folder = settings_in(plan.command(plans))
+            config = parse_model(NodeConfig, table, source="the test")
+            graph = build_topology(config.topology, config.roster.placed, base_folder=base_folder)
+            notes |= dict.fromkeys(graph.notes(averages=bool(config.codistillation.averaging_share)))
+    for note in notes:
+        print(f"p2pcodistill: {note}", file=sys.stderr)
 
 
 def _keys(spec: str, nodes: tuple[str, ...]) -> dict[str, Any]:

@@ -1,5 +1,6 @@
 """What a test says of its sites reaches their nodes, and its mistakes are told before anything starts."""
 
+import contextlib
 from pathlib import Path
 from typing import Any
 
@@ -14,6 +15,7 @@ from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import UserError
 from p2pcodistill.testing.commands import plan_site
+from p2pcodistill.testing.federation import Sites
 from p2pcodistill.testing.graphs import placed_sites
 
 
@@ -128,3 +130,24 @@ async def test_a_mistake_starts_nothing(
         async with p2pcodistill.testing.sites("train.py", sites, folder=tmp_path, **settings):
             pass
     assert [*tmp_path.rglob("*.log")] == []
+
+
+@pytest.mark.parametrize("is_file", [False, True])
+@pytest.mark.parametrize("flags", ["", "--average"])
+async def test_what_was_merged_or_is_ignored_in_the_graph_is_printed_once(
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+    monkeypatch: pytest.MonkeyPatch,
+    is_file: bool,
+    flags: str,
+) -> None:
+    graph = networkx.Graph([("a", "b", {"weight": 2}), ("b", "c"), ("c", "c")])
+    networkx.write_gml(graph, path := tmp_path / "g.gml")
+    monkeypatch.chdir(tmp_path)
+    Path("train.py").touch()
+    monkeypatch.setattr(Sites, "_running", lambda *_: contextlib.nullcontext())  # no node has to start
+    async with p2pcodistill.testing.sites(
+        "train.py", topology=path if is_file else graph, flags=flags, folder=tmp_path
+    ):
+        errors = capsys.readouterr().err
+    assert (errors.count("self-loop"), errors.count("averaging ignores")) == (1, bool(flags))
