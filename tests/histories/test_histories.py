@@ -3,6 +3,7 @@
 from typing import Any
 
 import pytest
+from helpers.seeds import seeds
 from histories.__main__ import shrunk
 from histories.checking import broken, concessions
 from histories.drawing import Fault, History, draw
@@ -108,7 +109,7 @@ def test_a_site_that_has_joined_the_losing_side_says_that_it_drops_its_open_inte
 @pytest.mark.parametrize(
     "seed",
     [
-        *range(40),
+        *seeds(40, in_ci=range(4)),
         pytest.param(20640, id="own-frames-fetched-twice"),
         pytest.param(20829, id="leaver-with-another-model"),
         pytest.param(21070, id="loser-without-its-folder"),

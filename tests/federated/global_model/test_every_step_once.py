@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import torch
+from helpers.seeds import seeds
 from torch import nn
 
 from benchmarks.sites.as_if_large import as_if_large
@@ -74,9 +75,7 @@ class Site:
             codistiller.finish()
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=[pytest.mark.soak] * (seed > 2)) for seed in range(60)]
-)
+@pytest.mark.parametrize("seed", seeds(60, in_ci=range(3)))
 def test_no_step_is_lost_or_counted_twice(seed: int) -> None:
     rng, board = random.Random(seed), MemoryBoard()
     with as_if_large([2, 4, 9, 1][seed % 4], piece=10):

@@ -14,6 +14,7 @@ from federated.global_model.consortia import Consortium
 from federated.global_model.hospitals import INTERVAL_STEPS, Site
 from federated.global_model.test_large import updated, weights_of
 from federated.global_model.test_restarts import Members
+from helpers.seeds import seeds
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -98,9 +99,7 @@ def test_turns_cost_no_loss_with_a_budget_and_a_kill() -> None:
     assert run.loss() < 1.2 * whole.loss()
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=[pytest.mark.soak] * (seed > 0)) for seed in range(50)]
-)
+@pytest.mark.parametrize("seed", seeds(50, in_ci=[0]))
 def test_after_any_history_all_hold_one_good_model(seed: int) -> None:
     test_histories.test_after_any_history_all_hold_one_good_model(seed)
 

@@ -7,6 +7,7 @@ import pytest
 import torch
 from federated.global_model.audit import audited
 from federated.global_model.consortia import NUM_STEPS, Consortium, SparseConsortium, Student
+from helpers.seeds import seeds
 from helpers.wording import Naming
 
 from benchmarks.sites.as_if_large import as_if_large, in_fragments
@@ -14,7 +15,6 @@ from p2pcodistill.core.telemetry.node_events import SumFetched
 
 MAX_LOSS = 1.15
 """Fresh runs of any two or more of the sites have less than 1.08, and the start has 15."""
-QUICK_SEEDS = (*range(6), 160, 174)
 
 
 class History:
@@ -109,9 +109,7 @@ class History:
             self.consortium.wait(self._draw.choice([0, 1, 5, 15]))
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=[pytest.mark.soak] * (seed not in QUICK_SEEDS)) for seed in range(200)]
-)
+@pytest.mark.parametrize("seed", seeds(200, in_ci=[*range(3), 160, 174]))
 def test_after_any_history_all_hold_one_good_model(seed: int) -> None:
     ends_well(History(seed, Consortium()))
 
@@ -125,9 +123,7 @@ class SparseHistory(History):
         self.consortium.heal(side)
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=[pytest.mark.soak] * (seed != 13)) for seed in range(34)]
-)
+@pytest.mark.parametrize("seed", seeds(34, in_ci=[13]))
 def test_the_same_with_sparse_steps_that_are_pruned(seed: int) -> None:
     budget = 4 * NUM_STEPS if seed % 2 else None
     with contextlib.ExitStack() as stack:

@@ -10,6 +10,7 @@ import torch
 from federated.global_model import hospitals, test_events, test_histories
 from federated.global_model.hospitals import INTERVAL_STEPS, Site, Student
 from federated.global_model.test_restarts import Members
+from helpers.seeds import seeds
 
 from benchmarks.sites.as_if_large import as_if_large
 from p2pcodistill.core.telemetry.training_events import TeacherSwapped
@@ -50,9 +51,7 @@ def test_all_members_end_with_one_good_model(dtype: torch.dtype) -> None:
     assert hospitals.accuracy(run.students["a"].model.float()) > 0.65, "a lone site has 0.25"
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=[pytest.mark.soak] * (seed > 2)) for seed in range(100)]
-)
+@pytest.mark.parametrize("seed", seeds(100, in_ci=range(3)))
 def test_after_any_history_all_hold_one_good_model(seed: int) -> None:
     test_histories.test_after_any_history_all_hold_one_good_model(seed)
 

@@ -7,6 +7,7 @@ import pytest
 import torch
 from federated.global_model import hospitals
 from federated.global_model.labs import INTERVAL_STEPS, NAMES, STEP_S, Run, make_model, train
+from helpers.seeds import seeds
 from torch import Tensor
 
 from p2pcodistill.core.codistill.saved_state import unpack
@@ -237,7 +238,7 @@ def test_late_frames_do_not_harm_sites_with_skewed_labels() -> None:
     assert accuracies[1] > accuracies[0] - 0.015
 
 
-@pytest.mark.parametrize("seed", range(16))
+@pytest.mark.parametrize("seed", seeds(16, in_ci=range(6)))
 def test_sites_never_all_wait_for_each_other(seed: int) -> None:
     """A wait in a circle would last for `wait_s`, and end with a member that is given up."""
     choose = random.Random(seed)

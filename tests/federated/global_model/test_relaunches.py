@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from federated.global_model.consortia import Consortium, back_up
+from helpers.seeds import seeds
 
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.core.checkpoint.manifest import Part
@@ -59,9 +60,7 @@ def kill_before(consortium: Consortium, site: str, is_fatal: Callable[[FrameRead
     assert lost
 
 
-@pytest.mark.parametrize(
-    "seed", [pytest.param(seed, marks=[pytest.mark.soak] * (seed > 0)) for seed in range(40)]
-)
+@pytest.mark.parametrize("seed", seeds(40, in_ci=[0]))
 def test_after_random_kills_with_late_frames_no_launch_has_begun_a_new_chain(seed: int) -> None:
     draw = random.Random(seed)
     topology, outer = draw.choice(["full", "star"]), draw.choice(["none", "nesterov"])

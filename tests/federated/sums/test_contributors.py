@@ -8,6 +8,7 @@ import pytest
 import torch
 from federated.sums.parties import WAIT_S, Parties
 from federated.sums.test_party import PARTS, asked, records_of, totals
+from helpers.seeds import seeds
 
 from p2pcodistill.federated.sums.asking import UNTIL_OVERDUE
 from p2pcodistill.federated.sums.events import SumAwaited, sum_in_words
@@ -123,7 +124,7 @@ def test_contributors_are_known_from_a_stored_store_with_or_without_their_note(s
     assert not completed(net) and net.events["a"] == [SumAwaited("later", ["b"], None, [], True)]
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", seeds(40, in_ci=range(10)))
 def test_long_outages_and_lost_disks_in_a_series_of_sums_give_no_total_of_fewer_members(seed):
     chance, net = random.Random(seed), asked("abcd", seed=seed)
     net.run()

@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import torch
 from federated.sums.parties import WAIT_S, Parties
+from helpers.seeds import seeds
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -330,7 +331,7 @@ def test_forged_records_wrong_pieces_and_useless_keys_are_refused():
     assert len(net.events["a"]) == 4 and net.total("a", ONE) is None
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", seeds(60, in_ci=range(15)))
 def test_members_agree_through_kills_lost_disks_and_cut_links(seed):
     chance = random.Random(seed)
     links = [
@@ -360,7 +361,7 @@ def test_members_agree_through_kills_lost_disks_and_cut_links(seed):
     assert totals(net, "abcd") == [([1111], "abcd")] * 4 and not net.blamed
 
 
-@pytest.mark.parametrize("seed", range(40))
+@pytest.mark.parametrize("seed", seeds(40, in_ci=range(15)))
 def test_members_that_come_as_the_wait_runs_out_cause_no_second_total(seed):
     net = asked("abcde", asking="abc", seed=seed)
     net.run(WAIT_S - 5)

@@ -1,6 +1,7 @@
 """Sites abort and start again: some chosen and some random histories, and that each check can fail."""
 
 import pytest
+from helpers.seeds import seeds
 from histories.averaging import attempts
 from histories.averaging.checking import broken
 from histories.averaging.drawing import ROUND_S, Abort, History, Site, draw_attempts, draw_global_attempts
@@ -36,7 +37,7 @@ def first_load(play: Play, launch: Launch, teacher: str) -> tuple[float, Launch]
     return next(each for each in attempts.loaded(play, launch) if each[1].site == teacher)
 
 
-@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("seed", seeds(10, in_ci=range(3)))
 def test_a_random_history(seed: int) -> None:
     assert broken(Play(draw_attempts(seed))) == {}
 
@@ -170,7 +171,7 @@ GLOBAL = PAIR._replace(has_global_model=True, interval_steps=2)
 STOPS = (Abort("a", 3, 3, is_gentle=True), Abort("b", 3, 4, is_gentle=True))
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", seeds(5, in_ci=range(3)))
 def test_a_random_history_with_a_global_model(seed: int) -> None:
     assert attempts.broken_in_global_model(Play(draw_global_attempts(seed))) == {}
 

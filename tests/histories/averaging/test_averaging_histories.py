@@ -4,6 +4,7 @@ import math
 from typing import Any
 
 import pytest
+from helpers.seeds import seeds
 from histories.averaging.checking import broken, notes
 from histories.averaging.drawing import Again, History, Site, draw
 from histories.averaging.playing import Play
@@ -30,7 +31,7 @@ SECOND = PAIR._replace(again=(Again("a", 1.0), Again("b", 2.0, has_new_folder=Tr
 @pytest.mark.parametrize(
     "seed",
     [
-        *range(12),
+        *seeds(12, in_ci=range(3)),
         pytest.param(1065, id="interrupted-wait"),
         pytest.param(1103, id="wait-that-goes-on-at-the-end"),
         pytest.param(1155, id="requests-that-newer-frames-overtake"),

@@ -9,6 +9,7 @@ import numpy as np
 import pandas as pd
 import pytest
 from helpers.lockstep import columns_of, studies_of, together
+from helpers.seeds import seeds
 from training.regression.curious import random_table, recovered
 
 from p2pcodistill.errors import DataError
@@ -39,7 +40,7 @@ def plain_table(size: int = 300) -> pd.DataFrame:
     return pd.DataFrame({"site": site, "age": age, "ward": ward, "y": np.arange(size) % 2})
 
 
-@pytest.mark.parametrize("seed", range(18))
+@pytest.mark.parametrize("seed", seeds(18, in_ci=[*range(6), *range(12, 18)]))  # each weak spot, by each rule
 def test_a_curious_member_recovers_no_row(seed: int) -> None:
     frame = random_table(seed)
 

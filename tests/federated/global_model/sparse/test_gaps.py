@@ -9,6 +9,7 @@ import pytest
 import torch
 from federated.global_model.audit import audited
 from federated.global_model.consortia import NUM_STEPS, SparseConsortium, back_up
+from helpers.seeds import seeds
 from helpers.wording import Naming
 
 from benchmarks.sites.as_if_large import as_if_large, in_fragments
@@ -229,7 +230,7 @@ def test_weights_and_buffers_in_bfloat16() -> None:
     assert consortium.of(SumFetched, "b")
 
 
-@pytest.mark.parametrize("seed", [pytest.param(each, marks=[soak] * (each != 15)) for each in range(20)])
+@pytest.mark.parametrize("seed", seeds(20, in_ci=[15]))
 def test_cuts_and_kills_that_overlap(seed: int) -> None:
     """With the seed 15, a loser's node prunes steps that it has to take back, after it has made its last one."""
     draw = random.Random(seed)
