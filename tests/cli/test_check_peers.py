@@ -10,9 +10,11 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 from cli.measuring import measure_briefly
+from helpers.patience import GENEROUS_S
 from helpers.ports import free_ports
 from helpers.wording import Naming
 
@@ -87,7 +89,9 @@ async def running(
     await transport.open()
     answering = asyncio.create_task(answer())
     try:
-        yield received
+        # A hello that a busy machine delays would pass for the silence of another check.
+        with mock.patch.object(peer_check, "HELLO_TIMEOUT_S", GENEROUS_S):
+            yield received
         assert all(of.num_bytes_received < peer_check.BALLAST_BYTES for of in transport.traffic().values())
     finally:
         answering.cancel()
