@@ -49,6 +49,26 @@ def test_a_signal_to_the_stand_in_ends_the_fork(tmp_path: Path, number: int) -> 
         assert fork_pid != process.pid and survivors([fork_pid]) == []
 
 
+ENDING = """
+import atexit, sys, threading
+class Cycle:
+    def __del__(self):
+        print("destroyed", end="")
+cycle = Cycle()
+cycle.itself = cycle
+atexit.register(print, "atexit")
+threading.Thread(target=lambda: (threading.main_thread().join(), print("thread"))).start()
+"""
+
+
+@pytest.mark.parametrize(("last_line", "status"), [("", 0), ("sys.exit(3)", 3), ("1 / 0", 1)])
+def test_a_fork_ends_its_threads_and_objects(tmp_path: Path, last_line: str, status: int) -> None:
+    (script := tmp_path / "script.py").write_text(ENDING + last_line)
+    environment = os.environ | forking.environment()
+    ended = subprocess.run([sys.executable, script], env=environment, stdout=subprocess.PIPE, text=True)
+    assert (ended.returncode, ended.stdout.split()) == (status, ["thread", "atexit", "destroyed"])
+
+
 def test_the_listed_tests_exist() -> None:
     for tests in forking.FORKING.values():
         for test in tests:

@@ -7,6 +7,7 @@ arguments, environment, folder and standard streams, and is killed when the stan
     python -u fork_server.py FOLDER MODULE...      serves at FOLDER/socket, until its standard input closes
 """
 
+import atexit
 import contextlib
 import gc
 import importlib
@@ -23,8 +24,14 @@ from pathlib import Path
 
 VARIABLE = "TESTS_FORK_SERVER"
 """Names the server's folder. Without this variable, processes start as they do for users."""
-_ALWAYS_IMPORTED = ["torch._dynamo", "p2pcodistill.assembly.joining"]
-"""What every optimizer loads, and what `join` does."""
+WHOLE_EXIT = "TESTS_WHOLE_EXIT"
+"""With this variable, a fork takes all its modules apart at its exit, as any interpreter does. That takes a second."""
+_ALWAYS_IMPORTED = [
+    "torch._dynamo",  # every optimizer loads it
+    "sklearn.datasets",  # the digits of the examples
+    "p2pcodistill.assembly.joining",
+    "p2pcodistill.training.trainer.loop",
+]
 _MAX_REQUEST_BYTES = 1 << 20
 _PASSED_ON = (signal.SIGINT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2)
 
@@ -141,6 +148,16 @@ def _run(request: dict) -> None:
         runpy.run_path(arguments[0], run_name="__main__")
 
 
+def _end_quickly(statuses: list[int]) -> None:
+    """The last `atexit` function. The script's threads have ended by now, and its objects are destroyed here."""
+    if statuses and WHOLE_EXIT not in os.environ:
+        gc.collect()
+        for stream in (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__):
+            with contextlib.suppress(OSError, ValueError, AttributeError):
+                stream.flush()
+        os._exit(statuses[0])
+
+
 if __name__ == "__main__":
     _listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     _listener.bind(f"{sys.argv[1]}/socket")
@@ -149,4 +166,14 @@ if __name__ == "__main__":
     if _pid := os.fork():
         Path(sys.argv[1], "pid").write_text(str(_pid))
         os._exit(0)
-    _run(_serve(_listener, sys.argv[2:]))
+    _statuses: list[
+        int
+    ] = []  # stays empty after an exception, whose traceback keeps the script's objects alive
+    atexit.register(_end_quickly, _statuses)
+    try:
+        _run(_serve(_listener, sys.argv[2:]))
+    except SystemExit as _exit:
+        if isinstance(_exit.code, int | None):
+            _statuses.append(_exit.code or 0)
+        raise
+    _statuses.append(0)

@@ -14,7 +14,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from children.fork_server import VARIABLE
+from children.fork_server import VARIABLE, WHOLE_EXIT
 from helpers.monai_support import MONAI_LOADS
 
 FORKING = {
@@ -32,6 +32,8 @@ FORKING = {
         "tests/integration/test_codistillation_tutorial.py",
         "tests/integration/test_cross_site.py",
         "tests/integration/test_fault_processes.py::test_two_sites_are_cut_off",
+        "tests/integration/test_final_result.py",
+        "tests/integration/test_finished_teacher.py",
         "tests/integration/test_firewalls.py::test_sites_that_only_dial_out",
         "tests/integration/test_global_model.py",
         "tests/integration/test_gpu_check_at_nodes.py",
@@ -43,6 +45,7 @@ FORKING = {
         "tests/integration/test_other_ranks.py",
         "tests/integration/test_pretraining_drill.py",
         "tests/integration/test_reload.py",
+        "tests/integration/test_second_attempt.py::test_a_neighbour_waits",
         "tests/integration/test_second_start.py",
         "tests/integration/test_simulated_script.py",
         "tests/integration/test_stored_site.py",
@@ -65,8 +68,10 @@ FORKING = {
         "tests/integration/test_trainer.py",
         "tests/training/tasks/text_classification/test_stored_run.py",
         "tests/transformers/test_head.py",
+        "tests/transformers/test_resuming_on_ranks.py",
+        "tests/transformers/test_saved_model_on_ranks.py",
     ],
-    "frameworks": ["tests/integration/test_results.py"],
+    "frameworks": ["tests/integration/test_cross_site_trainers.py", "tests/integration/test_results.py"],
 }
 """For each server, how the ids of its tests begin."""
 _IMPORTED = {
@@ -113,8 +118,14 @@ def environment(server: str = "torch") -> dict[str, str]:
 
 
 def prepare(item: pytest.Item) -> None:
-    """Let the processes that this test and its fixtures start be forked, if it is listed."""
+    """Let the processes that this test and its fixtures start be forked, if it is listed.
+
+    A process can still crash while its modules are taken apart, so the forks of smoke tests and drills do not skip that.
+    """
     os.environ.pop(VARIABLE, None)
+    os.environ.pop(WHOLE_EXIT, None)
+    if item.get_closest_marker("smoke") or item.get_closest_marker("soak"):
+        os.environ[WHOLE_EXIT] = "1"
     for server, tests in FORKING.items():
         if item.nodeid.startswith(tuple(tests)):
             os.environ.update(environment(server))

@@ -9,6 +9,7 @@ import pytest
 import tomli_w
 import torch
 from federated.sums.withholding import withhold
+from helpers.jobs_here import in_process
 from helpers.lone_sites import spec_of
 from helpers.tiny_models import (
     save_causal_model,
@@ -291,8 +292,7 @@ def test_other_classifiers_are_good_without_a_step(tmp_path, kind):
     assert json.loads((tmp_path / "run" / "model" / "config.json").read_text())["id2label"]
 
 
-def test_fedavg_gets_the_same_head_as_the_global_model_in_a_scenario(tmp_path, monkeypatch):
-    monkeypatch.setattr("p2pcodistill.simulation.processes.run.available_cores", lambda: 1)  # imports once
+def test_fedavg_gets_the_same_head_as_the_global_model_in_a_scenario(tmp_path):
     encoder = save_encoder(tmp_path / "encoder")
     tasks = [text_task(tmp_path, name, labels, encoder) for name, labels in (("a", "xy"), ("b", "z"))]
     table = {
@@ -307,7 +307,9 @@ def test_fedavg_gets_the_same_head_as_the_global_model_in_a_scenario(tmp_path, m
         "arms": [{"name": kind, "kind": kind} for kind in ("fedavg", "global-model")],
     }
     (tmp_path / "heads.toml").write_text(tomli_w.dumps(table))
-    assert simulate(tmp_path / "heads.toml", run_root=tmp_path / "runs", stream=io.StringIO()) == 0
+    assert (
+        in_process(simulate, tmp_path / "heads.toml", run_root=tmp_path / "runs", stream=io.StringIO()) == 0
+    )
     files = [*(tmp_path / "runs" / "latest").resolve().rglob("model/adapter_model.safetensors")]
     first, *others = (
         next(tensor for name, tensor in load_file(file).items() if name.endswith("classifier.weight"))
