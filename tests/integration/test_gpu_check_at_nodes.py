@@ -1,4 +1,7 @@
-"""Some checks of `make gpu-check` that start real nodes, on the CPU. The bundle's test runs a third habit, and a cost."""
+"""Some checks of `make gpu-check` that start real nodes, on the CPU.
+
+The bundle's test runs a third habit and a cost, and `follow_readme.py` the check `readme`.
+"""
 
 import json
 
@@ -8,7 +11,7 @@ from benchmarks.gpu_check import __main__ as gpu_check
 from benchmarks.gpu_check.habits import trial
 
 
-@pytest.mark.parametrize("name", ["quiet", "autocast-cache", "readme"])
+@pytest.mark.parametrize("name", ["quiet", "autocast-cache", pytest.param("readme", marks=pytest.mark.soak)])
 def test_a_check_passes(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     status, printed = gpu_check.main(["--tiny", name]), capsys.readouterr()
     assert status == 0, printed

@@ -158,7 +158,11 @@ async def test_a_site_that_was_stopped_ends_as_if_it_had_not_been(sites) -> None
 
 @pytest.mark.parametrize(
     ("way", "script"),
-    [("--outer-optimizer orthogonal", "ddp"), ("--global-model", "ddp"), ("--global-model", "minimal")],
+    [
+        ("--outer-optimizer orthogonal", "ddp"),
+        pytest.param("--global-model", "ddp", marks=pytest.mark.soak),
+        ("--global-model", "minimal"),
+    ],
 )
 async def test_unequal_sites_on_a_ring_train_one_model_by_flags(sites, way: str, script: str) -> None:
     made = make(sites, "run", "berlin", "lagos", "lima")
@@ -201,7 +205,11 @@ async def test_sharded_sites_that_average_end_without_a_warning(sites) -> None:
     ("flags", "teachers"),
     [
         ("", {"berlin": "lagos", "lagos": "berlin"}),
-        ("", {"berlin": "lagos lima", "lagos": "berlin lima", "lima": "berlin lagos"}),
+        pytest.param(
+            "",
+            {"berlin": "lagos lima", "lagos": "berlin lima", "lima": "berlin lagos"},
+            marks=pytest.mark.soak,
+        ),
         (
             "--topology ring",
             {"berlin": "lagos tokyo", "lagos": "berlin lima", "lima": "lagos tokyo", "tokyo": "berlin lima"},
