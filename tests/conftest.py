@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 import zmq
 from children.processor import hide_bfloat16
-from helpers import forking, isolation, patience, ports, slowness
+from helpers import durations, forking, isolation, patience, ports
 from hypothesis import HealthCheck, settings
 
 from p2pcodistill.core import diagnostics
@@ -43,9 +43,7 @@ def pytest_collection() -> Iterator[None]:
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    parser.addoption(
-        "--record-slow", action="store_true", help="write tests/slow.txt anew, for the files that run"
-    )
+    parser.addoption("--log-durations", metavar="FILE", help="append each test's duration to FILE")
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -56,8 +54,8 @@ def pytest_configure(config: pytest.Config) -> None:
         return
     config.pluginmanager.register(_ISOLATION)
     forking.start_servers(config)
-    if config.getoption("--record-slow"):
-        config.pluginmanager.register(slowness.Recorder())
+    if log := config.getoption("--log-durations"):
+        config.pluginmanager.register(durations.Log(Path(log).absolute()))
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -66,23 +64,20 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if slowness.is_slow(item.nodeid) and not item.get_closest_marker("smoke"):
+    if durations.is_slow(item.nodeid) and not item.get_closest_marker("smoke"):
         item.add_marker(pytest.mark.slow)
-    if item.nodeid.startswith(slowness.FOLDER) and not item.get_closest_marker("timeout"):
+    if item.nodeid.startswith(durations.FOLDER) and not item.get_closest_marker("timeout"):
         item.add_marker(pytest.mark.timeout(2 * patience.LIMIT_S))  # their waits go by progress
 
 
+@pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Order the files for xdist, which hands each to one worker, so that its fixtures are made once.
 
-    Slow files come first, or one of them would run alone at the end. Those with real nodes are spread among the
-    simulations, which use the cores while the nodes wait.
+    Those whose selected tests take longest come first, or one of them would run alone at the end.
     """
-    places: dict[Path, float] = {}
-    for folder in ("integration", "simulation"):
-        paths = sorted({item.path for item in items if item.path.parent.name == folder})
-        places |= {path: index / len(paths) for index, path in enumerate(paths)}
-    items.sort(key=lambda item: places.get(item.path, 1.0))
+    seconds = durations.expected_s(item.nodeid for item in items)
+    items.sort(key=lambda item: -seconds[item.nodeid.partition("::")[0]])
 
 
 @pytest.fixture(autouse=True, scope="module")
