@@ -29,6 +29,8 @@ TITAN := $(VENV)/newest-torchtitan
 TITAN_READY := $(TITAN)/.ready
 NEWEST := .venv-newest
 OLDEST := .venv-oldest
+# An environment from which a new one takes the packages that it can use, as hard links.
+LINK_FROM :=
 ARGS ?=
 PYTEST := $(BIN)/python -m pytest --dist loadfile --no-loadscope-reorder
 
@@ -37,7 +39,7 @@ GPU_PACKAGES = blake3 blosc2 cryptography msgpack networkx numpy pcodec psutil p
 GPU_BUNDLE := build/gpu-check
 GPU_PYTHON ?= $(shell cat .python-version)
 
-.PHONY: demo reproduce test test-all test-newest test-oldest quick fuzz soak check docs site results bench bench-peers gpu-check gpu-bundle test-gpu-bundle clean help
+.PHONY: demo reproduce test test-all test-newest test-oldest durations quick fuzz soak check docs site results bench bench-peers gpu-check gpu-bundle test-gpu-bundle clean help
 
 demo: $(DEMO_READY) ## two sites codistil on real text, with a live view; ends with a table and a report
 	$(BIN)/p2pcodistill simulate simulations/pair.toml $(ARGS)
@@ -49,7 +51,7 @@ reproduce: $(READY) ## run the scenarios of simulations/RESULTS.md; takes hours,
 test: $(TEST_READY) ## the quick tests, and real nodes in each way: five to eight minutes on two cores
 	$(PYTEST) -n 2 -m "not slow and not soak" $(ARGS)
 
-test-all: $(TEST_READY) ## all tests but the drills of make soak: about 45 minutes on two cores
+test-all: $(TEST_READY) ## all tests but the drills of make soak: about 40 minutes on two cores
 	$(PYTEST) -n 3 $(ARGS) # 3 even on two cores: tests with real processes wait
 
 test-newest: ## all tests without constraints.txt, in a fresh .venv-newest
@@ -59,8 +61,14 @@ test-newest: ## all tests without constraints.txt, in a fresh .venv-newest
 	$(MAKE) test-all VENV=$(NEWEST) PINS=
 
 test-oldest: $(OLDEST)/constraints.txt ## real nodes in each way, and torchtitan 0.4.0, with Python 3.14 and the lower bounds of pyproject.toml, in .venv-oldest
-	$(MAKE) $(OLDEST)/newest-torchtitan/.ready VENV=$(OLDEST) PYTHON="$(OLDEST_PYTHON)" PINS="--constraint $<"
+	$(MAKE) $(OLDEST)/newest-torchtitan/.ready VENV=$(OLDEST) PYTHON="$(OLDEST_PYTHON)" PINS="--constraint $<" \
+	  LINK_FROM=$(if $(wildcard $(TEST_READY)),$(VENV))
 	$(OLDEST)/bin/python -m pytest -n 2 --dist loadfile -m "smoke or oldest" $$(grep -rlE --include 'test_*.py' 'mark\.(smoke|oldest)' tests) $(ARGS)
+
+durations: $(TEST_READY) ## make test-all, which then renews tests/durations.toml (ARGS=FILE for only some of it)
+	mkdir -p build && rm -f build/durations.log
+	$(MAKE) test-all ARGS="--log-durations=build/durations.log $(ARGS)"
+	$(BIN)/python tests/helpers/durations.py build/durations.log
 
 quick: $(TEST_READY) ## make test without its real nodes
 	$(PYTEST) -n 2 -m "not slow and not smoke and not soak" $(ARGS)
@@ -68,7 +76,7 @@ quick: $(TEST_READY) ## make test without its real nodes
 fuzz: $(TEST_READY) ## decode a million mutated frames (ARGS="--num 50000 --seed 7" for another number and seed)
 	$(BIN)/python tests/fuzz_frames.py $(ARGS)
 
-soak: $(TEST_READY) ## all fault scenarios, 2,000 random histories of a global model, 1,000 of averaging and 1,300 with aborts, 100 kill -9 in a ring of four, an hour of exchanges (ARGS="--kills 10 --minutes 5" for less)
+soak: $(TEST_READY) ## the seeds and variants that CI leaves out, all fault scenarios, 2,000 random histories of a global model, 1,000 of averaging and 1,300 with aborts, 100 kill -9 in a ring of four, an hour of exchanges (ARGS="--kills 10 --minutes 5" for less)
 	$(BIN)/python -m pytest -m soak
 	PYTHONPATH=tests $(BIN)/python -m histories 70000 72000
 	PYTHONPATH=tests $(BIN)/python -m histories 1000 2000 --averaging
@@ -136,9 +144,10 @@ $(READY) $(TEST_READY) $(DEMO_READY): pyproject.toml constraints.txt
 	  { echo "$(VENV) has another Python than $(PYTHON): delete that folder, or call make PYTHON=python$$($(BIN)/python -c $(VERSION))" >&2; exit 2; }
 	@echo "Installing into $(VENV): this takes a few minutes, once."
 	"$(PYTHON)" -m venv $(VENV)
+	$(if $(LINK_FROM),$(LINK_FROM)/bin/python tools/link_packages.py $(VENV))
 	@# The pip that comes with Python takes three times as long to choose among the files of an index.
 	$(INSTALL) pip $(if $(WITH_UV),uv)
-	$(INSTALL) torch
+	$(INSTALL) --no-warn-conflicts torch
 	@# Importing compiles. For torch, another core does that while the rest is installed.
 	@$(COMPILE) 'import torch._dynamo, torch.distributed.run' 2>/dev/null & \
 	  { $(if $(WITH_UV),$(BIN)/uv pip install --quiet --python $(BIN)/python $(PINS) --editable '.$(EXTRAS)' ||) \

@@ -22,7 +22,7 @@ LIMIT_S = 1200
 SITES = ("berlin", "lagos", "lima")
 SHORTER = {
     "p2pcodistill simulate pair": ["--set", "training.num_steps=150"],
-    "p2pcodistill gpu-check": ["--tiny", "reference_loop", "readme"],
+    "p2pcodistill gpu-check": ["--tiny", f"--limit={LIMIT_S}", "reference_loop", "readme"],
 }
 """What is added to the commands that would take long, or need a GPU."""
 

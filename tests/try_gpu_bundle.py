@@ -5,49 +5,46 @@ import subprocess
 import sys
 import tempfile
 import venv
-from importlib import metadata
 from pathlib import Path
 
-from packaging.requirements import Requirement
+from tools.link_packages import link_packages
 
-
-def link(wanted: Requirement, packages: Path) -> None:
-    """Make an installed package, and all that it requires, appear in the folder `packages`."""
-    found = metadata.distribution(wanted.name)
-    for top in {file.parts[0] for file in found.files or ()} - {"..", "__pycache__"}:
-        if not (packages / top).is_symlink():
-            (packages / top).symlink_to(str(found.locate_file(top)))
-    for each in map(Requirement, found.requires or ()):
-        if each.marker is None or any(
-            each.marker.evaluate({"extra": extra}) for extra in ("", *wanted.extras)
-        ):
-            link(each, packages)
+VALUES_IN_ONE_PROCESS = """
+from benchmarks.gpu_check.__main__ import TINY, VALUE_CHECKS, run
+raise SystemExit(not all([run(name, TINY) for name in VALUE_CHECKS]))
+"""
+"""The command gives each of these checks a process, whose imports take longer than the check."""
+COMMANDS = (
+    ["-c", VALUES_IN_ONE_PROCESS],
+    ["-m", "benchmarks.gpu_check", "--tiny", "--limit=1200", "device", "sparse", "tiny-teaching"],
+)
 
 
 def main(archive: str) -> int:
-    with tempfile.TemporaryDirectory() as name:
+    with tempfile.TemporaryDirectory(dir=Path(archive).parent.absolute()) as name:  # hard links need one disk
         folder = Path(name)
         venv.create(folder / "empty", symlinks=True)
-        (packages,) = folder.glob("empty/lib/*/site-packages")
-        link(Requirement("torch"), packages)
+        link_packages(folder / "empty", ["torch"])
         subprocess.run(["tar", "-xzf", archive, "-C", folder], check=True)
-        done = subprocess.run(
-            [folder / "empty/bin/python", "-m", "benchmarks.gpu_check", "--tiny"],
-            cwd=folder / "gpu-check",
-            env={
-                "PATH": os.defpath,
-                "HOME": name,
-                "OMP_NUM_THREADS": "1",
-                "GLOO_SOCKET_IFNAME": "lo",
-                "CUDA_VISIBLE_DEVICES": "",
-            },
-            stdout=subprocess.PIPE,
-            text=True,
-            check=False,
-        )
-    if done.returncode:
-        print(done.stdout)
-    return done.returncode
+        for arguments in COMMANDS:
+            done = subprocess.run(
+                [folder / "empty/bin/python", *arguments],
+                cwd=folder / "gpu-check",
+                env={
+                    "PATH": os.defpath,
+                    "HOME": name,
+                    "OMP_NUM_THREADS": "1",
+                    "GLOO_SOCKET_IFNAME": "lo",
+                    "CUDA_VISIBLE_DEVICES": "",
+                },
+                stdout=subprocess.PIPE,
+                text=True,
+                check=False,
+            )
+            if done.returncode:
+                print(done.stdout)
+                return done.returncode
+    return 0
 
 
 if __name__ == "__main__":
