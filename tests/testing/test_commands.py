@@ -151,3 +151,18 @@ async def test_what_was_merged_or_is_ignored_in_the_graph_is_printed_once(
     ):
         errors = capsys.readouterr().err
     assert (errors.count("self-loop"), errors.count("averaging ignores")) == (1, bool(flags))
+
+
+async def test_real_nodes_take_their_places_on_a_networkx_graph(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (project := tmp_path / "project").mkdir()
+    monkeypatch.chdir(project)
+    Path("train.py").touch()
+    graph = networkx.Graph([(2, 1), (0, 1)])
+    async with p2pcodistill.testing.sites(
+        "train.py", topology=graph, flags="--check", folder=tmp_path
+    ) as sites:
+        await sites.finished()
+    said = [(tmp_path / "sites/nodes" / name / "node.log").read_text() for name in "012"]
+    assert [each.partition("learns from: ")[2].partition(";")[0] for each in said] == ["1", "0, 2", "1"]
