@@ -60,7 +60,7 @@ class Turns:
         self._exchanges.append(_Exchange(step, progress, number, index))
         if last is not None:
             for name in (table := self._table(last.table_index)):
-                self._missed[name] = [*self._missed.get(name, ())[-MAX_MISSED_TURNS:], table]
+                self._missed[name] = [*self._missed.get(name, [])[-MAX_MISSED_TURNS:], table]
 
     def coefficients(self, name: str, step: int, *, like_step: float) -> Mapping[str, float] | None:
         """The table by which a checkpoint of `name` counts after `step` updates; None if it is not its turn. At
@@ -75,7 +75,7 @@ class Turns:
             table = self._table(self._clock.exchange_number(round(time)))
         if name in table:
             return table
-        missed = self._missed.get(name, ())  # the first may be the turn in which it counted
+        missed = self._missed.get(name, [])  # the first may be the turn in which it counted
         return missed[-1] if len(missed) > MAX_MISSED_TURNS else None
 
     def note_counted(self, name: str) -> None:
