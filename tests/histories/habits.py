@@ -6,9 +6,10 @@ Each site's model has a mark for each site, which only that site's updates raise
 from __future__ import annotations
 
 import copy
+import itertools
 import random
 import tempfile
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -19,6 +20,7 @@ from torch import nn
 from p2pcodistill import load_weights
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.runfolder import INTERRUPTED_MODEL_FILE, KEPT_MODEL_FILE
+from p2pcodistill.core.telemetry.node_events import FramePublished
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import GroupError, SecondTrainingError, UserError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
@@ -29,6 +31,9 @@ from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
 
 INTERVAL_STEPS = 5
 _PATIENCE_S = 400.0
+_UNIT = 2**-7
+"""What an update adds to its site's mark."""
+_WRITES = ("best", "overwrite", "reload", "reload-marks")
 _INPUTS, _TARGETS = torch.eye(4), torch.arange(4)
 
 
@@ -38,7 +43,9 @@ class Habit(NamedTuple):
     `finally`: it calls `finish` in one. `crash`, `interrupt`: an exception ends its loop once. `empty`: its first launch has
     no batch. `best`, `overwrite`: it goes back to the weights of that step before `finish`, by `load_state_dict` or in
     place. `again`: it fails after `finish`, and gets the same command. `afresh`: likewise, without its checkpoint.
-    `longer`: it then gets a command with more steps."""
+    `longer`: it then gets a command with more steps. `reload`, `reload-marks`: in that step, it goes back to step 8, by
+    `load_state_dict` or in place for one tensor, and trains on. `skips`: three steps from then on have no update. `clamps`:
+    it clamps and prunes after each update. `lookahead`: its first launch uses that."""
 
     site: str
     kind: str
@@ -74,9 +81,15 @@ def draw(seed: int) -> History:
         for kinds, chance in zip(choices, (0.7, 0.5, 0.5, 0.7, 0.2), strict=True)
         if rng.random() < chance
     )
-    return History(
-        rng.choice(["teachers", "average", "global"]), names, num_steps, rng.randint(3, 15), habits
+    way, save_steps = rng.choice(["teachers", "average", "global"]), rng.randint(3, 15)
+    choices = ("reload", "reload-marks"), ("skips",), ("clamps",), ("lookahead",)
+    habits += tuple(
+        Habit(name, rng.choice(kinds), rng.randint(2 * INTERVAL_STEPS, num_steps - INTERVAL_STEPS))
+        for name in names
+        for kinds, chance in zip(choices, (0.4, 0.3, 0.3, 0.1), strict=True)
+        if rng.random() < chance
     )
+    return History(way, names, num_steps, save_steps, habits)
 
 
 @dataclass
@@ -92,6 +105,11 @@ class Launch:
     marks: list[float] | None = None
     """Those in the script's model, once it has finished."""
     has_result_in_model: bool = False
+    own_mark: float | None = None
+    """After its last update."""
+    updated: list[int] = field(default_factory=list)
+    published: list[int] = field(default_factory=list)
+    """The steps of its updates, and of its frames."""
 
 
 def _make_model(num_sites: int) -> nn.Module:
@@ -111,6 +129,11 @@ class _Script:
         self.site = join(
             self._model, validate=self._validate, weight=1, num_steps=self._num_steps, result=result
         )
+        is_first = sum(each.site == name for each in play.launches) == 1
+        self._slow = (
+            self._model.weight.detach().clone() if is_first and history.habit(name, "lookahead") else None
+        )
+        self._earlier: dict[str, torch.Tensor] | None = None
         self._close, self.site.close = self.site.close, self._note_close
         if name in play.saved:
             weights, state = copy.deepcopy(play.saved[name])
@@ -142,6 +165,29 @@ class _Script:
             raise GroupError("the script has failed") from error
         return False
 
+    def _update(self, step: int) -> None:
+        model, history, name = self._model, self._play.history, self._launch.site
+        self.site.loss(model(_INPUTS), _INPUTS, _TARGETS)
+        if (skips := history.habit(name, "skips")) and 0 <= step - skips.at < 3:
+            return
+        model.weight.data += 0.05 * torch.eye(4) + 0.02 * torch.randn(4, 4, generator=self._generator)
+        model.marks.data[self._number] += _UNIT
+        self._launch.updated.append(step)
+        if history.habit(name, "clamps"):
+            model.weight.data.clamp_(-0.4, 0.9)[0, 1:] = 0
+
+    def _write(self, step: int) -> None:
+        model, reload = self._model, self._play.history.habit(self._launch.site, "reload", "reload-marks")
+        if self._slow is not None and step % 4 == 0:
+            model.weight.data.copy_(self._slow.lerp_(model.weight.data, 0.5))
+        if step == INTERVAL_STEPS + 3:
+            self._earlier = copy.deepcopy(model.state_dict())
+        if reload and step == reload.at and self._earlier is not None:
+            if reload.kind == "reload":
+                model.load_state_dict(self._earlier)
+            else:
+                model.marks.data.copy_(self._earlier["marks"])
+
     def _train(self) -> bool:
         """Make an update, and return whether the loop goes on."""
         play, site, name, model = self._play, self.site, self._launch.site, self._model
@@ -152,10 +198,10 @@ class _Script:
                 return False
             raise MemoryError if mishap.kind == "crash" else KeyboardInterrupt
         if site.num_steps < self._num_steps:
-            site.loss(model(_INPUTS), _INPUTS, _TARGETS)
-            model.weight.data += 0.05 * torch.eye(4) + 0.02 * torch.randn(4, 4, generator=self._generator)
-            model.marks.data[self._number] += 1
+            self._update(site.num_steps + 1)
             site.step()
+            self._launch.own_mark = float(model.marks.detach()[self._number]) / _UNIT
+            self._write(site.num_steps)
             if best and site.num_steps == best.at:
                 play.best[name] = copy.deepcopy(model.state_dict())
             if site.num_steps % play.history.save_steps == 0:
@@ -200,6 +246,7 @@ class Play:
             global_model=GlobalModelConfig(wait_s=60.0) if history.way == "global" else None,
             settings=VirtualSettings(traffic_interval_s=None),
             on_failure=self._fail,
+            on_event=self._note_event,
         )
         self._clock, self._nodes = self._copies.network.clock, self._copies.network.sites
         with tempfile.TemporaryDirectory() as folder, without_needless_work():
@@ -240,6 +287,10 @@ class Play:
         self._num_polls += 1
         return self._num_polls % 10 > 0
 
+    def _note_event(self, _time_s: float, name: str, event: object) -> None:
+        if isinstance(event, FramePublished):
+            next(each for each in reversed(self.launches) if each.site == name).published.append(event.step)
+
     def _result(self, name: str) -> bytes | None:
         file = self.folder / name / KEPT_MODEL_FILE
         return file.read_bytes() if file.exists() else None
@@ -258,7 +309,7 @@ class Play:
             )
         if launch.is_finished and launch.after:
             loaded = load_weights(_make_model(len(self.history.names)), folder)
-            launch.marks = model.marks.tolist()
+            launch.marks = (model.marks / _UNIT).tolist()
             launch.has_result_in_model = all(
                 each.equal(model.get_parameter(key)) for key, each in loaded.named_parameters()
             )
@@ -307,19 +358,46 @@ def broken(play: Play) -> dict[str, str]:
         is_handled = play.history.habit(habit.site, "finally")
         if habit.kind == "interrupt" and is_handled and habit.site not in play.interrupted:
             found["interrupt"] = f"{habit.site} has not saved its weights"
-    return found | _taken_back(play)
+        is_refused = first.error is not None and "Lookahead" in str(first.error)
+        may_miss = play.history.way == "teachers" or len(first.updated) < 5
+        if habit.kind == "lookahead" and not (is_refused or may_miss):
+            found["lookahead"] = f"{habit.site} has trained with Lookahead"
+    return found | _too_few_updates(play) | _taken_back(play)
+
+
+def _too_few_updates(play: Play) -> dict[str, str]:
+    """Between the frames of each site's first launch. Steps that are skipped at the very end cannot be planned for."""
+    history = play.history
+    for name in history.names:
+        first = next(each for each in play.launches if each.site == name)
+        steps = sorted({0, *(each for each in first.published if each <= history.num_steps)})
+        for before, step in itertools.pairwise(steps):
+            count = sum(before < each <= step for each in first.updated)
+            if 0 < count < 4 and not (step == history.num_steps and history.habit(name, "skips")):
+                return {"few updates": f"the frame of {name} at step {step} has {count} updates"}
+    return {}
 
 
 def _taken_back(play: Play) -> dict[str, str]:
-    """Against the same history without best epochs, only a site that overwrites its weights loses its last interval."""
+    """Against the same history without earlier weights, only a site that reloads them and trains on loses any of its work:
+    in a global model one interval, which an exchange that is put off may have made longer."""
     history = play.history
-    plain = tuple(each for each in history.faults if each.kind not in ("best", "overwrite"))
-    if history.way != "global" or plain == history.faults or play.unfinished:
+    plain = tuple(each for each in history.faults if each.kind not in _WRITES)
+    if history.way == "teachers" or plain == history.faults or play.unfinished:
         return {}
     twin = Play(history._replace(faults=plain))
-    ours, theirs = (next(each.marks for each in one.launches if each.marks) for one in (play, twin))
-    for name, mark, plain_mark in zip(history.names, ours, theirs, strict=True):
-        if mark < 0.98 * plain_mark - INTERVAL_STEPS * bool(history.habit(name, "overwrite")):
+    for number, name in enumerate(history.names):
+        ends = [
+            next(each for each in one.launches if each.site == name and each.marks) for one in (play, twin)
+        ]
+        reloads = bool(history.habit(name, "reload", "reload-marks"))
+        if history.way == "global":
+            mark, plain_mark = (each.marks[number] for each in ends)
+            least = 0.98 * plain_mark - reloads * 2 * INTERVAL_STEPS / len(history.names)
+        else:  # it may have given up less of its work to its neighbours, or more
+            mark, plain_mark = (each.own_mark or 0.0 for each in ends)
+            least = 0.0 if reloads else 0.9 * plain_mark
+        if mark < least:
             return {"taken back": f"the mark of {name} is {mark:.1f} in place of {plain_mark:.1f}"}
     return {}
 

@@ -5,8 +5,12 @@ from histories import habits
 from histories.habits import Habit, History
 
 from p2pcodistill.core.codistill.codistiller import CoreCodistiller
+from p2pcodistill.core.observer.history import WeightHistory
+from p2pcodistill.core.observer.lookahead import LookaheadDetector
+from p2pcodistill.core.observer.observer import UpdateObserver
+from p2pcodistill.core.teachers.rollbacks import Rollbacks
 from p2pcodistill.federated.global_model.collaboration import GlobalModel
-from p2pcodistill.federated.global_model.training.jumps import Trail
+from p2pcodistill.federated.global_model.training.trained_weights import TrainedWeights
 from p2pcodistill.results import writing
 from p2pcodistill.results.kept import KeptModel
 from p2pcodistill.results.unkept import UnkeptWeights
@@ -31,11 +35,16 @@ def test_a_history(seed: int) -> None:
             ["finally", "interrupt"],
             (UnkeptWeights, "save_after_error", lambda *_: None),
         ),
-        ("taken back", "global", ["overwrite"], (Trail, "is_jump", lambda *_, **__: False)),
+        ("taken back", "global", ["overwrite"], (TrainedWeights, "_swap", lambda _: None)),
+        ("taken back", "global", ["reload"], (WeightHistory, "rolled_back_by_write", lambda *_, **__: [])),
+        ("taken back", "average", ["reload-marks"], (Rollbacks, "would_undo", lambda *_: False)),
+        ("few updates", "teachers", ["skips"], (UpdateObserver, "has_too_few_updates", lambda *_: False)),
+        ("lookahead", "average", ["lookahead"], (LookaheadDetector, "is_slow_step", lambda *_: False)),
     ],
 )
 def test_each_check_can_fail(monkeypatch, check, way, kinds, mutation) -> None:
-    history = History(way, ("a", "b"), 23, 15, tuple(Habit("a", kind, 6) for kind in kinds))
+    num_steps, at = (40, 24) if kinds[0].startswith("reload") else (23, 6)
+    history = History(way, ("a", "b"), num_steps, 15, tuple(Habit("a", kind, at) for kind in kinds))
     assert habits.broken(habits.Play(history)) == {}
     monkeypatch.setattr(*mutation)
     assert check in habits.broken(habits.Play(history))

@@ -1,7 +1,8 @@
 """What a site that waits for its neighbours tells of its progress: a `Position` in each checkpoint, and its `Pace` in
 between.
 
-A position travels as the tensor `METADATA`, which is no part of the schema.
+A position travels as the tensor `METADATA`, which is no part of the schema. That tensor also marks the checkpoints of a
+site whose script has rolled its weights back, with or without a position.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.snapshot import METADATA, Snapshot
 
 _LAYOUT = struct.Struct("<4sdd?")
-_MAGIC = b"pos1"
+_MAGIC, _ROLLED_BACK = b"pos1", b"back"
 _PACE_LAYOUT = struct.Struct("<dddd?")
 POSITION_BYTES = _LAYOUT.size
 
@@ -36,11 +37,7 @@ class Position(NamedTuple):
 
     def add_to(self, snapshot: Snapshot) -> Snapshot:
         """The same snapshot, which also tells this position."""
-        return replace(
-            snapshot,
-            tensors=snapshot.tensors | {METADATA: self.to_tensor()},
-            buffers=snapshot.buffers | {METADATA},
-        )
+        return _with_note(snapshot, self.to_tensor())
 
     @classmethod
     def read_from(cls, note: Tensor | None) -> Position | None:
@@ -48,8 +45,27 @@ class Position(NamedTuple):
         if note is None or note.dtype != torch.uint8 or note.shape != (POSITION_BYTES,):
             return None
         magic, progress, interval, is_last = _LAYOUT.unpack(bytes(note.tolist()))
-        is_valid = magic == _MAGIC and 0 <= progress < math.inf and 1e-12 < interval <= 1
+        is_valid = magic in (_MAGIC, _ROLLED_BACK) and 0 <= progress < math.inf and 1e-12 < interval <= 1
         return cls(progress, interval, is_last) if is_valid else None
+
+
+def _with_note(snapshot: Snapshot, note: Tensor) -> Snapshot:
+    return replace(
+        snapshot, tensors=snapshot.tensors | {METADATA: note}, buffers=snapshot.buffers | {METADATA}
+    )
+
+
+def mark_rolled_back(snapshot: Snapshot, position: Position | None) -> Snapshot:
+    """The same snapshot, which also says that its weights lack the other sites' training. Zeros are no position."""
+    packed = _LAYOUT.pack(_ROLLED_BACK, *(position or Position(0.0, 0.0, is_last=False)))
+    return _with_note(snapshot, torch.tensor([*packed], dtype=torch.uint8, device="cpu"))
+
+
+def is_rolled_back(note: Tensor | None) -> bool:
+    """Whether a peer's tensor `METADATA` says so."""
+    if note is None or note.dtype != torch.uint8 or note.shape != (POSITION_BYTES,):
+        return False
+    return bytes(note.tolist()).startswith(_ROLLED_BACK)
 
 
 ONLY_TEACHING = Position(1.0, 1e-9, is_last=True)

@@ -265,6 +265,8 @@ class CoreCodistiller:
         """
         if not self._num_steps and torch.is_grad_enabled():
             self._collaboration.attempt.expect_update()
+        if torch.is_grad_enabled():
+            self.context.observer.before_backward()
         with self._in_call():
             return self.batches.loss(logits, inputs, targets, mask, self._num_steps)
 
@@ -302,6 +304,7 @@ class CoreCodistiller:
         num_tokens = self._progress.end_update(num_tokens, self._ranks)
         for check in self._checks:
             check.after_update(self._num_steps)
+        self.context.observer.after_step()
         self._start.after_update()
         may_agree = self._ranks.world_size == 1 or agreement_is_due(self.context.config, self._num_steps)
         self.context.teachers.follow_local()
@@ -483,6 +486,7 @@ class CoreCodistiller:
         except BaseException as error:
             self.ending.save_after_error(self._num_steps, type(error).__name__)
             raise
+        self.context.observer.rest()
         self._finished_in = os.getpid()
 
     def _loop_error(self) -> LoopError | None:
@@ -741,6 +745,7 @@ class CoreCodistiller:
                     check.before_close(self._num_steps)
         self.validations.is_closed = True
         self._collaboration.close()
+        self.context.observer.close()
         self.times.stop(self._num_steps)
         if self._exchange is not None:
             is_finished = self.ending.is_finished or (self.ending.is_over and not has_failed)

@@ -7,18 +7,12 @@ arrives, and before an optimizer steps. They never wait for other ranks, and onl
 from __future__ import annotations
 
 import contextlib
-import functools
-import threading
 import weakref
 from collections.abc import Collection, Iterator, Mapping
 
 import torch
 from torch import Tensor, nn
-from torch.optim.optimizer import (
-    Optimizer,
-    register_optimizer_step_post_hook,
-    register_optimizer_step_pre_hook,
-)
+from torch.optim import Optimizer
 
 from p2pcodistill.core.checkpoint.stacks import alike, rows
 from p2pcodistill.core.codistill.collaboration import Collaboration
@@ -26,14 +20,13 @@ from p2pcodistill.core.distributed.devices import is_capturing
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.models.updates import checksums
+from p2pcodistill.core.observer.optimizer_hooks import step_listeners
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.errors import ConfigError
 
 _NUM_SAMPLES = 16
 _ROUNDING = 1e-2
 """A number that differs by less than this share may only have been cast, or perturbed and restored."""
-
-_lock = threading.Lock()
 
 
 class StartWatch:
@@ -108,13 +101,11 @@ class LateWeights:
             for weight in self._weights.values()
             if weight.requires_grad
         ]
-        with _lock:
-            _watching().add(self)
+        step_listeners().add(self)
 
     def close(self) -> None:
         """Remove the hooks."""
-        with _lock:
-            _watching().discard(self)
+        step_listeners().discard(self)
         for hook in self._hooks:
             hook.remove()
 
@@ -138,7 +129,7 @@ class LateWeights:
             self.copies[name] = own.to("cpu", copy=True)
             own.copy_(copy)
 
-    def on_step(self, optimizer: Optimizer, *, is_done: bool) -> None:
+    def on_step(self, optimizer: Optimizer, *, is_done: bool, has_closure: bool) -> None:
         """Called before and after the step of any optimizer. What the step itself does is no load."""
         updated = {id(weight) for group in optimizer.param_groups for weight in group["params"]}
         known = {*map(id, self._weights.values())}
@@ -201,19 +192,3 @@ class LateWeights:
 
 def _checksums_of(tensors: Mapping[str, Tensor]) -> list[int]:
     return checksums(tensors)[1].tolist()
-
-
-@functools.cache
-def _watching() -> weakref.WeakSet[LateWeights]:
-    """Those who hear of all optimizers' steps. The hooks stay: removing them could disturb another thread's step."""
-    watching: weakref.WeakSet[LateWeights] = weakref.WeakSet()
-
-    def tell(optimizer: Optimizer, *_: object, is_done: bool) -> None:
-        if not is_capturing():
-            with _lock:
-                for each in watching:
-                    each.on_step(optimizer, is_done=is_done)
-
-    register_optimizer_step_pre_hook(functools.partial(tell, is_done=False))
-    register_optimizer_step_post_hook(functools.partial(tell, is_done=True))
-    return watching

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.initial_weights import Start
-from p2pcodistill.core.checkpoint.position import Position
+from p2pcodistill.core.checkpoint.position import Position, mark_rolled_back
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, copy_state
 from p2pcodistill.core.checkpoint.staging import Lane
 from p2pcodistill.core.codistill.ema import MovingAverage
@@ -73,6 +73,8 @@ class Publisher:
         """Whether the model had other tensors than at first when a snapshot was last due. Nobody could use that one."""
         self.position: Position | None = None
         """What the next snapshot tells of the site's progress, if anything."""
+        self.is_rolled_back = False
+        """Whether it says that its weights lack the other sites' training."""
 
     def update_average(self, num_steps: int, burn_in_steps: int) -> None:
         """Call this after each update, to include the model in the average if it counts by now."""
@@ -161,6 +163,8 @@ class Publisher:
         return start.mark(snapshot, is_last=is_last) if self._tells_start else start.limit_error(snapshot)
 
     def _placed(self, snapshot: Snapshot) -> Snapshot:
+        if self.is_rolled_back:
+            return mark_rolled_back(snapshot, self.position)
         return snapshot if self.position is None else self.position.add_to(snapshot)
 
     def shift(self, moved: Mapping[str, Tensor]) -> None:

@@ -29,6 +29,7 @@ RESERVED_KEYS = (
     | _OF_RANK_ZERO
     | {_ANY_RANK, _RANK_ZERO, "masked_sums", "teachers", "ages", "teacher_batch_share", "gate"}
     | {"told_start", "first_step", "ended_step", "burn_in_end", "has_stalled", "start_checksums", "attempt"}
+    | {"unsent_updates", "rolled_back"}
 )
 """No strategy can have these names."""
 

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 
 from p2pcodistill.core.checkpoint.ages import AgeClock
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
-from p2pcodistill.core.checkpoint.position import ONLY_TEACHING, WITHDRAWN, Position
+from p2pcodistill.core.checkpoint.position import ONLY_TEACHING, WITHDRAWN, Position, is_rolled_back
 from p2pcodistill.core.checkpoint.snapshot import METADATA
 from p2pcodistill.core.codistill.bulletin import Bulletin, max_bulletin_bytes
 from p2pcodistill.core.codistill.candidates import Candidate, Candidates, Vote
@@ -19,6 +19,7 @@ from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.strategies.base import Strategy
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
+from p2pcodistill.core.teachers.rollbacks import Rollbacks
 from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.teachers.staleness import Limits, staleness_steps
 from p2pcodistill.core.telemetry.training_events import (
@@ -62,6 +63,8 @@ class TeacherRounds:
         self._candidates = Candidates(bank.check)
         self.newest: Mapping[str, Version] = {}
         """The newest version of each teacher, as the last round knew it."""
+        self.rollbacks = Rollbacks()
+        """Whose weights lack the other sites' training."""
         self.held_out_loss: float | None = None
         """The student's last held-out loss, as far as this rank knows."""
         self.has_stalled = False
@@ -271,6 +274,7 @@ class TeacherRounds:
             self._bank.forget_state(offer.teacher)
         self._exchange.report(TeacherSwapped(step, offer.teacher, offer.incarnation, offer.step))
         position = Position.read_from(reference.tensors.get(METADATA))
+        self.rollbacks.note_loaded(offer.teacher, is_rolled_back(reference.tensors.get(METADATA)))
         self._run_clock.note_loaded(offer.teacher, offer.step, position)
         if position is not None:
             self._exchange.report(ProgressTold(step, offer.teacher, min(1.0, position.progress)))

@@ -32,6 +32,7 @@ from p2pcodistill.core.models.part import ModelPart, Published
 from p2pcodistill.core.models.sharding import has_shards
 from p2pcodistill.core.models.stopwatch import Stopwatch
 from p2pcodistill.core.models.subclasses import call_plainly
+from p2pcodistill.core.observer.observer import UpdateObserver
 from p2pcodistill.core.strategies.base import Context, Strategy, Teaching
 from p2pcodistill.core.strategies.optimizers import GivenOptimizers, Optimizers
 from p2pcodistill.core.teachers.bank import TeacherBank
@@ -122,12 +123,18 @@ class Parts:
         travelling = part if given.exchange is not None and stand_in is None else None
         self.checks: list[Check] = []
         """In the order in which they are called. The codistiller adds those of training."""
+        takes_weights = self.collaboration.writes_weights or any(
+            each.tries_weights for each in self.strategies
+        )
         if travelling is not None:
-            takes_weights = self.collaboration.writes_weights or any(
-                each.tries_weights for each in self.strategies
-            )
             self.checks += checks_of_weights(part, ranks, self.optimizers, warn, takes_weights=takes_weights)
         self.tensors = TensorWatch(travelling)
+        self.observer = UpdateObserver(
+            None if given.exchange is None else travelling or ModelPart(student),
+            observes=ranks.rank == 0,
+            judges_writes=takes_weights and travelling is not None,
+            min_updates=config.min_interval_steps,
+        )
         self.stop_vote = StopVote(ranks, hears_stop, config.agreement_interval_steps, given.clock)
         self.collaboration.stop_vote = self.stop_vote
         no_teachers = TeacherBank(part, (), forward_stateless)
@@ -203,6 +210,7 @@ class Parts:
             forward=forward,
             write=given.write,
             exchange=given.exchange,
+            observer=self.observer,
         )
         context = self.collaboration.setup(alone, self.strategies)
         return replace(context, judge=judge_of(context.teachers, context.gate))

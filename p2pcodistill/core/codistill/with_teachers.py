@@ -33,11 +33,13 @@ from p2pcodistill.core.distributed.rpc import RankRpc
 from p2pcodistill.core.models.forward import forward_stateless
 from p2pcodistill.core.models.halving import are_worth_halving
 from p2pcodistill.core.models.part import ModelPart, Published
+from p2pcodistill.core.observer.timeline import Cause
 from p2pcodistill.core.series.teachers import TeacherFragments, TeacherLayout
 from p2pcodistill.core.strategies.base import Context, Strategy
 from p2pcodistill.core.strategies.optimizers import Optimizers, watch_optimizers
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
+from p2pcodistill.core.teachers.rollbacks import WARNING, Rollbacks
 from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.teachers.schedule import agreement_is_due
 from p2pcodistill.core.telemetry.training_events import EndedAhead, OnlyTeaches, StartTaken
@@ -85,7 +87,7 @@ class WithTeachers(Collaboration):
     def setup(self, context: Context, strategies: Sequence[Strategy]) -> Context:
         """Make a copy of the student for each teacher."""
         self._config = config = context.config
-        self._strategies = strategies
+        self._strategies, self._observer = strategies, context.observer
         self._ranks, self._warn, self._stopwatch = context.ranks, context.warn, context.judge.stopwatch
         names = list(dict.fromkeys(name for table in self._schedule for name in table))
         has_stand_in = any(strategy.stand_in is not None for strategy in strategies)
@@ -184,6 +186,11 @@ class WithTeachers(Collaboration):
         return self._kept_start.frame
 
     @property
+    def rollbacks(self) -> Rollbacks:
+        """See `Link`."""
+        return self.rounds.rollbacks
+
+    @property
     def newest(self) -> Mapping[str, Version]:
         """See `Link`."""
         return self.rounds.newest
@@ -263,6 +270,8 @@ class WithTeachers(Collaboration):
         is_due = clock.exchange_is_due(step, is_last=is_last) and (
             is_last or self._deliveries.admits_exchange(step)
         )
+        if is_due:
+            self._observer.look()
         if is_due or self.rounds.may_swap:
             self._wait_for_training()
         start_s = time.perf_counter()
@@ -271,7 +280,7 @@ class WithTeachers(Collaboration):
         self.rounds.conclude(step)
         self.attempt.begin()
         is_due &= is_last or clock.may_publish(step)  # that round may have brought a neighbour's weights
-        if is_due:
+        if is_due := is_due and self._review(step, is_last=is_last):
             self._publish(step, is_last=is_last)
         if self.rounds.has_news or (is_due and self._config.wait_s):  # a checkpoint may have come early
             self.rounds.run(step)
@@ -280,6 +289,22 @@ class WithTeachers(Collaboration):
         self._step, self._is_held = step, not is_last and self._waiting.holds(step)
         self._deliveries.tell(step, is_held=self._is_held, is_last=is_last)
         return time.perf_counter() - start_s
+
+    def _review(self, step: int, *, is_last: bool) -> bool:
+        """On every rank, before an exchange: note a rollback, and return whether there are enough updates to be sent."""
+        has_too_few, is_rolled_back = self._ranks.broadcast_object(
+            [not is_last and self._has_too_few_updates(step), bool(self._observer.rollbacks(waits=False))]
+        )
+        if is_rolled_back:
+            self._observer.forget_rollbacks()
+            self.rollbacks.missing = 1.0
+            if not is_last and self.run_clock.progress(step) != 1:
+                self._warn(WARNING)
+        self.run_clock.lacks_updates = has_too_few
+        return not has_too_few
+
+    def _has_too_few_updates(self, step: int) -> bool:
+        return self._observer.has_too_few_updates(step - self.run_clock.known_step)
 
     def _publish(self, step: int, *, is_last: bool) -> None:
         self.run_clock.note_exchange(step)
@@ -293,6 +318,7 @@ class WithTeachers(Collaboration):
                 may_publish &= is_last or not self._is_too_soon(self._publisher, step)
                 self._offer_start(step, is_declined=not may_publish)
                 self._publisher.position = self.run_clock.position(step, is_last=is_last)
+                self._publisher.is_rolled_back = self.rollbacks.is_behind
                 self._publisher.publish(step, is_last=is_last, is_declined=not may_publish, copies=copies)
                 self._note_withdrawals(self._publisher, step, is_last=is_last)
 
@@ -325,7 +351,10 @@ class WithTeachers(Collaboration):
         self._deliveries.look(step)
         if self.run_clock.is_put_off and self._deliveries.is_complete and self.run_clock.may_publish(step):
             with self._stopwatch.doing("exchanges"):
-                self._publish(step, is_last=False)
+                self._observer.look()
+                self._wait_for_training()
+                if self._review(step, is_last=False):
+                    self._publish(step, is_last=False)
         self._is_held = self._waiting.poll(step, self._waiting.behind(step))
 
     def _offer_start(self, step: int, *, is_declined: bool = False) -> None:
@@ -373,7 +402,8 @@ class WithTeachers(Collaboration):
         # Not the highest step: a single site could claim any.
         ranked = sorted(found.items(), key=lambda item: (item[1].step, item[1]))
         name, version = ranked[(len(ranked) - 1) // 2]
-        self._bank.copy_to_student(name)
+        with self._observer.writing(Cause.REPLACEMENT):
+            self._bank.copy_to_student(name)
         self.has_start = True
         self.start.adopt(self._bank.teachers[name].start)
         told, length = self.run_clock.told.get(name), self._progress.length(step)
@@ -408,8 +438,10 @@ class WithTeachers(Collaboration):
         self._at_end = self._at_end or (step, self.rounds.newest)
         if self._publisher is None or (self.is_cut_short and self._keeps_to_itself(self._publisher, step)):
             return 0.0
+        self._observer.look()
         self._wait_for_training()
         start_s = time.perf_counter()
+        self._publisher.is_rolled_back = self._is_behind()
         is_last, last_step = not self.is_cut_short, self._publisher.last_step or 0
         # While this site waits for the others' last weights, its node cannot tell them that it has finished.
         waits = any(strategy.tries_weights and strategy.has_ending for strategy in self._strategies)
@@ -429,12 +461,19 @@ class WithTeachers(Collaboration):
         self._note_withdrawals(self._publisher, step, is_last=is_last)
         return time.perf_counter() - start_s
 
+    def _is_behind(self) -> bool:
+        """At rank 0, without the others: whether the weights lack the neighbours' training."""
+        return self.rollbacks.is_behind or bool(self._observer.rollbacks(waits=False))
+
     def _keeps_to_itself(self, publisher: Publisher, step: int) -> bool:
         """Whether a site that is stopped after `step` updates sends nothing more. It may resume, so that is not its last
         checkpoint."""
-        clock = self.run_clock
+        clock, has_too_few = self.run_clock, self._has_too_few_updates(step)
+        if self._bank.student.is_sharded:
+            has_too_few = self._ranks.broadcast_object(has_too_few)
         return (
-            step < clock.burn_in_steps(step)
+            has_too_few
+            or step < clock.burn_in_steps(step)
             or not clock.may_publish(step)
             or self._is_too_soon(publisher, step)
         )
@@ -475,6 +514,8 @@ class WithTeachers(Collaboration):
             "noted_held_out_loss": self.rounds.held_out_loss,  # of this rank alone, until the next round
             "burn_in_end": self.run_clock.burn_in_end,
             "has_stalled": self.run_clock.has_stalled,
+            "unsent_updates": self._observer.num_updates(self._step - self.run_clock.known_step),
+            "rolled_back": 1.0 if self._observer.rollbacks(waits=True) else self.rollbacks.missing,
             "average": None if self._publisher is None else self._publisher.state_dict(),
             # Apart, because `torch.distributed.checkpoint` loads no tensor in the place of None.
             "start": {"samples": start.pop("samples")},
@@ -484,7 +525,11 @@ class WithTeachers(Collaboration):
     def load_state_dict(self, state: Mapping[str, Any], *, is_same_run: bool) -> None:
         """Wait until the teachers that `state` lists are loaded again."""
         self._is_held, self.run_clock.is_put_off, self.run_clock.published = False, False, None
-        self.run_clock.note_known(state["num_steps"])
+        self.run_clock.note_known(step := state["num_steps"])
+        self._step, self.run_clock.lacks_updates = step, False
+        # A checkpoint may only follow these few updates once there are more.
+        self._observer.restart_count(state.get("unsent_updates", 0) % self._config.min_interval_steps)
+        self.rollbacks.missing = self._ranks.broadcast_object(state.get("rolled_back", 0.0) * is_same_run)
         self.run_clock.burn_in_end = state.get("burn_in_end")
         self.run_clock.has_stalled = state.get("has_stalled", False)
         teachers = state.get("teachers", {}) if is_same_run else {}

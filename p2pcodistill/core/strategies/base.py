@@ -32,10 +32,12 @@ from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.batch import Batch as Batch
 from p2pcodistill.core.models.forward import Forward
 from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.observer.observer import UpdateObserver
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.teachers.generation import Write
+from p2pcodistill.core.teachers.rollbacks import Rollbacks
 from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.teachers.staleness import Limits
 from p2pcodistill.core.telemetry.event import Event
@@ -69,6 +71,10 @@ class Link(Protocol):
     @property
     def run_clock(self) -> RunClock:
         """The progress of the site and of its teachers."""
+
+    @property
+    def rollbacks(self) -> Rollbacks:
+        """Whose weights lack the other sites' training."""
 
     @property
     def newest(self) -> Mapping[str, Version]:
@@ -162,6 +168,8 @@ class Context:
     """Runs a model like the student on the inputs of a batch."""
     exchange: Exchange | None
     """The connection to the node, if a strategy has replaced the exchange with teachers; otherwise None."""
+    observer: UpdateObserver
+    """Knows the updates and the script's writes. A strategy changes the weights within its `writing`."""
     fit: TeacherFit | None = None
     """For training loops: what fits the teachers' weights. None if they are fixed, and in what strategies are given."""
     write: Write | None = None

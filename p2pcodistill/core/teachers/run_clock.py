@@ -6,6 +6,7 @@ taken to make as many steps as this site. Unless they say otherwise, all figures
 There are three intervals. The *usual* one follows from the length of the run. The *planned* one is shorter at the start,
 since a run may stop long before its length. The *real* one is longer while a weak link or host puts exchanges off.
 Whatever asks for an exchange, it waits until the weights have had `min_interval_steps` updates that no neighbour knows.
+None is made within the last so many steps of a known length, so that the last checkpoint has as many.
 """
 
 from __future__ import annotations
@@ -51,6 +52,8 @@ class RunClock:
         """What the teachers that are connected now have told ahead of their checkpoints."""
         self.is_put_off = False
         """Whether an exchange is due, but the last one is not complete."""
+        self.lacks_updates = False
+        """Whether an exchange is due, but too many of its steps have been skipped."""
         self.exchanged = 0.0
         """The progress that the last exchange stands for. Signs of life leave it as it is."""
         self.num_exchanges = self.num_put_off = 0
@@ -66,7 +69,8 @@ class RunClock:
         self._shortest: dict[str, float] = {}  # outlasts a teacher's connection
         self._first = 0.0  # the progress at the first exchange
         self._stretched = 0.0  # the last interval, if its exchange was put off
-        self._known_step = 0  # the last one whose weights a neighbour may have
+        self.known_step = 0
+        """The last step whose weights a neighbour may have."""
 
     def is_assumed(self, step: int) -> bool:
         """Whether the length of the run is unknown."""
@@ -154,19 +158,20 @@ class RunClock:
     def note_known(self, step: int) -> None:
         """Neighbours may have the weights that the site has after `step` updates: it has taken them from one, or from the
         training checkpoint of an earlier launch."""
-        self._known_step = step
+        self.known_step = step
 
     def may_publish(self, step: int) -> bool:
-        """Whether the weights are enough updates away from all that neighbours know."""
+        """Whether the weights are enough steps away from all that neighbours know, and from the last ones."""
         least, earlier = self._config.min_interval_steps, self.earlier_steps
         is_apart = step in earlier or earlier.isdisjoint(range(step - least + 1, step + least))
-        return is_apart and step >= self._known_step + least
+        is_near_end = _ROUNDING < (self._length_of(step) or 0) - step <= least - 1
+        return is_apart and step >= self.known_step + least and not is_near_end
 
     def exchange_is_due(self, step: int, *, is_last: bool = False) -> bool:
         """Whether to publish after `step` updates. A site that waits begins with an exchange, once burn-in is over."""
         if not (is_last or self.may_publish(step)):
             return False
-        if self.is_put_off or self.owes_first(step):
+        if self.is_put_off or self.lacks_updates or self.owes_first(step):
             return True
         burn_in_steps = self.burn_in_steps(step)
         if self._config.wait_s and step >= burn_in_steps and self.published is not None:
@@ -174,7 +179,7 @@ class RunClock:
                 return True
             if self._goes_by_progress:  # progress goes back if the run turns out to be longer
                 return self._slot(self.progress(step), step) != self._slot(self.published, step)
-        first = step if self.may_publish(step - 1) else self._known_step + 1  # it may have come too soon
+        first = step if self.may_publish(step - 1) else self.known_step + 1  # it may have come too soon
         return any(exchange_is_due(self._config, each, burn_in_steps) for each in range(first, step + 1))
 
     def owes_first(self, step: int) -> bool:
@@ -213,7 +218,7 @@ class RunClock:
             self.exchanged = progress if self.is_put_off else self._slot(progress, step)
             self.num_exchanges += 1
         self.num_put_off += self.is_put_off
-        self.is_put_off = False
+        self.is_put_off = self.lacks_updates = False
         self.published, self.owes_exchange = self.progress(step), False
         self._published_s = self._now_s()
         self.note_known(step)

@@ -8,10 +8,11 @@ finishing   ends with the model that the members confirm
 
 from __future__ import annotations
 
+import contextlib
 import math
 import sys
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -23,6 +24,7 @@ from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.distributed.meeting import awaiting_rank_zero
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.local import has_local_head
+from p2pcodistill.core.observer.timeline import Cause
 from p2pcodistill.core.strategies.base import Context, Evaluate, Strategy
 from p2pcodistill.core.strategies.counts import UNCOUNTED_TOKENS
 from p2pcodistill.core.telemetry.training_events import EarlierTrainingAhead
@@ -96,7 +98,6 @@ class GlobalModel(Collaboration):
         self.interims = Interims(replica, self.syncer)
         self._finisher = Finisher(replica, plan, self.syncer)
         self._final = FinalWeights(part, plan.optimizers)
-        self.syncer.is_schedule_free = self._final.is_schedule_free
         self.endings = [self.finish]
         return context
 
@@ -161,6 +162,7 @@ class GlobalModel(Collaboration):
         if self.syncer.has_begun:
             self.has_counted = True
             self.syncer.exchange_if_due(step)
+            self.syncer.keep_trained(is_last=is_last, may_exchange=not self._final.is_schedule_free())
         else:  # this update was made without the others' contributions, and is replaced by them
             self.poll()
         self.syncer.exchange_if_stopped()
@@ -225,14 +227,14 @@ class GlobalModel(Collaboration):
         )
         described = None
         if has_start and replica.ranks.rank == 0:
-            coordinator, unsynced, is_elsewhere = self.syncer.coordinator, self.syncer.unsynced, False
+            coordinator, unsynced, is_rolled_back = self.syncer.coordinator, self.syncer.unsynced, False
             if coordinator is not None and unsynced is not None:
                 coordinator.collect()
-                if replica.jumps.review()():
-                    coordinator.drop_jump()
-                is_elsewhere = replica.jumps.is_elsewhere(is_final=False)
+                is_rolled_back = bool(replica.observer.rollbacks(waits=True)) or (
+                    not self._final.is_settled() and replica.observer.would_roll_back()
+                )
             described = replica.state.describe(
-                coordinator, unsynced, sharded=sharded, is_elsewhere=is_elsewhere
+                coordinator, unsynced, sharded=sharded, is_rolled_back=is_rolled_back
             )
             described |= replica.constants.state_dict()
         saved = replica.saving.save(described, has_ended=self.syncer.has_published_last, sharded=sharded)
@@ -264,18 +266,31 @@ class GlobalModel(Collaboration):
             self.syncer.has_published_last = self._replica.ranks.broadcast_object(
                 self.syncer.has_published_last
             )
-            self._settle_optimizers()
+            self._final.settle_optimizers()
             self._is_finishing = True
 
-    def _settle_optimizers(self) -> None:
-        """The average of a schedule-free optimizer lies back on the trail, but is no jump."""
-        jumps, is_as_left = self._replica.jumps, False
-        if self._final.is_schedule_free() and self.syncer.unsynced and not self.syncer.has_published_last:
-            self._final.unsettle_optimizers()
-            is_as_left = jumps.is_as_left()
-        self._final.settle_optimizers()
-        if is_as_left:
-            jumps.note("settled")
+    @contextlib.contextmanager
+    def _as_trained(self) -> Iterator[None]:
+        """Within this context, the model has the weights of the last update, if they are kept and the script has put others
+        in their place. A schedule-free optimizer in eval mode makes its average of these."""
+        replica, final = self._replica, self._final
+        is_settled = final.is_settled()
+        with contextlib.ExitStack() as stack:
+            if is_settled:
+                stack.callback(final.settle_optimizers)
+                final.unsettle_optimizers()
+            is_kept, is_overwritten = replica.trained.is_kept, replica.observer.is_overwritten()
+            if replica.part.is_sharded or (replica.reads_on_all_ranks and self._is_finishing):
+                is_kept = bool(replica.ranks.min_max(is_kept)[0])
+                is_overwritten = replica.ranks.broadcast_object(is_overwritten)
+            if is_kept and is_overwritten:
+                stack.enter_context(replica.trained.in_model())
+            if is_settled:
+                stack.callback(final.unsettle_optimizers)
+                with replica.observer.writing(Cause.OPTIMIZER):
+                    final.settle_optimizers()
+            yield
+        replica.trained.release()
 
     def publish_last(self, step: int, *, has_changed: bool) -> float:
         if self.syncer.has_begun and not self.syncer.has_published_last and not self.stop_requested:
@@ -283,7 +298,7 @@ class GlobalModel(Collaboration):
             # The outer step may need the owners' devices.
             with (
                 awaiting_rank_zero(replica.ranks if replica.owners.is_spread else Ranks(), "publishing"),
-                replica.jumps.as_trained(),
+                self._as_trained(),
             ):
                 self.syncer.exchange(is_final=True, is_alone=not self._is_finishing)
             self.syncer.has_published_last = True
@@ -301,7 +316,21 @@ class GlobalModel(Collaboration):
         if not self._finisher.poll():
             return None
         self.result = self._finisher.conclude(evaluate, has_other_data=self.has_other_data)
+        self._refuse_untrained()
         return True
+
+    def _refuse_untrained(self) -> None:
+        """On every rank, once the model is the final one. Raises ConfigError if it has none of the training."""
+        replica = self._replica
+        if not replica.ranks.broadcast_object(self.has_counted and replica.observer.is_back_at_start()):
+            return
+        state = replica.part.read()
+        if replica.ranks.broadcast_object(replica.state.start.samples.distance_to(state, state.tensors) == 0):
+            raise ConfigError(
+                "this site has trained, but the global model still has its initial weights, because all updates were "
+                "dropped or overwritten: lower the learning rate if training has diverged, leave the trained weights in "
+                "the model until finish(), and begin a new run with --run NAME"
+            )
 
     @property
     def advice_after_stop(self) -> str:
@@ -312,14 +341,14 @@ class GlobalModel(Collaboration):
     def after_finish(self) -> None:
         if not self.stop_requested:
             self._final.remember()
-            self._replica.jumps.close()
+            self._replica.observer.close()
 
     def close(self) -> None:
         if sys.exception() is None and (warning := self._final.late_change()):
             self._replica.context.warn(warning)
         if self._finisher.has_begun and self.stop_requested and (keeper := self.syncer.keeper()) is not None:
             keeper.save()  # the stop came while the site waited for the others
-        self._replica.jumps.close()
+        self._replica.trained.release()
         self._replica.saving.close()
         self.syncer.close()
         if self.stop_requested and self.result is None and self.syncer.coordinator is not None:

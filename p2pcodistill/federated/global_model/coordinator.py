@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 
 from torch import Tensor
 from torch.profiler import record_function
@@ -27,7 +27,7 @@ from p2pcodistill.federated.global_model.membership.pauses import Pauses
 from p2pcodistill.federated.global_model.membership.publishing import Publisher
 from p2pcodistill.federated.global_model.mismatches import Mismatches
 from p2pcodistill.federated.global_model.pace import Pace
-from p2pcodistill.federated.global_model.resuming import Saved
+from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
 from p2pcodistill.federated.global_model.shares import label_shift
 from p2pcodistill.federated.global_model.sparse.gaps import Gaps
 from p2pcodistill.federated.global_model.sparse.steps import SparseSteps
@@ -42,6 +42,10 @@ from p2pcodistill.federated.global_model.work import Interval
 MAX_LISTENING_S = 2.0
 """How long the background goes on taking in frames, before what it has so far reaches the weights."""
 _DECODING_POLL_S = 0.02
+_ROLLED_BACK = (
+    "the script has put other weights into the model, such as those of its best epoch. They would undo the members' "
+    "training, so the global model replaces them, and their updates since the last exchange are lost: leave that out"
+)
 
 
 @dataclass
@@ -71,8 +75,12 @@ class Orders:
     """The new correction for label shift, if it has changed."""
     subtracts: frozenset[int] = frozenset()
     """The turns whose correction is taken from the weights."""
+    reverts: list[str] = field(default_factory=list)
+    """The tensors that the script has rolled back, and that the global model replaces."""
     due: frozenset[int] = frozenset()
     """The turns that are to be exchanged."""
+    lack_updates: list[int] = field(default_factory=list)
+    """The turns in which too many steps have been skipped for that."""
 
     def broadcast(self, ranks: Ranks) -> Orders:
         """On every rank: the orders of rank 0."""
@@ -124,6 +132,11 @@ class Coordinator:
         """The turns whose weights still hold their whole last pseudo-gradient."""
         self._restored_N: Tensor | None = None
         """The pseudo-gradient that the orders `restores`."""
+        self.num_restored_updates = 0
+        """Its steps that were not skipped."""
+        self.has_reverted = False
+        """Whether tensors have been reverted since the last exchange. A script that restores a layer in every step only
+        has it reverted again before the next."""
         self._num_buffer_steps = 0
         """The updates since the buffers last left. They travel with every turn."""
         self._far_ahead: list[str] = []
@@ -175,20 +188,22 @@ class Coordinator:
         *,
         is_final: bool,
         measured_again: frozenset[int],
-        has_jumped: Callable[[], bool],
+        is_rolled_back: Callable[[], bool],
     ) -> None:
         """Subtract the global model from the copied weights of these `turns`, and pass this pseudo-gradient to the member.
-        The correction does not follow the global model in the turns that will be `measured_again`. Weights that
-        `has_jumped` finds fault with have no pseudo-gradient."""
+        The correction does not follow the global model in the turns that will be `measured_again`. If the script's last
+        steps turn out to have rolled the weights back, they have no pseudo-gradient."""
         member = self.member
         correction = self.correction
         with record_function("p2pcodistill.pseudo_gradient"):
             pseudo_gradient_N = correction.subtract_global_model(turns)
-        if has_jumped():
-            self.drop_jump()
+        if is_rolled_back():
+            correction.replace()
+            member.warn(_ROLLED_BACK)
             pseudo_gradient_N = correction.subtract_global_model(turns)
-        if correction.replaces:  # these steps went on from weights that had diverged, or jumped
+        if correction.replaces:  # these steps went on from weights that had diverged, or were rolled back
             exponents_N = None
+        self.has_reverted = False
         correction.stop_following(measured_again)
         self._num_buffer_steps += interval.num_steps
         if is_final or self._num_buffer_steps >= self._context.config.min_interval_steps:
@@ -209,19 +224,20 @@ class Coordinator:
         if self._background is not None and turns != member.owners.all_turns:
             self._changed |= self.listener.listen()  # the next turn may be due before a job can do that
 
-    def drop_jump(self) -> None:
-        """The script has gone back to earlier weights, so the global model replaces them."""
-        self.correction.replace()
-        self.member.warn(
-            "the script has put other weights into the model, such as those of its best epoch. That is no training, so the "
-            "global model replaces them, and the updates since the last exchange are lost: leave that out"
-        )
-
     # --- orders ------------------------------------------------------------------------------------------------------
 
-    def decide(self, interval: Interval, *, may_correct: bool, due: frozenset[int]) -> Orders:
+    def decide(
+        self,
+        interval: Interval,
+        *,
+        may_correct: bool,
+        due: frozenset[int],
+        rolled_back: Sequence[str],
+        is_last: bool,
+    ) -> Orders:
         """After `collect`: which fragments the ranks update or sync now, and whether training pauses.
-        A site that is held is corrected once it goes on, except in the turns that are `due`."""
+        A site that is held is corrected once it goes on, except in the turns that are `due`. The script has `rolled_back`
+        these tensors, and makes no further step if this one `is_last`."""
         member = self.member
         correction = self.correction
         resets_optimizer = self._recover()
@@ -235,7 +251,7 @@ class Coordinator:
         is_held = self._pauses.must_wait(interval)
         restores = None
         if (saved := self._contributor.take_unpublished()) is not None:
-            if saved.interval.num_steps >= self._context.config.min_interval_steps:
+            if self._may_send(saved):
                 self._contributor.catch_up(saved)
                 resets_optimizer |= self._recover()
                 self._changed.add(member.roster.site)
@@ -245,6 +261,7 @@ class Coordinator:
                     saved.interval,
                     [*saved.interval],
                 )
+                self.num_restored_updates = saved.num_updates
                 correction.replace()
             is_held = self._pauses.must_wait(interval if restores else Interval())
         orders = Orders(is_held, member.own.metadata.step, drops_interval=drops_interval, restores=restores)
@@ -271,7 +288,15 @@ class Coordinator:
         orders.replaces = correction.replaces
         # Which turns are corrected now. An exchange in the background needs the vector, and so do a teacher's weights.
         corrected = orders.due if self._background is not None else orders.due & member.news
-        if orders.loads_teacher or orders.replaces:
+        if (
+            rolled_back
+            and may_correct
+            and not orders.replaces
+            and (orders.due or is_last or not self.has_reverted)
+        ):
+            orders.reverts = [*rolled_back]
+            member.warn(_ROLLED_BACK)
+        if orders.loads_teacher or orders.replaces or orders.reverts:
             corrected = member.owners.all_turns
         elif may_correct and not is_held:
             pending = correction.excess | self._standing_in | member.news
@@ -289,6 +314,14 @@ class Coordinator:
                 told = [replace(metadata, weight=weights[name]) for name, metadata in metadata_of.items()]
                 orders.logit_shift = label_shift(self._class_counts, told).tolist()
         return orders
+
+    def _may_send(self, saved: Unpublished) -> bool:
+        """Whether it has enough updates, and leaves enough for the last contribution."""
+        least, own = self._context.config.min_interval_steps, self.member.own.metadata
+        num_left = own.num_steps - own.step - saved.interval.num_steps
+        return saved.interval.num_steps >= least and not (
+            0 < saved.num_updates < least or 0 < num_left < least
+        )
 
     def fill_weights(self) -> None:
         """Fill the correction with the weights by which the orders `replaces` the model's."""

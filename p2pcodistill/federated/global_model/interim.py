@@ -102,7 +102,6 @@ class Interims:
         with constants.writing(), weights.kept():
             weights.write_with_buffers(weights.from_owners(vector_N), buffers)
             constants.put_back()
-            replica.jumps.note("seen")
             self.shows_global_model = True
             try:
                 yield

@@ -29,6 +29,8 @@ class Unpublished:
     pseudo_gradient_N: Tensor
     interval: Interval
     buffers: Mapping[str, Tensor]
+    num_updates: int
+    """The steps of the interval that were not skipped, as far as the rule of four updates needs to know."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ rank holds the fragments that it owns. With `owners.each` and `owners.make`, ran
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 
 import torch
 from torch import Tensor
@@ -23,6 +23,7 @@ from torch.profiler import record_function
 
 from p2pcodistill.core.checkpoint.fragments import turns_between
 from p2pcodistill.core.distributed.stopping import StopVote
+from p2pcodistill.core.observer.timeline import Cause
 from p2pcodistill.federated.global_model.background import Background
 from p2pcodistill.federated.global_model.checkpoints.keeper import Keeper
 from p2pcodistill.federated.global_model.checkpoints.store import Manifest
@@ -53,9 +54,10 @@ class Syncer:
         self._has_rest = False
         """Whether the last exchange has left out fragments that have unsynced updates."""
         self._interval = Interval()
-        self.is_schedule_free: Callable[[], bool] = lambda: False
+        self._num_left: int | None = None
+        """The steps that remain, if the site has declared their number."""
         self._num_unsynced = [0] * replica.owners.num_turns
-        """The updates of each turn that no other member knows."""
+        """The steps of each turn that no other member knows."""
 
     def connect(
         self, correction_N: Tensor, background: Background | None, coordinator: Coordinator | None
@@ -66,8 +68,6 @@ class Syncer:
     def note_update(self, num_tokens: int) -> None:
         """The weights have had an update on so many tokens."""
         self._replica.saving.advance()
-        if self.has_begun:
-            self._replica.jumps.note("update")
         self._replica.constants.after_update(functools.partial(self._replica.weights.read, None))
         if self.coordinator is not None:
             self.coordinator.has_batches = self._teacher.has_batches
@@ -77,20 +77,27 @@ class Syncer:
 
     @property
     def _may_leave(self) -> frozenset[int]:
-        """The turns whose pseudo-gradient is a sum over enough batches."""
+        """The turns whose pseudo-gradient is a sum over enough batches, and leaves enough for the last one."""
         least = self._replica.context.config.min_interval_steps
-        return frozenset(turn for turn, each in enumerate(self._num_unsynced) if each >= least)
+        if 0 < (self._num_left or 0) < least:
+            return frozenset()
+        turns = frozenset(turn for turn, each in enumerate(self._num_unsynced) if each >= least)
+        return turns.difference(self.orders.lack_updates)
 
     def _is_ready(self, due: frozenset[int]) -> bool:
         """Whether the `due` turns can be exchanged now. Until then, the background has to go on listening: a site that is
-        held makes no updates."""
-        return bool(due) and due <= self._may_leave
+        held makes no updates. After the last step, `finish` contributes them."""
+        return bool(due) and self._num_left != 0 and due <= self._may_leave
 
     def exchange_if_due(self, step: int) -> None:
         """An exchange that finds the background busy is put off until that is free, but by no more than an interval. One
         that comes too soon after the last is put off, too."""
         self._note_direction(step)
         context, ending = self._replica.context, self._turns_ending_at(step)
+        if self._plan.num_steps and not self._plan.budget_tokens:
+            self._num_left = self._plan.num_steps - self._plan.first_step - step
+        if ending:
+            self._replica.observer.look()
         is_overdue = bool(ending & self._due)
         self._due |= ending
         is_awaited = (
@@ -102,6 +109,25 @@ class Syncer:
             self.exchange(self._due, in_background=self._background is not None)
             if self._background is None:
                 self.sync()
+
+    def keep_trained(self, *, is_last: bool, may_exchange: bool) -> None:
+        """At the end of a step. If it is the last one, and the host has no room for a copy of the weights, they are
+        contributed at once, provided that the site `may_exchange`."""
+        replica = self._replica
+        is_last |= self._num_left == 0 or bool(self._plan.budget_tokens and self.orders.progress >= 1)
+        if is_last := is_last and self.has_begun and not self._stop_vote.is_carried:
+            replica.observer.look()
+            if replica.ranks.broadcast_object(bool(replica.observer.rollbacks(waits=True))):
+                self.sync(waits=True, is_last=True)
+        replica.trained.after_step(is_last=is_last)
+        if (
+            is_last
+            and may_exchange
+            and self.unsynced
+            and not replica.ranks.min_max(replica.trained.is_kept)[0]
+        ):
+            self.exchange()
+            self.sync(waits=True)
 
     def _turns_ending_at(self, step: int) -> frozenset[int]:
         """The turns are spread evenly over an interval. With a budget, the member says when one ends."""
@@ -177,7 +203,8 @@ class Syncer:
             return
         replica.part.check_frozen()
         wants_importance, excess = self._needs(interval, turns, is_collective=is_collective)
-        has_jumped = self._review_jumps(is_final=is_final and is_updated)
+        replica.observer.look(is_final=is_final and is_updated)
+        is_rolled_back = replica.observer.rollback_check()
         exponents_N = self._read_importance(turns) if wants_importance and not is_final else None
         # Usually there is no excess. Early frames leave some, and so does the end, when other ranks can no longer sync.
         if excess:
@@ -186,7 +213,9 @@ class Syncer:
             buffers = self._read(turns - excess, deals=deals)
         if coordinator is not None:
             job = functools.partial(coordinator.contribute, interval, turns, buffers, exponents_N)
-            job = functools.partial(job, is_final=is_final, measured_again=excess, has_jumped=has_jumped)
+            job = functools.partial(
+                job, is_final=is_final, measured_again=excess, is_rolled_back=is_rolled_back
+            )
             if in_background and self._background is not None:
                 self._background.start(job)
             else:
@@ -244,21 +273,13 @@ class Syncer:
         weights.barrier()
         return buffers
 
-    def _review_jumps(self, *, is_final: bool) -> Callable[[], bool]:
-        """See `Jumps.review`. After the last update, nothing but a schedule-free optimizer may change the weights."""
-        jumps = self._replica.jumps
-        if not is_final or self.coordinator is None:
-            return jumps.review()
-        has_jumped = jumps.review()() or jumps.is_elsewhere(is_final=not self.is_schedule_free())
-        return lambda: has_jumped
-
-    def sync(self, *, waits: bool = False) -> None:
+    def sync(self, *, waits: bool = False, is_last: bool = False) -> None:
         """Apply pending outer steps on all ranks. This is skipped while the background thread works, unless it `waits`."""
         replica = self._replica
         coordinator = self.coordinator
         job = None
         if coordinator is not None:
-            self.orders, job = self._decide(coordinator, waits=waits)
+            self.orders, job = self._decide(coordinator, waits=waits, is_last=is_last)
         self.orders = orders = self.orders.broadcast(replica.ranks)
         weights = replica.weights
         self._teacher.share = orders.teaching_share
@@ -270,8 +291,11 @@ class Syncer:
         if orders.replaces:
             if coordinator is not None:
                 coordinator.fill_weights()
-            with replica.constants.writing():
+            with replica.observer.writing(Cause.REPLACEMENT), replica.constants.writing():
                 weights.write(self._filled_weights())
+            replica.observer.restart_count(
+                coordinator.num_restored_updates if coordinator and orders.restores else 0
+            )
             if not self.has_begun:
                 self.has_begun = True
                 self._interval = Interval()
@@ -288,13 +312,19 @@ class Syncer:
         if orders.resets_optimizer:
             self._recover()
         if orders.subtracts:  # here, the outer steps reach the weights
-            with replica.constants.writing(), record_function("p2pcodistill.correct_weights"):
+            with (
+                replica.observer.writing(),
+                replica.constants.writing(),
+                record_function("p2pcodistill.correct_weights"),
+            ):
                 weights.subtract(self._correction_N, orders.subtracts)
             weights.barrier()
-        if orders.replaces or orders.subtracts:
-            replica.jumps.note("written")
         if coordinator is not None and (orders.replaces or orders.subtracts):
             coordinator.correction.clear(replica.owners.all_turns if orders.replaces else orders.subtracts)
+        if orders.reverts:
+            self._revert({*orders.reverts})
+        if orders.replaces or orders.subtracts or orders.reverts:
+            replica.trained.renew()
         if orders.loads_teacher:
             self._teacher.load(replica.layout, self.global_model)
         if orders.logit_shift is not None and self._plan.class_counts is not None:
@@ -303,10 +333,22 @@ class Syncer:
         if job is not None and self._background is not None:
             self._background.start(job)
 
-    def _decide(self, coordinator: Coordinator, *, waits: bool) -> tuple[Orders, Callable[[], None] | None]:
+    def _revert(self, names: Collection[str]) -> None:
+        """On every rank, once the weights have no excess: give these tensors their values in the global model."""
+        replica, coordinator = self._replica, self.coordinator
+        if coordinator is not None:
+            coordinator.fill_weights()
+        with replica.observer.writing(Cause.REPLACEMENT), replica.constants.writing():
+            replica.weights.write(each for each in self._filled_weights() if each[0] in names)
+        if coordinator is not None and not coordinator.has_reverted:
+            coordinator.has_reverted = True
+            replica.observer.restart_count()
+
+    def _decide(
+        self, coordinator: Coordinator, *, waits: bool, is_last: bool
+    ) -> tuple[Orders, Callable[[], None] | None]:
         """The orders, and what the background is to do once they have been carried out."""
-        before = self.orders
-        member = coordinator.member
+        before, member, observer = self.orders, coordinator.member, self._replica.observer
         if not (waits or self._stop_vote.is_carried) and coordinator.is_busy():
             assert self._background is not None
             self._replica.link.inbox()  # the node takes this for a sign of life
@@ -324,7 +366,15 @@ class Syncer:
             self._interval if self.has_begun else Interval(),
             may_correct=not self.has_published_last,
             due=self._due,
+            rolled_back=observer.rollbacks(waits=False),
+            is_last=is_last,
         )
+        orders.lack_updates = [
+            turn
+            for turn, num_steps in enumerate(self._num_unsynced)
+            if (turn in orders.due or self._stop_vote.is_carried) and observer.has_too_few_updates(num_steps)
+        ]
+        self.orders = orders
         if (
             not self.has_begun
             and member.has_greeted
@@ -378,7 +428,8 @@ class Syncer:
 
     def hold(self) -> None:
         """The weights are a training checkpoint's, so training waits until the global model has replaced them."""
-        self.has_begun = False
+        self.has_begun, self._num_left = False, None
+        self._replica.trained.release()
         self._due = frozenset()
         self.orders.is_held = True
 

@@ -226,7 +226,7 @@ def test_a_validation_that_raises_on_a_neighbours_weights_refuses_them() -> None
 
     board = MemoryBoard()
     site, ruined = Site(board, "a", "b", validate=validate), Site(board, "b", "")
-    ruined.update()
+    train(4, ruined)
     nn.init.normal_(ruined.model[0].weight, std=300.0)
     for _ in range(30):
         ruined.codistiller.step()

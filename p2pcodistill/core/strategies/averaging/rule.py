@@ -5,6 +5,7 @@
 
 Validation is short-sighted: a mean first raises the loss, and most of all with the neighbour who has most to teach. So it
 is only asked once too little of the run is left to recover. The rest of the run fits the model to the site's own data.
+It is also asked about the last weights of a neighbour that has restored an earlier epoch.
 
 A start that is only near the site's may be the untrained base of its model, to which full means would pull it back. So such
 a neighbour is on *probation*, for its first checkpoints and until one mean with it has been accepted. These first means have
@@ -44,6 +45,7 @@ def decide(
     is_far_behind: bool,
     is_far_ahead: bool,
     may_have_diverged: bool,
+    is_rolled_back: bool = False,
     probation: int | None = None,
     is_in_deadlock: bool = False,
 ) -> Action:
@@ -54,7 +56,7 @@ def decide(
     through the graph, and a latecomer takes the start of those that are ahead.
     """
     if has_same_start:
-        if progress >= FULL_MEANS_UNTIL or is_far_behind or may_have_diverged:
+        if progress >= FULL_MEANS_UNTIL or is_far_behind or may_have_diverged or is_rolled_back:
             return Action.AVERAGE_IF_BETTER
         if probation is None:
             return Action.AVERAGE

@@ -57,6 +57,7 @@ NEVER_JUDGED = (
     "no batch was there to judge their mean by: call codistiller.loss in each update, also with weight = 0"
 )
 UNMEASURED = "the site has no loss to judge their mean by: pass join validate="
+_ROLLED_BACK = "its script has gone back to earlier weights, which lack this site's training"
 NO_ROOM = "the device has no room for the model in which the gate tries their mean"
 RECOVERY_STEPS = 10
 """A mean may cost accuracy for a few steps. If training ends within so many, the student may go back to before it."""
@@ -98,6 +99,7 @@ class MeanTrials:
         self._bank, self._gate, self._limits = context.teachers, context.gate, context.limits
         self._report, self._link, self._judge = context.report, context.link, context.judge
         self._config, self._ranks, self._clock = context.config, context.ranks, context.link.run_clock
+        self._observer = context.observer
         self._student = student = context.teachers.student
         self.is_auto = context.config.averaging_share == "auto"
         self._turns = Turns(context.schedule, context.config.averaging_share, self._clock)
@@ -271,6 +273,10 @@ class MeanTrials:
             self._unlike.setdefault(name, step)
             self._tell_once(name, version, step, why)
             return
+        is_rolled_back = is_like and self._link.rollbacks.would_undo(name)
+        if is_rolled_back and not tells_last(self._bank.teachers[name].start):
+            self._report(WeightsKept(step, name, *version, _ROLLED_BACK))
+            return
         lead = clock.lead(name, version.step, step)
         is_far = clock.is_far(name, lead, step)
         like_step = step - lead * clock.length(step)
@@ -307,6 +313,7 @@ class MeanTrials:
                     is_far_behind=is_far and lead > 0,
                     is_far_ahead=is_far and lead < 0,
                     may_have_diverged=is_suspect,
+                    is_rolled_back=is_rolled_back,
                     probation=probation,
                     is_in_deadlock=self._probation.is_in_deadlock(name),
                 )
@@ -458,7 +465,9 @@ class MeanTrials:
             if self._link.follows_moves():
                 self.tell_of(move, state)
             self.trained.note_training(state, move.theirs)
-            move.add_to(state)
+            with self._observer.writing():
+                move.add_to(state)
+            self._link.rollbacks.note_averaging(move.share)
             self.trained.note_move(state, move.theirs)
         self.validation.statistics.note_weights(is_stale=proposal.action not in _ADOPTIONS)
         if proposal.action in _ADOPTIONS:

@@ -36,6 +36,10 @@ class FinalWeights:
         """Whether an optimizer moves the weights when its mode changes."""
         return bool(self._schedule_free())
 
+    def is_settled(self) -> bool:
+        """Whether such an optimizer is in eval mode."""
+        return any(not each.param_groups[0].get("train_mode", True) for each in self._schedule_free())
+
     def _schedule_free(self) -> list[Any]:
         own = {id(weight) for weight in self._part.parameters().values()}
         return [

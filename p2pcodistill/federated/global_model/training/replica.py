@@ -18,9 +18,9 @@ from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.owners import Owners
 from p2pcodistill.federated.global_model.series import ContributionFollower
 from p2pcodistill.federated.global_model.training.constants import Constants
-from p2pcodistill.federated.global_model.training.jumps import Jumps
 from p2pcodistill.federated.global_model.training.saving import Saving
 from p2pcodistill.federated.global_model.training.site_state import SiteState
+from p2pcodistill.federated.global_model.training.trained_weights import TrainedWeights
 from p2pcodistill.federated.global_model.training.weights import Weights
 
 if TYPE_CHECKING:
@@ -36,7 +36,7 @@ class Replica:
         self.link = cast("MemberExchange", context.exchange)
         self.part = part = context.teachers.student
         self.constants = Constants(part, context.warn)
-        self.jumps = Jumps(part, context.ranks.world_size, judges=context.ranks.rank == 0)
+        self.observer = context.observer
         self.layout = layout = Layout(part.read(), num_members)
         self.owners = owners = self._make_owners()
         if self.ranks.world_size > 1 and (gpu := owners.lane.gpu) is not None:
@@ -48,6 +48,9 @@ class Replica:
         weights.paired(weights.held)
         self.link.follow_with(functools.partial(ContributionFollower, layout, weights.held, owners))
         self.reads_on_all_ranks = part.is_sharded or owners.is_spread
+        is_read = self.ranks.rank == 0 or self.reads_on_all_ranks
+        self.trained = TrainedWeights(part, self.ranks.world_size, is_read=is_read)
+        self.observer.before_load = self.trained.keep
         self.state = SiteState(context, weights, owners)
 
     def _make_owners(self) -> Owners:

@@ -28,7 +28,7 @@ class SiteState:
     """One rank's side of it. Only rank 0 resumes anything but its part of the vectors."""
 
     def __init__(self, context: Context, weights: Weights, owners: Owners) -> None:
-        self._ranks = context.ranks
+        self._ranks, self._observer = context.ranks, context.observer
         self._is_sharded = context.teachers.student.is_sharded
         self._weights = weights
         self._owners = owners
@@ -47,10 +47,15 @@ class SiteState:
             context.warn(warning)
 
     def describe(
-        self, coordinator: Coordinator | None, unsynced: Interval | None, *, sharded: bool, is_elsewhere: bool
+        self,
+        coordinator: Coordinator | None,
+        unsynced: Interval | None,
+        *,
+        sharded: bool,
+        is_rolled_back: bool,
     ) -> dict[str, Any]:
         """On rank 0: the state as plain data and spread vectors. `unsynced` has the updates since the last exchange, and
-        is None if the site has contributed all that it has learnt. A model that `is_elsewhere` does not show them."""
+        is None if the site has contributed all that it has learnt. A model that `is_rolled_back` does not show them."""
         if coordinator is not None:
             coordinator.collect()
         state: dict[str, Any] = {
@@ -68,24 +73,23 @@ class SiteState:
             saved = Saved(member.own, before=member.partitions.before, outer=member.steps.outer_state())
             state["own"] = saved.state_dict() | {
                 "unpublished": self._describe_unpublished(
-                    coordinator, unsynced, sharded=sharded, is_elsewhere=is_elsewhere
+                    coordinator, unsynced, sharded=sharded, is_rolled_back=is_rolled_back
                 )
             }
         return state
 
     def _describe_unpublished(
-        self, coordinator: Coordinator, unsynced: Interval | None, *, sharded: bool, is_elsewhere: bool
+        self, coordinator: Coordinator, unsynced: Interval | None, *, sharded: bool, is_rolled_back: bool
     ) -> dict[str, Any] | None:
         """The pseudo-gradient since the last exchange, which only the training checkpoint saves from a crash."""
         owners = self._owners
         if (unpublished := coordinator.member.unpublished) is not None:
-            return unpublished.interval._asdict() | {"progress": unpublished.pseudo_gradient_N}
+            rest = {"progress": unpublished.pseudo_gradient_N, "num_updates": unpublished.num_updates}
+            return unpublished.interval._asdict() | rest
         if unsynced is None:
             return None
-        interval = unsynced._asdict()
-        if (
-            coordinator.correction.replaces or is_elsewhere
-        ):  # training has diverged, or the weights have jumped
+        interval = unsynced._asdict() | {"num_updates": self._observer.num_updates(unsynced.num_steps)}
+        if coordinator.correction.replaces or is_rolled_back:  # the former if training has diverged
             return interval | {"progress": owners.zeros(torch.float32)}
         aligned = coordinator.correction.synced_weights()
         if self._is_sharded or (sharded and owners.is_spread):
@@ -132,7 +136,9 @@ class SiteState:
             saved["progress"] if pseudo_gradient_N is None else self._owners.set_aside(pseudo_gradient_N)
         )
         interval = Interval(saved["num_steps"], saved["num_tokens"])
-        return buffers, Unpublished(pseudo_gradient_N, interval, buffers)
+        return buffers, Unpublished(
+            pseudo_gradient_N, interval, buffers, saved.get("num_updates", interval.num_steps)
+        )
 
 
 @remote

@@ -1,0 +1,433 @@
+"""The one observer of a site's updates. Averaging, the global model and the rule of four updates all ask it.
+
+Rank 0 samples every weight tensor where an update begins, and where it ends:
+
+                      an update begins at                  and ends at
+    with an optimizer   its step, or its closure's gradient   the end of its step
+    written by hand     the first gradient, or `loss`         the codistiller's `step`
+
+Whatever changes in between is an update, however large it is. All other changes are the script's *writes*, which `history`
+judges, or the site's own, which it announces by `writing`.
+
+An update has happened if an optimizer has made a step that its `GradScaler` has not skipped, or if the weights have changed.
+Samples on a GPU travel to the host every few steps, and are judged once they are there. So a plain step never waits.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import itertools
+import threading
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.utils.hooks import RemovableHandle
+
+from p2pcodistill.core.distributed.devices import is_capturing
+from p2pcodistill.core.distributed.shards import is_sharded
+from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.models.updates import checksums
+from p2pcodistill.core.observer import lookahead
+from p2pcodistill.core.observer.optimizer_hooks import step_listeners
+from p2pcodistill.core.observer.sampling import HostCopy, Sample, Values, WeightSampler
+from p2pcodistill.core.observer.timeline import Cause, Observation, Timeline
+from p2pcodistill.errors import ConfigError
+
+_TRANSFER_STEPS = 8
+"""A copy to the host may have to queue behind a snapshot's, and training behind that copy."""
+_MAX_OPTIMIZERS = 4
+"""So many are sampled in a step. A script may have one for each weight."""
+
+
+class _Sampled(NamedTuple):
+    """An `Observation` whose numbers are still on their device."""
+
+    cause: Cause
+    num_steps: int
+    sample: Sample
+    gradient: tuple[slice, Tensor] | None = None
+
+    def tensors(self) -> list[Tensor]:
+        return self.sample.parts if self.gradient is None else [*self.sample.parts, self.gradient[1]]
+
+    def read(self, arrived: Iterator[Values]) -> Observation:
+        sample = self.sample
+        values_S = sample.join([*itertools.islice(arrived, len(sample.parts))])
+        gradient = self.gradient and (self.gradient[0], next(arrived))
+        return Observation(self.cause, self.num_steps, sample.layout, values_S, sample.rounding, gradient)
+
+
+class _StepEnded(NamedTuple):
+    """It `is_certain` that the `step` had an update if an optimizer has made one that nothing can have skipped. A fused
+    optimizer skips on the device, if its flag in `overflows` is set. The `checksum` is of all weights."""
+
+    step: int
+    is_certain: bool
+    overflows: list[Tensor]
+    checksum: list[Tensor]
+
+    def tensors(self) -> list[Tensor]:
+        return [*self.overflows, *self.checksum]
+
+
+class _Step:
+    """What has been seen since the last `step`."""
+
+    def __init__(self) -> None:
+        self.depth = self.num_optimizers = (
+            0  # the optimizers' steps that are under way, and all outermost ones
+        )
+        self.has_begun = self.is_certain = self.awaits_closure = False
+        self.overflows: list[Tensor] = []
+        self.gradient: Tensor | None = None
+
+
+class UpdateObserver:
+    """Watches `part` at a rank that `observes`. Elsewhere, and without a `part`, it only counts steps.
+
+    Unless it `judges_writes`, it only counts updates. A checkpoint needs `min_updates` of them.
+    """
+
+    def __init__(
+        self,
+        part: ModelPart | None = None,
+        *,
+        observes: bool = False,
+        judges_writes: bool = False,
+        min_updates: int = 1,
+    ) -> None:
+        self._part, self._judges_writes, self._min_updates = part, judges_writes, min_updates
+        self._timeline, self._lock = Timeline(judges_writes=judges_writes), threading.Lock()
+        self._num_steps, self._step = 0, _Step()
+        self._queued: list[_Sampled | _StepEnded] = []
+        self._sent: deque[tuple[list[_Sampled | _StepEnded], HostCopy]] = deque()
+        self._holds_weights: weakref.WeakKeyDictionary[Optimizer, tuple[int, bool]] = (
+            weakref.WeakKeyDictionary()
+        )
+        self._had_optimizer = self._had_gradient = False
+        self._has_loaded = self._needs_checksums = False
+        self._checksum: bytes | None = None
+        self._witness = ""  # the weight whose gradient is watched
+        self._gradient_hook: RemovableHandle | None = None
+        self._load_hook: RemovableHandle | None = None
+        self._sampler = WeightSampler({}) if observes and part is not None else None
+        self.before_load: Callable[[], None] = lambda: None
+        """Called on every rank before the script loads a state into the model, if writes are judged."""
+        self._find_weights()
+        self._sample(Cause.WRITE)
+        self.rest()
+        if self._sampler is not None:
+            step_listeners().add(self)
+        if judges_writes and part is not None:
+            with contextlib.suppress(RuntimeError):  # TorchScript takes no hooks
+                self._load_hook = part.module.register_load_state_dict_pre_hook(_LoadHook(self))  # type: ignore[no-untyped-call]
+
+    def rest(self) -> None:
+        """No update is about to follow."""
+        if self._sampler is not None:
+            self._sampler.release()
+
+    def close(self) -> None:
+        """Leave the model as it was. Safe to call twice."""
+        step_listeners().discard(self)
+        for hook in (self._gradient_hook, self._load_hook):
+            if hook is not None:
+                hook.remove()
+        self._sampler = self._part = None
+
+    # --- what it is told -------------------------------------------------------------------------------------------------
+
+    def before_backward(self) -> None:
+        """The script is computing a training loss. That begins the update of a loop that has shown no gradient."""
+        if not (self._had_optimizer or self._had_gradient or is_capturing()):
+            self._begin_update()
+
+    def after_step(self) -> None:
+        """On every rank, at the start of the codistiller's `step`.
+
+        Raises:
+            ConfigError: The script trains with Lookahead.
+        """
+        if not self._num_steps:
+            self._find_weights()  # a script may have replaced them since `join`
+        step = self._step
+        if not step.num_optimizers:
+            self._sample(Cause.WRITE if self._has_loaded else Cause.HAND, ends_update=True)
+        elif step.num_optimizers > _MAX_OPTIMIZERS or not self._judges_writes:
+            self._sample(Cause.OPTIMIZER, ends_update=True)
+        self._num_steps += 1
+        self._step, self._had_optimizer = _Step(), step.num_optimizers > 0
+        if (sampler := self._sampler) is None:
+            return
+        is_certain = step.is_certain or not (sampler.weights or step.overflows)
+        checksum = []
+        if self._needs_checksums and not (is_certain or step.overflows):
+            checksum = [checksums(sampler.shards())[1].sum().reshape(1).view(torch.float32)]
+        self._queued.append(_StepEnded(self._num_steps, is_certain, step.overflows, checksum))
+        is_early = self._judges_writes and self._num_steps <= lookahead.WATCHED_STEPS
+        if is_early or self._num_steps % _TRANSFER_STEPS == 0 or sampler.is_on_host:
+            self._send()
+        self._judge_arrived()
+        if self._timeline.has_lookahead:
+            raise ConfigError(lookahead.REFUSAL)
+
+    @contextlib.contextmanager
+    def writing(self, cause: Cause = Cause.SITE) -> Iterator[None]:
+        """Within this context, it is not the script that changes the weights."""
+        self._sample_writes()
+        yield
+        self._sample(cause)
+
+    def restart_count(self, num_updates: int = 0) -> None:
+        """The weights have just so many updates that have not been sent, as those of a training checkpoint may."""
+        self._judge_all()
+        self._timeline.count.forget_after(0)
+        for _ in range(num_updates):
+            self._timeline.count.add(self._num_steps + 1)
+
+    # --- what it is asked, at rank 0 -------------------------------------------------------------------------------------
+
+    def has_too_few_updates(self, num_steps: int) -> bool:
+        """Whether the last `num_steps` steps had some updates, but too few to be sent. This only waits for a GPU if the host
+        does not know of enough."""
+        self._judge_arrived()
+        first = self._num_steps - num_steps
+        with self._lock:
+            unread = itertools.chain(*(entries for entries, _ in self._sent), self._queued)
+            num_known = self._timeline.count.after(first) + sum(
+                isinstance(each, _StepEnded) and each.is_certain and each.step > first for each in unread
+            )
+        return max(1, num_known) < self._min_updates and 0 < self.num_updates(num_steps) < self._min_updates
+
+    def num_updates(self, num_steps: int) -> int:
+        """The updates of the last `num_steps` steps, up to `min_updates`. This waits for a GPU."""
+        self._judge_all()
+        return min(self._min_updates, self._timeline.count.after(self._num_steps - num_steps))
+
+    def look(self, *, is_final: bool = False) -> None:
+        """Sample what the script has written since its last update, because the weights are about to be sent. If that
+        `is_final`, no training follows, so any write is judged like a load."""
+        if self._judges_writes:
+            self._has_loaded |= is_final
+            self._sample_writes()
+            self._send()
+
+    def rollbacks(self, *, waits: bool) -> list[str]:
+        """The tensors that are rolled back. Unless it `waits` for a GPU, the last few steps may be missing."""
+        self._judge_all() if waits else self._judge_arrived()
+        return [*self._timeline.rollbacks]
+
+    def forget_rollbacks(self) -> None:
+        """They have been dealt with."""
+        self._timeline.rollbacks = {}
+
+    def rollback_check(self) -> Callable[[], bool]:
+        """After `look`: a function for any thread, which waits for a GPU, and says whether any tensor is rolled back now."""
+        copies, num_steps = [copy for _, copy in self._sent], self._num_steps
+
+        def is_rolled_back() -> bool:
+            for copy in copies:
+                copy.wait()
+            self._judge_arrived()
+            with self._lock:
+                return any(at <= num_steps for at in self._timeline.rollbacks.values())
+
+        return is_rolled_back
+
+    def is_overwritten(self) -> bool:
+        """Whether the script has put other weights into the model since the last update. This waits for a GPU."""
+        return (seen := self._peek()) is not None and self._timeline.would_replace(seen)
+
+    def would_roll_back(self) -> bool:
+        """Whether these would be a rollback, unless the script swaps its own in again. Likewise."""
+        return (seen := self._peek()) is not None and self._timeline.would_roll_back(seen)
+
+    def is_back_at_start(self) -> bool:
+        """Whether the site has trained, and has the weights from before its first update again. Likewise."""
+        return (seen := self._peek()) is not None and self._timeline.is_back_at_start(seen)
+
+    # --- hooks -----------------------------------------------------------------------------------------------------------
+
+    def on_step(self, optimizer: Optimizer, *, is_done: bool, has_closure: bool) -> None:
+        """See `StepListener`."""
+        if not self._is_own(optimizer):
+            return
+        step = self._step
+        step.depth += -1 if is_done else 1
+        step.num_optimizers += step.depth == 1 and not is_done
+        is_sampled = self._judges_writes and step.num_optimizers <= _MAX_OPTIMIZERS
+        if is_done:
+            if is_sampled:
+                self._sample(Cause.OPTIMIZER, ends_update=True)
+                if self._num_steps < lookahead.WATCHED_STEPS and lookahead.has_slow_weights(optimizer):
+                    self._timeline.has_lookahead = True
+            step.awaits_closure = False
+            return
+        if step.depth == 1 and is_sampled:
+            self._sample_writes()
+            step.awaits_closure = has_closure
+        step.has_begun = True
+        self._timeline.has_own_optimizer |= not type(optimizer).__module__.startswith("torch.optim")
+        if not any(
+            isinstance(rate := group.get("lr"), Tensor) or rate != 0 for group in optimizer.param_groups
+        ):
+            return
+        if isinstance(overflow := getattr(optimizer, "found_inf", None), Tensor):
+            step.overflows.append(overflow.reshape(1).to(torch.float32, copy=True))
+        elif step.depth == 1:
+            step.is_certain = True
+
+    def _is_own(self, optimizer: Optimizer) -> bool:
+        groups = optimizer.param_groups
+        num_groups, is_own = self._holds_weights.get(optimizer, (-1, False))
+        if num_groups != len(groups) and self._sampler is not None:
+            own = {*map(id, self._sampler.weights.values())}
+            is_own = any(id(weight) in own for group in groups for weight in group["params"])
+            self._holds_weights[optimizer] = len(groups), is_own
+        return is_own
+
+    def _on_gradient(self, name: str, gradient: Tensor | None) -> None:
+        step, self._had_gradient = self._step, True
+        if step.awaits_closure:
+            step.awaits_closure = False
+            self._sample_writes()
+        elif not self._had_optimizer:
+            self._begin_update()
+        is_wanted = self._timeline.has_own_optimizer or not self._had_optimizer
+        if is_wanted and self._num_steps < lookahead.WATCHED_STEPS and gradient is not None and self._sampler:
+            numbers = self._sampler.take_like(name, gradient)
+            step.gradient = numbers if step.gradient is None or numbers is None else step.gradient + numbers
+
+    def note_load(self) -> None:
+        """The script is about to load a state into the model."""
+        self.before_load()
+        self._has_loaded = True
+
+    # --- samples ---------------------------------------------------------------------------------------------------------
+
+    def _find_weights(self) -> None:
+        """If the model is sharded, all ranks have to call this."""
+        if (part := self._part) is None:
+            return
+        weights = {
+            name: each for name, each in part.parameters().items() if part.names is None or name in part.names
+        }
+        if (sampler := self._sampler) is None:
+            return
+        known = [*map(id, sampler.weights.values())]
+        sampler.watch(weights)
+        if known != [*map(id, sampler.weights.values())]:
+            self._holds_weights.clear()
+            if self._judges_writes:
+                self._watch_gradient(sampler)
+
+    def _watch_gradient(self, sampler: WeightSampler) -> None:
+        """That of one weight, near the output. FSDP2 only calls the hooks that follow its own accumulation."""
+        if self._gradient_hook is not None:
+            self._gradient_hook.remove()
+        trained = [name for name, each in sampler.weights.items() if each.requires_grad]
+        if not trained:
+            return
+        name = self._witness = max(reversed(trained), key=sampler.layout.sizes.__getitem__)
+        weight, observer = sampler.weights[name], weakref.ref(self)
+        is_shard = is_sharded(weight)
+
+        def hook(gradient: Tensor) -> None:
+            if not is_capturing() and (alive := observer()) is not None:
+                alive._on_gradient(name, None if is_shard else gradient)
+
+        register = weight.register_post_accumulate_grad_hook if is_shard else weight.register_hook
+        self._gradient_hook = register(hook)  # type: ignore[no-untyped-call]
+
+    def _begin_update(self) -> None:
+        if not self._step.has_begun and self._judges_writes:
+            self._step.has_begun = True
+            self._sample_writes()
+
+    def _sample_writes(self) -> None:
+        self._sample(Cause.LOAD if self._has_loaded else Cause.WRITE)
+
+    def _take(self) -> Sample | None:
+        if self._sampler is None or self._part is None:
+            return None
+        if self._has_loaded and not self._part.is_sharded:
+            self._find_weights()  # loading may have assigned new parameters
+        return self._sampler.take()
+
+    def _sample(self, cause: Cause, *, ends_update: bool = False) -> None:
+        step = self._step
+        if (sample := self._take()) is None:
+            return
+        self._has_loaded, gradient = False, None
+        if ends_update and step.gradient is not None and self._witness in sample.layout.sizes:
+            gradient = sample.layout.places[sample.layout.names.index(self._witness)], step.gradient
+        self._queued.append(_Sampled(cause, self._num_steps + ends_update, sample, gradient))
+
+    def _peek(self) -> Observation | None:
+        if (sample := self._take()) is None:
+            return None
+        copy = HostCopy(sample.parts)
+        self._judge_all()
+        copy.wait()
+        cause = Cause.LOAD if self._has_loaded else Cause.WRITE
+        return _Sampled(cause, self._num_steps, sample).read(iter(copy.read()))
+
+    def _send(self) -> None:
+        if entries := self._queued:
+            copy = HostCopy([tensor for each in entries for tensor in each.tensors()])
+            with self._lock:
+                self._queued = []
+                self._sent.append((entries, copy))
+
+    def _judge_all(self) -> None:
+        self._send()
+        for _, copy in [*self._sent]:
+            copy.wait()
+        self._judge_arrived()
+
+    def _judge_arrived(self) -> None:
+        with self._lock:
+            while self._sent and self._sent[0][1].has_arrived():
+                entries, copy = self._sent.popleft()
+                arrived = iter(copy.read())
+                for each in entries:
+                    if isinstance(each, _Sampled):
+                        self._timeline.add(each.read(arrived))
+                        if each.cause in (Cause.SITE, Cause.REPLACEMENT):
+                            self._checksum = None
+                    else:
+                        self._count(each, [*itertools.islice(arrived, len(each.tensors()))])
+
+    def _count(self, ended: _StepEnded, numbers: Sequence[Values]) -> None:
+        """A sparse update that is written by hand may miss all sampled numbers. So once a step seems to have had none,
+        checksums of all weights decide."""
+        timeline, before = self._timeline, self._checksum
+        self._checksum = numbers[-1].tobytes() if ended.checksum else None
+        if ended.is_certain or ended.overflows:
+            has_happened = ended.is_certain or not all(each.any() for each in numbers)
+        else:
+            has_happened = timeline.has_changed_in(ended.step)
+            self._needs_checksums |= not has_happened
+            has_happened |= None not in (before, self._checksum) and before != self._checksum
+        if has_happened and not timeline.is_undone_in(ended.step):
+            timeline.count.add(ended.step)
+
+
+class _LoadHook:
+    """In a copy or a pickle of the model, it does nothing, and needs no p2pcodistill."""
+
+    def __init__(self, observer: UpdateObserver) -> None:
+        self._observer = weakref.ref(observer)
+
+    def __call__(self, _module: nn.Module, *_: object) -> None:
+        if (observer := self._observer()) is not None:
+            observer.note_load()
+
+    def __reduce__(self) -> tuple[Any, Sequence[Any]]:
+        return functools.partial, (itertools.chain,)

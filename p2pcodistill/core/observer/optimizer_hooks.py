@@ -1,0 +1,56 @@
+"""Reports the steps of all optimizers of this process, also of those that a script has not passed to `join`."""
+
+from __future__ import annotations
+
+import functools
+import threading
+import weakref
+from collections.abc import Mapping, Sequence
+from typing import Protocol
+
+from torch.optim.optimizer import (
+    Optimizer,
+    register_optimizer_step_post_hook,
+    register_optimizer_step_pre_hook,
+)
+
+from p2pcodistill.core.distributed.devices import is_capturing
+
+
+class StepListener(Protocol):
+    """Hears of every step that is neither compiled nor part of a CUDA graph."""
+
+    def on_step(self, optimizer: Optimizer, *, is_done: bool, has_closure: bool) -> None:
+        """Called before the step, and again when it `is_done`."""
+
+
+class StepListeners:
+    """Holds them weakly. The hooks stay: removing them could disturb another thread's step."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._listeners: weakref.WeakSet[StepListener] = weakref.WeakSet()
+        register_optimizer_step_pre_hook(functools.partial(self._call, is_done=False))
+        register_optimizer_step_post_hook(functools.partial(self._call, is_done=True))
+
+    def add(self, listener: StepListener) -> None:
+        """From the next step on."""
+        with self._lock:
+            self._listeners.add(listener)
+
+    def discard(self, listener: StepListener) -> None:
+        """Also one that was never added."""
+        with self._lock:
+            self._listeners.discard(listener)
+
+    def _call(
+        self, optimizer: Optimizer, args: Sequence[object], kwargs: Mapping[str, object], *, is_done: bool
+    ) -> None:
+        if not is_capturing():
+            has_closure = any(map(callable, (*args[1:], kwargs.get("closure"))))
+            with self._lock:
+                for each in self._listeners:
+                    each.on_step(optimizer, is_done=is_done, has_closure=has_closure)
+
+
+step_listeners = functools.cache(StepListeners)

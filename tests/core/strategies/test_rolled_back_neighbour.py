@@ -1,0 +1,67 @@
+"""A site that goes back to earlier weights takes none of its neighbour's training back, and skipped steps do not count."""
+
+import pytest
+from helpers.marked_sites import UNIT, Run, Script, goes_back, load, overwrite
+
+from p2pcodistill.core.teachers.rollbacks import Rollbacks
+from p2pcodistill.core.telemetry.training_events import WeightsAveraged, WeightsKept
+
+AVERAGING = {"averaging_share": "auto", "burn_in_steps": 0, "final_average_wait_s": 0}
+
+
+def lowest_mark_of_a(run, after):
+    """Its training is shared between the two sites, so it keeps at least half."""
+    return min(state["head.marks"][0] / UNIT / step for step, state in run.a.states.items() if step > after)
+
+
+@pytest.mark.parametrize(
+    ("loop", "when", "how", "layer", "wait_s"),
+    [
+        ("optimizer", "after", load, "", 600),
+        ("optimizer", "before", overwrite, "head", 0),
+        ("hand", "after", overwrite, "", 0),
+        ("hand", "before", load, "head", 600),
+    ],
+)
+def test_the_neighbour_waits_until_the_site_has_caught_up(wait_s, loop, when, how, layer):
+    script = Script(**{when: goes_back(how, 55, layer=layer)}, loop=loop, num_steps=170)
+    run = Run(script, AVERAGING | {"wait_s": wait_s})
+    assert lowest_mark_of_a(run, 50) > 0.48 and len(run.warnings) == 1
+    averaged = [each.step for site, each in run.events if site == "a" and isinstance(each, WeightsAveraged)]
+    assert not [step for step in averaged if 62 < step < 85] and [
+        step for step in averaged if 85 < step < 115
+    ]
+    assert run.b.states[115]["head.marks"][0] > 0.45 * 115 * UNIT
+
+
+def test_without_the_mark_it_would_lose_its_training(monkeypatch):
+    monkeypatch.setattr(Rollbacks, "would_undo", lambda *_: False)
+    assert lowest_mark_of_a(Run(Script(goes_back(load, 55), num_steps=100), AVERAGING), 50) < 0.4
+
+
+def test_a_restored_best_epoch_stays_the_result_and_does_not_pull_a_slower_neighbour_back():
+    script = Script(goes_back(load, 100, to=4), num_steps=100)
+    run = Run(script, AVERAGING, step_time_s={"a": 0.1, "b": 0.062})
+    assert run.b.marks() == [0, 4] and not run.warnings
+    seen = [
+        (type(each), each.teacher_step)
+        for site, each in run.events
+        if site == "a" and hasattr(each, "teacher_step")
+    ]
+    assert {kind for kind, step in seen if step >= 100} >= {WeightsKept}
+    assert not [step for kind, step in seen if kind is WeightsAveraged and step > 100]
+
+
+def test_sites_that_both_go_back_average_on():
+    rollbacks = Rollbacks()
+    rollbacks.note_loaded("b", is_marked=True)
+    assert rollbacks.would_undo("b")
+    rollbacks.missing = 1.0
+    assert not rollbacks.would_undo("b")
+
+
+@pytest.mark.parametrize("keys", [AVERAGING, {"burn_in_steps": 0}])
+@pytest.mark.parametrize("loop", ["optimizer", "hand"])
+def test_a_checkpoint_has_no_update_or_four(keys, loop):
+    run = Run(Script(loop=loop, skipped=(*range(1, 9), *range(21, 31)), num_steps=61), keys)
+    assert sorted({*run.published("b")}) == [12, 20, 30, 40, 50, 61]
