@@ -103,7 +103,7 @@ def side_streams(scale: Scale) -> Iterator[Finding]:
     own = {Lane(scale.device).stream for _ in range(_NUM_STREAMS)}
     _, highest = torch.cuda.Stream.priority_range()
     priorities = (0, -1, highest) * _NUM_STREAMS  # FSDP2 takes the first two, and NCCL the first or the last
-    shared = own & {torch.cuda.Stream(scale.device, each) for each in priorities}  # type: ignore[no-untyped-call]
+    shared = own & {torch.cuda.Stream(scale.device, each) for each in priorities}
     yield Finding("those that FSDP2 or NCCL can get, too", len(shared), "none", not shared)
 
 

@@ -20,11 +20,11 @@ class Background:
 
     def __init__(self) -> None:
         self._executor = ThreadPoolExecutor(1, "p2pcodistill-member", thread_initializer())
-        self._job: Future[object] | None = None
+        self._job: Future[None] | None = None
         self.is_wanted = threading.Event()
         """Set if the job should not wait for more to do."""
 
-    def start(self, job: Callable[[], object]) -> None:
+    def start(self, job: Callable[[], None]) -> None:
         """The last job must have been collected."""
         assert self._job is None
         self.is_wanted.clear()

@@ -8,7 +8,6 @@ goes for the handle of cuBLAS, which each thread makes for itself.
 from __future__ import annotations
 
 import contextlib
-import functools
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -42,7 +41,10 @@ def warm_up_owners(
 ) -> None:
     """At rank 0, while the other ranks wait for it on the host. They answer each of its threads on another of theirs, so
     the call comes from the one that takes the outer steps beside training."""
-    job = functools.partial(owners.each, _at_owner, config, held, owners, num_members)
+
+    def job() -> None:
+        owners.each(_at_owner, config, held, owners, num_members)
+
     if background is None:
         job()
     else:
