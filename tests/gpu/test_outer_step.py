@@ -158,16 +158,20 @@ def test_the_host_repeats_a_window_without_room_and_the_momentum_counts_once(
     assert ("'a'" in caplog.text) == (way == "orthogonal")
 
 
-def test_a_large_matrix_is_orthogonalised_in_bfloat16_to_nearly_the_same_step(gpu: Machine) -> None:
-    left, right = torch.randn(2, 512, 512, generator=torch.Generator().manual_seed(0))
-    matrix = left / torch.arange(1, 513) @ right  # a few directions are far longer, as in training
-    expected, share = orthogonalised(matrix)
-    with mock.patch.object(torch.cuda, "is_bf16_supported", return_value=False):
-        torch.testing.assert_close(orthogonalised(matrix.to(GPU))[0].cpu(), expected, rtol=1e-3, atol=1e-3)
-    with mock.patch.object(torch.cuda, "is_bf16_supported", return_value=True):
-        found, found_share = orthogonalised(matrix.to(GPU))
-    assert found.dtype == torch.float32 and 1e-3 < (found.cpu() - expected).norm() / expected.norm() < 0.15
-    assert float(found_share) == pytest.approx(float(share), rel=0.05)
+@pytest.mark.usefixtures("gpu")
+def test_a_large_matrix_is_orthogonalised_in_float16_to_nearly_the_same_step(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    left, right = torch.randn(2, 8, 512, generator=torch.Generator().manual_seed(0))
+    matrix = left.T @ right  # in all other directions, the iteration amplifies nothing but rounding
+    expected, _ = orthogonalised(matrix)
+
+    def error() -> float:
+        return float((orthogonalised(matrix.to(GPU))[0].cpu() - expected).norm() / expected.norm())
+
+    assert 1e-3 < error() < 0.08
+    monkeypatch.setattr(torch.backends.cuda, "matmul", mock.Mock(allow_fp16_accumulation=True))
+    assert error() < 1e-3
 
 
 @pytest.mark.parametrize("shape", [(300, 40), (40, 300), (64, 64)])

@@ -13,8 +13,8 @@ _NEWTON_SCHULZ = (3.4445, -4.775, 2.0315)
 """Muon's coefficients: five steps take all but the smallest singular values to between 0.7 and 1.2."""
 _NUM_NEWTON_SCHULZ_STEPS = 5
 _MAX_FLOAT32_TERMS = 1 << 20
-_MIN_BFLOAT16_SIDE = 512
-"""A GPU takes about as long to launch the products of a smaller matrix as to compute them in float32."""
+_MIN_FLOAT16_SIDE = 512
+"""The products of a smaller matrix are cheap in float32, too."""
 
 
 def is_expert_stack(name: str, shape: Sequence[int]) -> bool:
@@ -50,11 +50,14 @@ def inner_product(one: Tensor, other: Tensor) -> Tensor:
 
 
 def _product_dtype(matrix: Tensor) -> torch.dtype:
-    """As in Muon, tensor cores multiply in bfloat16. Only the owner computes this step, so nobody needs the same bits."""
-    if not matrix.is_cuda or min(matrix.shape) < _MIN_BFLOAT16_SIDE:
-        return torch.float32
-    with torch.cuda.device(matrix.device):
-        return torch.bfloat16 if torch.cuda.is_bf16_supported(including_emulation=False) else torch.float32
+    """Tensor cores need a half precision, and nobody needs the owner's bits. All numbers are below five, so float16 holds
+    them, unless it also has to hold the partial sums. Muon's bfloat16 would drown a matrix of low rank in rounding."""
+    is_large = matrix.is_cuda and min(matrix.shape) >= _MIN_FLOAT16_SIDE
+    return (
+        torch.float16
+        if is_large and not torch.backends.cuda.matmul.allow_fp16_accumulation
+        else torch.float32
+    )
 
 
 def orthogonalised(matrix: Tensor) -> tuple[Tensor, Tensor]:
