@@ -48,7 +48,7 @@ class WriteAndTest(Conclusion):
         self._averaging, self._global = averaging, global_model
         self._is_unsaved = False
         self.tester = Tester(testing.test, context, kept, is_reported=is_connected)
-        self.cross_site = testing.across_sites(context, kept.attempt, self.tester)
+        self.cross_site = testing.across_sites(context, kept.attempt, self.tester, kept.retries)
         if self.cross_site is not None:
             self.only_tests, self.needs_others = self.cross_site.only_tests, True
 

@@ -67,7 +67,7 @@ class KeptModel:
     ) -> None:
         self._context, self._spec, self.attempt, self._planned_steps = context, spec, attempt, planned_steps
         self.changes = Changes(context.model if spec or has_consensus else nn.Module(), context.ranks)
-        self._retries = retries
+        self.retries = retries
         self._reader = ModelReader(
             context.model, context.ranks, self.changes, watches_buffers=spec is not None
         )
@@ -269,7 +269,7 @@ class KeptModel:
             return None
 
         try:
-            if (shortage := self._retries(path, write)) is not None:
+            if (shortage := self.retries(path, write)) is not None:
                 raise shortage
         except OSError:
             self._defer(model, contents, saved)
@@ -307,7 +307,7 @@ class KeptModel:
                         "the disk was short at finish(), and the script has changed the weights since"
                     )
                 path = Path(deferred.saved.path)
-                self._retries(path, lambda: _store(contents, path, num_files=1))
+                self.retries(path, lambda: _store(contents, path, num_files=1))
         except (OSError, RuntimeError, MemoryError) as error:
             self._tell_failure(deferred.saved, error)
         else:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 import torch
 
 from p2pcodistill.core.codistill.attempt import Attempt
+from p2pcodistill.core.codistill.write_retries import WriteRetries
 from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.distributed.meeting import has_any_failed
 from p2pcodistill.core.distributed.ranks import Ranks
@@ -61,7 +62,9 @@ class Testing:
     def check(self, ranks: Ranks, warn: Callable[[str], None], *, has_shared: bool) -> None:
         """On every rank: raise ConfigError if the site could not take its part after training, and `warn` of a gap."""
 
-    def across_sites(self, context: Context, attempt: Attempt, tester: Tester) -> CrossSite | None:
+    def across_sites(
+        self, context: Context, attempt: Attempt, tester: Tester, retries: WriteRetries
+    ) -> CrossSite | None:
         """What exchanges the kept models with the members, and tests theirs."""
         return None
 

@@ -124,8 +124,9 @@ def stored(
 def require_room(folder: Path, num_bytes: int) -> None:
     """Raise OSError unless the disk of `folder` has so much free."""
     if (free := shutil.disk_usage(folder).free) < num_bytes:
+        digits = 0 if num_bytes > 1e7 else 3
         raise OSError(
-            f"that takes room for {num_bytes / 1e6:,.0f} MB in {folder}, which has {free / 1e6:,.0f} MB"
+            f"that takes room for {num_bytes / 1e6:,.{digits}f} MB in {folder}, which has {free / 1e6:,.{digits}f} MB"
         )
 
 

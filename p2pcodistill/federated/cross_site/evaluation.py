@@ -19,6 +19,7 @@ from p2pcodistill.core.checkpoint.initial_weights import near_starts_of
 from p2pcodistill.core.checkpoint.near_starts import NearStarts
 from p2pcodistill.core.checkpoint.snapshot import Schema
 from p2pcodistill.core.codistill.attempt import Attempt
+from p2pcodistill.core.codistill.write_retries import WriteRetries
 from p2pcodistill.core.distributed.whole import Whole
 from p2pcodistill.core.files.atomic import sync
 from p2pcodistill.core.models.copying import copy_into
@@ -62,11 +63,12 @@ class CrossSite:
         context: Context,
         attempt: Attempt,
         tester: Tester,
+        retries: WriteRetries,
         unlike: Sequence[ModelPart] = (),
     ) -> None:
         self._site, self._spec, self._context, self._tester = site, spec, context, tester
         self._part, self._ranks, self._attempt = context.teachers.student, context.ranks, attempt
-        self._architectures = [self._part, *unlike]
+        self._architectures, self._retries = [self._part, *unlike], retries
         self._folder = CrossSiteFolder(spec.run_folder)
         self.only_tests = site not in spec.members
         offer = None if self._ranks.rank else read_note(self._folder.offer, Offer)
@@ -123,8 +125,10 @@ class CrossSite:
         try:
             with whole.gathered(self._ranks) as tensors:
                 if tensors is not None:
-                    sent, header = self._keep(tensors, of_whole, of_part, header)
-                    self._send(sent, header, step, staged, staged_change)
+                    sent, told = self._retries(
+                        folder.kept, lambda: self._keep(tensors, of_whole, of_part, header)
+                    )
+                    self._retries(staged, lambda: self._send(sent, told, step, staged, staged_change))
         except (OSError, MalformedError) as error:
             self._context.warn(
                 f"this site takes no part in cross_site, as it cannot save its weights: {error}"
@@ -290,7 +294,9 @@ class CrossSite:
                         "there is no consensus model: no other model has come that was averaged from this start"
                     )
                 return None
-            consensus = save_consensus({name: files[name] for name in members}, path)
+            consensus = self._retries(
+                path, lambda: save_consensus({name: files[name] for name in members}, path)
+            )
         except (OSError, MalformedError) as error:
             self._context.warn(f"there is no consensus model: {error}")
             return None

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar
 
 from p2pcodistill.core.codistill.attempt import Attempt
+from p2pcodistill.core.codistill.write_retries import WriteRetries
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.base import Context
@@ -40,9 +41,11 @@ class CrossSiteTesting(Testing):
     """Instances of the other architectures that the script knows."""
     has_consensus: ClassVar[bool] = True
 
-    def across_sites(self, context: Context, attempt: Attempt, tester: Tester) -> CrossSite:
+    def across_sites(
+        self, context: Context, attempt: Attempt, tester: Tester, retries: WriteRetries
+    ) -> CrossSite:
         """See `Testing`."""
-        return CrossSite(self.site, self.spec, context, attempt, tester, self.unlike)
+        return CrossSite(self.site, self.spec, context, attempt, tester, retries, self.unlike)
 
     def check(self, ranks: Ranks, warn: Callable[[str], None], *, has_shared: bool) -> None:
         """See `Testing`."""

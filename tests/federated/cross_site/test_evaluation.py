@@ -396,6 +396,24 @@ def test_the_consensus_has_complex_weights_and_moving_averages(tmp_path, dtype):
     assert (header.kind, header.run, header.steps) == ("consensus", "trial", {"a": 4, "b": 6})
 
 
+def test_the_weights_for_the_members_are_written_once_the_disk_takes_them(tmp_path, monkeypatch):
+    member, sync, failures = (
+        Member(tmp_path, "a").train(),
+        weights.sync,
+        [OSError("No space left on device")] * 2,
+    )
+
+    def fail_twice(path):
+        if "cross-site" in path.parts and failures:
+            raise failures.pop()
+        sync(path)
+
+    monkeypatch.setattr(weights, "sync", fail_twice)
+    vars(member.codistiller.write_retries).update(patience_s=9, _sleep=lambda _: None)
+    end(member)
+    assert member.folder.offer.exists() and not failures
+
+
 def test_a_full_disk_loses_no_model_and_holds_nothing_up(tmp_path, monkeypatch):
     def fail(*_):
         raise OSError("No space left on device")
@@ -424,6 +442,7 @@ def test_an_interrupted_ending_keeps_its_weights_unless_the_run_is_longer_or_beg
     expected = state_of((first if is_recalled else again).model)
     end(again)
     assert_same(state_of(again.model), expected)
+    assert (tmp_path / "a/replaced-model.safetensors").exists() == is_recalled
     (sent,) = again.folder.members.iterdir()
     assert_same(load_file(sent)["0.weight"], expected["0.weight"])
 
