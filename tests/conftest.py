@@ -64,7 +64,9 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if durations.is_slow(item.nodeid) and not item.get_closest_marker("smoke"):
+    # Those for root take no time in a run that skips them.
+    is_slow = durations.is_slow(item.nodeid) or item.get_closest_marker("root")
+    if is_slow and not item.get_closest_marker("smoke"):
         item.add_marker(pytest.mark.slow)
     if item.nodeid.startswith(durations.FOLDER) and not item.get_closest_marker("timeout"):
         item.add_marker(pytest.mark.timeout(2 * patience.LIMIT_S))  # their waits go by progress
