@@ -42,10 +42,15 @@ def build_topology(spec: str, members: Sequence[str], *, base_folder: Path = Pat
     links: dict[tuple[str, str], LinkAttributes] = {}
     notes: list[str] = []
     parts = _parts(spec)
+    files = {
+        part: read_graph_file(graph_path(part, base_folder), members) for part in filter(is_graph_file, parts)
+    }
+    unnamed = [file for file in files.values() if {*members}.isdisjoint(file.nodes)]
+    all_nodes = [*dict.fromkeys(node for file in unnamed for node in file.nodes)]
     for part in parts:
-        if is_graph_file(part):
+        if part in files:
             path = graph_path(part, base_folder)
-            file = on_members(read_graph_file(path, members), members, source=str(path))
+            file = on_members(files[part], members, all_nodes=all_nodes, source=str(path))
             for ends, link in file.links.items():
                 if links.setdefault(ends, link) != link:
                     raise TopologyError(
@@ -61,7 +66,7 @@ def build_topology(spec: str, members: Sequence[str], *, base_folder: Path = Pat
             raise TopologyError(f"{spec}: {part!r} is itself a schedule: only list fixed graphs")
         phases += named
     source = str(graph_path(spec, base_folder)) if is_graph_file(spec) and len(parts) == 1 else spec
-    return Topology(members, *phases, source=source, links=links, notes=notes)
+    return Topology(members, *phases, source=source, links=links, notes=[*dict.fromkeys(notes)])
 
 
 def default_members(

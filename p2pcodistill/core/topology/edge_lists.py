@@ -25,7 +25,7 @@ type Row = tuple[int, str]
 
 SEPARATORS = "\t;, "
 _OF_NODE = r"[ _]?(?:node|site)?[ _]?(?:id)?"
-_SOURCE = re.compile(rf"(?:source|from|src|teacher|sender){_OF_NODE}")
+_SOURCE = re.compile(rf"(?:source|from|src|origin|teacher|sender){_OF_NODE}")
 _TARGET = re.compile(rf"(?:target|to|dst|dest|destination|student|receiver){_OF_NODE}")
 _NEVER_SITES = frozenset({"source", "from", "target", "to"})
 _ATTRIBUTE = re.compile(r"w|weights?|(?:bandwidth|latency|loss|cost|distance|capacity)(?:[ _(].*)?")

@@ -37,15 +37,18 @@ def in_order_of_numbers(nodes: Sequence[str]) -> tuple[str, ...]:
     return tuple(nodes if found is None else sorted(nodes, key=found[1].__getitem__))
 
 
-def on_members(graph: FileGraph, members: Sequence[str], *, source: str) -> FileGraph:
-    """`graph` with the `members` in the places of its nodes, if these are as many, are counted from 0 or 1, and name no
-    member. Any other graph is returned as it is."""
-    prefix, numbers = _numbers(graph.nodes) or (None, {})
-    if prefix not in _PREFIXES_OF_IDS or numbers.keys() & members:
+def on_members(
+    graph: FileGraph, members: Sequence[str], *, all_nodes: Sequence[str], source: str
+) -> FileGraph:
+    """`graph` with the `members` in the places of its nodes, if it names no member, and `all_nodes` are as many and counted
+    from 0 or 1. These are those of all such files of a schedule, which may each leave some out. Any other graph is returned
+    as it is."""
+    prefix, numbers = _numbers(all_nodes) or (None, {})
+    if prefix not in _PREFIXES_OF_IDS or not {*members}.isdisjoint(graph.nodes):
         return graph
     if sorted(numbers.values()) not in ([*range(len(members))], [*range(1, len(members) + 1)]):
         return graph
-    names = dict(zip(in_order_of_numbers(graph.nodes), members, strict=True))
+    names = dict(zip(in_order_of_numbers(all_nodes), members, strict=True))
     first = ", ".join(f"{node} is {name}" for node, name in [*names.items()][:3]) + ", ..." * (len(names) > 3)
     clause = f"its numbered nodes are the sites in their order ({first})"
     return replace(

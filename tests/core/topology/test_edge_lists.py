@@ -31,6 +31,8 @@ def links_in(text: str) -> list[Link]:
         "Source,Target,Weight\na,b,2.5\nb,a,1\n",
         "% comment\nsrc dst weight\na b 2.5\nb a 1\n",
         "u,v,w\na,b,2.5\nb,a,1\n",
+        "origin,destination,weight\na,b,2.5\nb,a,1\n",
+        "weight,destination,origin\n2.5,b,a\n1,a,b\n",
         "a b {'weight': np.float64(2.5)}\nb a {'weight': np.int64(1)}\n",
         "source target\na b {'weight': 2.5}\nb a {'weight': 1.0}\n",
         "weight;to;from\n2,5;b;a\n1;a;b\n",

@@ -64,3 +64,19 @@ def test_a_users_file_comes_before_the_projects_of_that_name(tmp_path: Path) -> 
     assert Path(located("pair.edgelist", tmp_path)).parent.name == "topologies"
     (tmp_path / "pair.edgelist").write_text("x y\n")
     assert default_members("pair.edgelist", base_folder=tmp_path) == ("x", "y")
+
+
+def test_the_files_of_a_schedule_share_one_numbering(tmp_path: Path) -> None:
+    for name, text in {
+        "a": "0 1\n1 0\n",
+        "b": "1 2\n2 1\n",
+        "c": "2 3\n1 2\n",
+        "d": "tartu zurich\n",
+    }.items():
+        (tmp_path / f"{name}.edgelist").write_text(text)
+    members = ["zurich", "leuven", "tartu"]
+    topology = build_topology("files:a.edgelist,b.edgelist,d.edgelist", members, base_folder=tmp_path)
+    assert topology.schedule_of("zurich") == ({"leuven": 1}, {}, {"tartu": 1})
+    assert topology.schedule_of("tartu") == ({}, {"leuven": 1}, {})
+    with pytest.raises(TopologyError, match="not a member"):  # one counts from 0, and the other from 1
+        build_topology("files:a.edgelist,b.edgelist,c.edgelist", members, base_folder=tmp_path)
