@@ -17,6 +17,8 @@ from p2pcodistill.errors import ConfigError
 
 CONTRIBUTION_BITS = 2.0
 """For each weight of a contribution to a global model that is pre-trained; measured are a little fewer."""
+_FIRST_CONTRIBUTION_BITS, _FEWER_BITS_PER_DOUBLING = 3.3, 0.28
+"""Measured: the first contributions are larger, and their mean falls by so much as the number of exchanges doubles."""
 MAX_RANKS = 65_536
 USUAL_LINKS_MBIT = (100.0, 1000.0)
 _TRAINED_BYTES = 16
@@ -103,6 +105,12 @@ class Job:
         """The share of an interval for which the link may be busy."""
         is_in_one_piece = self.has_global_model and len(self.fragments) == 1
         return _BUSY_SHARE_IN_ONE_PIECE if is_in_one_piece else _BUSY_SHARE
+
+
+def contribution_bits(num_exchanges: int) -> float:
+    """The mean size of a pre-trained global model's frames in a run of so many exchanges, in bits per weight."""
+    early = _FIRST_CONTRIBUTION_BITS - _FEWER_BITS_PER_DOUBLING * math.log2(num_exchanges)
+    return max(early, CONTRIBUTION_BITS)
 
 
 def parse_ranks(text: str) -> list[int]:

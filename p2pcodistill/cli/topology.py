@@ -15,11 +15,11 @@ from dataclasses import asdict, dataclass, replace
 from typing import Any
 
 from p2pcodistill.cli.job_plan import (
-    CONTRIBUTION_BITS,
     KEYFRAME_BYTES,
     USUAL_LINKS_MBIT,
     Job,
     advise,
+    contribution_bits,
     even_tensors,
     parse_ranks,
     plan,
@@ -141,7 +141,7 @@ def describe(options: argparse.Namespace) -> int:
         raise ConfigError(f"--draw {picture}: the file must end in {', '.join(PICTURE_SUFFIXES)}")
     members = None if options.members is None else options.members.split(",")
     topology = build_topology(spec, members_for(spec, members, options.num_sites))
-    for note in topology.notes(averages=bool(options.average)):
+    for note in topology.notes(averages=bool(options.average), has_global_model=bool(options.global_model)):
         print(f"p2pcodistill: {note}", file=sys.stderr)
     if options.global_model:
         topology = undirected(topology)
@@ -171,7 +171,7 @@ def _assumed(options: argparse.Namespace) -> tuple[Assumptions, Job | None]:
             options.exchanges, is_fine_tuned=options.trained is not None, is_averaged=options.average
         )
         if options.global_model and options.trained is None:
-            bits = CONTRIBUTION_BITS
+            bits = contribution_bits(options.exchanges)
     ranks = parse_ranks("1" if options.ranks is None else options.ranks)
     sizes = None if options.model is None else read_tensor_sizes(options.model)
     assumptions = Assumptions(
@@ -366,7 +366,7 @@ def _rows(facts: dict[str, Any], assumptions: Assumptions, job: Job | None) -> d
     rows["upload per site and exchange"] = _range_of_bytes(facts["upload_bytes"])
     if has_global_model and facts["upload_bytes"]["least"] != facts["upload_bytes"]["most"]:
         rows["upload per site and exchange"] += (
-            "; the range is a bound, as timing decides who passes a frame on"
+            "; the range is a bound for frames of this size on the shortest paths"
         )
     rows["download per site and exchange"] = _range_of_bytes(facts["download_bytes"])
     if facts["period_exchanges"] > 1:

@@ -219,7 +219,12 @@ def graphs_table(compared: Mapping[str, Any]) -> FittedTable:
 
 
 def _graph_cell(row: Mapping[str, Any]) -> str:
-    return f"{row['arm']} (hub {row['hub']})" if row.get("hub") else str(row["arm"])
+    return with_hub(row["arm"], row.get("hub"))
+
+
+def with_hub(arm: str, hub: str | None) -> str:
+    """The label of an arm in tables and pictures. That of a star names its `hub`."""
+    return f"{arm} (hub {hub})" if hub else arm
 
 
 def _gain(ratio: float) -> str:

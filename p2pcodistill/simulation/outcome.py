@@ -228,8 +228,12 @@ def _compare_graphs(
         metric=summary["main_metric"],
         ways=summary.get("ways", ()),
         is_complete=is_complete,
-        hubs={arm.name: hub_of(scenario.graph_of(arm)) for arm in scenario.arms if arm.has_graph},
+        hubs=_hubs_of(scenario),
     )
+
+
+def _hubs_of(scenario: ScenarioConfig) -> dict[str, str | None]:
+    return {arm.name: hub_of(scenario.graph_of(arm)) for arm in scenario.arms if arm.has_graph}
 
 
 def _describe_equal_graphs(scenario: ScenarioConfig) -> list[str]:
@@ -306,7 +310,9 @@ def _draw(
 
     wanted = scenario.report
     curves = wanted.curves or (() if baseline is None else CURVE_AXES)
-    pictures = draw_comparison(comparison, curves, metrics=wanted.metrics, loss_unit=loss_unit_of(scenario))
+    pictures = draw_comparison(
+        comparison, curves, metrics=wanted.metrics, loss_unit=loss_unit_of(scenario), hubs=_hubs_of(scenario)
+    )
     save_pictures(pictures, out)
     return comparison_section(comparison, pictures, paper=wanted.paper)
 

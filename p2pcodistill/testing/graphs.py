@@ -51,7 +51,11 @@ def print_graph_notes(plans: Collection[Plan]) -> None:
             _, table, base_folder = settings_in(plan.command(plans))
             config = parse_model(NodeConfig, table, source="the test")
             graph = build_topology(config.topology, config.roster.placed, base_folder=base_folder)
-            notes |= dict.fromkeys(graph.notes(averages=bool(config.codistillation.averaging_share)))
+            averages, has_global_model = (
+                bool(config.codistillation.averaging_share),
+                config.global_model is not None,
+            )
+            notes |= dict.fromkeys(graph.notes(averages=averages, has_global_model=has_global_model))
     for note in notes:
         print(f"p2pcodistill: {note}", file=sys.stderr)
 

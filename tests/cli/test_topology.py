@@ -220,3 +220,9 @@ def test_a_number_of_sites_takes_the_names_of_a_file_and_what_was_merged_is_said
     (tmp_path / "g.edgelist").write_text("b a\nc a\na a\n")
     status, output, errors = show(tmp_path / "g.edgelist", "-n", 3, "--json")
     assert (status, json.loads(output)["hub"], errors.count("self-loop")) == (0, "a", 1)
+
+
+def test_a_global_model_says_that_it_ignores_the_weights_of_a_file(show, tmp_path):
+    (path := tmp_path / "mixing.csv").write_text("0.7,0.3,0\n0.3,0.5,0.2\n0,0.2,0.8\n")
+    assert show(path, "--global-model")[2].count("a global model ignores the weights") == 1
+    assert "ignores" not in show(path)[2]

@@ -17,7 +17,6 @@ from p2pcodistill.assembly.joining import Join
 from p2pcodistill.cli.commands import main
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.node_events import FramePublished
 from p2pcodistill.core.telemetry.training_events import TeacherSwapped, WeightsAveraged
 from p2pcodistill.core.topology import named
 from p2pcodistill.core.topology.build import build_topology, default_members
@@ -117,13 +116,6 @@ class Simulation:
         ]
         return [num_bytes / self.num_exchanges for num_bytes in sent]
 
-    def bits(self) -> float:
-        """Of a frame, for each weight."""
-        frames = [
-            each for events in self.events.values() for each in events if isinstance(each, FramePublished)
-        ]
-        return 8 * fmean(each.num_bytes for each in frames if each.step) / self.num_parameters
-
 
 def predicted(
     capsys: pytest.CaptureFixture[str], spec: str, run: Simulation, *flags: object
@@ -149,12 +141,14 @@ def test_every_named_graph_is_simulated() -> None:
 @pytest.mark.parametrize("mode", MODES)
 @pytest.mark.parametrize("spec", GRAPHS)
 def test_peers_and_bytes_of_an_exchange(spec: str, mode: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """The size of a keyframe does not depend on the training. That of a global model's frames does, and is passed on."""
+    """The size of a keyframe does not depend on the training. A global model has its default frames."""
     has_global_model = mode == "--global-model"
-    run = Simulation(spec, mode, 2, FramesConfig(delta="8-bit" if has_global_model else "off"))
-    facts = predicted(
-        capsys, spec, run, *(("--bits", run.bits()) if has_global_model else ("--codec", "keyframes"))
-    )
+    if has_global_model:  # beside the frames of a smaller model, the protocol's own messages would count
+        run = Simulation(spec, mode, 2, FramesConfig(), num_inputs=2 * WIDTH)
+        facts = predicted(capsys, spec, run)
+    else:
+        run = Simulation(spec, mode, 2, FramesConfig(delta="off"))
+        facts = predicted(capsys, spec, run, "--codec", "keyframes")
     peers, uploads, said = run.num_peers(), run.uploads(), facts["upload_bytes"]
     assert facts["teachers_at_once"] == {
         "least": min(peers),
@@ -162,8 +156,9 @@ def test_peers_and_bytes_of_an_exchange(spec: str, mode: str, capsys: pytest.Cap
         "most": max(peers),
     }
     assert said["mean"] == pytest.approx(fmean(uploads), rel=1 / 3)
-    if has_global_model:  # the range is said to be a bound, and leaves out the protocol's own messages
-        assert said["least"] <= min(uploads) and max(uploads) <= said["most"] * 4 / 3
+    if has_global_model:  # timing decides where in the range a site is
+        assert said["least"] * 2 / 3 <= min(uploads) and max(uploads) <= said["most"] * 4 / 3
+        assert max(uploads) < facts["max_traffic_bytes"]
     else:
         assert [said["least"], said["most"]] == pytest.approx([min(uploads), max(uploads)], rel=1 / 3)
 
@@ -173,5 +168,4 @@ def test_adaptive_frames_stay_below_the_bound(mode: str, capsys: pytest.CaptureF
     run = Simulation("pair", mode, 8, FramesConfig(), num_inputs=512)
     facts = predicted(capsys, "pair", run)
     assert max(run.uploads()) < facts["max_traffic_bytes"]
-    if mode != "--global-model":  # whose estimate is for long runs
-        assert facts["upload_bytes"]["mean"] == pytest.approx(fmean(run.uploads()), rel=1 / 3)
+    assert facts["upload_bytes"]["mean"] == pytest.approx(fmean(run.uploads()), rel=1 / 3)

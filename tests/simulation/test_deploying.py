@@ -12,9 +12,11 @@ from helpers.jobs_here import in_process
 from simulation.test_graphs import RUN, prepared, project  # noqa: F401 - a fixture
 
 from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.cli.commands import main
 from p2pcodistill.cli.node import settings_in
 from p2pcodistill.core.config.strict import parse_model
+from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.simulation.deploying import Deployment
 from p2pcodistill.simulation.files import write_node_files
@@ -94,6 +96,7 @@ def test_sites_that_average_begin_with_the_same_weights(flags: str, num_starts: 
     assert len(seeds) == num_starts
 
 
+@pytest.mark.usefixtures("rendered")
 def test_a_comparison_ends_with_the_hub_the_graph_and_the_flags(capsys: pytest.CaptureFixture[str]) -> None:
     Path("hub.edgelist").write_text("1 0\n0 1\n1 2\n2 1\n")
     words = shlex.split(
@@ -103,7 +106,19 @@ def test_a_comparison_ends_with_the_hub_the_graph_and_the_flags(capsys: pytest.C
     screen = capsys.readouterr().out
     cheapest = json.loads((RUN / "summary.json").read_text())["graphs"]["cheapest"]
     hub, names = {"star": "0", "hub": "1"}[cheapest], ("0", "1", "2")
-    for shown in (screen, (RUN / "report.html").read_text()):
+    for shown in (screen, *((RUN / name).read_text() for name in ("report.html", "loss-over-bytes.svg"))):
         assert "star (hub 0)" in shown and "hub (hub 1)" in shown
     for spec in (deployed(screen, names).topology, str(RUN / "recommended-graph.json")):
         assert len(build_topology(spec, names).teachers_of(hub)) == 2
+
+
+def test_a_simulation_and_a_node_say_that_a_global_model_ignores_weights(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    Path("weighted.edgelist").write_text("0 1 2.5\n1 2\n2 0\n")
+    scenario = prepared("train.py --topology weighted.edgelist --global-model")
+    assert capsys.readouterr().out.count("a global model ignores the weights") == 1
+    node = deployed("\n".join(Deployment(scenario, scenario.arms[0], RUN).lines()), scenario.site_names)
+    Identity.generate().save(Path("0.key"))
+    (note,) = SitePlan(node, base_folder=Path()).graph_notes
+    assert note.startswith(f"{node.topology}: a global model ignores the weights")

@@ -33,7 +33,7 @@ from p2pcodistill.core.runfolder import (
     takes_correction,
 )
 from p2pcodistill.core.topology.build import build_topology
-from p2pcodistill.core.topology.flooded import flooded_neighbours
+from p2pcodistill.core.topology.flooded import FloodedTopology, flooded_neighbours
 from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.core.topology.named import plain_names
 from p2pcodistill.core.transport.base import check_address, is_loopback, split_address
@@ -183,7 +183,10 @@ class CorePlan[ConfigT: CoreConfig]:
     @property
     def graph_notes(self) -> tuple[str, ...]:
         """What was merged, renamed or ignored in the files of the graph, a line each."""
-        return self._graph.notes(averages=bool(self._codistillation.averaging_share))
+        return self._graph.notes(
+            averages=bool(self._codistillation.averaging_share),
+            has_global_model=isinstance(self.topology, FloodedTopology),
+        )
 
     @property
     def warning(self) -> str | None:

@@ -84,11 +84,15 @@ class Topology:
         """The number of exchanges after which the schedule repeats."""
         return len(self._phases)
 
-    def notes(self, *, averages: bool) -> tuple[str, ...]:
-        """The lines that a command says once: what was merged or renamed and, if sites average, how weights count."""
+    def notes(self, *, averages: bool, has_global_model: bool = False) -> tuple[str, ...]:
+        """The lines that a command says once: what was merged or renamed, and whether weights are ignored."""
         weights = (weight for phase in self._phases for table in phase for weight in table.values())
-        if averages and any(weight != 1 for weight in weights):
-            ignored = "averaging ignores the weights as mixing coefficients: at most, they divide the neighbours' share"
+        if (averages or has_global_model) and any(weight != 1 for weight in weights):
+            ignored = (
+                "a global model ignores the weights, and only uses who is connected to whom"
+                if has_global_model
+                else "averaging ignores the weights as mixing coefficients: at most, they divide the neighbours' share"
+            )
             return (*self._notes, f"{printable(self.source, max_characters=1000)}: {ignored}")
         return self._notes
 

@@ -18,6 +18,7 @@ from matplotlib.ticker import EngFormatter, LogLocator, MaxNLocator, NullFormatt
 
 from p2pcodistill.cards.overview import metric_in_words
 from p2pcodistill.core.files.spreadsheets import Part
+from p2pcodistill.report.graphs import with_hub
 from p2pcodistill.report.html.figures import INK, PANEL_SHARE, SITE_COLOURS, new_figure, style
 from p2pcodistill.report.html.labels import LineEnd, label_ends
 from p2pcodistill.report.html.learning_curves import EARLY_SHARE
@@ -87,11 +88,13 @@ def loss_curves(
     loss_unit: str,
     metric: str | None = None,
     looks: Mapping[str, Look] | None = None,
+    hubs: Mapping[str, str | None] | None = None,
 ) -> Figure | None:
     """Held-out loss of each arm, or `metric`, over `axis`. None if no arm has anything to show over it.
 
     `looks` defaults to `looks_of_arms`. An arm that used none of `axis` (a lone site sends no bytes) is a horizontal line at
     its final loss. Bytes are on a logarithmic scale, as one arm may send a thousand times as many as another.
+    `hubs` has the hub of each arm on a star.
     """
     value = _value_of(metric)
     means = {name: _mean_over_seeds(arm, AXES[axis], value) for name, arm in arms.items()}
@@ -117,7 +120,8 @@ def loss_curves(
             mark = _LINE_MARKS[_LINES.index(shape)]
             is_whole = all(map(math.isfinite, arms[name].final(value).values()))
             last = f"{line[-1].mean:.3f}" if is_whole else _why_no_figure(arms[name])
-            ends.append(LineEnd(line[-1].amount, line[-1].mean, f"{mark}{name}  {last}", colour))
+            label = with_hub(name, (hubs or {}).get(name))
+            ends.append(LineEnd(line[-1].amount, line[-1].mean, f"{mark}{label}  {last}", colour))
         axes.set_ylim(*_loss_range([line for line in means.values() if line]))
         axes.set_xlabel(_LABELS[axis])
         if any(point.follows_gap for line in means.values() for point in line[1:]):

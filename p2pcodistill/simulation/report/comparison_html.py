@@ -48,13 +48,16 @@ def draw_comparison(
     loss_unit: str,
     metrics: Sequence[str] = (),
     looks: Mapping[str, Look] | None = None,
+    hubs: Mapping[str, str | None] | None = None,
 ) -> dict[str, Picture]:
     """Curves over each axis and bars of what was measured, by name. Pictures with nothing to show are left out."""
     looks = looks or looks_of_arms(list(comparison.arms))
     of_metrics: list[tuple[str | None, CurveAxis]] = [(metric, "steps") for metric in metrics]
     drawn = {}
     for metric, axis in [*of_metrics, *((None, axis) for axis in curves)]:
-        if figure := loss_curves(comparison.arms, axis, loss_unit=loss_unit, metric=metric, looks=looks):
+        if figure := loss_curves(
+            comparison.arms, axis, loss_unit=loss_unit, metric=metric, looks=looks, hubs=hubs
+        ):
             drawn[f"{metric or 'loss'}-over-{axis}"] = Picture(
                 figure, curve_numbers(comparison.arms, axis, metric)
             )

@@ -84,7 +84,8 @@ def graph_notes(scenario: ScenarioConfig) -> list[str]:
     for arm in scenario.arms:
         if arm.has_graph and files_of((run := scenario.of_arm(arm)).topology):
             averages = arm.kind != "codistilled" or bool(run.codistillation.averaging_share)
-            notes |= dict.fromkeys(scenario.graph_of(arm).notes(averages=averages))
+            graph, has_global_model = scenario.graph_of(arm), run.global_model is not None
+            notes |= dict.fromkeys(graph.notes(averages=averages, has_global_model=has_global_model))
     return [*notes]
 
 
