@@ -5,8 +5,8 @@ from histories import habits
 from histories.habits import Habit, History
 
 from p2pcodistill.core.codistill.codistiller import CoreCodistiller
+from p2pcodistill.core.observer import lookahead
 from p2pcodistill.core.observer.history import WeightHistory
-from p2pcodistill.core.observer.lookahead import LookaheadDetector
 from p2pcodistill.core.observer.observer import UpdateObserver
 from p2pcodistill.core.teachers.rollbacks import Rollbacks
 from p2pcodistill.federated.global_model.collaboration import GlobalModel
@@ -39,7 +39,7 @@ def test_a_history(seed: int) -> None:
         ("taken back", "global", ["reload"], (WeightHistory, "rolled_back_by_write", lambda *_, **__: [])),
         ("taken back", "average", ["reload-marks"], (Rollbacks, "would_undo", lambda *_: False)),
         ("few updates", "teachers", ["skips"], (UpdateObserver, "has_too_few_updates", lambda *_: False)),
-        ("lookahead", "average", ["lookahead"], (LookaheadDetector, "is_slow_step", lambda *_: False)),
+        ("lookahead", "average", ["lookahead"], (lookahead, "_find_fit", lambda *_, **__: None)),
     ],
 )
 def test_each_check_can_fail(monkeypatch, check, way, kinds, mutation) -> None:

@@ -18,7 +18,7 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.snapshot import METADATA, Snapshot
 
 _LAYOUT = struct.Struct("<4sdd?")
-_MAGIC, _ROLLED_BACK = b"pos1", b"back"
+_MAGIC, _ROLLED_BACK = b"pos1", b"bk"
 _PACE_LAYOUT = struct.Struct("<dddd?")
 POSITION_BYTES = _LAYOUT.size
 
@@ -45,7 +45,9 @@ class Position(NamedTuple):
         if note is None or note.dtype != torch.uint8 or note.shape != (POSITION_BYTES,):
             return None
         magic, progress, interval, is_last = _LAYOUT.unpack(bytes(note.tolist()))
-        is_valid = magic in (_MAGIC, _ROLLED_BACK) and 0 <= progress < math.inf and 1e-12 < interval <= 1
+        is_valid = (
+            magic.startswith((_MAGIC, _ROLLED_BACK)) and 0 <= progress < math.inf and 1e-12 < interval <= 1
+        )
         return cls(progress, interval, is_last) if is_valid else None
 
 
@@ -55,17 +57,20 @@ def _with_note(snapshot: Snapshot, note: Tensor) -> Snapshot:
     )
 
 
-def mark_rolled_back(snapshot: Snapshot, position: Position | None) -> Snapshot:
-    """The same snapshot, which also says that its weights lack the other sites' training. Zeros are no position."""
-    packed = _LAYOUT.pack(_ROLLED_BACK, *(position or Position(0.0, 0.0, is_last=False)))
+def mark_rolled_back(snapshot: Snapshot, position: Position | None, mark: int) -> Snapshot:
+    """The same snapshot, which also says how far its weights have been rolled back. Zeros are no position."""
+    packed = _LAYOUT.pack(
+        _ROLLED_BACK + mark.to_bytes(2, "little"), *(position or Position(0.0, 0.0, is_last=False))
+    )
     return _with_note(snapshot, torch.tensor([*packed], dtype=torch.uint8, device="cpu"))
 
 
-def is_rolled_back(note: Tensor | None) -> bool:
-    """Whether a peer's tensor `METADATA` says so."""
+def rollback_mark(note: Tensor | None) -> int | None:
+    """The mark in a peer's tensor `METADATA`, if there is one."""
     if note is None or note.dtype != torch.uint8 or note.shape != (POSITION_BYTES,):
-        return False
-    return bytes(note.tolist()).startswith(_ROLLED_BACK)
+        return None
+    packed = bytes(note.tolist())
+    return int.from_bytes(packed[2:4], "little") if packed.startswith(_ROLLED_BACK) else None
 
 
 ONLY_TEACHING = Position(1.0, 1e-9, is_last=True)

@@ -73,8 +73,8 @@ class Publisher:
         """Whether the model had other tensors than at first when a snapshot was last due. Nobody could use that one."""
         self.position: Position | None = None
         """What the next snapshot tells of the site's progress, if anything."""
-        self.is_rolled_back = False
-        """Whether it says that its weights lack the other sites' training."""
+        self.rollback_mark: int | None = None
+        """If its weights lack the other sites' training: how far they have gone back; see `teachers.rollbacks`."""
 
     def update_average(self, num_steps: int, burn_in_steps: int) -> None:
         """Call this after each update, to include the model in the average if it counts by now."""
@@ -163,8 +163,8 @@ class Publisher:
         return start.mark(snapshot, is_last=is_last) if self._tells_start else start.limit_error(snapshot)
 
     def _placed(self, snapshot: Snapshot) -> Snapshot:
-        if self.is_rolled_back:
-            return mark_rolled_back(snapshot, self.position)
+        if self.rollback_mark is not None:
+            return mark_rolled_back(snapshot, self.position, self.rollback_mark)
         return snapshot if self.position is None else self.position.add_to(snapshot)
 
     def shift(self, moved: Mapping[str, Tensor]) -> None:

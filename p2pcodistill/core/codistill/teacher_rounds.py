@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 
 from p2pcodistill.core.checkpoint.ages import AgeClock
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
-from p2pcodistill.core.checkpoint.position import ONLY_TEACHING, WITHDRAWN, Position, is_rolled_back
+from p2pcodistill.core.checkpoint.position import ONLY_TEACHING, WITHDRAWN, Position, rollback_mark
 from p2pcodistill.core.checkpoint.snapshot import METADATA
 from p2pcodistill.core.codistill.bulletin import Bulletin, max_bulletin_bytes
 from p2pcodistill.core.codistill.candidates import Candidate, Candidates, Vote
@@ -274,7 +274,7 @@ class TeacherRounds:
             self._bank.forget_state(offer.teacher)
         self._exchange.report(TeacherSwapped(step, offer.teacher, offer.incarnation, offer.step))
         position = Position.read_from(reference.tensors.get(METADATA))
-        self.rollbacks.note_loaded(offer.teacher, is_rolled_back(reference.tensors.get(METADATA)))
+        self.rollbacks.note_loaded(offer.teacher, rollback_mark(reference.tensors.get(METADATA)))
         self._run_clock.note_loaded(offer.teacher, offer.step, position)
         if position is not None:
             self._exchange.report(ProgressTold(step, offer.teacher, min(1.0, position.progress)))

@@ -292,16 +292,21 @@ class WithTeachers(Collaboration):
 
     def _review(self, step: int, *, is_last: bool) -> bool:
         """On every rank, before an exchange: note a rollback, and return whether there are enough updates to be sent."""
-        has_too_few, is_rolled_back = self._ranks.broadcast_object(
-            [not is_last and self._has_too_few_updates(step), bool(self._observer.rollbacks(waits=False))]
+        has_too_few, restored = self._ranks.broadcast_object(
+            [not is_last and self._has_too_few_updates(step), self._restored_progress(step)]
         )
-        if is_rolled_back:
-            self._observer.forget_rollbacks()
-            self.rollbacks.missing = 1.0
+        if restored is not None:
+            self._observer.forget_rollbacks(self._observer.rollbacks(waits=False))
+            self.rollbacks.note_rollback(restored)
             if not is_last and self.run_clock.progress(step) != 1:
                 self._warn(WARNING)
         self.run_clock.lacks_updates = has_too_few
         return not has_too_few
+
+    def _restored_progress(self, step: int) -> float | None:
+        """At rank 0: the progress to which the script has gone back since the last exchange, if it has."""
+        num_undone = self._observer.num_undone_steps()
+        return None if num_undone is None else (step - num_undone) / self.run_clock.length(step)
 
     def _has_too_few_updates(self, step: int) -> bool:
         return self._observer.has_too_few_updates(step - self.run_clock.known_step)
@@ -318,7 +323,7 @@ class WithTeachers(Collaboration):
                 may_publish &= is_last or not self._is_too_soon(self._publisher, step)
                 self._offer_start(step, is_declined=not may_publish)
                 self._publisher.position = self.run_clock.position(step, is_last=is_last)
-                self._publisher.is_rolled_back = self.rollbacks.is_behind
+                self._publisher.rollback_mark = self.rollbacks.mark
                 self._publisher.publish(step, is_last=is_last, is_declined=not may_publish, copies=copies)
                 self._note_withdrawals(self._publisher, step, is_last=is_last)
 
@@ -441,7 +446,7 @@ class WithTeachers(Collaboration):
         self._observer.look()
         self._wait_for_training()
         start_s = time.perf_counter()
-        self._publisher.is_rolled_back = self._is_behind()
+        self._publisher.rollback_mark = self.rollbacks.after(self._restored_progress(step)).mark
         is_last, last_step = not self.is_cut_short, self._publisher.last_step or 0
         # While this site waits for the others' last weights, its node cannot tell them that it has finished.
         waits = any(strategy.tries_weights and strategy.has_ending for strategy in self._strategies)
@@ -460,10 +465,6 @@ class WithTeachers(Collaboration):
         self._publisher.publish_at_end(step, is_last=is_last)
         self._note_withdrawals(self._publisher, step, is_last=is_last)
         return time.perf_counter() - start_s
-
-    def _is_behind(self) -> bool:
-        """At rank 0, without the others: whether the weights lack the neighbours' training."""
-        return self.rollbacks.is_behind or bool(self._observer.rollbacks(waits=False))
 
     def _keeps_to_itself(self, publisher: Publisher, step: int) -> bool:
         """Whether a site that is stopped after `step` updates sends nothing more. It may resume, so that is not its last
@@ -515,7 +516,7 @@ class WithTeachers(Collaboration):
             "burn_in_end": self.run_clock.burn_in_end,
             "has_stalled": self.run_clock.has_stalled,
             "unsent_updates": self._observer.num_updates(self._step - self.run_clock.known_step),
-            "rolled_back": 1.0 if self._observer.rollbacks(waits=True) else self.rollbacks.missing,
+            "rolled_back": self.rollbacks.after(self._restored_progress(self._step)).state_dict(),
             "average": None if self._publisher is None else self._publisher.state_dict(),
             # Apart, because `torch.distributed.checkpoint` loads no tensor in the place of None.
             "start": {"samples": start.pop("samples")},
@@ -529,7 +530,9 @@ class WithTeachers(Collaboration):
         self._step, self.run_clock.lacks_updates = step, False
         # A checkpoint may only follow these few updates once there are more.
         self._observer.restart_count(state.get("unsent_updates", 0) % self._config.min_interval_steps)
-        self.rollbacks.missing = self._ranks.broadcast_object(state.get("rolled_back", 0.0) * is_same_run)
+        self.rollbacks.load_state_dict(
+            self._ranks.broadcast_object((is_same_run and state.get("rolled_back")) or [0, 0])
+        )
         self.run_clock.burn_in_end = state.get("burn_in_end")
         self.run_clock.has_stalled = state.get("has_stalled", False)
         teachers = state.get("teachers", {}) if is_same_run else {}

@@ -13,8 +13,8 @@ import numpy as np
 from numpy.typing import NDArray
 from torch.optim import Optimizer
 
-from p2pcodistill.core.observer.history import MIN_NUMBERS, differ
-from p2pcodistill.core.observer.sampling import Mask, Values
+from p2pcodistill.core.observer.history import MIN_NUMBERS, PastSample, differ
+from p2pcodistill.core.observer.sampling import Values
 
 REFUSAL = (
     "the script trains with Lookahead, as in Ranger, whose slow weights would undo a part of the other sites' training at "
@@ -24,7 +24,8 @@ _MAX_PERIOD_STEPS = 32
 WATCHED_STEPS = 2 * _MAX_PERIOD_STEPS
 """Some implementations only copy their slow weights at the end of the first period."""
 _MIN_SHARE, _MAX_SHARE = 0.09, 0.91
-_MAX_RESIDUAL, _MIN_UNEXPLAINED = 1e-3, 0.1
+_MAX_RESIDUAL, _MIN_UNEXPLAINED, _RANK_TOLERANCE = 1e-3, 0.1, 1e-3
+_MAX_NUMBERS = 128
 _SLOW_WEIGHTS = re.compile(r"slow|slow_(buff|param|weight)\w*|lookahead_\w*(slow|param)\w*")
 
 
@@ -35,61 +36,104 @@ def has_slow_weights(optimizer: Optimizer) -> bool:
 
 
 class LookaheadDetector:
-    """Keeps the samples of a launch's first steps."""
+    """Judges the change from the last of the `samples` that it is given to new values."""
 
     def __init__(self) -> None:
-        self._samples: list[tuple[int, Values]] = []
+        self._slow_S: Values | None = None  # where the script's last interpolation has ended
 
-    def add(self, values_S: Values, num_steps: int) -> None:
-        """The weights have changed to these, after so many steps."""
-        self._samples = [*self._samples, (num_steps, values_S)] if num_steps <= WATCHED_STEPS else []
-
-    def is_slow_step(
-        self, values_S: Values, num_steps: int, rounding: float, gradient: tuple[slice, Values] | None
+    def is_early_slow_step(
+        self,
+        samples: Sequence[PastSample],
+        values_S: Values,
+        num_steps: int,
+        rounding: float,
+        *,
+        has_update: bool,
+        gradient: tuple[slice, Values] | None,
     ) -> bool:
-        """Whether the change to these values is a step of Lookahead. If the `gradient` of one tensor is known, with its
-        place, the change may include a step of SGD, with momentum and weight decay."""
+        """Whether it is the first step of a Lookahead that has begun with the launch. If the change `has_update` in it,
+        and the `gradient` of one tensor is known with its place, it may include a step of SGD, with momentum and weight
+        decay."""
+        if num_steps > WATCHED_STEPS:
+            return False
         slow = [
-            (period, each)
-            for at, each in self._samples
-            if max(2, at) <= (period := num_steps - at) <= _MAX_PERIOD_STEPS and each.any()
+            each
+            for each in samples
+            if max(2, each.num_steps) <= num_steps - each.num_steps <= _MAX_PERIOD_STEPS
         ]
-        if not slow or len(self._samples) < 2:
-            return False
-        (_, before_S), (_, last_S) = self._samples[-2:]
-        new_S = values_S.astype(np.float64)
-        changed_S, slow_PS = differ(values_S, last_S), np.stack([each for _, each in slow])
-        # On a straight path, any earlier point would fit.
-        if _fits(changed_S, new_S, last_S, slow_PS, [last_S - before_S], rounding):
+        if _interpolated(samples, slow, values_S, rounding, needs_rank=has_update) is not None:
             return True
-        if gradient is None:
+        if gradient is None or not slow or len(samples) < 2:
             return False
-        place, gradient_S = gradient[0], np.zeros_like(last_S)
-        gradient_S[place] = gradient[1]
-        others = gradient_S, last_S, before_S
-        is_long_P = [period > len(others) for period, _ in slow]  # otherwise, any linear method would fit
-        return _fits(place, new_S, last_S, slow_PS[is_long_P], others, rounding)
+        (place, numbers), gradient_S = gradient, np.zeros_like(values_S)
+        gradient_S[place] = numbers
+        others = gradient_S, samples[-1].values_S, samples[-2].values_S
+        places = np.arange(place.start, place.stop)
+        return _find_fit(samples, slow, values_S, places, others, rounding, needs_rank=True) is not None
+
+    def interpolation(
+        self, samples: Sequence[PastSample], values_S: Values, rounding: float
+    ) -> tuple[PastSample | None, bool]:
+        """For a write: the sample towards which it interpolates, if any, and whether the last such write has ended there.
+        A single one may be a partial rollback, but such a chain is Lookahead."""
+        slow = [*samples[:-1]] + ([] if self._slow_S is None else [PastSample(-1, 0, self._slow_S)])
+        if (found := _interpolated(samples, slow, values_S, rounding, needs_rank=False)) is None:
+            return None, False
+        before_S, self._slow_S = self._slow_S, values_S
+        return found, before_S is found.values_S
+
+
+def _interpolated(
+    samples: Sequence[PastSample],
+    slow: Sequence[PastSample],
+    values_S: Values,
+    rounding: float,
+    *,
+    needs_rank: bool,
+) -> PastSample | None:
+    """On a straight path, any earlier point would fit, so the last change must not explain this one."""
+    if len(samples) < 2:
+        return None
+    last_S = samples[-1].values_S
+    places = differ(values_S, last_S).nonzero()[0]
+    places = places[:: 1 + len(places) // _MAX_NUMBERS]
+    with np.errstate(all="ignore"):
+        others = [last_S - samples[-2].values_S]
+    return _find_fit(samples, slow, values_S, places, others, rounding, needs_rank=needs_rank)
 
 
 @np.errstate(all="ignore")
-def _fits(
-    place: Mask | slice,
-    new_S: NDArray[np.float64],
-    last_S: Values,
-    slow_PS: Values,
+def _find_fit(
+    samples: Sequence[PastSample],
+    slow: Sequence[PastSample],
+    values_S: Values,
+    places: NDArray[np.intp],
     others: Sequence[Values],
     rounding: float,
-) -> bool:
-    """Whether in this `place`, `new - last` is a share of `slow - last` for any of these slow weights, plus multiples of
-    `others` that do not explain it by themselves."""
-    moves = (np.vstack([new_S, slow_PS]) - last_S)[:, place].T
-    columns = np.stack(others)[:, place].T.astype(np.float64)
-    if len(moves) < MIN_NUMBERS or not (np.isfinite(moves).all() and np.isfinite(columns).all()):
-        return False
+    *,
+    needs_rank: bool,
+) -> PastSample | None:
+    """One of the `slow` samples such that at these `places`, the change is a share of the way to it, plus multiples of
+    `others` that do not explain the change by themselves. If the path so far spans too few directions, any update fits."""
+    if len(places) < MIN_NUMBERS or not slow:
+        return None
+    points = np.stack([values_S[places], *(each.values_S[places] for each in slow)]).astype(np.float64)
+    moves = np.nan_to_num(points - samples[-1].values_S[places], posinf=0, neginf=0).T
+    columns = np.stack([each[places] for each in others]).T.astype(np.float64)
+    if not np.isfinite(columns).all():
+        return None
     rests = moves - columns @ np.linalg.lstsq(columns, moves)[0]
     change, backs = rests[:, :1], rests[:, 1:]
     shares_P = (change * backs).sum(axis=0) / np.square(backs).sum(axis=0)
     residuals_P, unexplained = np.linalg.norm(change - shares_P * backs, axis=0), np.linalg.norm(change)
-    tolerance = min(_MAX_RESIDUAL * unexplained + rounding * np.linalg.norm(new_S[place]), 0.1 * unexplained)
-    fits_P = (shares_P > _MIN_SHARE) & (shares_P < _MAX_SHARE) & (residuals_P < tolerance)
-    return bool(fits_P.any() and unexplained > _MIN_UNEXPLAINED * np.linalg.norm(moves[:, 0]))
+    tolerance = min(_MAX_RESIDUAL * unexplained + rounding * np.linalg.norm(points[0]), 0.1 * unexplained)
+    fits_P = (
+        (shares_P > _MIN_SHARE) & (shares_P < _MAX_SHARE) & (residuals_P < tolerance) & points[1:].any(axis=1)
+    )
+    if not (fits_P.any() and unexplained > _MIN_UNEXPLAINED * np.linalg.norm(moves[:, 0])):
+        return None
+    if needs_rank:
+        path = np.nan_to_num(np.diff([each.values_S[places] for each in samples], axis=0), posinf=0, neginf=0)
+        if np.linalg.matrix_rank(path, rtol=_RANK_TOLERANCE) <= 1 + len(others):
+            return None
+    return slow[int(np.where(fits_P, residuals_P, np.inf).argmin())]

@@ -9,7 +9,8 @@ Rank 0 samples every weight tensor where an update begins, and where it ends:
 Whatever changes in between is an update, however large it is. All other changes are the script's *writes*, which `history`
 judges, or the site's own, which it announces by `writing`.
 
-An update has happened if an optimizer has made a step that its `GradScaler` has not skipped, or if the weights have changed.
+An update has happened if an optimizer has made a step that its `GradScaler` has not skipped. In a loop without one, it
+has happened if the weights have changed.
 Samples on a GPU travel to the host every few steps, and are judged once they are there. So a plain step never waits.
 """
 
@@ -21,7 +22,7 @@ import itertools
 import threading
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, NamedTuple
 
 import torch
@@ -41,6 +42,9 @@ from p2pcodistill.errors import ConfigError
 
 _TRANSFER_STEPS = 8
 """A copy to the host may have to queue behind a snapshot's, and training behind that copy."""
+_MAX_SKIPPED_STEPS = 24
+"""A `GradScaler` skips fewer in a row. After so many steps without its optimizer, a loop counts as written by hand, as
+does one that replays a CUDA graph."""
 _MAX_OPTIMIZERS = 4
 """So many are sampled in a step. A script may have one for each weight."""
 
@@ -68,6 +72,7 @@ class _StepEnded(NamedTuple):
     optimizer skips on the device, if its flag in `overflows` is set. The `checksum` is of all weights."""
 
     step: int
+    is_by_hand: bool
     is_certain: bool
     overflows: list[Tensor]
     checksum: list[Tensor]
@@ -110,7 +115,9 @@ class UpdateObserver:
         self._holds_weights: weakref.WeakKeyDictionary[Optimizer, tuple[int, bool]] = (
             weakref.WeakKeyDictionary()
         )
-        self._had_optimizer = self._had_gradient = False
+        self._had_gradient = self._has_counted_by_hand = False
+        self._num_skipped = _MAX_SKIPPED_STEPS  # the last steps in a row that had no optimizer
+        self._num_samples = 0
         self._has_loaded = self._needs_checksums = False
         self._checksum: bytes | None = None
         self._witness = ""  # the weight whose gradient is watched
@@ -127,6 +134,10 @@ class UpdateObserver:
         if judges_writes and part is not None:
             with contextlib.suppress(RuntimeError):  # TorchScript takes no hooks
                 self._load_hook = part.module.register_load_state_dict_pre_hook(_LoadHook(self))  # type: ignore[no-untyped-call]
+
+    @property
+    def _has_optimizer(self) -> bool:
+        return self._num_skipped < _MAX_SKIPPED_STEPS
 
     def rest(self) -> None:
         """No update is about to follow."""
@@ -145,7 +156,7 @@ class UpdateObserver:
 
     def before_backward(self) -> None:
         """The script is computing a training loss. That begins the update of a loop that has shown no gradient."""
-        if not (self._had_optimizer or self._had_gradient or is_capturing()):
+        if not (self._has_optimizer or self._had_gradient or is_capturing()):
             self._begin_update()
 
     def after_step(self) -> None:
@@ -157,19 +168,22 @@ class UpdateObserver:
         if not self._num_steps:
             self._find_weights()  # a script may have replaced them since `join`
         step = self._step
-        if not step.num_optimizers:
+        is_by_hand = not (step.num_optimizers or self._has_optimizer)
+        if is_by_hand:
             self._sample(Cause.WRITE if self._has_loaded else Cause.HAND, ends_update=True)
+        elif not step.num_optimizers:
+            self._sample_writes(ends_update=True)
         elif step.num_optimizers > _MAX_OPTIMIZERS or not self._judges_writes:
             self._sample(Cause.OPTIMIZER, ends_update=True)
         self._num_steps += 1
-        self._step, self._had_optimizer = _Step(), step.num_optimizers > 0
+        self._step, self._num_skipped = _Step(), 0 if step.num_optimizers else self._num_skipped + 1
         if (sampler := self._sampler) is None:
             return
-        is_certain = step.is_certain or not (sampler.weights or step.overflows)
+        is_certain = step.is_certain or (is_by_hand and not sampler.weights)
         checksum = []
-        if self._needs_checksums and not (is_certain or step.overflows):
+        if self._needs_checksums and is_by_hand and not is_certain:
             checksum = [checksums(sampler.shards())[1].sum().reshape(1).view(torch.float32)]
-        self._queued.append(_StepEnded(self._num_steps, is_certain, step.overflows, checksum))
+        self._queued.append(_StepEnded(self._num_steps, is_by_hand, is_certain, step.overflows, checksum))
         is_early = self._judges_writes and self._num_steps <= lookahead.WATCHED_STEPS
         if is_early or self._num_steps % _TRANSFER_STEPS == 0 or sampler.is_on_host:
             self._send()
@@ -223,20 +237,29 @@ class UpdateObserver:
         self._judge_all() if waits else self._judge_arrived()
         return [*self._timeline.rollbacks]
 
-    def forget_rollbacks(self) -> None:
-        """They have been dealt with."""
-        self._timeline.rollbacks = {}
+    def num_undone_steps(self) -> int | None:
+        """How far back the furthest of the `rollbacks` that are known leads; None if there is none."""
+        self._judge_arrived()
+        return max(
+            (self._num_steps - each.num_steps for each in self._timeline.rollbacks.values()), default=None
+        )
+
+    def forget_rollbacks(self, names: Collection[str]) -> None:
+        """Those of these tensors have been dealt with."""
+        with self._lock:
+            for name in names:
+                self._timeline.rollbacks.pop(name, None)
 
     def rollback_check(self) -> Callable[[], bool]:
         """After `look`: a function for any thread, which waits for a GPU, and says whether any tensor is rolled back now."""
-        copies, num_steps = [copy for _, copy in self._sent], self._num_steps
+        copies, num_samples = [copy for _, copy in self._sent], self._num_samples
 
         def is_rolled_back() -> bool:
             for copy in copies:
                 copy.wait()
             self._judge_arrived()
             with self._lock:
-                return any(at <= num_steps for at in self._timeline.rollbacks.values())
+                return any(each.number <= num_samples for each in self._timeline.rollbacks.values())
 
         return is_rolled_back
 
@@ -248,9 +271,10 @@ class UpdateObserver:
         """Whether these would be a rollback, unless the script swaps its own in again. Likewise."""
         return (seen := self._peek()) is not None and self._timeline.would_roll_back(seen)
 
-    def is_back_at_start(self) -> bool:
-        """Whether the site has trained, and has the weights from before its first update again. Likewise."""
-        return (seen := self._peek()) is not None and self._timeline.is_back_at_start(seen)
+    def has_trained(self) -> bool:
+        """Whether any update is known to have changed the weights. Likewise."""
+        self._judge_all()
+        return self._timeline.has_changed
 
     # --- hooks -----------------------------------------------------------------------------------------------------------
 
@@ -297,9 +321,9 @@ class UpdateObserver:
         if step.awaits_closure:
             step.awaits_closure = False
             self._sample_writes()
-        elif not self._had_optimizer:
+        elif not self._has_optimizer:
             self._begin_update()
-        is_wanted = self._timeline.has_own_optimizer or not self._had_optimizer
+        is_wanted = self._timeline.has_own_optimizer or not self._has_optimizer
         if is_wanted and self._num_steps < lookahead.WATCHED_STEPS and gradient is not None and self._sampler:
             numbers = self._sampler.take_like(name, gradient)
             step.gradient = numbers if step.gradient is None or numbers is None else step.gradient + numbers
@@ -350,8 +374,8 @@ class UpdateObserver:
             self._step.has_begun = True
             self._sample_writes()
 
-    def _sample_writes(self) -> None:
-        self._sample(Cause.LOAD if self._has_loaded else Cause.WRITE)
+    def _sample_writes(self, *, ends_update: bool = False) -> None:
+        self._sample(Cause.LOAD if self._has_loaded else Cause.WRITE, ends_update=ends_update)
 
     def _take(self) -> Sample | None:
         if self._sampler is None or self._part is None:
@@ -365,6 +389,7 @@ class UpdateObserver:
         if (sample := self._take()) is None:
             return
         self._has_loaded, gradient = False, None
+        self._num_samples += 1
         if ends_update and step.gradient is not None and self._witness in sample.layout.sizes:
             gradient = sample.layout.places[sample.layout.names.index(self._witness)], step.gradient
         self._queued.append(_Sampled(cause, self._num_steps + ends_update, sample, gradient))
@@ -409,12 +434,15 @@ class UpdateObserver:
         checksums of all weights decide."""
         timeline, before = self._timeline, self._checksum
         self._checksum = numbers[-1].tobytes() if ended.checksum else None
-        if ended.is_certain or ended.overflows:
+        if not ended.is_by_hand:
             has_happened = ended.is_certain or not all(each.any() for each in numbers)
+            if self._has_counted_by_hand:  # those steps were skipped, and only had the script's writes
+                timeline.count.forget_after(0)
         else:
-            has_happened = timeline.has_changed_in(ended.step)
+            has_happened = ended.is_certain or timeline.has_changed_in(ended.step)
             self._needs_checksums |= not has_happened
             has_happened |= None not in (before, self._checksum) and before != self._checksum
+        self._has_counted_by_hand = ended.is_by_hand and (has_happened or self._has_counted_by_hand)
         if has_happened and not timeline.is_undone_in(ended.step):
             timeline.count.add(ended.step)
 

@@ -25,7 +25,7 @@ class Cause(Enum):
     SITE = auto()
     """The site, which has added other sites' work."""
     REPLACEMENT = auto()
-    """The site, which has overwritten what the script may have rolled back."""
+    """The site, which has overwritten all weights, and so any rollback."""
 
 
 class Observation(NamedTuple):
@@ -39,6 +39,13 @@ class Observation(NamedTuple):
     gradient: tuple[slice, Values] | None = None
 
 
+class Rollback(NamedTuple):
+    """The observation with this `number`, from 1, has shown the weights near where they were after `num_steps`."""
+
+    number: int
+    num_steps: int
+
+
 class Timeline:
     """Takes the observations in their order. Unless it `judges_writes`, it only counts updates."""
 
@@ -47,11 +54,11 @@ class Timeline:
         self._last: Observation | None = None
         self._history: WeightHistory | None = None
         self._lookahead = LookaheadDetector()
-        self._start_S: Values | None = None
+        self._num_added = 0
         self._changed_step = self._undone_step = 0
         self.count = UpdateCount()
-        self.rollbacks: dict[str, int] = {}
-        """For each tensor that is rolled back: after how many steps that happened."""
+        self.rollbacks: dict[str, Rollback] = {}
+        """By the name of each tensor that is rolled back."""
         self.has_lookahead = False
         self.has_own_optimizer = False
         """Whether the script has one that is not PyTorch's, and so may be Lookahead itself."""
@@ -61,8 +68,7 @@ class Timeline:
         last, self._last, cause = self._last, seen, seen.cause
         if cause is Cause.REPLACEMENT:
             self.rollbacks = {}
-        if not self._changed_step and cause in (Cause.SITE, Cause.REPLACEMENT):
-            self._start_S = seen.values_S
+        self._num_added += 1
         if last is None or last.layout is not seen.layout:
             self._begin(seen)
             return
@@ -80,31 +86,44 @@ class Timeline:
             self._judge(self._history, seen, is_of_site=is_of_site)
 
     def _begin(self, seen: Observation) -> None:
-        self._start_S, self._lookahead = seen.values_S, LookaheadDetector()
         self.count.note_weights(seen.values_S, seen.num_steps)
-        if self._judges_writes and len(seen.values_S):
-            self._history = WeightHistory(seen.layout, seen.values_S)
-            self._lookahead.add(seen.values_S, seen.num_steps)
-        else:
-            self._history = None
+        self._lookahead, is_judged = LookaheadDetector(), self._judges_writes and len(seen.values_S)
+        self._history = WeightHistory(seen.layout, seen.values_S, seen.num_steps) if is_judged else None
 
     def _judge(self, history: WeightHistory, seen: Observation, *, is_of_site: bool) -> None:
-        values_S, num_steps, rolled_back = seen.values_S, seen.num_steps, []
+        values_S, num_steps, rolled_back = seen.values_S, seen.num_steps, list[str]()
+        is_write = seen.cause in (Cause.WRITE, Cause.LOAD)
         if not is_of_site and (seen.cause is not Cause.OPTIMIZER or self.has_own_optimizer):
-            self.has_lookahead |= self._lookahead.is_slow_step(
-                values_S, num_steps, seen.rounding, seen.gradient
+            self.has_lookahead |= self._lookahead.is_early_slow_step(
+                history.samples,
+                values_S,
+                num_steps,
+                seen.rounding,
+                has_update=not is_write,
+                gradient=seen.gradient,
             )
-        if seen.cause is Cause.HAND:
-            rolled_back = history.rolled_back_in_update(values_S)
-        elif seen.cause in (Cause.WRITE, Cause.LOAD):
+        if is_write:
             rolled_back = history.rolled_back_by_write(values_S, num_steps, is_load=seen.cause is Cause.LOAD)
-            history.note_write(values_S, num_steps)
-        self.rollbacks = dict.fromkeys(rolled_back, num_steps) | self.rollbacks
-        history.add(values_S, is_of_site=is_of_site)
-        self._lookahead.add(values_S, num_steps)
+            if written := history.newly_written(values_S, num_steps):
+                goal, is_lookahead = self._lookahead.interpolation(history.samples, values_S, seen.rounding)
+                self.has_lookahead |= is_lookahead
+                rolled_back += written if goal is not None and history.is_old(goal) else []
+            history.note_write(values_S, num_steps, is_rollback=bool(rolled_back))
+        elif not is_of_site:
+            rolled_back = history.rolled_back_in_update(values_S) if seen.cause is Cause.HAND else []
+            history.note_update(values_S, num_steps)
+        if rolled_back:
+            rollback = Rollback(self._num_added, history.nearest(values_S).num_steps)
+            self.rollbacks = dict.fromkeys(rolled_back, rollback) | self.rollbacks
+        history.add(values_S, num_steps, is_of_site=is_of_site)
+
+    @property
+    def has_changed(self) -> bool:
+        """Whether any update has changed a sampled number of a trained weight."""
+        return self._changed_step > 0
 
     def has_changed_in(self, step: int) -> bool:
-        """Whether the update of this step has changed a sampled number of a trained weight."""
+        """Whether the update of this step has."""
         return self._changed_step == step
 
     def is_undone_in(self, step: int) -> bool:
@@ -122,12 +141,6 @@ class Timeline:
         return history is not None and bool(
             history.rolled_back_by_write(seen.values_S, seen.num_steps, is_load=is_load)
         )
-
-    def is_back_at_start(self, seen: Observation) -> bool:
-        """Whether updates have changed the weights, and these are the ones from before the first update."""
-        if self._history_for(seen) is None or self._start_S is None or not self._changed_step:
-            return False
-        return not differ(seen.values_S, self._start_S).any()
 
     def _history_for(self, seen: Observation) -> WeightHistory | None:
         return self._history if self._last is not None and self._last.layout is seen.layout else None

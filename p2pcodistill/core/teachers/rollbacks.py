@@ -6,6 +6,9 @@ and the neighbours do not average with these, until the site's own averaging ste
 
 from __future__ import annotations
 
+import copy
+from collections.abc import Sequence
+
 MAX_MISSING = 0.1
 """The fraction of the difference to its neighbours that a site may still lack."""
 WARNING = (
@@ -15,26 +18,47 @@ WARNING = (
 
 
 class Rollbacks:
-    """The same on every rank, except after the last update."""
+    """The same on every rank. A *mark* is the fraction of the run to which a site has gone back, in thousandths."""
 
     def __init__(self) -> None:
-        self.missing = 0.0
-        """The fraction of the site's last rollback that averaging has not made up for."""
-        self._is_marked: dict[str, bool] = {}
+        self._missing = 0.0  # the fraction of the site's rollback that averaging has not made up for
+        self._mark = 0
+        self._marks: dict[str, int | None] = {}
 
     @property
-    def is_behind(self) -> bool:
-        """Whether the site marks its checkpoints."""
-        return self.missing > MAX_MISSING
+    def mark(self) -> int | None:
+        """That of the site's checkpoints; None unless it is behind."""
+        return self._mark if self._missing > MAX_MISSING else None
 
-    def note_loaded(self, teacher: str, is_marked: bool) -> None:
+    def after(self, progress: float | None) -> Rollbacks:
+        """A copy in which the site has also gone back to this `progress`, if there is one."""
+        changed = copy.copy(self)
+        changed.note_rollback(progress)
+        return changed
+
+    def note_rollback(self, progress: float | None) -> None:
+        """The site has gone back to this `progress`, if there is one."""
+        if progress is not None:
+            mark = round(1000 * min(max(progress, 0.0), 1.0))
+            self._mark, self._missing = mark if self.mark is None else min(mark, self.mark), 1.0
+
+    def note_loaded(self, teacher: str, mark: int | None) -> None:
         """A checkpoint of this teacher has been loaded."""
-        self._is_marked[teacher] = is_marked
+        self._marks[teacher] = mark
 
     def note_averaging(self, share: float) -> None:
         """The site has moved so much of the way to a neighbour."""
-        self.missing *= 1 - share
+        self._missing *= 1 - share
 
     def would_undo(self, teacher: str) -> bool:
-        """Whether averaging with this teacher would take training back. Two sites that are both behind average as usual."""
-        return self._is_marked.get(teacher, False) and not self.is_behind
+        """Whether averaging with this teacher would take training back: it has gone back further than the site."""
+        theirs = self._marks.get(teacher)
+        return theirs is not None and (self.mark is None or theirs < self.mark)
+
+    def state_dict(self) -> list[float]:
+        """Plain data."""
+        return [self._missing, self._mark]
+
+    def load_state_dict(self, saved: Sequence[float]) -> None:
+        """Continue from `saved`."""
+        self._missing, self._mark = saved[0], int(saved[1])

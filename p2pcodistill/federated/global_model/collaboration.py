@@ -321,8 +321,10 @@ class GlobalModel(Collaboration):
 
     def _refuse_untrained(self) -> None:
         """On every rank, once the model is the final one. Raises ConfigError if it has none of the training."""
-        replica = self._replica
-        if not replica.ranks.broadcast_object(self.has_counted and replica.observer.is_back_at_start()):
+        replica, first = self._replica, self.syncer.first_checksum
+        is_unchanged = first is not None and int(first) == int(replica.checksum())
+        has_trained = replica.ranks.broadcast_object(self.has_counted and replica.observer.has_trained())
+        if not (has_trained and replica.ranks.min_max(is_unchanged)[0]):
             return
         state = replica.part.read()
         if replica.ranks.broadcast_object(replica.state.start.samples.distance_to(state, state.tensors) == 0):

@@ -48,6 +48,8 @@ class Syncer:
         """What turns the logits for all members' class frequencies into those for the site's."""
         self.has_begun = False
         """Whether the weights have been replaced by the global model, from which training begins."""
+        self.first_checksum: Tensor | None = None
+        """That of this rank's weights at that point."""
         self.has_published_last = self.has_stalled = self._has_stopped = False
         self._due: frozenset[int] = frozenset()
         """The turns that wait for their exchange."""
@@ -298,6 +300,7 @@ class Syncer:
             )
             if not self.has_begun:
                 self.has_begun = True
+                self.first_checksum = replica.checksum()
                 self._interval = Interval()
                 self._has_rest = False
                 if coordinator is not None:
@@ -338,8 +341,9 @@ class Syncer:
         replica, coordinator = self._replica, self.coordinator
         if coordinator is not None:
             coordinator.fill_weights()
-        with replica.observer.writing(Cause.REPLACEMENT), replica.constants.writing():
+        with replica.observer.writing(), replica.constants.writing():
             replica.weights.write(each for each in self._filled_weights() if each[0] in names)
+        replica.observer.forget_rollbacks({*replica.observer.rollbacks(waits=True)}.intersection(names))
         if coordinator is not None and not coordinator.has_reverted:
             coordinator.has_reverted = True
             replica.observer.restart_count()

@@ -172,6 +172,61 @@ def test_lookahead_is_refused_at_its_first_write(make_optimizer, when, last_step
     assert len(loop.states) == last_step
 
 
+@pytest.mark.parametrize(("first", "period"), [(47, 5), (0, 40), (100, 2)])
+def test_a_late_or_slow_lookahead_is_refused_at_its_second_write(first, period):
+    loop = Loop(adam).run(first)
+    habit = lookahead_of(loop.model, period, 0.8)
+    loop.run(period + 1, after=lambda step: habit(step - first))
+    assert bool(loop.rollbacks()) == (period > 2)
+    with pytest.raises(ConfigError, match="Lookahead"):
+        loop.run(period, after=lambda step: habit(step - first))
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_momentum_by_hand_on_a_path_of_few_directions_is_no_lookahead(seed):
+    torch.manual_seed(seed)
+    model, inputs, targets = nn.Linear(1, 4), torch.randn(30, 1) + 1, torch.randn(30, 4)
+    observer = UpdateObserver(ModelPart(model), observes=True, judges_writes=True, min_updates=4)
+    velocities = [torch.zeros_like(each) for each in model.parameters()]
+    for _ in range(30):
+        model.zero_grad()
+        F.mse_loss(model(inputs), targets).backward()
+        for weight, velocity in zip(model.parameters(), velocities, strict=True):
+            weight.data -= 0.02 * (1 + seed) * velocity.mul_(0.9).add_(weight.grad)
+        observer.after_step()
+    assert observer.num_updates(4) == 4
+
+
+def test_a_guard_that_loads_in_place_of_the_optimizers_step_is_a_rollback():
+    loop = Loop(adam).run(13)
+    first, last = loop.states[0], loop.states[-1]
+    earlier = {name: first[name] - 5 * (last[name] - first[name]) for name in first}
+    loop.update = lambda: (loop.backward(), loop.model.load_state_dict(earlier))
+    assert loop.run(1).rollbacks()
+
+
+@pytest.mark.parametrize("judges_writes", [False, True])
+def test_skipped_steps_do_not_count_although_the_script_writes_in_each(judges_writes):
+    loop, counts = Loop(adam, judges_writes=judges_writes), []
+    for is_skipped in (True, True, True, False, True, True, False):
+        loop.update = loop.backward if is_skipped else lambda: Loop.update(loop)
+        loop.run(1, before=lambda _: decay(loop.model[0].weight.data))
+        counts.append(loop.observer.num_updates(7))
+    assert counts[3:] == [1, 1, 1, 2]
+
+
+def test_a_loop_that_has_left_its_optimizer_for_good_counts_as_written_by_hand():
+    loop = Loop(adam).run(3)
+    loop.optimizer = None
+    assert not loop.run(30).rollbacks() and loop.observer.num_updates(4) == 4
+
+
+def test_loading_rescaled_weights_is_training():
+    loop = Loop(adam).run(20)
+    loop.model.load_state_dict({name: 0.99 * each for name, each in loop.states[-1].items()})
+    assert not loop.rollbacks()
+
+
 class Ranger(torch.optim.Optimizer):
     def __init__(self, weights, key):
         super().__init__(weights, {})

@@ -52,12 +52,21 @@ def test_a_restored_best_epoch_stays_the_result_and_does_not_pull_a_slower_neigh
     assert not [step for kind, step in seen if kind is WeightsAveraged and step > 100]
 
 
-def test_sites_that_both_go_back_average_on():
-    rollbacks = Rollbacks()
-    rollbacks.note_loaded("b", is_marked=True)
-    assert rollbacks.would_undo("b")
-    rollbacks.missing = 1.0
-    assert not rollbacks.would_undo("b")
+def test_of_two_sites_that_go_back_only_the_one_that_went_further_averages():
+    near, far, level = Rollbacks(), Rollbacks(), Rollbacks()
+    for site, progress in ((near, 0.6), (far, 0.1), (level, 0.1)):
+        site.note_rollback(progress)
+        site.note_loaded("near", near.mark)
+    for site in (near, level):
+        site.note_loaded("far", far.mark)
+    assert near.would_undo("far") and not far.would_undo("near") and not level.would_undo("far")
+
+
+def test_a_checkpoint_tells_how_far_back_the_site_has_gone(monkeypatch):
+    marks, note = [], Rollbacks.note_loaded
+    monkeypatch.setattr(Rollbacks, "note_loaded", lambda *given: (marks.append(given[2]), note(*given)))
+    Run(Script(goes_back(load, 35, to=13), num_steps=50), AVERAGING)
+    assert {*marks} == {None, 260}
 
 
 @pytest.mark.parametrize("keys", [AVERAGING, {"burn_in_steps": 0}])

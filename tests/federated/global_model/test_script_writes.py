@@ -118,6 +118,30 @@ def test_a_layer_that_is_restored_in_every_step_holds_no_exchange_up():
     assert run.a.marks()[0] == pytest.approx(plain_marks()[0], rel=0.01)
 
 
+def test_a_rollback_that_follows_a_reverted_one_is_not_forgotten():
+    run = train(Script(goes_back(load, 35, layer="head"), before=goes_back(load, 36)))
+    assert run.a.marks("body")[0] == pytest.approx(plain_marks()[0], rel=0.01)
+
+
+@pytest.mark.parametrize("is_before_step", [False, True])
+def test_rows_that_are_kept_frozen_by_restoring_them_cost_the_others_nothing(is_before_step):
+    torch.manual_seed(0)
+    original = (model := nn.Embedding(1000, 8)).weight.detach().clone()
+    optimizer, codistiller = torch.optim.AdamW(model.parameters(), lr=0.01), alone(model, 35)
+    for _ in codistiller.updates():
+        optimizer.zero_grad()
+        model.weight[-1].sum().backward()
+        optimizer.step()
+        if not is_before_step:
+            codistiller.step()
+        model.weight.data[:-1] = original[:-1]
+        if is_before_step:
+            codistiller.step()
+    codistiller.finish()
+    codistiller.close()
+    assert (original - model.weight)[-1].mean().item() == pytest.approx(0.35, abs=0.01)
+
+
 def test_going_back_within_an_interval_only_undoes_the_own_updates():
     run = train(Script(goes_back(load, 38, to=33)))
     assert run.a.marks() == pytest.approx([32.5, 30], rel=0.01) and not run.warnings

@@ -13,6 +13,8 @@ import torch.distributed as dist
 from p2pcodistill.core.checkpoint.codec.warm_up import warm_up
 from p2pcodistill.core.distributed.devices import gpu_of
 from p2pcodistill.core.distributed.rpc import RankRpc
+from p2pcodistill.core.distributed.shards import to_local
+from p2pcodistill.core.models.updates import checksums
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.federated.global_model.contribution import Layout
 from p2pcodistill.federated.global_model.owners import Owners
@@ -52,6 +54,12 @@ class Replica:
         self.trained = TrainedWeights(part, self.ranks.world_size, is_read=is_read)
         self.observer.before_load = self.trained.keep
         self.state = SiteState(context, weights, owners)
+
+    def checksum(self) -> torch.Tensor:
+        """On every rank: that of its part of all weights that travel. It stays on their device."""
+        state = self.part.read()
+        weights = {name: to_local(each) for name, each in state.tensors.items() if name in self.layout.shapes}
+        return checksums({name: each for name, each in weights.items() if each.numel()})[1].sum()
 
     def _make_owners(self) -> Owners:
         num_ranks = self.ranks.world_size
