@@ -25,7 +25,7 @@ from p2pcodistill.core.observer.sampling import Mask, SampleLayout, Values
 
 MIN_NUMBERS = 8
 """With fewer, a write could end near an old sample by chance."""
-_CLEARLY_NEARER = 0.7
+_CLEARLY_NEARER, _CONVERGED = 0.7, 1e-5
 _MAX_ROUTINE_STEPS, _MAX_ROUTINE_GROWTH = 2, 4.0
 """A write is routine if the tensor had one of about its size within so many steps."""
 _MAX_UNDONE = 1.5
@@ -154,10 +154,13 @@ class WeightHistory:
         return [self._layout.names[index] for index in sorted({*restored, *unusual})]
 
     def _restored_by_hand(self, values_S: Values, changed: list[int]) -> list[int]:
-        """A solver may find the site's optimum again right after the site's write, and full batches lead from the same
-        weights to the same ones."""
+        """A solver may find the site's optimum again right after the site's write, or converge to it in steps the size of
+        a rounding error. Full batches lead from the same weights to the same ones."""
         first_current = min(self._first_current, self._last_own)
-        return [] if self._is_repeating else self._restored(values_S, changed, first_current)
+        if self._is_repeating or not (restored := self._restored(values_S, changed, first_current)):
+            return []
+        sizes_T, norms_T = (self._sizes(values_S, each) for each in (self._last_S, np.zeros_like(values_S)))
+        return [index for index in restored if not sizes_T[index] <= _CONVERGED * norms_T[index]]
 
     def _fingerprints(self, values_S: Values) -> list[int]:
         return self._layout.sums(values_S.view(np.uint32) * self._salts_S, np.uint64).tolist()  # type: ignore[no-any-return]

@@ -197,6 +197,20 @@ def test_momentum_by_hand_on_a_path_of_few_directions_is_no_lookahead(seed):
     assert observer.num_updates(4) == 4
 
 
+def test_full_batches_may_converge_to_the_same_bits_in_each_interval():
+    torch.manual_seed(0)
+    model, goal = nn.Linear(16, 1, bias=False), torch.randn(1, 16)
+    observer = UpdateObserver(ModelPart(model), observes=True, judges_writes=True, min_updates=4)
+    for step in range(1, 150):
+        model.weight.data.lerp_(goal, 0.7)
+        observer.after_step()
+        if step % 50 == 0:
+            assert model.weight.equal(goal)
+            with observer.writing():
+                model.weight.data += torch.randn(16)
+    assert not observer.rollbacks(waits=True)
+
+
 def test_a_guard_that_loads_in_place_of_the_optimizers_step_is_a_rollback():
     loop = Loop(adam).run(13)
     first, last = loop.states[0], loop.states[-1]
