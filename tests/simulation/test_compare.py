@@ -288,7 +288,7 @@ def test_a_sites_own_validation_rows_judge_its_own_head(
     encoder = tiny_models.save_encoder(tmp_path / "encoder")
     (file := tmp_path / "task.toml").write_text(
         f'[task]\nname = "text-classification"\npretrained = "{encoder}"\nclasses = ["a", "b"]\n'
-        "[training]\nnum_steps = 2\nbatch_size = 8\nlearning_rate = 1e-4\n[sums]\n"
+        "[training]\nnum_steps = 2\nbatch_size = 8\nlearning_rate = 1e-9\n[sums]\n"
         '[[arms]]\nname = "all"\nkind = "global-model"\n'
     )
     comparison = Comparison(file, [texts], Dealing(), site_column="site")

@@ -16,10 +16,10 @@ class UpdateCount:
         self._steps: deque[int] = deque(maxlen=_NUM_KEPT)  # those with an update
         self._step_of: dict[int, int] = {}  # by the hash of a recent sample: the steps that led to it
 
-    def note_weights(self, values_S: Values, num_steps: int) -> bool:
+    def note_weights(self, values_S: Values, num_steps: int, *, first_step: int = 0) -> bool:
         """The weights have changed to these, after so many steps. Returns whether they have been exactly the same before,
-        in which case the updates in between no longer count."""
-        if (earlier := self._step_of.get(key := hash(values_S.tobytes()))) is not None:
+        from `first_step` on, in which case the updates in between no longer count."""
+        if (earlier := self._step_of.get(key := hash(values_S.tobytes()), -1)) >= first_step:
             self.forget_after(earlier)
             return True
         self._step_of[key] = num_steps

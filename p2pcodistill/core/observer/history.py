@@ -44,7 +44,7 @@ class PastSample(NamedTuple):
 
 def differ(first_S: Values, second_S: Values) -> Mask:
     """By their bits, so that NaN equals itself."""
-    return first_S.view(np.uint32) != second_S.view(np.uint32)  # type: ignore[no-any-return]
+    return first_S.view(np.uint32) != second_S.view(np.uint32)
 
 
 def _is_rescaled(new_S: Values, old_S: Values) -> bool:
@@ -66,7 +66,8 @@ class WeightHistory:
         self._serial_of: dict[int, int] = {}  # by a tensor's fingerprint: the last sample that had it
         self._is_repeating = False  # whether all samples since the site's last write have been there before
         self._serial = self._first_current = self._last_own = -1
-        self._written_at_T, self._updated_at_T = np.full((2, len(layout.names)), -np.inf)
+        self._written_at_T = np.full(len(layout.names), -np.inf)
+        self._num_writes_T = np.zeros(len(layout.names), dtype=np.intp)  # since each tensor's last update
         self._write_sizes_T = np.zeros(len(layout.names))
         self.add(first_S, num_steps)
 
@@ -94,14 +95,15 @@ class WeightHistory:
         if len(self._serial_of) > _MAX_FINGERPRINTS:
             self._serial_of = dict(itertools.islice(self._serial_of.items(), _MAX_FINGERPRINTS // 2, None))
 
-    def note_update(self, values_S: Values, step: int) -> None:
-        """Before `add`: the update of this step has led to these values."""
-        self._updated_at_T[self._changed(values_S)] = step
+    def note_update(self, values_S: Values) -> None:
+        """Before `add`: an update has led to these values."""
+        self._num_writes_T[self._changed(values_S)] = 0
 
     def note_write(self, values_S: Values, step: int, *, is_rollback: bool) -> None:
         """Before `add`: the script has written these values in this step. The size of a rollback never becomes routine."""
         sizes_T = self._sizes(values_S, self._last_S)
         self._written_at_T[sizes_T != 0] = step
+        self._num_writes_T += sizes_T != 0
         if not is_rollback:
             self._write_sizes_T[sizes_T != 0] = sizes_T[sizes_T != 0]
 
@@ -131,13 +133,13 @@ class WeightHistory:
         """The tensors that a write in this `step` rolls back. One that rolls any back also takes the others with it that it
         has changed, since small ones cannot be judged.
 
-        If a tensor has a write in every step and no other update, these writes are its hand-written updates."""
+        If a tensor has had several writes and no update between them, these writes are its hand-written updates."""
         changed = self._changed(values_S)
         if self._first_current < 0 or not changed:
             return []
         sizes_T = self._sizes(values_S, self._last_S)
         usual_T = np.where(step - self._written_at_T <= _MAX_ROUTINE_STEPS, self._write_sizes_T, 0.0)
-        is_by_hand_T = (usual_T > 0) & (step - self._updated_at_T > _MAX_ROUTINE_STEPS)
+        is_by_hand_T = self._num_writes_T > _MAX_ROUTINE_STEPS
         is_frozen_T = self._sizes(values_S, self._received_S) <= _MAX_UNDONE * usual_T
         written = [at for at in changed if not is_by_hand_T[at]]
         unusual = [at for at in written if not sizes_T[at] <= _MAX_ROUTINE_GROWTH * usual_T[at]]
@@ -166,7 +168,7 @@ class WeightHistory:
         return self._layout.sums(values_S.view(np.uint32) * self._salts_S, np.uint64).tolist()  # type: ignore[no-any-return]
 
     def _changed(self, values_S: Values) -> list[int]:
-        return self._layout.sums(differ(values_S, self._last_S), np.intp).nonzero()[0].tolist()  # type: ignore[no-any-return]
+        return self._layout.sums(differ(values_S, self._last_S), np.intp).nonzero()[0].tolist()
 
     def _sizes(self, values_S: Values, from_S: Values) -> NDArray[np.float64]:
         with np.errstate(all="ignore"):

@@ -170,7 +170,7 @@ class UpdateObserver:
         step = self._step
         is_by_hand = not (step.num_optimizers or self._has_optimizer)
         if is_by_hand:
-            self._sample(Cause.WRITE if self._has_loaded else Cause.HAND, ends_update=True)
+            self._sample(Cause.HAND_OR_LOAD if self._has_loaded else Cause.HAND, ends_update=True)
         elif not step.num_optimizers:
             self._sample_writes(ends_update=True)
         elif step.num_optimizers > _MAX_OPTIMIZERS or not self._judges_writes:

@@ -35,9 +35,9 @@ class SampleLayout:
         self.is_trained_S: Mask = np.repeat(np.array(trained, dtype=bool) | (not any(trained)), self.sizes_T)
         self._starts_T = np.array(ends[:-1], dtype=np.intp)
 
-    def sums[N: np.number](self, values_S: NDArray[np.generic], dtype: type[N]) -> NDArray[N]:
+    def sums[N: np.number](self, values_S: NDArray[np.number | np.bool_], dtype: type[N]) -> NDArray[N]:
         """The sum of each tensor's values."""
-        return np.add.reduceat(values_S, self._starts_T, dtype=dtype)  # type: ignore[no-any-return]
+        return np.add.reduceat(values_S, self._starts_T, dtype=dtype)
 
 
 class Sample(NamedTuple):
@@ -129,7 +129,7 @@ def _is_readable(tensor: Tensor) -> bool:
     if not (tensor.layout == torch.strided and tensor.is_floating_point() and tensor.itemsize > 1):
         return False
     end_bytes = (tensor.storage_offset() + tensor.numel()) * tensor.itemsize
-    return tensor.numel() > 0 and end_bytes <= tensor.untyped_storage().nbytes()
+    return bool(tensor.numel() > 0 and end_bytes <= tensor.untyped_storage().nbytes())
 
 
 class HostCopy:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from enum import Enum, auto
 from typing import NamedTuple
 
+from p2pcodistill.core.config.codistillation import MIN_INTERVAL_STEPS
 from p2pcodistill.core.observer.counting import UpdateCount
 from p2pcodistill.core.observer.history import WeightHistory, differ
 from p2pcodistill.core.observer.lookahead import LookaheadDetector
@@ -18,6 +19,8 @@ class Cause(Enum):
     """An optimizer's step."""
     HAND = auto()
     """Whatever the script does between its backward pass and `step`, if no optimizer makes a step."""
+    HAND_OR_LOAD = auto()
+    """The same with a `load_state_dict` in it, which is either the update or a write."""
     WRITE = auto()
     """The script, between two updates."""
     LOAD = auto()
@@ -55,7 +58,7 @@ class Timeline:
         self._history: WeightHistory | None = None
         self._lookahead = LookaheadDetector()
         self._num_added = 0
-        self._changed_step = self._undone_step = 0
+        self._changed_step = self._undone_step = self._received_step = 0
         self.count = UpdateCount()
         self.rollbacks: dict[str, Rollback] = {}
         """By the name of each tensor that is rolled back."""
@@ -77,8 +80,16 @@ class Timeline:
         # Once the site has trained, even a write that changes nothing makes that training the other sites', too.
         if not (changed_S.any() or (is_of_site and self._changed_step)):
             return
-        is_known = self.count.note_weights(seen.values_S, seen.num_steps) if changed_S.any() else False
-        if cause in (Cause.OPTIMIZER, Cause.HAND):
+        is_update = cause in (Cause.OPTIMIZER, Cause.HAND, Cause.HAND_OR_LOAD)
+        self._received_step = seen.num_steps if is_of_site else self._received_step
+        # Many updates may lead to the site's optimum again, and have not been undone for that.
+        is_long = is_update and self.count.after(self._received_step) >= MIN_INTERVAL_STEPS
+        is_known = bool(changed_S.any()) and self.count.note_weights(
+            seen.values_S,
+            seen.num_steps,
+            first_step=self._received_step + bool(self._received_step) if is_long else 0,
+        )
+        if is_update:
             self._undone_step = seen.num_steps * is_known
             if (changed_S & seen.layout.is_trained_S).any():
                 self._changed_step = seen.num_steps
@@ -92,14 +103,14 @@ class Timeline:
 
     def _judge(self, history: WeightHistory, seen: Observation, *, is_of_site: bool) -> None:
         values_S, num_steps, rolled_back = seen.values_S, seen.num_steps, list[str]()
-        is_write = seen.cause in (Cause.WRITE, Cause.LOAD)
+        is_write = seen.cause in (Cause.WRITE, Cause.LOAD, Cause.HAND_OR_LOAD)
         if not is_of_site and (seen.cause is not Cause.OPTIMIZER or self.has_own_optimizer):
             self.has_lookahead |= self._lookahead.is_early_slow_step(
                 history.samples,
                 values_S,
                 num_steps,
                 seen.rounding,
-                has_update=not is_write,
+                has_update=seen.cause not in (Cause.WRITE, Cause.LOAD),
                 gradient=seen.gradient,
             )
         if is_write:
@@ -111,7 +122,7 @@ class Timeline:
             history.note_write(values_S, num_steps, is_rollback=bool(rolled_back))
         elif not is_of_site:
             rolled_back = history.rolled_back_in_update(values_S) if seen.cause is Cause.HAND else []
-            history.note_update(values_S, num_steps)
+            history.note_update(values_S)
         if rolled_back:
             rollback = Rollback(self._num_added, history.nearest(values_S).num_steps)
             self.rollbacks = dict.fromkeys(rolled_back, rollback) | self.rollbacks

@@ -323,15 +323,20 @@ class GlobalModel(Collaboration):
         """On every rank, once the model is the final one. Raises ConfigError if it has none of the training."""
         replica, first = self._replica, self.syncer.first_checksum
         is_unchanged = first is not None and int(first) == int(replica.checksum())
-        has_trained = replica.ranks.broadcast_object(self.has_counted and replica.observer.has_trained())
+        is_untrained = (
+            replica.state.start.fitted_to is None
+        )  # or else its head has been fitted to the members' data
+        has_trained = replica.ranks.broadcast_object(
+            is_untrained and self.has_counted and replica.observer.has_trained()
+        )
         if not (has_trained and replica.ranks.min_max(is_unchanged)[0]):
             return
         state = replica.part.read()
         if replica.ranks.broadcast_object(replica.state.start.samples.distance_to(state, state.tensors) == 0):
             raise ConfigError(
-                "this site has trained, but the global model still has its initial weights, because all updates were "
-                "dropped or overwritten: lower the learning rate if training has diverged, leave the trained weights in "
-                "the model until finish(), and begin a new run with --run NAME"
+                "this site has trained, but the global model still has its initial weights, because its updates "
+                "diverged, were overwritten, or were too small for float16: check the learning rate, leave the trained "
+                "weights in the model until finish(), and begin a new run with --run NAME"
             )
 
     @property

@@ -197,15 +197,19 @@ def test_momentum_by_hand_on_a_path_of_few_directions_is_no_lookahead(seed):
     assert observer.num_updates(4) == 4
 
 
-def test_full_batches_may_converge_to_the_same_bits_in_each_interval():
+@pytest.mark.parametrize("by_loading", [False, True])
+def test_full_batches_may_converge_to_the_same_bits_in_each_interval(by_loading):
     torch.manual_seed(0)
     model, goal = nn.Linear(16, 1, bias=False), torch.randn(1, 16)
     observer = UpdateObserver(ModelPart(model), observes=True, judges_writes=True, min_updates=4)
     for step in range(1, 150):
-        model.weight.data.lerp_(goal, 0.7)
+        if by_loading:
+            model.load_state_dict({"weight": model.weight.lerp(goal, 0.7)})
+        else:
+            model.weight.data.lerp_(goal, 0.7)
         observer.after_step()
         if step % 50 == 0:
-            assert model.weight.equal(goal)
+            assert model.weight.equal(goal) and observer.num_updates(50) == 4
             with observer.writing():
                 model.weight.data += torch.randn(16)
     assert not observer.rollbacks(waits=True)

@@ -301,7 +301,7 @@ def test_fedavg_gets_the_same_head_as_the_global_model_in_a_scenario(tmp_path):
         "sites": [{"name": name, "data": task.pop("data")} for name, task in zip("ab", tasks, strict=True)],
         "data": {"held_out": text_task(tmp_path, "test", "xyz", encoder)["data"]},
         "task": tasks[0],
-        "training": {"num_steps": 1, "learning_rate": 1e-4, "precision": "float32"},
+        "training": {"num_steps": 1, "learning_rate": 1e-9, "precision": "float32"},
         "sums": {},
         "global_model": {"own_model_share": 0.0},
         "arms": [{"name": kind, "kind": kind} for kind in ("fedavg", "global-model")],
