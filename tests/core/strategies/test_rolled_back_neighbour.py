@@ -1,10 +1,17 @@
 """A site that goes back to earlier weights takes none of its neighbour's training back, and skipped steps do not count."""
 
+import copy
+
 import pytest
+import torch
 from helpers.marked_sites import UNIT, Run, Script, goes_back, load, overwrite
 
+from p2pcodistill.core.checkpoint.position import Position, mark_rolled_back, rollback_mark
+from p2pcodistill.core.checkpoint.snapshot import METADATA, Snapshot
+from p2pcodistill.core.codistill.saved_state import unpack
 from p2pcodistill.core.teachers.rollbacks import Rollbacks
 from p2pcodistill.core.telemetry.training_events import WeightsAveraged, WeightsKept
+from p2pcodistill.simulation.scenario.faults import FaultConfig
 
 AVERAGING = {"averaging_share": "auto", "burn_in_steps": 0, "final_average_wait_s": 0}
 
@@ -67,6 +74,30 @@ def test_a_checkpoint_tells_how_far_back_the_site_has_gone(monkeypatch):
     monkeypatch.setattr(Rollbacks, "note_loaded", lambda *given: (marks.append(given[2]), note(*given)))
     Run(Script(goes_back(load, 35, to=13), num_steps=50), AVERAGING)
     assert {*marks} == {None, 260}
+
+
+def test_the_stored_form_of_a_mark():
+    note = torch.tensor([*bytes.fromhex("626b0401 000000000000e03f 000000000000d03f 00")], dtype=torch.uint8)
+    assert rollback_mark(note) == 260 and Position.read_from(note) == (0.5, 0.25, False)
+    empty = Snapshot(1, {}, {})
+    assert mark_rolled_back(empty, Position.read_from(note), 260).tensors[METADATA].equal(note)
+    assert Position.read_from(mark_rolled_back(empty, None, 260).tensors[METADATA]) is None
+
+
+def test_a_training_checkpoint_keeps_the_mark_and_the_count_of_updates():
+    def habit(site, step):
+        goes_back(load, 35, to=13)(site, step)
+        if step == 42 and not site.disk:
+            site.disk["b"] = copy.deepcopy((site.model.state_dict(), site.codistiller.state_dict()))
+
+    faults = [
+        FaultConfig(kind=kind, sites=("b",), at_s=at) for kind, at in (("kill", 4.45), ("restart", 4.6))
+    ]
+    run = Run(Script(habit, skipped=tuple(range(43, 53)), num_steps=60), AVERAGING, faults=faults)
+    entries = unpack(run.b.disk["b"][1])
+    assert (entries["rolled_back"][1], entries["unsent_updates"]) == (217, 2)
+    assert run.b.codistiller.context.link.rollbacks.mark == 217
+    assert sorted({*run.published("b")})[3:5] == [40, 54]
 
 
 @pytest.mark.parametrize("keys", [AVERAGING, {"burn_in_steps": 0}])
