@@ -65,7 +65,7 @@ class LoopErrors:
     def under_way(self) -> LoopError | None:
         """The exception in whose handler or `finally` the script is now."""
         for error in _under_way():
-            if not (isinstance(error, StopIteration) or any(error is each for each in self._known)):
+            if not any(error is each for each in self._known):
                 return LoopError(type(error).__name__, isinstance(error, SystemExit) and not error.code)
         return None
 

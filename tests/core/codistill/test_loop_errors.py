@@ -56,13 +56,6 @@ def test_only_an_exception_that_has_left_the_loop_counts(errors, tmp_path, name)
     assert (errors.caught is not None) == (name in ENDED) and errors.under_way() is None
 
 
-def test_the_handler_of_the_datas_end_may_finish(errors):
-    try:
-        next(iter(()))
-    except StopIteration:
-        assert errors.under_way() is None
-
-
 def test_a_script_without_its_source_or_a_free_tool_runs_as_usual(errors, tmp_path):
     for tool_id in (3, 4):
         sys.monitoring.use_tool_id(tool_id, "another")
