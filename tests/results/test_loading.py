@@ -17,7 +17,7 @@ from torch import nn
 from p2pcodistill import load_weights
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError, RunFolderError
-from p2pcodistill.results import kept, weights
+from p2pcodistill.results import model_file, weights
 from p2pcodistill.results.fingerprints import are_same, fingerprint_of
 
 KINDS = ("kept", "alone", "consensus")
@@ -88,7 +88,7 @@ def change_file(path, rng):
 def test_after_any_one_change_the_model_is_the_reported_one_or_is_refused(
     tmp_path, monkeypatch, caplog, seed
 ):
-    monkeypatch.setattr(kept, "_BASE_BYTES", 0 if seed % 2 else math.inf)
+    monkeypatch.setattr(model_file, "_BASE_BYTES", 0 if seed % 2 else math.inf)
     (start, local), tested = random_model(seed), []
 
     def test(model):
@@ -174,7 +174,7 @@ def test_a_fingerprint_tells_odd_tensors_apart(make):
 @pytest.mark.parametrize("is_base", [False, True])
 def test_a_mean_picture_is_loaded_unless_the_buffers_amount_to_a_base(tmp_path, monkeypatch, is_base):
     if is_base:
-        monkeypatch.setattr(kept, "_BASE_BYTES", 1 << 17)
+        monkeypatch.setattr(model_file, "_BASE_BYTES", 1 << 17)
     model, other = build(), build()
     for each in (model, other):
         each.register_buffer("mean", torch.zeros(224, 224))
