@@ -67,8 +67,10 @@ class WriteAndTest(Conclusion):
         return self._kept.restore(step, self._global_digest, lambda: self.save_replaced(step))
 
     def save_after_error(self, step: int, error: str) -> None:
-        """See `Conclusion`."""
-        if self._take_unsaved():
+        """See `Conclusion`. A launch that a global model has refused at its start must not replace the weights of one
+        that has trained."""
+        has_begun = self._global is None or self._global.has_counted or self._global.syncer.has_begun
+        if self._take_unsaved() and has_begun:
             self._kept.unkept.save_after_error(step, error)
 
     def save_after_stop(self, step: int, *, is_checkpointed: bool) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 from pathlib import Path
 from typing import Any
@@ -136,3 +137,14 @@ def test_no_step_follows_the_finish_of_a_global_model(loops) -> None:
     loops.plain(0)
     with pytest.raises(ConfigError, match=r"second stage.*p2pcodistill continue"):
         loops.site.step()
+
+
+def test_a_launch_that_is_refused_at_its_start_leaves_the_interrupted_weights(loops) -> None:
+    loops.error = MemoryError()
+    with pytest.raises(MemoryError):
+        loops.plain(0)
+    saved = (file := loops.folder / "interrupted-model.safetensors").read_bytes()
+    site = loops.join(nn.Linear(3, 3), num_steps=4, weight=1)
+    with pytest.raises(ConfigError, match="other initial weights"), contextlib.closing(site):
+        site.step()
+    assert file.read_bytes() == saved

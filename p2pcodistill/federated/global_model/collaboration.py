@@ -55,8 +55,10 @@ class GlobalModel(Collaboration):
         """Raises ConfigError like `SitePlan`."""
         self._config = config
         self._roster = roster
+        self.has_others = bool(roster.others)
+        """Whether the run has further members."""
         self.plan = SitePlan(config, local)
-        self._teacher = FrozenTeacher(config, has_others=bool(roster.others))
+        self._teacher = FrozenTeacher(config, has_others=self.has_others)
         self.checkpoint_folder: Path | None = None
         """Where the node keeps the checkpoints of the global model; set it before `setup`."""
         self.rollback = config.rollback

@@ -10,6 +10,7 @@ from dataclasses import replace
 import pytest
 from core.transport.proxies import PASSWORD, SmallProxy
 from core.transport.zeromq_sites import ANYWHERE, TIMING, Stranger, next_event, next_of
+from helpers.patience import GENEROUS_S
 
 from p2pcodistill.core.config.proxy import Proxy
 from p2pcodistill.core.identity import Identity
@@ -43,7 +44,7 @@ class Members:
         peers = {name: PeerEndpoint(key.public) for name, key in KEYS.items() if name != "hub"}
         hub = ZeroMQTransport(KEYS["hub"], self.address, peers, timing=QUICK)
         hub.serve_as_relay(caps or UploadCaps(), lambda: is_serving)
-        await self._open(hub)
+        self._hub = await self._open(hub)
         self.address = hub.listen_address
         return hub
 
@@ -73,6 +74,10 @@ class Members:
                 assert await member.hear(lane) == [wire.PICK]
         assert await member.hear(Lane.CONTROL) == list(wire.OFFER)
         await member.say(Lane.CONTROL, *wire.OFFER)
+        # Another member's call travels on another socket, and could overtake the offer.
+        async with asyncio.timeout(GENEROUS_S):
+            while name not in self._hub._lanes.cell_handler._circuits:  # noqa: ASYNC110
+                await asyncio.sleep(0.01)
         return member
 
     async def _open(self, transport: ZeroMQTransport) -> ZeroMQTransport:
