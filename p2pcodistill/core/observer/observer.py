@@ -45,6 +45,7 @@ _TRANSFER_STEPS = 8
 _MAX_SKIPPED_STEPS = 24
 """A `GradScaler` skips fewer in a row. After so many steps without its optimizer, a loop counts as written by hand, as
 does one that replays a CUDA graph."""
+_CHECKED_STEPS = 8
 _MAX_OPTIMIZERS = 4
 """So many are sampled in a step. A script may have one for each weight."""
 
@@ -81,6 +82,18 @@ class _StepEnded(NamedTuple):
         return [*self.overflows, *self.checksum]
 
 
+class _Written(NamedTuple):
+    """The site has written to the weights, which now have this `checksum`."""
+
+    checksum: list[Tensor]
+
+    def tensors(self) -> list[Tensor]:
+        return self.checksum
+
+
+type _Entry = _Sampled | _StepEnded | _Written
+
+
 class _Step:
     """What has been seen since the last `step`."""
 
@@ -110,15 +123,18 @@ class UpdateObserver:
         self._part, self._judges_writes, self._min_updates = part, judges_writes, min_updates
         self._timeline, self._lock = Timeline(judges_writes=judges_writes), threading.Lock()
         self._num_steps, self._step = 0, _Step()
-        self._queued: list[_Sampled | _StepEnded] = []
-        self._sent: deque[tuple[list[_Sampled | _StepEnded], HostCopy]] = deque()
+        self._queued: list[_Entry] = []
+        self._sent: deque[tuple[list[_Entry], HostCopy]] = deque()
         self._holds_weights: weakref.WeakKeyDictionary[Optimizer, tuple[int, bool]] = (
             weakref.WeakKeyDictionary()
         )
         self._had_gradient = self._has_counted_by_hand = False
         self._num_skipped = _MAX_SKIPPED_STEPS  # the last steps in a row that had no optimizer
         self._num_samples = 0
-        self._has_loaded = self._needs_checksums = False
+        self._has_loaded = False
+        self._has_missed: bool | None = (
+            None  # whether a sample has missed a step by hand; None before the first
+        )
         self._checksum: bytes | None = None
         self._witness = ""  # the weight whose gradient is watched
         self._gradient_hook: RemovableHandle | None = None
@@ -180,9 +196,7 @@ class UpdateObserver:
         if (sampler := self._sampler) is None:
             return
         is_certain = step.is_certain or (is_by_hand and not sampler.weights)
-        checksum = []
-        if self._needs_checksums and is_by_hand and not is_certain:
-            checksum = [checksums(sampler.shards())[1].sum().reshape(1).view(torch.float32)]
+        checksum = self._take_checksum() if is_by_hand else []
         self._queued.append(_StepEnded(self._num_steps, is_by_hand, is_certain, step.overflows, checksum))
         is_early = self._judges_writes and self._num_steps <= lookahead.WATCHED_STEPS
         if is_early or self._num_steps % _TRANSFER_STEPS == 0 or sampler.is_on_host:
@@ -197,6 +211,8 @@ class UpdateObserver:
         self._sample_writes()
         yield
         self._sample(cause)
+        if self._sampler is not None:
+            self._queued.append(_Written([] if self._has_optimizer else self._take_checksum()))
 
     def restart_count(self, num_updates: int = 0) -> None:
         """The weights have just so many updates that have not been sent, as those of a training checkpoint may."""
@@ -394,6 +410,13 @@ class UpdateObserver:
             gradient = sample.layout.places[sample.layout.names.index(self._witness)], step.gradient
         self._queued.append(_Sampled(cause, self._num_steps + ends_update, sample, gradient))
 
+    def _take_checksum(self) -> list[Tensor]:
+        """Of all weights, unless samples have shown each of the first updates, and all since."""
+        is_needed = self._has_missed or self._num_steps <= _CHECKED_STEPS
+        if not is_needed or self._sampler is None or not self._sampler.weights:
+            return []
+        return [checksums(self._sampler.shards())[1].sum().reshape(1).view(torch.float32)]
+
     def _peek(self) -> Observation | None:
         if (sample := self._take()) is None:
             return None
@@ -424,8 +447,8 @@ class UpdateObserver:
                 for each in entries:
                     if isinstance(each, _Sampled):
                         self._timeline.add(each.read(arrived))
-                        if each.cause in (Cause.SITE, Cause.REPLACEMENT):
-                            self._checksum = None
+                    elif isinstance(each, _Written):
+                        self._checksum = next(arrived).tobytes() if each.checksum else None
                     else:
                         self._count(each, [*itertools.islice(arrived, len(each.tensors()))])
 
@@ -440,7 +463,7 @@ class UpdateObserver:
                 timeline.count.forget_after(0)
         else:
             has_happened = ended.is_certain or timeline.has_changed_in(ended.step)
-            self._needs_checksums |= not has_happened
+            self._has_missed |= not has_happened
             has_happened |= None not in (before, self._checksum) and before != self._checksum
         self._has_counted_by_hand = ended.is_by_hand and (has_happened or self._has_counted_by_hand)
         if has_happened and not timeline.is_undone_in(ended.step):

@@ -290,10 +290,13 @@ def test_nor_does_an_update_that_the_script_undoes(make_optimizer, judges_writes
 def test_sparse_updates_by_hand_count_although_they_miss_the_sample():
     model = nn.Embedding(1000, 8)
     observer = UpdateObserver(ModelPart(model), observes=True, min_updates=4)
-    for row in range(1, 7):
+    for row in range(1, 6):
         model.weight.data[row] += 1
         observer.after_step()
-    assert observer.num_updates(6) == 4
+        with observer.writing():
+            model.weight.data[row + 10] += 1
+    observer.after_step()
+    assert [observer.num_updates(num_steps) for num_steps in (1, 4, 6)] == [0, 3, 4]
 
 
 def test_an_optimizer_for_each_weight_and_that_of_another_model():

@@ -142,7 +142,7 @@ def test_a_run_reports_its_events_and_leaves_a_model(spec: GroupSpec, run: Any, 
     assert [event.step for event in events if isinstance(event, StepMeasured)] == [4, 8, 12]
     assert [event.step for event in events if isinstance(event, Evaluated)] == [5, 10, 12]
     assert [event.step for event in events if isinstance(event, TrainingCheckpointed)] == [6, 12]
-    last = events[-1]
+    last, _closing = events[-2:]
     assert isinstance(last, TrainingEnded) and last.finished and last.step == 12
     measured = [event for event in events if isinstance(event, StepMeasured)]
     assert 0 < sum(event.duration_s for event in measured) <= last.duration_s
@@ -300,7 +300,7 @@ def test_a_crashed_run_resumes_bit_for_bit(
     assert crashes == [13] and not crashed.model_path.exists()
     assert_same_model(run(crashed), straight)
     assert [event.start_step for event in stub_node.events if isinstance(event, TrainingStarted)] == [10]
-    ended = stub_node.events[-1]
+    ended, _closing = stub_node.events[-2:]
     assert isinstance(ended, TrainingEnded) and ended.finished
 
 
@@ -467,7 +467,7 @@ def test_a_finished_run_that_is_started_again_evaluates_and_publishes_once_more(
     val_loss = [event.val_loss for event in stub_node.events if isinstance(event, Evaluated)][-1]
     crashes = crash_at(monkeypatch, 0)
     assert_same_model(run(spec), model_tensors)
-    _described, _counted, _begun, evaluated, _spent, ended = stub_node.events
+    _described, _counted, _begun, evaluated, _spent, ended, _closing = stub_node.events
     assert isinstance(evaluated, Evaluated) and (evaluated.step, evaluated.val_loss) == (12, val_loss)
     assert isinstance(ended, TrainingEnded) and ended.finished and ended.step == 12
     assert [frame.step for frame in stub_node.frames] == [12]
