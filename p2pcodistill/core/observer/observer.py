@@ -132,9 +132,7 @@ class UpdateObserver:
         self._num_skipped = _MAX_SKIPPED_STEPS  # the last steps in a row that had no optimizer
         self._num_samples = 0
         self._has_loaded = False
-        self._has_missed: bool | None = (
-            None  # whether a sample has missed a step by hand; None before the first
-        )
+        self._has_missed = False  # whether a step by hand has left the sample as it was
         self._checksum: bytes | None = None
         self._witness = ""  # the weight whose gradient is watched
         self._gradient_hook: RemovableHandle | None = None
