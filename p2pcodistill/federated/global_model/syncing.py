@@ -119,7 +119,7 @@ class Syncer:
         is_last |= self._num_left == 0 or bool(self._plan.budget_tokens and self.orders.progress >= 1)
         if is_last := is_last and self.has_begun and not self._stop_vote.is_carried:
             replica.observer.look()
-            if replica.ranks.broadcast_object(bool(replica.observer.rollbacks(waits=True))):
+            if replica.ranks.broadcast_object(bool(replica.observer.rollbacks(waits=False))):
                 self.sync(waits=True, is_last=True)
         replica.trained.after_step(is_last=is_last)
         if (
@@ -376,7 +376,9 @@ class Syncer:
         orders.lack_updates = [
             turn
             for turn, num_steps in enumerate(self._num_unsynced)
-            if (turn in orders.due or self._stop_vote.is_carried) and observer.has_too_few_updates(num_steps)
+            if (turn in orders.due or self._stop_vote.is_carried)
+            and num_steps >= self._replica.context.config.min_interval_steps
+            and observer.has_too_few_updates(num_steps)
         ]
         self.orders = orders
         if (
