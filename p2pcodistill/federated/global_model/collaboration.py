@@ -328,6 +328,8 @@ class GlobalModel(Collaboration):
         is_untrained = (
             replica.state.start.fitted_to is None
         )  # or else its head has been fitted to the members' data
+        if (coordinator := self.syncer.coordinator) is not None:
+            is_untrained &= coordinator.member.origin.checkpoint is None
         has_trained = replica.ranks.broadcast_object(
             is_untrained and self.has_counted and replica.observer.has_trained()
         )

@@ -130,7 +130,7 @@ def test_sites_with_seeds_of_their_own_agree_on_a_start_and_gain() -> None:
 def test_ruined_weights_leave_no_trace(seed: int) -> None:
     board = MemoryBoard()
     site, ruined = Site(board, "a", "b"), Site(board, "b", "", model=network(seed))
-    ruined.update()
+    train(4, ruined)
     for weight in ruined.model.parameters():
         nn.init.normal_(weight, std=30.0)
     for _ in range(120):

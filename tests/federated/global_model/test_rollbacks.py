@@ -351,7 +351,8 @@ def test_a_rollback_gives_no_privacy_budget_back(tmp_path: Path) -> None:
     first = Alone(spec, checkpoint_folder=tmp_path)
     for _ in range(5):
         first.step()
-    first.codistiller.finish()
+    first.codistiller.publish()
+    first.codistiller.exchanging.syncer.keeper().save()
     digest = CheckpointStore(tmp_path).listed()[-1].digest
     for _ in range(7):
         first.step()

@@ -47,7 +47,7 @@ _ASSUMED_BYTES_PER_S = 2e8
 PATIENCE_S = 2.0
 """Training waits this long for the checkpoint of a small model, which is then usually on the disk."""
 _NUM_REMEMBERED = 32
-_UNWRITTEN = "final checkpoint"
+_UNWRITTEN = "unwritten checkpoint"
 
 
 class Keeper:
@@ -189,7 +189,7 @@ class Keeper:
             why = getattr(error, "strerror", None) or error
             self._member.warn(
                 f"no checkpoint of the global model could be written to {self._store.folder}: {why}",
-                topic=_UNWRITTEN if is_final else "",
+                topic=_UNWRITTEN,
             )
 
     def _share_start(self) -> None:
