@@ -222,7 +222,7 @@ def test_measuring_changes_no_bit_of_the_model(tmp_path, monkeypatch):
 
 
 def test_members_of_different_lengths_are_judged_together(tmp_path):
-    sites = {"a": (100, steps_of(60, 2e-2)), "b": (100, steps_of(19, 2e-2))}
+    sites = {"a": (100, steps_of(60, 2e-2)), "b": (100, steps_of(20, 2e-2))}
     events, _ = run(tmp_path, sites, step_time_s={"a": 1.0, "b": 6.0})
     assert all_of(events["a"], ConvergenceJudged)[0].num_sites == 2
 
