@@ -22,6 +22,7 @@ from p2pcodistill.core.group import capacity
 from p2pcodistill.core.models import device_memory
 from p2pcodistill.core.models.hollow import HollowCopy
 from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.observer import sampling
 from p2pcodistill.core.strategies.averaging import roles
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
@@ -39,7 +40,8 @@ pytestmark = pytest.mark.usefixtures("nothing_borrowed")
 
 @pytest.fixture(autouse=True)
 def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As with a real model, a piece is a small part of it."""
+    """As with a real model, a piece is a small part of it, and so is the observer's sample."""
+    monkeypatch.setattr(sampling, "_MAX_NUMBERS", 2)
     monkeypatch.setattr(staging, "MAX_GPU_PIECE_ELEMENTS", 1 << 13)
 
 
