@@ -11,6 +11,8 @@ from torch.nn import functional as F
 
 import p2pcodistill
 from p2pcodistill.core.checkpoint import staging
+from p2pcodistill.core.observer import sampling
+from p2pcodistill.federated.global_model.training import trained_weights
 
 WIDTH, NUM_LAYERS = 128, 8
 NUM_PARAMETERS = NUM_LAYERS * WIDTH**2
@@ -104,6 +106,9 @@ def test_memory_is_what_the_manual_says(name, sites, gpu, nothing_borrowed, monk
     case, kept_bytes, peak_bytes, num_layers = CASES[name]
     if name.startswith("averaging"):  # as with a real model, a piece is a small part of it
         monkeypatch.setattr(staging, "MAX_GPU_PIECE_ELEMENTS", WIDTH**2)
+    # Nor is a real model small beside the observer's sample, or copied after each step.
+    monkeypatch.setattr(sampling, "_MAX_NUMBERS", 2)
+    monkeypatch.setattr(trained_weights, "MAX_SMALL_BYTES", 0)
     kept, peak, pinned = measure(sites, gpu, **case)
     assert kept == pytest.approx(kept_bytes, abs=0.1)
     assert peak_bytes <= peak <= peak_bytes + num_layers * 4 / NUM_LAYERS + 0.1

@@ -612,7 +612,7 @@ def test_two_students_keep_training_when_one_of_them_is_ruined() -> None:
             logits = model(INPUTS)
             loss = functional.cross_entropy(logits, TARGETS)
             (loss + students[name].loss(logits, INPUTS, TARGETS)).backward()
-            descend(model, 0.1 if name == "berlin" or step < 30 else 0.0)  # ruined permanently
+            descend(model, 0.1 if name == "berlin" or step < 30 else 0.01)  # ruined permanently
             students[name].step()
             if name == "berlin":
                 losses.append(loss.item())
