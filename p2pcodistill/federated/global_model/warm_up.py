@@ -40,14 +40,13 @@ def warm_up_owners(
     config: GlobalModelConfig, held: Layout, owners: Owners, num_members: int, background: Background | None
 ) -> None:
     """At rank 0, while the other ranks wait for it on the host. They answer each of its threads on another of theirs, so
-    the call comes from the one that takes the outer steps beside training."""
+    the call comes from both that take outer steps: the training thread, which takes the last, and the background."""
 
     def job() -> None:
         owners.each(_at_owner, config, held, owners, num_members)
 
-    if background is None:
-        job()
-    else:
+    job()
+    if background is not None:
         background.start(job)
         background.collect()
 
