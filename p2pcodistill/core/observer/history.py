@@ -62,6 +62,7 @@ class WeightHistory:
         self.samples: list[PastSample] = []
         """In their order, with gaps that grow with their age."""
         self._stack_PS: Values | None = None
+        self._last_update = first_S, first_S  # where it began and ended
         self._received_S = first_S  # what the site has last written
         self._serial_of: dict[int, int] = {}  # by a tensor's fingerprint: the last sample that had it
         self._is_repeating = False  # whether all samples since the site's last write have been there before
@@ -98,6 +99,7 @@ class WeightHistory:
     def note_update(self, values_S: Values) -> None:
         """Before `add`: an update has led to these values."""
         self._num_writes_T[self._changed(values_S)] = 0
+        self._last_update = self._last_S, values_S
 
     def note_write(self, values_S: Values, step: int, *, is_rollback: bool) -> None:
         """Before `add`: the script has written these values in this step. The size of a rollback never becomes routine."""
@@ -161,6 +163,9 @@ class WeightHistory:
         first_current = min(self._first_current, self._last_own)
         if self._is_repeating or not (restored := self._restored(values_S, changed, first_current)):
             return []
+        with np.errstate(all="ignore"):  # a constant gradient may lead through earlier values
+            if np.allclose(values_S - self._last_S, self._last_update[1] - self._last_update[0], 1e-3, 0):
+                return []
         sizes_T, norms_T = (self._sizes(values_S, each) for each in (self._last_S, np.zeros_like(values_S)))
         return [index for index in restored if not sizes_T[index] <= _CONVERGED * norms_T[index]]
 
