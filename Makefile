@@ -51,7 +51,7 @@ reproduce: $(READY) ## run the scenarios of simulations/RESULTS.md; takes hours,
 test: $(TEST_READY) ## the quick tests, and real nodes in each way: five to eight minutes on two cores
 	$(PYTEST) -n 2 -m "not slow and not soak" $(ARGS)
 
-test-all: $(TEST_READY) ## all tests but the drills of make soak: about 40 minutes on two cores
+test-all: $(TEST_READY) ## all tests but the drills of make soak: up to 75 minutes on two busy cores
 	$(PYTEST) -n 3 $(ARGS) # 3 even on two cores: tests with real processes wait
 
 test-newest: ## all tests without constraints.txt, in a fresh .venv-newest
