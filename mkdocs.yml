@@ -96,6 +96,7 @@ nav:
       - reference/configuration.md
       - reference/commands.md
       - reference/python.md
+      - reference/scripts.md
       - reference/data-files.md
       - reference/graph-files.md
       - reference/thresholds.md

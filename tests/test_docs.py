@@ -192,20 +192,24 @@ def test_the_pages_that_messages_and_comments_name_exist() -> None:
     assert named and [page for page in named if not (ROOT / page).is_file()] == []
 
 
-def test_the_readme_quotes_the_stored_figures() -> None:
-    readme = (ROOT / "README.md").read_text()
+def test_the_readme_has_at_most_900_words() -> None:
+    assert len((ROOT / "README.md").read_text().split()) <= 900
+
+
+def test_the_first_pages_quote_the_stored_results() -> None:
+    text = (ROOT / "README.md").read_text() + (ROOT / "docs/explanations/choosing.md").read_text()
     measured = (ROOT / "benchmarks/RESULTS.md").read_text()
     sections = dict(zip(anchors(ROOT / "benchmarks/RESULTS.md"), re.split(r"\n#+ ", measured), strict=True))
     num_figures = 0
-    for line in readme.splitlines():
-        if linked := re.findall(r"\]\(benchmarks/RESULTS.md#([\w-]+)\)", line):
+    for line in text.splitlines():
+        if linked := re.findall(r"benchmarks/RESULTS.md#([\w-]+)\)", line):
             tables_of_line = "".join(sections[anchor] for anchor in linked)
             figures = re.findall(r"\d+\.\d+%?|\d+%", line)
             assert [each for each in figures if f"| {each} " not in tables_of_line] == [], line
             num_figures += len(figures)
     assert num_figures
     shares = re.search(
-        r"helped (\d+%) of the sites and harmed (\d+%) in short jobs, against (\d+%) and (\d+%)", readme
+        r"helped (\d+%) of the sites and harmed (\d+%) in short jobs, against (\d+%) and (\d+%)", text
     )
     averaged = re.findall(r"^\| `--average --wait` \| (\d+%) \| (\d+%) \|", measured, re.MULTILINE)
     assert shares and [*shares.groups()] == [each for row in averaged for each in row]
