@@ -83,9 +83,13 @@ __all__ = [
 ]
 
 
-# The rank of a node or of a job, whose loaders may start their workers before `join`.
-if not os.environ.keys().isdisjoint(("P2PCODISTILL_GROUP", "P2PCODISTILL_NODE")):
-    importlib.import_module("p2pcodistill.core.distributed.loader_workers").protect_workers()
+def _prepare_rank() -> None:
+    """The loaders in the rank of a node or of a job may start their workers before `join`."""
+    if not os.environ.keys().isdisjoint(("P2PCODISTILL_GROUP", "P2PCODISTILL_NODE")):
+        importlib.import_module("p2pcodistill.core.distributed.loader_workers").protect_workers()
+
+
+_prepare_rank()
 
 
 def __getattr__(name: str) -> object:

@@ -1,4 +1,4 @@
-"""Which tests have their training processes forked by `children/fork_server.py`, and its servers for a whole run of tests.
+"""Which tests have their training processes forked by the package's fork server, and its templates for a whole run of tests.
 
 Tests of how workers start and end, of what they import and of their memory are not listed. They start each process as
 users do. So do tests in network namespaces. Forks share their seed of hashes, so one global model stays unlisted too:
@@ -7,16 +7,18 @@ that with the older relay in `test_firewalls.py`.
 
 import contextlib
 import os
-import subprocess
-import sys
-import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from children.fork_server import VARIABLE, WHOLE_EXIT
 from helpers.monai_support import MONAI_LOADS
 
+from p2pcodistill.simulation.forking import stand_in
+from p2pcodistill.simulation.forking.startup import WHOLE_EXIT_VARIABLE as WHOLE_EXIT
+from p2pcodistill.simulation.forking.template import CAN_FORK, Template
+
+VARIABLE = "TESTS_FORK_SERVER"
+"""Names a template's folder for `children/sitecustomize.py`. Without it, processes start as they do for users."""
 FORKING = {
     "torch": [
         "tests/cards/test_training.py",
@@ -74,6 +76,12 @@ FORKING = {
     "frameworks": ["tests/integration/test_cross_site_trainers.py", "tests/integration/test_results.py"],
 }
 """For each server, how the ids of its tests begin."""
+_ALWAYS_IMPORTED = [
+    "torch._dynamo",  # every optimizer loads it
+    "sklearn.datasets",  # the digits of the examples
+    "p2pcodistill.assembly.joining",
+    "p2pcodistill.training.trainer.loop",
+]
 _IMPORTED = {
     "torch": [],
     "transformers": ["peft", "transformers.trainer", "bitsandbytes"],
@@ -86,20 +94,26 @@ _RUNNING = "TESTS_RUNNING_FORK_SERVER_"
 
 @contextlib.contextmanager
 def serving(*modules: str, variable: str = VARIABLE) -> Iterator[None]:
-    """Run a server that imports `modules` in the present environment. Only Linux lets PyTorch outlive a fork."""
-    if sys.platform != "linux":
+    """Run a template that imports `modules` in the present environment, once a test needs it."""
+    if not CAN_FORK:
         yield
         return
-    script = Path(__file__).parents[1] / "children" / "fork_server.py"
-    with tempfile.TemporaryDirectory(prefix="forks-") as folder, pytest.MonkeyPatch.context() as patch:
+    imports = [f"import {module}" for module in ("torch", *modules, *_ALWAYS_IMPORTED)]
+    with pytest.MonkeyPatch.context() as patch:
         patch.delenv(VARIABLE, raising=False)
-        command = [sys.executable, "-u", script, folder, *modules]
-        with subprocess.Popen(
-            command, stdin=subprocess.PIPE, stdout=subprocess.DEVNULL, process_group=0
-        ) as starter:
-            assert starter.wait() == 0
-            patch.setenv(variable, folder)
+        with Template(imports, os.environ, is_lazy=True, is_detached=True) as template:
+            patch.setenv(variable, template.folder)
             yield
+
+
+def working_pid(pid: int) -> int:
+    """The fork of the stand-in with this `pid`; for any other process, `pid` itself."""
+    return stand_in.working_pid(os.environ[VARIABLE], pid) if VARIABLE in os.environ else pid
+
+
+def server_pids() -> list[int]:
+    """That of the template which forks for this process, if there is one."""
+    return [int(Path(os.environ[VARIABLE], "pid").read_text())] if VARIABLE in os.environ else []
 
 
 def start_servers(config: pytest.Config) -> None:

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Callable
 from typing import Any
 
 import psutil
-from children.fork_server import server_pids, working_pid
+from helpers.forking import server_pids, working_pid
 
 GENEROUS_S = 150.0
 LIMIT_S = 8 * GENEROUS_S

@@ -15,7 +15,7 @@ from typing import Any
 import psutil
 import pytest
 import tomli_w
-from children.fork_server import working_pid
+from helpers.forking import working_pid
 from helpers.living import living_descendants
 from helpers.patience import GENEROUS_S, while_working
 from helpers.ports import free_ports

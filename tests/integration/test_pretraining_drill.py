@@ -19,9 +19,9 @@ from typing import Any
 
 import psutil
 import pytest
-from children.fork_server import working_pid
 from consortium.conftest import Desks
 from consortium.test_running_nodes import Nodes
+from helpers.forking import working_pid
 from helpers.ports import free_ports
 
 pytestmark = [pytest.mark.soak, pytest.mark.timeout(3000)]

@@ -7,7 +7,6 @@ import sys
 from pathlib import Path
 
 import pytest
-from children.fork_server import VARIABLE
 from helpers.patience import GENEROUS_S
 
 SCRIPT = """
@@ -84,11 +83,7 @@ def test_a_failure_shows_its_traceback_and_ends_the_other_sites(tmp_path: Path) 
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has leases")
-def test_a_native_library_is_stopped_before_it_overwrites_a_large_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    # The guard knows a script by its parents, and a fork of the server has others.
-    monkeypatch.delenv(VARIABLE, raising=False)
+def test_a_native_library_is_stopped_before_it_overwrites_a_large_file(tmp_path: Path) -> None:
     (tmp_path / "weights").write_bytes(bytes(2 << 20))
     run = simulate(tmp_path, "import ctypes; ctypes.CDLL(None).fopen(b'weights', b'w')")
     assert run.returncode == 2 and str(tmp_path / "weights") in run.stderr

@@ -148,6 +148,10 @@ class Originals:
                 with suppress(psutil.Error):
                     if json.dumps(self._temporary) in each.environ().get(guard.GUARD_VARIABLE, ""):
                         return True
+                with suppress(OSError):  # the guard holds that folder open
+                    held = entries(Path(f"/proc/{each.pid}/fd"))
+                    if Path(self._temporary).resolve() in map(Path.resolve, held):
+                        return True
         return False
 
     def release(self) -> None:

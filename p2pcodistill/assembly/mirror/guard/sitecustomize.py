@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import os
@@ -19,6 +20,10 @@ def _install() -> None:
     if GUARD_VARIABLE in os.environ:
         told = json.loads(os.environ[GUARD_VARIABLE])
         temporary = told.pop("temporary")
+        with contextlib.suppress(
+            OSError
+        ):  # `Originals` knows a fork by this, as /proc shows its template's variables
+            os.open(temporary, os.O_RDONLY)
         run = import_module("p2pcodistill_guard.run").Run(**told)
         import_module("p2pcodistill_guard.hooks").Guard(run).install()
         programs = import_module("p2pcodistill_programs")

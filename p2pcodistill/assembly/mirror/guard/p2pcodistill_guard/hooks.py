@@ -40,23 +40,12 @@ class Guard:
 
     def __init__(self, run: Run) -> None:
         self._run, self._thread = run, threading.local()
-        self._wrappers: list[tuple[str, str, Callable[..., Any]]] = [
-            (module, function, functools.partial(self._write_natively, keyword))
-            for module, (function, keyword) in _NATIVE_WRITERS.items()
-        ] + [(module, function, self._read_natively) for module, function in _NATIVE_READERS.items()]
-        """A module, a function in it, and what is called instead, with that function and its arguments."""
         self._fold = Fold(run) if run.folder.parent == run.journal.folder else None
-        if self._fold is not None:
-            self._wrappers += [
-                ("torch.serialization", "load", self._load),
-                ("safetensors.torch", "load_file", self._load),
-                ("torch.optim.optimizer", "Optimizer.load_state_dict", self._resume),
-            ]
 
     def install(self) -> None:
         """Watch from now on."""
         sys.addaudithook(self._audit)
-        sys.meta_path.insert(0, self)
+        wrap_natives().guard = self
 
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         if self._fold and event == "p2pcodistill.resume":
@@ -119,8 +108,10 @@ class Guard:
                     self._fold.inherit(path)
                 reads.note_inherited(self._run, path)
 
-    def _write_natively(self, keyword: str, write: Callable[..., Any], /, *given: Any, **options: Any) -> Any:
-        self._audit("open", (given[1] if len(given) > 1 else options.get(keyword), "w", os.O_TRUNC))
+    def _write_natively(
+        self, write: Callable[..., Any], /, *given: Any, _keyword: str, **options: Any
+    ) -> Any:
+        self._audit("open", (given[1] if len(given) > 1 else options.get(_keyword), "w", os.O_TRUNC))
         return write(*given, **options)
 
     def _read_natively(self, read: Callable[..., Any], /, *given: Any, **options: Any) -> Any:
@@ -140,9 +131,33 @@ class Guard:
         self._audit("p2pcodistill.resume", (state_dict,))
         return load(optimizer, state_dict)
 
+
+_WRAPPERS: list[tuple[str, str, Callable[..., Any]]] = [
+    *(
+        (module, function, functools.partial(Guard._write_natively, _keyword=keyword))
+        for module, (function, keyword) in _NATIVE_WRITERS.items()
+    ),
+    *((module, function, Guard._read_natively) for module, function in _NATIVE_READERS.items()),
+    ("torch.serialization", "load", Guard._load),
+    ("safetensors.torch", "load_file", Guard._load),
+    ("torch.optim.optimizer", "Optimizer.load_state_dict", Guard._resume),
+]
+"""A module, a function in it, and what is called instead, with the guard, that function and its arguments."""
+
+
+@functools.cache
+def wrap_natives() -> _Wrapping:
+    """Wrap the native readers and writers that are imported from now on. A fork server calls this without a guard."""
+    sys.meta_path.insert(0, wrapping := _Wrapping())
+    return wrapping
+
+
+class _Wrapping:
+    guard: Guard | None = None
+
     def find_spec(self, name: str, path: Sequence[str] | None, target: object = None) -> ModuleSpec | None:
         """For `sys.meta_path`: wrap a module's functions when it is imported."""
-        wrappers = [each[1:] for each in self._wrappers if each[0] == name]
+        wrappers = [each[1:] for each in _WRAPPERS if each[0] == name]
         if not wrappers or (spec := PathFinder.find_spec(name, path)) is None:
             return None
         loader: Any = spec.loader
@@ -153,21 +168,22 @@ class Guard:
             for dotted, wrapper in wrappers:
                 # Another release may lack the function, and a native class may be immutable.
                 with contextlib.suppress(AttributeError, TypeError):
-                    _wrap(module, dotted, wrapper)
+                    self._wrap(module, dotted, wrapper)
 
         loader.exec_module = execute_and_wrap
         return spec
 
+    def _wrap(self, module: ModuleType, dotted: str, wrapper: Callable[..., Any]) -> None:
+        *owners, name = dotted.split(".")
+        function = getattr(owner := functools.reduce(getattr, owners, module), name)
 
-def _wrap(module: ModuleType, dotted: str, wrapper: Callable[..., Any]) -> None:
-    *owners, name = dotted.split(".")
-    function = getattr(owner := functools.reduce(getattr, owners, module), name)
+        @functools.wraps(function)
+        def wrapped(*arguments: Any, **options: Any) -> Any:
+            if self.guard is None:
+                return function(*arguments, **options)
+            return wrapper(self.guard, function, *arguments, **options)
 
-    @functools.wraps(function)
-    def wrapped(*arguments: Any, **options: Any) -> Any:
-        return wrapper(function, *arguments, **options)
-
-    setattr(owner, name, wrapped)
+        setattr(owner, name, wrapped)
 
 
 def _path_of(name: object) -> Path | None:
