@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor, nn
 
 from p2pcodistill.core.codistill.codistiller import CoreCodistiller
-from p2pcodistill.core.codistill.ending import Conclusion
+from p2pcodistill.core.codistill.finalization import FinalModelHandler
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.averaging.strategy import Averaging
@@ -57,7 +57,7 @@ class Codistiller(CoreCodistiller):
             sums: What masked sums need; None without the table `[sums]`.
             testing: What is done with the kept model; None without `test` and `cross_site`.
             result: Where the kept model is written; None for nowhere.
-            options: Those of `core.codistill.wiring.Options`.
+            options: Those of `core.codistill.wiring.CodistillerOptions`.
         """
         self._testing, self._result_spec = testing, result
         self._global, self._sum_setup = collaboration, sums
@@ -70,7 +70,7 @@ class Codistiller(CoreCodistiller):
         self.own_logit_shift: Tensor | None = None
         """A part of `logit_shift` that the other members are not told of."""
 
-    def _make_conclusion(self) -> Conclusion:
+    def _make_conclusion(self) -> FinalModelHandler:
         testing = self._testing or Testing("", None)
         testing.check(self._ranks, self.context.warn, has_shared=not self._parts.exchanges_weights)
         self.kept = KeptModel(

@@ -40,8 +40,8 @@ from pcodec import ChunkConfig, DeltaSpec, ModeSpec, PagingSpec, standalone
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame, read_codes
 from p2pcodistill.core.checkpoint.codec.entropy import compress_raw, compress_symbols
 from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
+from p2pcodistill.core.checkpoint.initial_keyframe import InitialKeyframe, write_initial_keyframe
 from p2pcodistill.core.checkpoint.manifest import Manifest, Version
-from p2pcodistill.core.checkpoint.start_frame import StartFrame, write_start
 from p2pcodistill.core.gossip.codec import decode_message, encode_message
 from p2pcodistill.core.gossip.messages import (
     Announce,
@@ -453,13 +453,13 @@ def try_frame(rng: random.Random) -> str:
 
 
 @functools.cache
-def own_start() -> StartFrame:
+def own_start() -> InitialKeyframe:
     """Initial weights like the tensors of most seeds."""
     held = decode_frame(seeds()[0].frame, None, max_bytes=MAX_BYTES)
-    write_start(
+    write_initial_keyframe(
         ((name, each.to(held.dtypes[name])) for name, each in held.tensors.items()), frame := io.BytesIO()
     )
-    return StartFrame(frame.getvalue())
+    return InitialKeyframe(frame.getvalue())
 
 
 def try_start(rng: random.Random) -> str:

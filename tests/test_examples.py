@@ -29,7 +29,7 @@ from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.core.losses.balance import Meeting
+from p2pcodistill.core.losses.balance import GradientJunction
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import GroupExited
@@ -62,13 +62,13 @@ pytestmark = pytest.mark.usefixtures("warns_of_nothing")
 @pytest.fixture
 def scales(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     """What the teachers' gradient has been multiplied by, whenever it has met the script's own."""
-    found, scale = list[float](), Meeting._scale
+    found, scale = list[float](), GradientJunction._scale
 
     def noting(*arguments: Any) -> torch.Tensor:
         found.append(float(result := scale(*arguments)))
         return result
 
-    monkeypatch.setattr(Meeting, "_scale", noting)
+    monkeypatch.setattr(GradientJunction, "_scale", noting)
     return found
 
 

@@ -27,7 +27,7 @@ from p2pcodistill.consortium.config import ConsortiumConfig
 from p2pcodistill.consortium.study.config import StudyConfig
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.config.site import JobConfig, PeerConfig
-from p2pcodistill.core.config.strict import Late, StrictModel
+from p2pcodistill.core.config.strict import LazyType, StrictModel
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.privacy.config import PrivacyConfig
 from p2pcodistill.federated.sums.config import SumsConfig
@@ -299,7 +299,7 @@ def _statements_of(model: type) -> list[Any]:
 
 def _is_table(annotation: Any) -> bool:
     """Whether a key holds a table or a list of tables."""
-    if isinstance(annotation, type) and issubclass(annotation, StrictModel | Late):
+    if isinstance(annotation, type) and issubclass(annotation, StrictModel | LazyType):
         return True
     return any(_is_table(argument) for argument in get_args(annotation))
 

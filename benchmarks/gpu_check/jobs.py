@@ -16,7 +16,7 @@ from benchmarks.gpu_check.student import Scale
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
-from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.gpu_memory import note_update, spare_bytes
 from p2pcodistill.core.distributed.shards import full_tensor
@@ -100,7 +100,7 @@ def side_streams(scale: Scale) -> Iterator[Finding]:
     if not scale.is_gpu:
         yield Finding("side streams", "needs a GPU", "none", None)
         return
-    own = {Lane(scale.device).stream for _ in range(_NUM_STREAMS)}
+    own = {CopyStream(scale.device).stream for _ in range(_NUM_STREAMS)}
     _, highest = torch.cuda.Stream.priority_range()
     priorities = (0, -1, highest) * _NUM_STREAMS  # FSDP2 takes the first two, and NCCL the first or the last
     shared = own & {torch.cuda.Stream(scale.device, each) for each in priorities}

@@ -32,14 +32,14 @@ from p2pcodistill import HeadLogits
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
-from p2pcodistill.core.codistill.exchange import Inbox
+from p2pcodistill.core.codistill.exchange import ExchangeInbox
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.distributed.shards import full_tensor, to_local
 from p2pcodistill.core.group.receiving import FrameReceiver
-from p2pcodistill.core.losses.head_logits import computed
+from p2pcodistill.core.losses.head_logits import materialize
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
@@ -177,7 +177,7 @@ class _Site:
 
     def _logits(self, hidden: Tensor, model: Any) -> Any:
         logits = HeadLogits(hidden, model.head.weight)
-        return logits if self._is_fused else computed(logits.gathered())
+        return logits if self._is_fused else materialize(logits.gathered())
 
     def _teach(self, teacher: nn.Module, tokens: Tensor, state: None) -> tuple[Tensor, None]:
         return self._logits(teacher(tokens)[1], teacher), None
@@ -259,7 +259,7 @@ class _StoredTeacher:
                 model.blocks[0].up.weight.mul_(1.5)  # type: ignore[union-attr, operator]
                 encoder.encode(take_snapshot(model, file.step), sink)
         self.model = model
-        self._offer = Offer("tokyo", 1, 2, str(folder), files)
+        self._offer = CheckpointOffer("tokyo", 1, 2, str(folder), files)
         send = (lambda _: None) if dist.get_rank() == 0 else None
         self._receiver = FrameReceiver(
             folder,
@@ -272,10 +272,10 @@ class _StoredTeacher:
         self.forget, self.close = self._receiver.forget, self._receiver.close
         self.num_host_bytes = 0
 
-    def inbox(self) -> Inbox:
-        return Inbox({"tokyo": self._offer})
+    def inbox(self) -> ExchangeInbox:
+        return ExchangeInbox({"tokyo": self._offer})
 
-    def prepare(self, offer: Offer) -> Any:
+    def prepare(self, offer: CheckpointOffer) -> Any:
         future = self._receiver.prepare(offer)
         tensors = (
             future.result().tensors.values()

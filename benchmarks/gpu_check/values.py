@@ -33,7 +33,7 @@ from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS, Alphabet, app
 from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, copy_state, take_snapshot
-from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.config.site import GroupConfig
 from p2pcodistill.core.config.strict import parse_model
@@ -41,7 +41,7 @@ from p2pcodistill.core.models.copying import in_eval_mode
 from p2pcodistill.core.models.precision import Precision
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.errors import RefusedError
-from p2pcodistill.simulation.arms.learner import Learner
+from p2pcodistill.simulation.arms.learner import ArmLearner
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.simulation.scenario.tables import VirtualConfig
 from p2pcodistill.simulation.virtual.specs import spec_of
@@ -111,8 +111,8 @@ def _measure(tensor: Tensor) -> tuple[str, int]:
     return str(largest_of_each([tensor])), checksum_tensor(tensor)  # NaN is only equal as text
 
 
-def _lane(scale: Scale) -> Lane:
-    return Lane(scale.device if scale.is_gpu else None)
+def _lane(scale: Scale) -> CopyStream:
+    return CopyStream(scale.device if scale.is_gpu else None)
 
 
 def _moving_weights(scale: Scale) -> Iterator[Snapshot]:
@@ -136,7 +136,7 @@ def _moving_weights(scale: Scale) -> Iterator[Snapshot]:
 
 def _send(scale: Scale, config: FramesConfig, *, on_device: bool) -> float:
     """How far what arrives is from the last snapshot; infinitely far if its bits are not the sender's."""
-    encoder, lanes, held = FrameEncoder(config), (_lane(scale), Lane()), dict[Lane, Reference]()
+    encoder, lanes, held = FrameEncoder(config), (_lane(scale), CopyStream()), dict[CopyStream, Reference]()
     for state in _moving_weights(scale):
         encoder.encode(copy_state(state, on_device=on_device, lane=lanes[0]), sink := io.BytesIO())
         try:
@@ -327,9 +327,9 @@ def reference_loop(scale: Scale) -> Iterator[Finding]:
         board = MemoryBoard()
         board.exchange("tokyo", ()).publish(take_snapshot(teacher, 1))
 
-        def launch() -> Learner:
+        def launch() -> ArmLearner:
             times = StepTimes(VirtualConfig(), seed=0)
-            learner = Learner(spec.site, spec, lambda *_: None, times, teachers=["tokyo"])
+            learner = ArmLearner(spec.site, spec, lambda *_: None, times, teachers=["tokyo"])
             learner.checkpoints.update(board.newest)
             return learner
 
@@ -348,7 +348,7 @@ def reference_loop(scale: Scale) -> Iterator[Finding]:
         yield Finding("losses of both from then on", pairs, "equal to 1e-3", is_close)
 
 
-def _update(learner: Learner) -> float:
+def _update(learner: ArmLearner) -> float:
     loss = learner.compute_gradient()
     learner.training.update()
     return float(loss)

@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.core.checkpoint.manifest import Part
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.manifest import FramePart
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.group.exchange import RankExchange
 from p2pcodistill.core.group.link_messages import FrameOffered, FrameReady, FrameTaken
@@ -49,7 +49,7 @@ class EchoExchange(RankExchange):
             earlier = [] if message.base_step is None else self.chain
             self.chain = [*earlier, ChainFile(self._incarnation, message.step, path.name)]
             self.obey(FrameTaken(message.step, message.base_step, accepted=True))
-            if Part.FRAGMENT not in message.codec.split():
+            if FramePart.FRAGMENT not in message.codec.split():
                 self._offer()
 
     def _offer(self) -> None:
@@ -62,7 +62,11 @@ class EchoExchange(RankExchange):
         again."""
         if (chain := self._complete) != self._offered.get(name, ()):
             self._offered[name] = chain
-            self.obey(FrameOffered(Offer(name, *chain[-1].version, str(self._frames), chain, **self._kind)))
+            self.obey(
+                FrameOffered(
+                    CheckpointOffer(name, *chain[-1].version, str(self._frames), chain, **self._kind)
+                )
+            )
 
 
 def anonymous_bytes(pid: int) -> int:

@@ -43,7 +43,7 @@ from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.simulation.comparison.dealing import Dealing, deal
-from p2pcodistill.simulation.comparison.units import Columns, read_units, write_rows
+from p2pcodistill.simulation.comparison.units import SplitColumns, read_units, write_rows
 from p2pcodistill.simulation.files import NodeFiles
 from p2pcodistill.simulation.lockstep_sums import sum_in_lockstep
 from p2pcodistill.simulation.scenario.file import load_scenario_table
@@ -110,7 +110,7 @@ def write_head(folder: Path) -> None:
 
 def _prepare(folder: Path, data: Path, settings: Mapping[str, Any], seed: int) -> None:
     """Write the data and the file of each site. Each validates on rows of its own."""
-    units = read_units([data / "train.csv"], TableFormat(), Columns(label="category"))
+    units = read_units([data / "train.csv"], TableFormat(), SplitColumns(label="category"))
     sites = deal(units, Dealing(len(SITES), alpha=0.1, seed=seed, max_units=4000), keeps_test=False)
     shared = {**settings, "group": {}, "topology": "full"}
     shared["training"] = settings.get("training", {}) | {"seed": seed}

@@ -9,10 +9,10 @@ from unittest import mock
 
 from p2pcodistill.core.checkpoint import fragments
 from p2pcodistill.federated.global_model import launching, vectors
-from p2pcodistill.federated.global_model.background import Background
+from p2pcodistill.federated.global_model.background import BackgroundWorker
 
 
-class DelayedBackground(Background):
+class DelayedBackground(BackgroundWorker):
     """Each job is done when the training thread has found it busy `num_steps` times, or waits for it."""
 
     def __init__(self, num_steps: int, *_: object) -> None:
@@ -21,16 +21,16 @@ class DelayedBackground(Background):
         self._waiting: Callable[[], None] | None = None
 
     def start(self, job: Callable[[], None]) -> None:
-        """See `Background`."""
+        """See `BackgroundWorker`."""
         self._waiting, self._num_left = job, self._num_steps
 
     def is_busy(self) -> bool:
-        """See `Background`."""
+        """See `BackgroundWorker`."""
         self._num_left -= 1
         return self._waiting is not None and self._num_left >= 0
 
     def collect(self) -> None:
-        """See `Background`."""
+        """See `BackgroundWorker`."""
         job, self._waiting = self._waiting, None
         if job is not None:
             super().start(job)

@@ -28,7 +28,7 @@ from torch.nn import functional
 
 from benchmarks.figure import print_figure
 from p2pcodistill.federated.sums.config import SumsConfig
-from p2pcodistill.federated.sums.head import Rows, fit_head
+from p2pcodistill.federated.sums.head import HeadExamples, fit_head
 from p2pcodistill.federated.sums.last_layer import LastLayer
 from p2pcodistill.simulation.lockstep_sums import sum_in_lockstep
 from p2pcodistill.training.tasks.pretrained import load_network, load_tokenizer
@@ -122,7 +122,7 @@ def evidence(
 
     head = nn.Linear(features_ND.shape[1], num_classes)
     training, held_out = (
-        Rows(
+        HeadExamples(
             labels_N[part],
             functools.partial(lambda part, rows_B: head(features_ND[part[rows_B]]), part),
             1024,

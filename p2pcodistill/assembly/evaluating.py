@@ -23,7 +23,7 @@ from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.group.job.key import is_in_job
-from p2pcodistill.core.group.joining import connect, prepare_launch, reach
+from p2pcodistill.core.group.joining import connect, find_node, prepare_launch
 from p2pcodistill.core.models.forward import Forward, forward_stateless
 from p2pcodistill.core.models.part import ModelPart, Published
 from p2pcodistill.core.strategies.shared_examples import Shared, SharedPredictions
@@ -76,7 +76,7 @@ def evaluate_teachers(
     part = ModelPart.of(model, published)
     others = {name: ModelPart.of(other, published) for name, other in teacher_models.items()}
     exchange = connect(
-        reach(launch, is_rank_zero=True, spec_type=ExchangeSpec), part, others, is_rank_zero=True
+        find_node(launch, is_rank_zero=True, spec_type=ExchangeSpec), part, others, is_rank_zero=True
     )
     exchange.trains = False
     spec = exchange.spec

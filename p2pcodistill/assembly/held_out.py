@@ -17,7 +17,7 @@ from p2pcodistill.core.validation.repeats import tensors_in
 _UNITS = ("row", "token")
 
 
-class HeldOut:
+class ValidationBatches:
     """The batches of one validation at this rank. Only `count` waits for their device."""
 
     def __init__(self) -> None:

@@ -17,7 +17,7 @@ from p2pcodistill.assembly.features import feature, used_by
 from p2pcodistill.assembly.this_site import read_simulation
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
-from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.codistill.progress import TrainingProgress
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.config.site import CoreSpec
 from p2pcodistill.core.distributed.devices import on_gpu_of
@@ -26,10 +26,10 @@ from p2pcodistill.core.group import joining as core
 from p2pcodistill.core.group.arguments import common_function
 from p2pcodistill.core.group.capacity import Capacity
 from p2pcodistill.core.group.exchange import GroupExchange
-from p2pcodistill.core.group.job.attach import told_in_one_line
+from p2pcodistill.core.group.job.attach import without_traceback
 from p2pcodistill.core.group.job.key import is_in_job, read_job
 from p2pcodistill.core.losses.criterion import Criterion
-from p2pcodistill.core.losses.outputs import OutputKind, Outputs
+from p2pcodistill.core.losses.outputs import OutputKind, OutputSpec
 from p2pcodistill.core.models.forward import Forward
 from p2pcodistill.core.models.local import patterns_of
 from p2pcodistill.core.models.part import ModelPart, Published, feature_names
@@ -40,7 +40,7 @@ from p2pcodistill.core.strategies.optimizers import GivenOptimizers
 from p2pcodistill.core.strategies.shared_examples import Shared, predictions_of
 from p2pcodistill.core.teachers.generation import Write
 from p2pcodistill.core.telemetry.training_events import RowsCounted
-from p2pcodistill.core.validation.judge import Validate, check_validate
+from p2pcodistill.core.validation.validator import Validate, check_validate
 from p2pcodistill.results.testing import Test, Testing, check_test
 
 if TYPE_CHECKING:
@@ -305,7 +305,7 @@ def make_codistiller(
         checkpoint_folder=checkpoint_folder,
         asks_for_own_model=global_model is not None and "own_model_share" in global_model.model_fields_set,
     )
-    options["progress"] = Progress(script.num_steps, script.num_tokens)
+    options["progress"] = TrainingProgress(script.num_steps, script.num_tokens)
     Joining(script, spec, privacy, None, options).extend()
     if shared is not None:
         return Codistiller(
@@ -331,7 +331,7 @@ def check_options(options: Mapping[str, Any], caller: str) -> None:
     known = list(inspect.signature(join).parameters)[1:]
     if unknown := [name for name in options if name not in known]:
         raise TypeError(f"{caller} has no keyword {unknown[0]!r}: it takes {', '.join(known)}")
-    Outputs.of(options.get("outputs"), options.get("class_axis", -1))
+    OutputSpec.of(options.get("outputs"), options.get("class_axis", -1))
     check_test(options.get("test"))
     check_validate(options.get("validate"))
     patterns_of(options.get("local"))
@@ -340,7 +340,7 @@ def check_options(options: Mapping[str, Any], caller: str) -> None:
 def find_site() -> str | None:
     """The run and the site for which this process trains, as `run/site`, followed by a number once training has begun
     again; None without a node. Raises UserError."""
-    with told_in_one_line():
+    with without_traceback():
         named = read_group_spec() or (read_job().key if is_in_job() else None)
     attempt = f"/{named.attempt}" if isinstance(named, GroupSpec) and named.attempt else ""
     return None if named is None else f"{named.run}/{named.site}{attempt}"

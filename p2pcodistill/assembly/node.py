@@ -4,7 +4,7 @@ from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.features import Services, used_by
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.core.node.process import Features
+from p2pcodistill.core.node.process import NodeFeatures
 
 
 def services_of(config: NodeConfig) -> Services:
@@ -12,4 +12,4 @@ def services_of(config: NodeConfig) -> Services:
     return [make for feature in used_by(config) for make in feature.services()]
 
 
-FEATURES = Features(SitePlan, SiteState, services_of)
+FEATURES = NodeFeatures(SitePlan, SiteState, services_of)

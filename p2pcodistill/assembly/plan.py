@@ -14,7 +14,7 @@ from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.assembly.features import used_by
 from p2pcodistill.assembly.script import ignored_in_words
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
-from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.config.roster import MemberStatus
 from p2pcodistill.core.config.site import PeerConfig, identity_file_of
 from p2pcodistill.core.config.strict import StrictModel, defaults_of, parse_model
 from p2pcodistill.core.files.private import FOLDER_MODE
@@ -111,7 +111,7 @@ class SitePlan(CorePlan[NodeConfig]):
         that a site which has not agreed to a change exchanges nothing with those that have. In a global model, it stands for
         the members that the site has revoked itself, too: whoever still serves them would pass its contribution on."""
         digest = topology.digest if self._config.sums is None else self._config.sums.stated(topology.digest)
-        if self._config.global_model is not None and (revoked := self.roster.having(Status.REVOKED)):
+        if self._config.global_model is not None and (revoked := self.roster.having(MemberStatus.REVOKED)):
             digest = hashlib.sha256(digest + " ".join(sorted(revoked)).encode()).digest()
         if self._config.consortium is None:
             return digest
@@ -156,8 +156,12 @@ class SitePlan(CorePlan[NodeConfig]):
     @property
     def revocation_warning(self) -> str | None:
         """What follows if the site has revoked members of a global model on its own, and others are left."""
-        config, revoked = self._config, self.roster.having(Status.REVOKED)
-        if config.global_model is None or not revoked or self.roster.having(Status.ACTIVE) == (config.name,):
+        config, revoked = self._config, self.roster.having(MemberStatus.REVOKED)
+        if (
+            config.global_model is None
+            or not revoked
+            or self.roster.having(MemberStatus.ACTIVE) == (config.name,)
+        ):
             return None
         names = ", ".join(revoked)
         lead = "" if config.consortium is None else ", or ask the lead to revoke"
@@ -263,8 +267,8 @@ class SitePlan(CorePlan[NodeConfig]):
             **told,
             global_model=config.global_model,
             former=FormerMembers(
-                revoked=self.roster.having(Status.REVOKED),
-                retired=self.roster.having(Status.RETIRED),
+                revoked=self.roster.having(MemberStatus.REVOKED),
+                retired=self.roster.having(MemberStatus.RETIRED),
                 withdrawals=self.roster.withdrawn,
             ),
             sums=config.sums,

@@ -12,12 +12,12 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2pcodistill.assembly.held_out import HeldOut
+from p2pcodistill.assembly.held_out import ValidationBatches
 from p2pcodistill.assembly.this_site import Simulation, read_simulation
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.snapshot import own_names
 from p2pcodistill.core.codistill.training_log import Number
-from p2pcodistill.core.codistill.validations import Validations
+from p2pcodistill.core.codistill.validations import ValidationLog
 from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import is_sharded
@@ -54,7 +54,7 @@ class SimulatedCodistiller(Codistiller):
     def __init__(self, simulation: Simulation, *arguments: Any, **options: Any) -> None:
         await_start(simulation.start_file)
         self._is_at_real_site = simulation.start_file is None
-        self.held_out = HeldOut()
+        self.held_out = ValidationBatches()
         """The validation batches since the last update or logged loss."""
         self.counts_shown = True
         """False if a trainer adds them itself."""
@@ -117,7 +117,7 @@ class SimulatedCodistiller(Codistiller):
 
     def _count_validate(self) -> None:
         """On every rank: run `validate`. Inputs count once, also if it passes them again, or all ranks have the same."""
-        held_out, seen = HeldOut(), dict[str | None, None]()
+        held_out, seen = ValidationBatches(), dict[str | None, None]()
 
         def note_call(arguments: Any, keywords: dict[str, Any], output: Any) -> None:
             if (mark := _fingerprint((arguments, [*keywords.values()]))) is None or mark not in seen:
@@ -183,7 +183,7 @@ class SimulatedCodistiller(Codistiller):
         return _fingerprint(trained[:4] + trained[-4:])
 
 
-def _tell_late_restoring(validations: Validations) -> None:
+def _tell_late_restoring(validations: ValidationLog) -> None:
     """The log is closed by now, so `simulate` finds this line in the script's output."""
     if validations.has_other_model():
         note(f"{RESTORED_LATE} {RESTORED_LATE_CODE}")
@@ -203,7 +203,7 @@ class _Hook:
             self._note(*call)
 
 
-def held_out_of(codistiller: Codistiller) -> HeldOut | None:
+def held_out_of(codistiller: Codistiller) -> ValidationBatches | None:
     """For a trainer, which adds its validation batches to it from now on. None unless the run will get a verdict."""
     if not isinstance(codistiller, SimulatedCodistiller):
         return None

@@ -19,7 +19,7 @@ SIMULATION_VARIABLE = "P2PCODISTILL_SIMULATION"
 
 
 @dataclass(frozen=True, slots=True)
-class Site:
+class CurrentSite:
     """The site for which a script trains.
 
     Attributes:
@@ -39,7 +39,7 @@ class Site:
     only_tests: bool = False
 
 
-def site() -> Site:
+def site() -> CurrentSite:
     """Tell a script its site's name and number, the number of sites, the seed, and the folder for its files.
 
     Any rank can call it at any time. In a simulation, a site has the same number and seed when it trains alone. A script
@@ -86,7 +86,9 @@ def site() -> Site:
         raise ConfigError(
             f"there is no site number {number} of {num_sites}: count {NUMBER_VARIABLE} from 0, and set {NUM_SITES_VARIABLE}"
         )
-    return Site(name, number, num_sites, seed, Path(os.environ.get(RUN_FOLDER_VARIABLE, ".")), only_tests)
+    return CurrentSite(
+        name, number, num_sites, seed, Path(os.environ.get(RUN_FOLDER_VARIABLE, ".")), only_tests
+    )
 
 
 def _whole_number(variable: str, default: int) -> int:

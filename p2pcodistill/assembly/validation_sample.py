@@ -14,9 +14,9 @@ from torch import Tensor
 from torch.utils.data import DataLoader, IterableDataset
 
 from p2pcodistill.codistiller import Codistiller
+from p2pcodistill.core.validation.cached_batches import NUM_BATCHES
 from p2pcodistill.core.validation.fit import MIN_LABELS
 from p2pcodistill.core.validation.repeats import tensors_in
-from p2pcodistill.core.validation.shown_batches import NUM_BATCHES
 
 _MAX_TOKENS = 1 << 15
 """Long texts and label maps are read until they have had so many tokens or pixels."""

@@ -20,7 +20,7 @@ from p2pcodistill.core.telemetry.state.scores import LOSS, MAX_CURVE_POINTS, fig
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.own_model.events import ModelsCompared
 from p2pcodistill.results.events import LONE, MAX_FIGURES, MEMBER
-from p2pcodistill.results.status import Cell
+from p2pcodistill.results.status import SiteMetrics
 
 TOPIC_NAME = "card"
 MAX_CARD_BYTES = 16 << 10
@@ -60,7 +60,7 @@ class Waiting(_Part):
     reason: Word
 
 
-class Scores(_Part):
+class CardScores(_Part):
     """The task's main `metric` on a site's validation data: its `value`, and that of the site's `own` model."""
 
     num_rows: Rows | None = None
@@ -70,7 +70,7 @@ class Scores(_Part):
     own: Number | None = None
 
 
-class Curve(_Part):
+class CardCurve(_Part):
     """A metric at some steps."""
 
     metric: Word
@@ -100,8 +100,8 @@ class Failure(_Part):
 
 
 class Tested(_Part):
-    """The figures of models on a site's test data. Each of the `models` has the fields of a `Cell`, with a value for each of
-    the `metrics`. `is_cut`: more did not fit on the card."""
+    """The figures of models on a site's test data. Each of the `models` has the fields of a `Cell`, with a value
+    for each of the `metrics`. `is_cut`: more did not fit on the card."""
 
     metrics: Annotated[tuple[Word, ...], Field(min_length=1, max_length=MAX_FIGURES)]
     models: Annotated[
@@ -110,10 +110,10 @@ class Tested(_Part):
     ]
     is_cut: bool = False
 
-    def cells(self) -> Iterator[Cell]:
+    def cells(self) -> Iterator[SiteMetrics]:
         """One for each model."""
         for kind, owner, digest, num_rows, values in self.models:
-            yield Cell(kind, owner, digest, num_rows, dict(zip(self.metrics, values, strict=False)))
+            yield SiteMetrics(kind, owner, digest, num_rows, dict(zip(self.metrics, values, strict=False)))
 
     def shortened(self) -> Tested | None:
         """Without its last metric or, if there is only one, without its last model."""
@@ -130,8 +130,8 @@ class Card(_Part):
     progress: Progress | None = None
     links: Names | None = None
     waiting: Waiting | None = None
-    scores: Scores | None = None
-    curve: Curve | None = None
+    scores: CardScores | None = None
+    curve: CardCurve | None = None
     gain: Gain | None = None
     test: Tested | None = None
     failure: Failure | None = None
@@ -231,7 +231,7 @@ def _tested(state: SiteState) -> dict[str, Any]:
     cells = sorted(state.tested.values(), key=lambda cell: cell.kind == MEMBER)[:MAX_MODELS]
     metrics = tuple(dict.fromkeys(name for cell in cells for name in cell.figures))[:MAX_FIGURES]
 
-    def values_of(cell: Cell) -> tuple[float | None, ...]:
+    def values_of(cell: SiteMetrics) -> tuple[float | None, ...]:
         values = map(cell.figures.get, metrics)
         return tuple(value if abs(value or 0) <= MAX_NUMBER else None for value in values)
 

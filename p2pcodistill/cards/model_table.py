@@ -9,7 +9,7 @@ from typing import Any
 
 from p2pcodistill.core.words import printable
 from p2pcodistill.results.events import CONSENSUS, GLOBAL, LONE, MAX_FIGURES, MEMBER, OWN
-from p2pcodistill.results.status import Cell, figure_in_words
+from p2pcodistill.results.status import SiteMetrics, figure_in_words
 
 TABLE_FILE = "cross-site.csv"
 LINE_CHARS = 80
@@ -29,7 +29,7 @@ class ModelRow:
     kind: str
     owner: str
     digest: str
-    cells: dict[str, Cell]
+    cells: dict[str, SiteMetrics]
 
     def value(self, site: str, metric: str) -> float | None:
         """None if it is undefined, or not told."""
@@ -50,11 +50,11 @@ class ModelTable:
     rows: tuple[ModelRow, ...]
 
     @classmethod
-    def of(cls, by_site: Mapping[str, Iterable[Cell]]) -> ModelTable | None:
+    def of(cls, by_site: Mapping[str, Iterable[SiteMetrics]]) -> ModelTable | None:
         """None without a figure. Models of one name with different weights get a row each."""
         told = [(site, cell) for site, cells in by_site.items() for cell in cells if cell.kind in _ORDER]
         is_crossed = any(cell.kind == MEMBER for _, cell in told)
-        models: dict[tuple[str, str, str], dict[str, Cell]] = {}
+        models: dict[tuple[str, str, str], dict[str, SiteMetrics]] = {}
         for site, cell in told:
             kind, owner = (MEMBER, site) if is_crossed and cell.kind == OWN else (cell.kind, cell.owner)
             key = (

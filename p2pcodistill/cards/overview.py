@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.cards.advice import Advice, difference_in_words
-from p2pcodistill.cards.card import Card, Gain, Scores, full_card, rounded
+from p2pcodistill.cards.card import Card, CardScores, Gain, full_card, rounded
 from p2pcodistill.cards.model_table import ModelTable
 from p2pcodistill.cards.notices import failure_in_words
 from p2pcodistill.core.telemetry.state.ending import tell_endings
@@ -81,7 +81,7 @@ def evidence_of(gain: Gain) -> str:
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class MemberOverview:
     """One member. Without a `card`, or without progress on it, there is only what this site has `seen` of it."""
 
     name: str
@@ -143,7 +143,7 @@ class Member:
         )
 
     @property
-    def scores(self) -> Scores | None:
+    def scores(self) -> CardScores | None:
         """Those on its card."""
         return self.card.scores if self.card else None
 
@@ -189,7 +189,7 @@ class Member:
 
 
 @dataclass(frozen=True, slots=True)
-class Contribution:
+class MemberContribution:
     """What a member has put into the global model: its steps, and its share of the weight of all."""
 
     name: str
@@ -203,8 +203,8 @@ class Overview:
 
     run: str
     site: str
-    members: tuple[Member, ...]
-    contributions: tuple[Contribution, ...]
+    members: tuple[MemberOverview, ...]
+    contributions: tuple[MemberContribution, ...]
     """Empty until the site has ended with a global model."""
     problems: tuple[str, ...]
     advice: Advice | None = None
@@ -233,7 +233,7 @@ class Overview:
         cards = {**cards, state.site: full_card(state, now_unix_s)}
         lost = cut_off(state, cards, now_unix_s)
         members = tuple(
-            Member(
+            MemberOverview(
                 name,
                 name == state.site,
                 card,
@@ -249,7 +249,9 @@ class Overview:
         end = state.global_model.finished if state.global_model else None
         steps, weights = (end.steps, end.weights) if end else ({}, {})
         total = sum(weights.values()) or 1.0
-        contributions = [Contribution(name, steps[name], weights.get(name, 0.0) / total) for name in weights]
+        contributions = [
+            MemberContribution(name, steps[name], weights.get(name, 0.0) / total) for name in weights
+        ]
         return cls(
             run,
             state.site,
@@ -420,7 +422,9 @@ def _lacks_baseline(state: SiteState) -> bool:
     return state.later_progress is None and (state.state in _AT_REST or not state.has_global_model)
 
 
-def _grouped(members: Iterable[Member], digest_on: Callable[[Card], str | None]) -> dict[str, list[str]]:
+def _grouped(
+    members: Iterable[MemberOverview], digest_on: Callable[[Card], str | None]
+) -> dict[str, list[str]]:
     names: dict[str, list[str]] = {}
     for member in members:
         if member.card and (digest := digest_on(member.card)):
@@ -428,11 +432,11 @@ def _grouped(members: Iterable[Member], digest_on: Callable[[Card], str | None])
     return names
 
 
-def _by_digest(members: Iterable[Member]) -> dict[str, list[str]]:
+def _by_digest(members: Iterable[MemberOverview]) -> dict[str, list[str]]:
     return _grouped(members, lambda card: card.progress.digest if card.progress else None)
 
 
-def _by_consensus(members: Iterable[Member]) -> dict[str, list[str]]:
+def _by_consensus(members: Iterable[MemberOverview]) -> dict[str, list[str]]:
     return _grouped(members, lambda card: card.progress.consensus if card.progress else None)
 
 
@@ -440,7 +444,7 @@ def _groups_in_words(groups: Mapping[str, Sequence[str]]) -> str:
     return "; ".join(f"{digest} at {', '.join(names)}" for digest, names in groups.items())
 
 
-def _problems(state: SiteState, members: Sequence[Member]) -> Iterable[str]:
+def _problems(state: SiteState, members: Sequence[MemberOverview]) -> Iterable[str]:
     site = state.site
     yield from tell_endings(site, state)
     yield from (f"{site} warns: {warning}" for warning in state.warnings)

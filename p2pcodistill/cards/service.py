@@ -23,7 +23,7 @@ from p2pcodistill.cards.card import (
 )
 from p2pcodistill.cards.config import CardsConfig
 from p2pcodistill.cards.overview import OLD_CARD_S, Overview
-from p2pcodistill.core.gossip.events import Declared
+from p2pcodistill.core.gossip.events import StatementDeclared
 from p2pcodistill.core.gossip.statements import Topic
 from p2pcodistill.core.node.process import Node
 from p2pcodistill.core.node.service import Service
@@ -148,7 +148,7 @@ class CardService(Service[NodeConfig, SiteState]):
         last = Card() if held is None else read_card(held)
         is_old = last.made_unix_s is not None and abs(now_s - last.made_unix_s) >= RENEWAL_S
         if is_old or last.model_copy(update={"made_unix_s": last.made_unix_s and card.made_unix_s}) != card:
-            await self.site.feed(Declared(TOPIC_NAME, card.encode()))
+            await self.site.feed(StatementDeclared(TOPIC_NAME, card.encode()))
 
     def page(self, node: Node[NodeConfig, SiteState]) -> str:
         """The federation as this site sees it now."""

@@ -30,7 +30,7 @@ from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS, Alphabet
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED
 from p2pcodistill.core.checkpoint.log import MAGIC as SPARSE_MAGIC
-from p2pcodistill.core.checkpoint.manifest import Manifest, Part, Version, digest_chunks
+from p2pcodistill.core.checkpoint.manifest import FramePart, Manifest, Version, digest_chunks
 from p2pcodistill.core.checkpoint.position import POSITION_BYTES
 from p2pcodistill.core.checkpoint.snapshot import METADATA, dtype_name
 from p2pcodistill.core.checkpoint.store.frame_files import read_manifest
@@ -310,7 +310,7 @@ def _decode_store(folder: Path, origin: str | None, max_bytes: int | None) -> tu
     for attempt in range(_MAX_ATTEMPTS):
         try:
             paths, last = _find_chain(store, origin)
-            if last.part is Part.WHOLE:
+            if last.part is FramePart.WHOLE:
                 return _decode_chain(paths, max_bytes), last.version
             return replace(
                 _decode_series(paths, max_bytes), step=last.version.step // last.stride

@@ -10,7 +10,12 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from p2pcodistill.core.checkpoint.fragments import cut_teacher, fragment_sizes, is_always_cut, owners_of
+from p2pcodistill.core.checkpoint.fragments import (
+    fragment_sizes,
+    is_always_fragmented,
+    owners_of,
+    split_teacher,
+)
 from p2pcodistill.core.group.host_memory import member_bytes, teacher_bytes
 from p2pcodistill.core.transport.rate_limit import MAX_FRAMES_PER_S
 from p2pcodistill.errors import ConfigError
@@ -51,7 +56,7 @@ _NODE_S_PER_BYTE = 2e-9
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class PlannedJob:
     """What each site trains, and on how many ranks. Raises ConfigError for numbers that are out of range."""
 
     trained: Mapping[str, int]
@@ -80,9 +85,9 @@ class Job:
     @property
     def fragments(self) -> list[int]:
         """The weights of each fragment."""
-        if self.has_global_model or not is_always_cut(self.num_trained):
+        if self.has_global_model or not is_always_fragmented(self.num_trained):
             return fragment_sizes(self.trained)
-        cut = cut_teacher(self.trained, dict.fromkeys(self.trained, _TEACHER_BYTES))
+        cut = split_teacher(self.trained, dict.fromkeys(self.trained, _TEACHER_BYTES))
         return [sum(self.trained[name] for name in names) for names in cut]
 
     @property
@@ -130,7 +135,7 @@ def even_tensors(num_weights: float) -> dict[str, int]:
 
 
 def plan(
-    job: Job, *, num_others: int, num_node_bytes: float, exchanges_s: Mapping[float, float]
+    job: PlannedJob, *, num_others: int, num_node_bytes: float, exchanges_s: Mapping[float, float]
 ) -> dict[str, Any]:
     """All figures as one JSON object.
 
@@ -164,13 +169,13 @@ def plan(
     }
 
 
-def _shortest_interval(job: Job, limits_s: Mapping[str, float]) -> dict[str, Any]:
+def _shortest_interval(job: PlannedJob, limits_s: Mapping[str, float]) -> dict[str, Any]:
     """The stages overlap, so the slowest counts."""
     slowest = max(limits_s, key=limits_s.__getitem__)
     return {"interval_s": limits_s[slowest] / job.busy_share, "limited_by": slowest}
 
 
-def _rank_s(job: Job, num_ranks: int, num_others: int, density: float | None = None) -> float:
+def _rank_s(job: PlannedJob, num_ranks: int, num_others: int, density: float | None = None) -> float:
     """The processor time of an exchange at the busiest of so many ranks."""
     num_owned = max(_owned(job, num_ranks))
     if job.has_global_model:
@@ -179,7 +184,7 @@ def _rank_s(job: Job, num_ranks: int, num_others: int, density: float | None = N
     return num_owned * (encoding_s + num_others * decoding_s)
 
 
-def _owned(job: Job, num_ranks: int) -> list[int]:
+def _owned(job: PlannedJob, num_ranks: int) -> list[int]:
     """The weights whose frames each rank makes."""
     fragments, owned = job.fragments, [0] * num_ranks
     for size, owner in zip(fragments, owners_of(fragments, num_ranks), strict=True):
@@ -188,7 +193,7 @@ def _owned(job: Job, num_ranks: int) -> list[int]:
 
 
 def advise(
-    job: Job, *, num_others: int, step_s: float, exchange_s: Callable[[float], float]
+    job: PlannedJob, *, num_others: int, step_s: float, exchange_s: Callable[[float], float]
 ) -> dict[str, Any]:
     """The interval and the density for pre-training, if an exchange with so many bits a weight takes `exchange_s`.
 
@@ -211,7 +216,7 @@ def _host_s_per_weight(density: float | None, num_others: int) -> float:
     return _SPARSE_HOST_S_PER_WEIGHT + num_further * _SPARSE_HOST_S_PER_FURTHER_MEMBER
 
 
-def _memory(job: Job, num_ranks: int, num_others: int) -> dict[str, Any]:
+def _memory(job: PlannedJob, num_ranks: int, num_others: int) -> dict[str, Any]:
     """Bytes at a site with so many ranks, without activations and libraries."""
     num_teachers = min(1, num_others) if job.has_global_model else num_others * (not job.averages)
     training = _TRAINED_BYTES * job.num_trained + _FROZEN_BYTES * job.num_frozen
@@ -232,7 +237,7 @@ def _memory(job: Job, num_ranks: int, num_others: int) -> dict[str, Any]:
 
 
 def _host_bytes(
-    job: Job, num_ranks: int, num_others: int, *, is_sharded: bool, is_sparse: bool = False
+    job: PlannedJob, num_ranks: int, num_others: int, *, is_sharded: bool, is_sparse: bool = False
 ) -> list[float]:
     """What the exchange takes at each rank."""
     fragments, averaging = job.fragments, _AVERAGING_BYTES if job.averages and num_others else 0

@@ -17,7 +17,7 @@ from typing import Any
 from p2pcodistill.cli.job_plan import (
     KEYFRAME_BYTES,
     USUAL_LINKS_MBIT,
-    Job,
+    PlannedJob,
     advise,
     contribution_bits,
     even_tensors,
@@ -164,7 +164,7 @@ def describe(options: argparse.Namespace) -> int:
     return 0
 
 
-def _assumed(options: argparse.Namespace) -> tuple[Assumptions, Job | None]:
+def _assumed(options: argparse.Namespace) -> tuple[Assumptions, PlannedJob | None]:
     bits = CODEC_BITS[options.codec] if options.bits is None else options.bits
     if options.codec == "adaptive" and options.bits is None:
         bits = adaptive_bits(
@@ -188,7 +188,7 @@ def _assumed(options: argparse.Namespace) -> tuple[Assumptions, Job | None]:
     trained = sizes if sizes and options.trained is None else even_tensors(assumptions.num_travelling)
     num_frozen = round(assumptions.num_parameters - assumptions.num_travelling)
     link = options.link_mbit, options.round_trip_ms
-    return assumptions, Job(trained, num_frozen, ranks, options.global_model, *link, options.average)
+    return assumptions, PlannedJob(trained, num_frozen, ranks, options.global_model, *link, options.average)
 
 
 def figures(topology: Topology, assumptions: Assumptions, *, averages: bool = False) -> dict[str, Any]:
@@ -233,7 +233,7 @@ def _busiest_bytes(facts: dict[str, Any]) -> float:
 
 
 def _job_figures(
-    topology: Topology, facts: dict[str, Any], job: Job, assumptions: Assumptions
+    topology: Topology, facts: dict[str, Any], job: PlannedJob, assumptions: Assumptions
 ) -> dict[str, Any]:
     """The plan of the job, and those of the `facts` that are different for a global model."""
     changed: dict[str, Any] = {}
@@ -349,7 +349,7 @@ def _teaching_rows(facts: dict[str, Any], assumptions: Assumptions, *, averages:
     return rows
 
 
-def _rows(facts: dict[str, Any], assumptions: Assumptions, job: Job | None) -> dict[str, str]:
+def _rows(facts: dict[str, Any], assumptions: Assumptions, job: PlannedJob | None) -> dict[str, str]:
     """What there is to say, by its heading."""
     slowest, interval_s = facts["slowest_link"], assumptions.interval_s
     has_global_model, averages = bool(job and job.has_global_model), bool(job and job.averages)
@@ -400,7 +400,7 @@ def _rows(facts: dict[str, Any], assumptions: Assumptions, job: Job | None) -> d
     return rows if job is None else rows | _job_rows(facts["job"], job, assumptions.step_s)
 
 
-def _job_rows(planned: dict[str, Any], job: Job, step_s: float) -> dict[str, str]:
+def _job_rows(planned: dict[str, Any], job: PlannedJob, step_s: float) -> dict[str, str]:
     largest = f"up to {_bytes(planned['largest_frame_bytes'])}"
     if planned["num_fragments"] > 1:
         largest += f", for one of {planned['num_fragments']:,} fragments"

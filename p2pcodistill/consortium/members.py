@@ -18,7 +18,7 @@ from p2pcodistill.core.config.strict import SiteName, StrictModel, parse_model
 from p2pcodistill.core.identity import PublicIdentity
 from p2pcodistill.core.transport.base import check_address
 from p2pcodistill.errors import AddressError, ConfigError, MalformedError
-from p2pcodistill.federated.global_model.config import Rollback
+from p2pcodistill.federated.global_model.config import RollbackConfig
 
 NEWER = "install_a_newer_p2pcodistill_to_read_this"
 """The key that gives the format of a list: 2 with retired members or handovers, 3 after a rollback, and 4 with a member
@@ -121,7 +121,7 @@ class MemberList(StrictModel):
     revoked: Annotated[tuple[Member, ...], Field(max_length=MAX_MEMBERS)] = ()
     retired: Annotated[tuple[Member, ...], Field(max_length=MAX_MEMBERS)] = ()
     handovers: Annotated[tuple[Handover, ...], Field(max_length=MAX_HANDOVERS)] = ()
-    start: Rollback | None = None
+    start: RollbackConfig | None = None
     """The last rollback. It is here, and not among the settings, so that it reaches all members by itself."""
 
     @model_validator(mode="after")

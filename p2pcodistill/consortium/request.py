@@ -22,7 +22,7 @@ _DOMAIN = b"p2pcodistill request 1\0"
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class AdmissionRequest:
     """`member` asks to be admitted to the run for which `terms_of` gives `terms`."""
 
     member: Member
@@ -47,7 +47,7 @@ def terms_of(run_file: RunFile) -> bytes:
     return bytes.fromhex(short_digest([str(run_file.listed.keys[0]), run_file.listed.settings]))
 
 
-def parse_requests(text: str) -> list[Request]:
+def parse_requests(text: str) -> list[AdmissionRequest]:
     """The requests in `text`, one after the other, however a mail program has wrapped and quoted them. Raises
     ConfigError."""
     before, *lines = tidy_key(text).split(PREFIX)
@@ -75,7 +75,7 @@ def is_unfinished(text: str) -> bool:
     return False
 
 
-def _parse(encoded: str, what: str) -> Request:
+def _parse(encoded: str, what: str) -> AdmissionRequest:
     if len(encoded) > MAX_REQUEST_CHARS:
         raise ConfigError(
             f"{what} is oversized: it has {len(encoded)} characters, and no site's has over {MAX_REQUEST_CHARS}"
@@ -92,4 +92,4 @@ def _parse(encoded: str, what: str) -> Request:
         raise ConfigError(f"{what} is incomplete, mistyped or forged: copy it again, in full") from None
     table = {"name": name, "public_identity": str(public), "address": address}
     table |= {"only_tests": True} if role == ONLY_TESTS else {"only_relays": role}
-    return Request(parse_model(Member, table, source=what), terms)
+    return AdmissionRequest(parse_model(Member, table, source=what), terms)

@@ -18,7 +18,7 @@ from p2pcodistill.cards.service import CardService
 from p2pcodistill.consortium.members import MemberList
 from p2pcodistill.consortium.membership import MembershipState
 from p2pcodistill.consortium.run_file import RunFile
-from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.config.roster import MemberStatus
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip.messages import Statement
 from p2pcodistill.core.gossip.protocol import Gossip
@@ -29,7 +29,7 @@ from p2pcodistill.core.node.membership.trust import Trust
 from p2pcodistill.core.node.process import Node
 from p2pcodistill.core.node.service import Service
 from p2pcodistill.core.telemetry.node_events import MembersChanged, Refused
-from p2pcodistill.core.transport.base import Cause, Closed, Opened, Received, Rejected, Stranger
+from p2pcodistill.core.transport.base import Closed, Opened, Received, RefusalCause, Rejected, UnknownKey
 from p2pcodistill.core.transport.dialling import PeerEndpoint
 from p2pcodistill.core.transport.lanes import CHECK_RUN
 from p2pcodistill.core.transport.zeromq import ZeroMQTransport
@@ -78,17 +78,17 @@ class MemberListService(Service[NodeConfig, SiteState]):
         if rejected.reason == UnknownPeerError.reason and self.awaited:
             return None  # the site is waiting to become known
         match rejected:
-            case Rejected(peer=str(peer), cause=Cause.DIGESTS_DIFFER):
+            case Rejected(peer=str(peer), cause=RefusalCause.DIGESTS_DIFFER):
                 self._disagreements.setdefault(peer, (time.monotonic(), rejected))
                 return None
-            case Rejected(peer=peer, cause=Cause.OWN_KEY_UNKNOWN):
+            case Rejected(peer=peer, cause=RefusalCause.OWN_KEY_UNKNOWN):
                 why = f"{peer} does not know our key: it has not got the newest list of members, or this site has not"
                 return replace(rejected, why=why)
-            case Rejected(cause=Stranger() as stranger):
+            case Rejected(cause=UnknownKey() as stranger):
                 return replace(rejected, why=self._describe(stranger))
         return rejected
 
-    def _describe(self, stranger: Stranger) -> str:
+    def _describe(self, stranger: UnknownKey) -> str:
         """Why `stranger` was refused, with whose key it has. The transport only knows the keys of today's peers."""
         listed = self.membership.listed
         for member in (*listed.revoked, *listed.retired):
@@ -119,9 +119,9 @@ class MemberListService(Service[NodeConfig, SiteState]):
             if name not in trust.plan.endpoints:
                 continue
             if is_kept:
-                await trust.distrust(name, Status.RETIRED)
+                await trust.distrust(name, MemberStatus.RETIRED)
             else:
-                await trust.distrust(name, Status.REVOKED, f"{listed.lead_name} has revoked it")
+                await trust.distrust(name, MemberStatus.REVOKED, f"{listed.lead_name} has revoked it")
         if found is None or restarts:
             trust.restart_node()
         else:
@@ -223,7 +223,7 @@ async def deliver(
 
 
 async def _take_turn(transport: ZeroMQTransport, protocol: Gossip) -> None:
-    event: gossip.Event
+    event: gossip.ProtocolEvent
     match await transport.receive():
         case Opened(peer):
             event = gossip.PeerOpened(peer)

@@ -16,7 +16,7 @@ from p2pcodistill.assembly.config.tasks import TaskConfig
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.topology.build import files_of
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.global_model.config import Rollback
+from p2pcodistill.federated.global_model.config import RollbackConfig
 from p2pcodistill.migrations.site_file import upgraded_settings
 
 TABLES = ("task", "training", "codistillation", "global_model", "sums", "frames")
@@ -79,7 +79,7 @@ def check_settings(settings: Mapping[str, Any], *, source: str) -> NodeConfig:
     config = parse_model(NodeConfig, table, source=source)
     if "run" not in settings:
         raise ConfigError(f"{source}: the key 'run' is missing")
-    for name, key in (*_CONSENT, *(("global_model", key) for key in Rollback.model_fields)):
+    for name, key in (*_CONSENT, *(("global_model", key) for key in RollbackConfig.model_fields)):
         if key in settings.get(name, {}):
             raise ConfigError(f"{source}: a run's file may not set {name}.{key}: remove it")
     if "study" in settings and "task" in settings:
@@ -219,7 +219,7 @@ def _is_open(settings: Mapping[str, Any], task: TaskConfig, table: str, key: str
         return key in task.not_of_the_model or key not in type(task).model_fields
     if table in ("global_model", "sums") and table not in settings:
         return False
-    if table == "global_model" and key in Rollback.model_fields:
+    if table == "global_model" and key in RollbackConfig.model_fields:
         return False
     return key in _OWN[table] or (key not in settings.get(table, {}) and key not in _SEEDS)
 

@@ -20,7 +20,7 @@ _UNLIMITED = -1
 """Lightning's value for `max_steps` and `max_epochs`."""
 
 
-class Budget:
+class LightningBudget:
     """Create it on every rank before the trainer resumes, since a checkpoint may lie beyond the trainer's limits."""
 
     def __init__(self, trainer: Trainer, codistiller: Codistiller) -> None:

@@ -27,7 +27,7 @@ from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.models.part import Published
 from p2pcodistill.core.strategies.divergence import may_checkpoint
 from p2pcodistill.errors import ConfigError, GroupError
-from p2pcodistill.lightning.budget import Budget
+from p2pcodistill.lightning.budget import LightningBudget
 from p2pcodistill.lightning.checkpoints import Checkpoints
 from p2pcodistill.lightning.ending import (
     end_training,
@@ -85,7 +85,7 @@ class Codistillation(Callback):  # type: ignore[misc]
         self._updates: Updates | None = None
         self._saved: Mapping[str, Any] = {}
         self._bracket: Bracket | None = None
-        self._budget: Budget | None = None
+        self._budget: LightningBudget | None = None
         self._validation: ValidationLoss | None = None
         self._step = 0
         self._checkpoints: Checkpoints | None = None
@@ -131,7 +131,7 @@ class Codistillation(Callback):  # type: ignore[misc]
             vars(self._codistiller)["loss"] = torch.compiler.disable(self._codistiller.loss)  # type: ignore[no-untyped-call]
         self._codistiller.sums.num_rows = self._options.get("weight")
         if self._codistiller.has_budget:
-            self._budget = Budget(trainer, self._codistiller)
+            self._budget = LightningBudget(trainer, self._codistiller)
 
     def on_train_start(self, trainer: Trainer, pl_module: LightningModule) -> None:
         if self._budget is not None:

@@ -14,7 +14,7 @@ from lightning.pytorch.callbacks import ModelCheckpoint
 from torch import Tensor, nn
 
 from p2pcodistill.codistiller import Codistiller
-from p2pcodistill.core.codistill.validations import Validation
+from p2pcodistill.core.codistill.validations import ValidationRecord
 from p2pcodistill.core.models.copying import copy_into, on_host
 from p2pcodistill.core.runfolder import KEPT_MODEL_FILE
 
@@ -32,7 +32,7 @@ class Checkpoints:
             for each in trainer.callbacks
         )
         self._best: tuple[str, float] | None = None
-        self._of_best: Validation | None = None
+        self._of_best: ValidationRecord | None = None
         self._best_step: int | None = None
 
     def note_saving(self) -> None:

@@ -16,7 +16,7 @@ from p2pcodistill.errors import ConfigError, DataError, RunFolderError
 from p2pcodistill.metrics.scores import few_rows_caveat
 from p2pcodistill.notebook.command import run_command
 from p2pcodistill.notebook.frames import Data
-from p2pcodistill.notebook.grid import Grid
+from p2pcodistill.notebook.grid import ResultTable
 from p2pcodistill.notebook.model import Model
 from p2pcodistill.notebook.settings import assignments_of, inline, path_of, pictures_here
 from p2pcodistill.own_model.recommendation import forget
@@ -113,7 +113,7 @@ class Comparison:
         if self._stored.log_losses:
             tables["log_loss"] = self._stored.log_losses
         table = tables[_one_of(tables, self.metric if metric is None else metric, "metric")]
-        return Grid("", "site", self._means(table, seed)).to_frame()
+        return ResultTable("", "site", self._means(table, seed)).to_frame()
 
     def model(self, arm: str = "global-model", site: object = None, *, seed: int | None = None) -> Model:
         """Load a model that the comparison has trained.
@@ -165,7 +165,7 @@ class Comparison:
             for row, by_arm in table.items()
         }
 
-    def _grid(self) -> Grid:
+    def _grid(self) -> ResultTable:
         stored, means = self._stored, self._means(self._stored.values, None)
         rows = {
             self._label(row): {
@@ -183,7 +183,7 @@ class Comparison:
         if few := [self._label(row) for row, count in stored.num_test_rows.items() if few_rows_caveat(count)]:
             notes.append(f"There are too few test rows for a reliable figure at {', '.join(few)}.")
         over = "one seed" if len(self.seeds) == 1 else f"mean of {len(self.seeds)} seeds"
-        return Grid(f"{self.metric.replace('_', ' ')} on the test rows ({over})", "site", rows, notes)
+        return ResultTable(f"{self.metric.replace('_', ' ')} on the test rows ({over})", "site", rows, notes)
 
     def __repr__(self) -> str:
         return str(self._grid())

@@ -33,7 +33,7 @@ def read_csv(path: Path, *, numbers_from: str | None = None) -> Any:
 
 
 @dataclass(frozen=True, slots=True)
-class Grid:
+class ResultTable:
     """`rows` has the cells of each row by its name, and then by column. `index` says what the rows are."""
 
     title: str

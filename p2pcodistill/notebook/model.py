@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.metrics.scores import Estimate, Scores, few_rows_caveat
 from p2pcodistill.notebook.frames import Data
-from p2pcodistill.notebook.grid import Grid, read_csv
+from p2pcodistill.notebook.grid import ResultTable, read_csv
 from p2pcodistill.notebook.settings import path_of
 from p2pcodistill.training.config.images import ImagesConfig
 from p2pcodistill.training.config.text_classification import TextClassificationConfig
@@ -52,13 +52,13 @@ class Evaluation:
         """
         return self._grid().to_frame()
 
-    def _grid(self) -> Grid:
+    def _grid(self) -> ResultTable:
         scores = self.scores
         rows = {
             name: {"value": of.value, "low": of.low, "high": of.high} for name, of in scores.metrics.items()
         }
         few = ", which are too few for reliable figures" if few_rows_caveat(scores.num_rows) else ""
-        return Grid(
+        return ResultTable(
             f"With 95 % confidence intervals, on {scores.num_rows:,} rows{few}", "metric", rows, scores.notes
         )
 

@@ -25,7 +25,7 @@ from p2pcodistill.core.telemetry.state.ending import tell_endings
 from p2pcodistill.errors import ConfigError, FolderInUseError, RunFolderError
 from p2pcodistill.notebook.command import run_command
 from p2pcodistill.notebook.frames import Data
-from p2pcodistill.notebook.grid import Grid, read_csv
+from p2pcodistill.notebook.grid import ResultTable, read_csv
 from p2pcodistill.notebook.model import Model
 from p2pcodistill.notebook.settings import assignments_of, path_of, pictures_here
 from p2pcodistill.own_model.recommendation import find_recommended, forget
@@ -106,7 +106,7 @@ class SiteRun:
         Raises:
             ConfigError: pandas is not installed.
         """
-        return Grid("", "model", self._figures()).to_frame()
+        return ResultTable("", "model", self._figures()).to_frame()
 
     def table_one(self) -> Any:
         """Table 1 of an exact regression, which describes the pooled rows of all sites.
@@ -136,14 +136,14 @@ class SiteRun:
             for name, loss in compared.losses.items()
         }
 
-    def _grid(self) -> Grid:
+    def _grid(self) -> ResultTable:
         scores, rows = self._state.scores, "validation rows"
         num_rows = scores.num_rows if scores.compared is None else scores.compared.num_rows
         if scores.compared is not None and scores.compared.num_folds:
             rows = f"rows, by {scores.compared.num_folds}-fold cross-validation"
         notes = [f"The {self.recommended} model is recommended here."] if self.recommended else []
         title = f"{self.name}, on its {f'{num_rows:,} ' if num_rows else ''}{rows}"
-        return Grid(title, "model", self._figures(), [*notes, *tell_endings(self.name, self._state)])
+        return ResultTable(title, "model", self._figures(), [*notes, *tell_endings(self.name, self._state)])
 
     def __repr__(self) -> str:
         return str(self._grid())

@@ -12,15 +12,15 @@ from p2pcodistill.cards.model_table import TABLE_FILE, ModelTable
 from p2pcodistill.core.files.spreadsheets import write_csv
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.results.events import LONE
-from p2pcodistill.results.status import Cell
+from p2pcodistill.results.status import SiteMetrics
 
-Cells: TypeAlias = Mapping[str, Sequence[Cell]]
+Cells: TypeAlias = Mapping[str, Sequence[SiteMetrics]]
 """What each site has tested in one run."""
 
 
 def mean_table(runs: Sequence[Cells]) -> ModelTable | None:
     """The means over `runs`. So that all cells are of the same runs, one that any run lacks is left out."""
-    found: dict[str, dict[tuple[str, str], dict[int, Cell]]] = {}
+    found: dict[str, dict[tuple[str, str], dict[int, SiteMetrics]]] = {}
     for index, run in enumerate(runs):
         for site, cells in run.items():
             of_site = found.setdefault(site, {})
@@ -34,7 +34,7 @@ def mean_table(runs: Sequence[Cells]) -> ModelTable | None:
     )
 
 
-def _mean(cells: Sequence[Cell]) -> Cell:
+def _mean(cells: Sequence[SiteMetrics]) -> SiteMetrics:
     figures: dict[str, float | None] = {}
     for name in cells[0].figures:
         values = [value for cell in cells if (value := cell.figures.get(name)) is not None]

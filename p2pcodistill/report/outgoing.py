@@ -137,7 +137,7 @@ def require_room_for_record(folder: Path) -> None:
 
 
 @dataclass
-class Sender:
+class SendingSite:
     """What the events so far say of the site and of whom it sends to."""
 
     site: str = ""
@@ -152,7 +152,7 @@ class Sender:
 
 def items_of(records: Iterable[Record]) -> Iterator[Item]:
     """What has left the site with these `records`."""
-    sender, num_rows, parts = Sender(), None, dict[str, list[ReportPart]]()
+    sender, num_rows, parts = SendingSite(), None, dict[str, list[ReportPart]]()
     past_end = None  # the last checkpoint may be numbered one past the last step
     for record in records:
         name = str(record.get("event"))
@@ -172,7 +172,7 @@ def items_of(records: Iterable[Record]) -> Iterator[Item]:
             case NodeStarted():
                 students = set(event.students if event.students or event.teachers else event.neighbours)
                 kind = Kind.CONTRIBUTION if event.has_global_model else Kind.FRAME
-                sender, num_rows = Sender(event.site, students, frame_kind=kind), None
+                sender, num_rows = SendingSite(event.site, students, frame_kind=kind), None
             case MemberTrustChanged(is_trusted=True):
                 sender.distrusted.discard(event.member)
             case MemberTrustChanged():

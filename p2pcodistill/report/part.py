@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from p2pcodistill.assembly.state import SiteState
     from p2pcodistill.core.telemetry.event import Event
     from p2pcodistill.report.history import SiteHistory
-    from p2pcodistill.report.outgoing import Item, Sender
+    from p2pcodistill.report.outgoing import Item, SendingSite
     from p2pcodistill.report.runs import Request
     from p2pcodistill.training.report import RegressionResults
 
@@ -50,7 +50,7 @@ class ReportPart:
         """A table of the model's coefficients, with its headings."""
         return []
 
-    def sent(self, event: Event, time_s: float, sender: Sender) -> Iterable[Item]:
+    def sent(self, event: Event, time_s: float, sender: SendingSite) -> Iterable[Item]:
         """What one of the feature's events says has left the site. It may also update `sender`."""
         return ()
 

@@ -10,9 +10,9 @@ from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.codec.measure import checksum_tensor
 from p2pcodistill.core.checkpoint.snapshot import own_names, own_tensors
+from p2pcodistill.core.distributed.full_tensors import LazyFullTensor, bytes_of, gather_to_rank0
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import is_sharded, to_local
-from p2pcodistill.core.distributed.whole import Whole, bytes_of, gathered
 from p2pcodistill.core.models.copying import in_training_mode
 from p2pcodistill.core.models.sharding import has_shards, reshard
 from p2pcodistill.results.weights import digest_of
@@ -50,10 +50,10 @@ def transient_buffers(model: nn.Module) -> dict[str, Tensor]:
 
 def checksum_of(tensor: Tensor) -> int:
     """Of this rank's part of a plain tensor; 0 for another one."""
-    return _checksum(tensor, Whole.of(to_local(tensor))) if is_plain(tensor) else 0
+    return _checksum(tensor, LazyFullTensor.of(to_local(tensor))) if is_plain(tensor) else 0
 
 
-def _checksum(tensor: Tensor, whole: Whole) -> int:
+def _checksum(tensor: Tensor, whole: LazyFullTensor) -> int:
     if not whole.numel():
         return 0
     if isinstance(tensor, nn.Parameter):
@@ -93,7 +93,7 @@ class Changes:
         with in_training_mode(model):
             tensors = {name: each for name, each in own_tensors(model) if is_watched(name, each)}
             sums = dict.fromkeys(tensors, 0)
-            with gathered(
+            with gather_to_rank0(
                 self._ranks, {name: each for name, each in tensors.items() if is_plain(each)}
             ) as wholes:
                 sums |= {name: _checksum(tensors[name], whole) for name, whole in (wholes or {}).items()}

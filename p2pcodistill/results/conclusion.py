@@ -12,12 +12,12 @@ from torch import Tensor, nn
 from torch.nn.modules.loss import _Loss
 
 from p2pcodistill.core.checkpoint.snapshot import own_tensors
-from p2pcodistill.core.codistill.ending import Conclusion
-from p2pcodistill.core.distributed.meeting import awaiting_rank_zero
+from p2pcodistill.core.codistill.finalization import FinalModelHandler
+from p2pcodistill.core.distributed.barriers import awaiting_rank_zero
 from p2pcodistill.core.models.copying import buffers_of
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.models.sharding import has_shards
-from p2pcodistill.core.strategies.averaging.batch_norm import share_statistics
+from p2pcodistill.core.strategies.averaging.batch_norm import broadcast_statistics
 from p2pcodistill.core.strategies.averaging.strategy import Averaging
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.strategies.divergence import has_diverged
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from p2pcodistill.federated.global_model.collaboration import GlobalModel
 
 
-class WriteAndTest(Conclusion):
+class WriteAndTest(FinalModelHandler):
     """The conclusion of the student of `context`, in the named `run`. All ranks make the same calls."""
 
     def __init__(
@@ -53,7 +53,7 @@ class WriteAndTest(Conclusion):
             self.only_tests, self.needs_others = self.cross_site.only_tests, True
 
     def note_update(self) -> None:
-        """See `Conclusion`."""
+        """See `FinalModelHandler`."""
         self._is_unsaved = True
 
     def recall(self, step: int) -> bool:
@@ -63,18 +63,18 @@ class WriteAndTest(Conclusion):
         return self.cross_site.recall(step, lambda: self.save_replaced(step))
 
     def restore(self, step: int) -> bool:
-        """See `Conclusion`."""
+        """See `FinalModelHandler`."""
         return self._kept.restore(step, self._global_digest, lambda: self.save_replaced(step))
 
     def save_after_error(self, step: int, error: str) -> None:
-        """See `Conclusion`. A launch that a global model has refused at its start must not replace the weights of one
+        """See `FinalModelHandler`. A launch that a global model has refused at its start must not replace the weights of one
         that has trained."""
         has_begun = self._global is None or self._global.has_counted or self._global.syncer.has_begun
         if self._take_unsaved() and has_begun:
             self._kept.unkept.save_after_error(step, error)
 
     def save_after_stop(self, step: int, *, is_checkpointed: bool) -> None:
-        """See `Conclusion`."""
+        """See `FinalModelHandler`."""
         if self._take_unsaved():
             if has_shards(self._context.model):
                 is_checkpointed = self._context.ranks.broadcast_object(is_checkpointed)
@@ -82,7 +82,7 @@ class WriteAndTest(Conclusion):
                 self._kept.unkept.save_after_stop(step)
 
     def save_replaced(self, step: int) -> None:
-        """See `Conclusion`."""
+        """See `FinalModelHandler`."""
         if self._take_unsaved():
             with awaiting_rank_zero(self._context.ranks, "replacing"):
                 self._kept.unkept.save_replaced(step)
@@ -100,15 +100,15 @@ class WriteAndTest(Conclusion):
         return self._global.result.digest if self._global.result else ""
 
     def diverged(self) -> list[str]:
-        """See `Conclusion`."""
+        """See `FinalModelHandler`."""
         return [] if self.cross_site is None else self.cross_site.diverged()
 
     def is_written(self, step: int) -> bool:
-        """See `Conclusion`."""
+        """See `FinalModelHandler`."""
         return self._kept.has_earlier_file(step)
 
     def write(self, step: int, *, has_changed: bool, is_partial: bool) -> bool:
-        """See `Conclusion`. A built-in task has written its model already."""
+        """See `FinalModelHandler`. A built-in task has written its model already."""
         kept, digest = self._kept, self._global_digest
         if kept.step != step and not self.only_tests:
             with awaiting_rank_zero(self._context.ranks):
@@ -122,12 +122,12 @@ class WriteAndTest(Conclusion):
         return self._kept.is_fixed
 
     def test(self, step: int) -> Iterator[None]:
-        """See `Conclusion`."""
+        """See `FinalModelHandler`."""
         context, cross_site, part = self._context, self.cross_site, self._context.teachers.student
         if cross_site is None and self.tester.test is None:
             return
         self.tester.begin()
-        share_statistics(context)
+        broadcast_statistics(context)
         if cross_site is not None and self.only_tests:
             context.report(EvaluatingStarted())
             yield from cross_site.evaluate(expects_consensus=False)
@@ -159,7 +159,7 @@ class WriteAndTest(Conclusion):
             and not (name in unchanged or name.endswith("num_batches_tracked"))
         }
 
-    def _describe(self, part: ModelPart, changed: dict[str, Tensor], step: int) -> weights.Header:
+    def _describe(self, part: ModelPart, changed: dict[str, Tensor], step: int) -> weights.WeightsHeader:
         context, finished = self._context, None if self._global is None else self._global.result
         digest = of_global = context.ranks.broadcast_object(finished and finished.digest)
         if not of_global:
@@ -171,7 +171,7 @@ class WriteAndTest(Conclusion):
             start = context.link.start.tell("file").tolist()
             averaged = self._averaging.trained_names()
             also = sorted(_also_learnt(part, changed, averaged))
-        return weights.Header(
+        return weights.WeightsHeader(
             digest=digest[: events.DIGEST_CHARS],
             kind="kept",
             run=self._run,

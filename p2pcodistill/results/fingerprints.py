@@ -16,8 +16,8 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.core.checkpoint.snapshot import dtype_name
+from p2pcodistill.core.distributed.full_tensors import LazyFullTensor
 from p2pcodistill.core.distributed.shards import values_at
-from p2pcodistill.core.distributed.whole import Whole
 from p2pcodistill.results.changes import is_plain
 from p2pcodistill.results.weights import NUM_SUMS, Fingerprint, digest_of
 
@@ -40,7 +40,7 @@ def is_packed(tensor: Tensor) -> bool:
     return hasattr(tensor, "quant_state") or not is_plain(tensor) or (is_weight and tensor.itemsize == 1)
 
 
-def fingerprint_of(tensor: Tensor, whole: Whole | None = None) -> Fingerprint | None:
+def fingerprint_of(tensor: Tensor, whole: LazyFullTensor | None = None) -> Fingerprint | None:
     """None if its numbers cannot be read. Without the `whole` of a sharded tensor, all ranks have to call this."""
     if nn.parameter.is_lazy(tensor) or tensor.is_meta or is_packed(tensor):
         return None
@@ -50,12 +50,12 @@ def fingerprint_of(tensor: Tensor, whole: Whole | None = None) -> Fingerprint | 
         return None
 
 
-def _fingerprint(tensor: Tensor, whole: Whole | None) -> Fingerprint:
+def _fingerprint(tensor: Tensor, whole: LazyFullTensor | None) -> Fingerprint:
     integers = []
     if tensor.layout != torch.strided:
         sparse = tensor.detach().to_sparse().coalesce()
-        integers, whole = [Whole.of(sparse.indices())], Whole.of(sparse.values())
-    whole, sums = whole or Whole.of(tensor), [0.0] * (1 + 2 * NUM_SUMS)
+        integers, whole = [LazyFullTensor.of(sparse.indices())], LazyFullTensor.of(sparse.values())
+    whole, sums = whole or LazyFullTensor.of(tensor), [0.0] * (1 + 2 * NUM_SUMS)
     if tensor.is_floating_point() or tensor.is_complex():
         sums = _sums(whole)
     else:
@@ -94,11 +94,11 @@ def has_samples(tensor: Tensor, samples: tuple[float, ...]) -> bool:
     return all(math.isclose(*pair, rel_tol=_ROUNDED, abs_tol=1e-6) for pair in pairs)
 
 
-def _as_int64(whole: Whole) -> Whole:
+def _as_int64(whole: LazyFullTensor) -> LazyFullTensor:
     return replace(whole, dtype=torch.int64, read=lambda start, stop: whole.read(start, stop).long())
 
 
-def _sums(whole: Whole) -> list[float]:
+def _sums(whole: LazyFullTensor) -> list[float]:
     """The sum of squares, and the weighted sums in both types. The numbers stay on their device."""
     total = torch.zeros(1 + 2 * NUM_SUMS, dtype=torch.float64, device="cpu")
     for index, span in enumerate(whole.spans(_PIECE // (1 + whole.dtype.is_complex))):

@@ -16,10 +16,10 @@ from pathlib import Path
 from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.snapshot import own_tensors
-from p2pcodistill.core.codistill.attempt import Attempt
+from p2pcodistill.core.codistill.attempt import TrainingAttempt
 from p2pcodistill.core.codistill.write_retries import WriteRetries
-from p2pcodistill.core.distributed.meeting import have_all_met
-from p2pcodistill.core.distributed.whole import Whole, require_room
+from p2pcodistill.core.distributed.barriers import try_barrier
+from p2pcodistill.core.distributed.full_tensors import LazyFullTensor, require_disk_space
 from p2pcodistill.core.group.host_memory import spare_bytes
 from p2pcodistill.core.models.copying import in_training_mode
 from p2pcodistill.core.models.sharding import has_shards
@@ -44,7 +44,7 @@ _WAITING: dict[KeptModel, None] = {}
 class _Deferred:
     """What the process `pid` has yet to write: the `copies`, or else the tensors of `model` with these `names`."""
 
-    header: weights.Header
+    header: weights.WeightsHeader
     model: nn.Module
     names: list[str]
     copies: dict[str, Tensor] | None
@@ -59,7 +59,7 @@ class KeptModel:
         self,
         context: Context,
         spec: ResultSpec | None,
-        attempt: Attempt,
+        attempt: TrainingAttempt,
         planned_steps: Callable[[], int],
         retries: WriteRetries,
         *,
@@ -73,7 +73,7 @@ class KeptModel:
         )
         self.unkept = UnkeptWeights(context, spec, self._reader, self._describe, retries)
         """Saves trained weights that do not go into this file."""
-        self._found: weights.Header | None = None
+        self._found: weights.WeightsHeader | None = None
         self._first_update: int | None = None
         self._has_room = self._is_new = self._has_saved = False
         self._is_intact: bool | None = None
@@ -91,7 +91,7 @@ class KeptModel:
     # --- the result of an earlier launch -------------------------------------------------------------------------------
 
     @property
-    def _earlier(self) -> weights.Header | None:
+    def _earlier(self) -> weights.WeightsHeader | None:
         """On rank 0: the header of that file, until this launch saves its own."""
         if self._has_saved or self._spec is None or self._context.ranks.rank:
             return None
@@ -165,7 +165,7 @@ class KeptModel:
         # Without a global model, a script may call `finish` on rank 0 alone.
         if self._spec is None or (
             global_digest is None
-            and not (self.attempt.is_resumed and have_all_met(ranks, context.teachers.device))
+            and not (self.attempt.is_resumed and try_barrier(ranks, context.teachers.device))
         ):
             return False
         if not ranks.broadcast_object(self.is_given_again(step, global_digest)):
@@ -239,8 +239,8 @@ class KeptModel:
         else:
             self._tell_success(saved)
 
-    def _describe(self, spec: ResultSpec, step: int) -> weights.Header:
-        return weights.Header(
+    def _describe(self, spec: ResultSpec, step: int) -> weights.WeightsHeader:
+        return weights.WeightsHeader(
             digest="0",
             kind="alone" if spec.is_alone else "kept",
             run=spec.run,
@@ -301,7 +301,9 @@ class KeptModel:
                     own_tensors(deferred.model)
                 )
                 names = [name for name in deferred.names if name in tensors and is_plain(tensors[name])]
-                contents = Contents({name: Whole.of(tensors[name]) for name in names}, deferred.header)
+                contents = Contents(
+                    {name: LazyFullTensor.of(tensors[name]) for name in names}, deferred.header
+                )
                 if contents.digest() != deferred.header.digest:
                     raise OSError(
                         "the disk was short at finish(), and the script has changed the weights since"
@@ -344,11 +346,11 @@ def _store(contents: Contents, path: Path, *, num_files: int, replaces_draft: bo
     """`write_result`, if the disk has room for so many such files."""
     for left in (*path.parent.glob(".*.part"), *path.parent.glob("cross-site/.*.part")):  # by a kill
         shutil.rmtree(left, ignore_errors=True)
-    require_room(path.parent, num_files * contents.num_bytes)
+    require_disk_space(path.parent, num_files * contents.num_bytes)
     return write_result(path, contents.save, replaces_draft=replaces_draft)
 
 
-def _holds(path: Path, header: weights.Header) -> bool:
+def _holds(path: Path, header: weights.WeightsHeader) -> bool:
     """Whether the file has this `header`, and is intact. Raises MalformedError."""
     file = weights.WeightsFile(path)
     return file.header == header and weights.digest_of(file.tensors.items()) == header.digest

@@ -15,7 +15,7 @@ from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.snapshot import own_names, own_state, own_tensors, unwrap
 from p2pcodistill.core.diagnostics import warn
-from p2pcodistill.core.distributed.whole import fill
+from p2pcodistill.core.distributed.full_tensors import fill_local_shard
 from p2pcodistill.core.models.copying import in_training_mode
 from p2pcodistill.core.models.sharding import reshard
 from p2pcodistill.core.words import some_of
@@ -116,7 +116,7 @@ class _Loading:
         self._require_same_rest()
         with torch.inference_mode():
             for name, source in self._sources.items():
-                fill(self._own[name], self._stored[source])
+                fill_local_shard(self._own[name], self._stored[source])
         self._load_buffers()
         if spared := self._spared & self._own.keys():
             warn(
@@ -138,7 +138,7 @@ class _Loading:
             own, last = self._transient.get(name), name.rpartition(".")[2]
             if own is not None and is_writable(own) and own.shape == stored.shape:
                 with torch.inference_mode():
-                    fill(own, stored)
+                    fill_local_shard(own, stored)
             elif (part := parts.get(name.removesuffix(last))) is not None and name not in self._own:
                 like = next(iter(self._own.values()), None) if own is None else own
                 values = stored.tensor().to("cpu" if like is None or like.is_meta else like.device)

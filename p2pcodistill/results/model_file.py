@@ -15,8 +15,8 @@ from typing import NamedTuple
 from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.snapshot import own_tensors
+from p2pcodistill.core.distributed.full_tensors import LazyFullTensor, gather_to_rank0
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.distributed.whole import Whole, gathered
 from p2pcodistill.core.models.copying import in_training_mode
 from p2pcodistill.core.models.garbage import without_collections
 from p2pcodistill.core.models.local import SMALL_BUFFER_BYTES
@@ -38,8 +38,8 @@ class UnwritableError(OSError):
 class Contents(NamedTuple):
     """Those of one file. The `header` has no digest yet."""
 
-    tensors: Mapping[str, Whole]
-    header: weights.Header
+    tensors: Mapping[str, LazyFullTensor]
+    header: weights.WeightsHeader
 
     @property
     def num_bytes(self) -> int:
@@ -66,7 +66,9 @@ class ModelReader:
         }
 
     @contextlib.contextmanager
-    def read(self, model: nn.Module, header: weights.Header, folder: Path) -> Iterator[Contents | None]:
+    def read(
+        self, model: nn.Module, header: weights.WeightsHeader, folder: Path
+    ) -> Iterator[Contents | None]:
         """On rank 0, for a file in `folder`. The other ranks have to call this if the model is sharded, and get None.
         Raises UnwritableError."""
         with in_training_mode(model), without_collections():
@@ -78,7 +80,7 @@ class ModelReader:
             if odd := [name for name in held if not is_plain(tensors[name])]:
                 raise UnwritableError(f"{min(odd)!r} is no plain tensor")
             plain = {name: tensors[name] for name in first_names.values() if is_plain(tensors[name])}
-            with gathered(self._ranks if has_shards(model) else Ranks(), plain) as wholes:
+            with gather_to_rank0(self._ranks if has_shards(model) else Ranks(), plain) as wholes:
                 if wholes is None:
                     yield None
                     return
@@ -103,7 +105,7 @@ class ModelReader:
                     },
                 }
                 stored = {name: _checked(name, tensors[name], wholes[name]) for name in sorted(held)}
-                stored |= {name: Whole.of(transient[name]) for name in buffers}
+                stored |= {name: LazyFullTensor.of(transient[name]) for name in buffers}
                 yield Contents(dict(sorted(stored.items())), header.model_copy(update=found))
 
     def _has_changed(self, name: str, buffer: Tensor) -> bool:
@@ -133,7 +135,7 @@ def _to_leave_out(tensors: Mapping[str, Tensor], unchanged: Collection[str]) -> 
     return left_out | large if num_bytes > max(_BASE_BYTES, sum(sizes.values()) - num_bytes) else left_out
 
 
-def _checked(name: str, tensor: Tensor, whole: Whole) -> Whole:
+def _checked(name: str, tensor: Tensor, whole: LazyFullTensor) -> LazyFullTensor:
     """A buffer may be infinite by design, as a mask is."""
     is_learnt = isinstance(tensor, nn.Parameter) or name.endswith(("running_mean", "running_var"))
     return whole.finite(name) if is_learnt else whole

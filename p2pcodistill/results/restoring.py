@@ -21,9 +21,16 @@ from torch import Tensor, nn
 from torch.fx import GraphModule
 from torch.nn.utils import parametrize
 
+from p2pcodistill.core.distributed.full_tensors import (
+    LazyFullTensor,
+    bytes_of,
+    file_backed,
+    fill_local_shard,
+    require_disk_space,
+    scatter_from_rank0,
+)
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import is_sharded, to_local
-from p2pcodistill.core.distributed.whole import Whole, bytes_of, fill, require_room, spread, stored
 from p2pcodistill.core.group.host_memory import spare_bytes
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.models.sharding import reshard
@@ -81,7 +88,7 @@ class Backup:
         is_small = room_bytes <= _SMALL_BYTES or not names
         if folder is not None and not is_small:
             try:
-                require_room(folder, room_bytes)
+                require_disk_space(folder, room_bytes)
                 return self._write(names, tempfile.TemporaryFile(dir=folder))
             except OSError:
                 with contextlib.suppress(OSError):
@@ -92,8 +99,10 @@ class Backup:
         self._file.enter_context(file)
         values = {}
         for name in names:
-            whole = Whole.of(to_local(self._tensors[name].tensor))
-            values[name] = stored(lambda: contextlib.nullcontext(file), file.tell(), whole.dtype, whole.shape)
+            whole = LazyFullTensor.of(to_local(self._tensors[name].tensor))
+            values[name] = file_backed(
+                lambda: contextlib.nullcontext(file), file.tell(), whole.dtype, whole.shape
+            )
             file.writelines(bytes_of(piece).numpy().data for piece in whole.pieces())
         file.flush()
         for name, each in values.items():
@@ -119,7 +128,9 @@ class Backup:
             for name in itertools.compress(self._common, wanted):
                 memory = self._common[name]
                 with contextlib.suppress(RuntimeError), torch.inference_mode():
-                    spread(memory, None if self._ranks.rank else Whole.of(memory), self._ranks)
+                    scatter_from_rank0(
+                        memory, None if self._ranks.rank else LazyFullTensor.of(memory), self._ranks
+                    )
             lost = {
                 name for name in lost if name not in self._common or not self._tensors[name].is_as_before()
             }
@@ -173,7 +184,7 @@ class _TensorBackup:
     def __init__(self, tensor: Tensor) -> None:
         self.tensor, self._requires_grad = tensor, tensor.requires_grad
         self.memory = tensor.data if is_plain(tensor) and not is_sharded(tensor) else None
-        self.values: Whole | None = None
+        self.values: LazyFullTensor | None = None
         self.mark, self._gradient = self._take_mark(), None
         if tensor.is_leaf:  # out of reach of a cast, and of a backward pass
             self._gradient, tensor.grad = tensor.grad, None
@@ -192,9 +203,11 @@ class _TensorBackup:
                 tensor.requires_grad_(self._requires_grad)
             if tensor.is_leaf:
                 tensor.grad = self._gradient
-            if values is not None and not _are_equal(values, Whole.of(local := to_local(tensor).data)):
+            if values is not None and not _are_equal(
+                values, LazyFullTensor.of(local := to_local(tensor).data)
+            ):
                 with torch.inference_mode():
-                    fill(local, values)
+                    fill_local_shard(local, values)
         except RuntimeError, OSError:
             return False
         return self.is_as_before()
@@ -203,5 +216,5 @@ class _TensorBackup:
         return self._take_mark() == self.mark
 
 
-def _are_equal(one: Whole, other: Whole) -> bool:
+def _are_equal(one: LazyFullTensor, other: LazyFullTensor) -> bool:
     return all(map(torch.equal, map(bytes_of, one.pieces()), map(bytes_of, other.pieces()), strict=False))

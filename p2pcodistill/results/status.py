@@ -25,7 +25,7 @@ from p2pcodistill.results.events import (
 
 
 @dataclass(frozen=True, slots=True)
-class Cell:
+class SiteMetrics:
     """The `figures` of one model at one site. The fields are those of `ModelTested`; None is an undefined figure."""
 
     kind: str
@@ -39,14 +39,14 @@ class Cell:
 class ResultStatus(CoreState):
     """The part of a site's state that concerns its result and `test=`. Models go by `model_in_words`."""
 
-    tested: dict[str, Cell] = field(default_factory=dict)
+    tested: dict[str, SiteMetrics] = field(default_factory=dict)
     untested: dict[str, ModelNotTested] = field(default_factory=dict)
     kept_model: ModelSaved | None = None
     unsaved_model: ModelNotSaved | None = None
     set_aside: WeightsSetAside | None = None
     """The last weights that were no result, since the node has started; None once a later launch has made up for them."""
     testing_members: tuple[str, ...] = ()
-    _of_last_launch: tuple[dict[str, Cell], ModelSaved | None, ModelNotSaved | None] | None = None
+    _of_last_launch: tuple[dict[str, SiteMetrics], ModelSaved | None, ModelNotSaved | None] | None = None
 
     def take(self, event: Event) -> None:
         """See `CoreState`."""
@@ -62,7 +62,7 @@ class ResultStatus(CoreState):
                 self.tested, self.kept_model, self.unsaved_model = self._of_last_launch
             case ModelTested(kind, owner):
                 self.untested.pop(model := model_in_words(kind, owner), None)
-                self.tested[model] = Cell(kind, owner, event.digest, event.num_rows, {**event.figures})
+                self.tested[model] = SiteMetrics(kind, owner, event.digest, event.num_rows, {**event.figures})
             case ModelNotTested(kind, owner):
                 self.tested.pop(model := model_in_words(kind, owner), None)
                 self.untested[model] = event
@@ -88,7 +88,7 @@ class ResultStatus(CoreState):
             self.kept_model = replace(kept, path=str(folder / Path(kept.path).name))
 
     @property
-    def own_test(self) -> Cell | None:
+    def own_test(self) -> SiteMetrics | None:
         """Of the model with which the script has ended."""
         return self.tested.get(model_in_words(OWN, "")) or self.tested.get(model_in_words(GLOBAL, ""))
 
@@ -107,7 +107,7 @@ def figure_in_words(value: float | None) -> str:
     return f"{value:.4f}" if is_share else f"{value:#.4g}".rstrip(".")
 
 
-def result_news(event: Cell | ModelSaved | ModelTested | ModelNotTested) -> str:
+def result_news(event: SiteMetrics | ModelSaved | ModelTested | ModelNotTested) -> str:
     """What follows the site's name."""
     match event:
         case ModelNotTested():

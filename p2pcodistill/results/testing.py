@@ -10,10 +10,10 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias
 
 import torch
 
-from p2pcodistill.core.codistill.attempt import Attempt
+from p2pcodistill.core.codistill.attempt import TrainingAttempt
 from p2pcodistill.core.codistill.write_retries import WriteRetries
 from p2pcodistill.core.diagnostics import note
-from p2pcodistill.core.distributed.meeting import has_any_failed
+from p2pcodistill.core.distributed.barriers import has_any_failed
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.copying import in_eval_mode, same_random_numbers
 from p2pcodistill.core.models.part import ModelPart
@@ -63,7 +63,7 @@ class Testing:
         """On every rank: raise ConfigError if the site could not take its part after training, and `warn` of a gap."""
 
     def across_sites(
-        self, context: Context, attempt: Attempt, tester: Tester, retries: WriteRetries
+        self, context: Context, attempt: TrainingAttempt, tester: Tester, retries: WriteRetries
     ) -> CrossSite | None:
         """What exchanges the kept models with the members, and tests theirs."""
         return None

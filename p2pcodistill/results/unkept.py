@@ -14,7 +14,7 @@ from pathlib import Path
 from p2pcodistill.core.codistill.write_retries import WriteRetries
 from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE
 from p2pcodistill.core.diagnostics import note
-from p2pcodistill.core.distributed.whole import require_room
+from p2pcodistill.core.distributed.full_tensors import require_disk_space
 from p2pcodistill.core.models.sharding import has_shards
 from p2pcodistill.core.runfolder import INTERRUPTED_MODEL_FILE, KEPT_MODEL_FILE, REPLACED_MODEL_FILE
 from p2pcodistill.core.strategies.base import Context
@@ -33,7 +33,7 @@ class UnkeptWeights:
         context: Context,
         spec: ResultSpec | None,
         reader: ModelReader,
-        describe: Callable[[ResultSpec, int], weights.Header],
+        describe: Callable[[ResultSpec, int], weights.WeightsHeader],
         retries: WriteRetries,
     ) -> None:
         self._context, self._spec, self._reader = context, spec, reader
@@ -86,7 +86,7 @@ class UnkeptWeights:
 
     def _replace(self, contents: Contents, path: Path) -> bool:
         """It does not wait for the disk: the script has yet to save its own checkpoint, or to show its exception."""
-        require_room(path.parent, contents.num_bytes)
+        require_disk_space(path.parent, contents.num_bytes)
         contents.save(path)
         return True
 
@@ -97,7 +97,7 @@ class UnkeptWeights:
                 return False
 
         def write() -> None:
-            require_room(path.parent, contents.num_bytes)
+            require_disk_space(path.parent, contents.num_bytes)
             write_result(path, contents.save)
 
         self._retries(path, write)

@@ -23,8 +23,13 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.base_tag import BaseTag
 from p2pcodistill.core.checkpoint.snapshot import Schema, dtype_name
 from p2pcodistill.core.config.strict import StrictModel
+from p2pcodistill.core.distributed.full_tensors import (
+    LazyFullTensor,
+    bytes_of,
+    file_backed,
+    scatter_from_rank0,
+)
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.distributed.whole import Whole, bytes_of, spread, stored
 from p2pcodistill.core.files.atomic import replacing, sync
 from p2pcodistill.core.files.private import FOLDER_MODE
 from p2pcodistill.core.models.copying import in_training_mode
@@ -62,7 +67,7 @@ class Fingerprint(StrictModel):
     float16: _Sums
 
 
-class Header(StrictModel, extra="ignore"):
+class WeightsHeader(StrictModel, extra="ignore"):
     """What a file says of its tensors."""
 
     digest: Annotated[str, Field(pattern=f"^[0-9a-f]{{1,{DIGEST_CHARS}}}$")]
@@ -100,7 +105,7 @@ class Header(StrictModel, extra="ignore"):
     also_averaged: tuple[str, ...] = ()
     """Its complex weights and moving averages. They are apart, since 0.8.0 would drop imaginary parts."""
     start: tuple[float, ...] = ()
-    """As `Start.describe` gives it."""
+    """As `InitFingerprint.describe` gives it."""
     marks: tuple[str, ...] = ()
     """The names of the empty tensors that the schema has beside the model's own."""
     aliases: dict[str, str] = Field(default_factory=dict)
@@ -117,7 +122,7 @@ class WeightsFile:
                 self._inode = os.fstat(file.fileno()).st_ino
                 listed = json.loads(file.read(int.from_bytes(file.read(_LENGTH_BYTES), "little")))
                 offset = file.tell()
-            self.header = header = Header.model_validate_json(listed.pop("__metadata__")[_KEY])
+            self.header = header = WeightsHeader.model_validate_json(listed.pop("__metadata__")[_KEY])
             pairs = {*header.pairs}
             self.tensors = {name: self._whole(listed[name], offset, name in pairs) for name in sorted(listed)}
         except SafetensorError, OSError, LookupError, ValueError, TypeError, RuntimeError:
@@ -127,13 +132,13 @@ class WeightsFile:
         specs += [(name, "uint8", (0,)) for name in header.marks if name.startswith(f"{_KEY}.")]
         self.schema = Schema.of(specs, header.aliases, BaseTag.from_bytes(bytes.fromhex(header.base_tag)))
 
-    def _whole(self, entry: dict[str, Any], offset: int, is_pair: bool) -> Whole:
+    def _whole(self, entry: dict[str, Any], offset: int, is_pair: bool) -> LazyFullTensor:
         dtype, shape = _DTYPES[entry["dtype"]], entry["shape"]
         if entry["dtype"] == "F4":
             shape[-1] //= 2
         like = torch.empty(shape, dtype=dtype, device="meta")  # refuses what no tensor can be
         like = torch.view_as_complex(like) if is_pair else like
-        return stored(self._open, offset + entry["data_offsets"][0], like.dtype, tuple(like.shape))
+        return file_backed(self._open, offset + entry["data_offsets"][0], like.dtype, tuple(like.shape))
 
     @contextlib.contextmanager
     def _open(self) -> Iterator[BinaryIO]:
@@ -147,11 +152,15 @@ class WeightsFile:
 
 
 def save(
-    tensors: Mapping[str, Tensor | Whole], header: Header, path: Path, *, with_digest: bool = False
+    tensors: Mapping[str, Tensor | LazyFullTensor],
+    header: WeightsHeader,
+    path: Path,
+    *,
+    with_digest: bool = False,
 ) -> None:
     """Replace `path`, all or nothing. `with_digest`, the header gets the `digest_of` the tensors, sorted by name. Each is
     read once. Raises OSError, and what their readers raise."""
-    wholes = {name: Whole.of(tensors[name]) for name in sorted(tensors)}
+    wholes = {name: LazyFullTensor.of(tensors[name]) for name in sorted(tensors)}
     pairs = tuple(name for name in tensors if wholes[name].dtype in _PAIRS)
     header = header.model_copy(
         update={"pairs": pairs, "digest": "0" * DIGEST_CHARS if with_digest else header.digest}
@@ -185,7 +194,7 @@ def save(
     sync(path.parent)
 
 
-def _layout(wholes: Mapping[str, Whole]) -> dict[str, dict[str, Any]]:
+def _layout(wholes: Mapping[str, LazyFullTensor]) -> dict[str, dict[str, Any]]:
     """What a file lists of tensors that are sorted by name."""
     by_dtype: dict[torch.dtype, list[str]] = {dtype: [] for dtype in _CODES}
     for name, whole in wholes.items():
@@ -203,23 +212,23 @@ def _layout(wholes: Mapping[str, Whole]) -> dict[str, dict[str, Any]]:
     return listed
 
 
-def _head(listed: Mapping[str, Any], header: Header) -> bytes:
+def _head(listed: Mapping[str, Any], header: WeightsHeader) -> bytes:
     metadata = {"__metadata__": {_KEY: header.model_dump_json(exclude_defaults=True)}}
     text = json.dumps({**metadata, **listed}, ensure_ascii=False, separators=(",", ":")).encode()
     text += b" " * (-len(text) % _LENGTH_BYTES)
     return len(text).to_bytes(_LENGTH_BYTES, "little") + text
 
 
-def digest_of(tensors: Iterable[tuple[str, Tensor | Whole]]) -> str:
+def digest_of(tensors: Iterable[tuple[str, Tensor | LazyFullTensor]]) -> str:
     """A short hash of the names and bits of these tensors."""
     hashed = blake3()
     for name, tensor in tensors:
-        for _ in _hashing(name, Whole.of(tensor), hashed):
+        for _ in _hashing(name, LazyFullTensor.of(tensor), hashed):
             pass
     return hashed.hexdigest()[:DIGEST_CHARS]
 
 
-def _hashing(name: str, whole: Whole, hashed: blake3 | None) -> Iterator[memoryview]:
+def _hashing(name: str, whole: LazyFullTensor, hashed: blake3 | None) -> Iterator[memoryview]:
     """The bytes of each piece."""
     if hashed is not None:
         hashed.update(f"{name} {whole.dtype} {[*whole.shape]}\0".encode())
@@ -240,7 +249,7 @@ def load(part: ModelPart, file: WeightsFile | None, ranks: Ranks) -> None:
             if name not in own:
                 continue
             try:
-                spread(own[name], None if file is None else file.tensors[name], ranks)
+                scatter_from_rank0(own[name], None if file is None else file.tensors[name], ranks)
             except MalformedError as error:
                 failure = str(error)
     if failure := ranks.broadcast_object(failure):

@@ -12,12 +12,12 @@ from typing import Any
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.log import CHECKPOINT, LogFrame
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
-from p2pcodistill.core.codistill.exchange import Exchange, Inbox
+from p2pcodistill.core.codistill.exchange import Exchange, ExchangeInbox
 from p2pcodistill.core.config.codistillation import FramesConfig
+from p2pcodistill.core.series.decoding import ChainDecoder
 from p2pcodistill.core.series.encoding import Series
-from p2pcodistill.core.series.following import Follower
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import FramePublished
 from p2pcodistill.core.telemetry.training_events import SnapshotSkipped
@@ -66,7 +66,7 @@ class _MemoryExchange:
         self._teachers = teachers
         self._frames, self._encoder = frames, FrameEncoder(frames)
         self._incarnation = 1 + max((file.incarnation for file in board.chains.get(student, ())), default=0)
-        self._followers: dict[str, Follower] = {}
+        self._followers: dict[str, ChainDecoder] = {}
         self._on_event = on_event
         self._chains: dict[str, dict[ChainFile, bytes]] = {}
         self._after_close: Callable[[], None] = lambda: None
@@ -89,22 +89,24 @@ class _MemoryExchange:
         kind = "keyframe" if frame.base_step is None else "delta"
         self.report(FramePublished(0, frame.step, kind, frame.num_bytes, frame.num_fp16_bytes))
 
-    def inbox(self) -> Inbox:
+    def inbox(self) -> ExchangeInbox:
         newest = self._board.newest
         self._offered = {teacher: newest[teacher] for teacher in self._teachers if teacher in newest}
-        offers = {teacher: Offer(teacher, 0, held.step, "", ()) for teacher, held in self._offered.items()}
+        offers = {
+            teacher: CheckpointOffer(teacher, 0, held.step, "", ()) for teacher, held in self._offered.items()
+        }
         self._chains = {
             teacher: self._board.chains[teacher] for teacher in self._followers.keys() & self._board.chains
         }
         if self._student in self._board.checkpoints:
             self._chains[CHECKPOINT] = self._board.checkpoints[self._student]
         for teacher, files in ((teacher, tuple(chain)) for teacher, chain in self._chains.items()):
-            offers[teacher] = Offer(
+            offers[teacher] = CheckpointOffer(
                 teacher, *files[-1].version, "", files, is_log=teacher in self._board.logs
             )
-        return Inbox(offers)
+        return ExchangeInbox(offers)
 
-    def prepare(self, offer: Offer) -> Future[Reference]:
+    def prepare(self, offer: CheckpointOffer) -> Future[Reference]:
         future: Future[Reference] = Future()
         if not offer.frames:
             future.set_result(self._offered[offer.teacher])
@@ -134,7 +136,10 @@ class _MemoryExchange:
         self._board.chains[self._student] = self._board.chains.get(self._student, {}) | {file: frame.data}
 
     def read(
-        self, offer: Offer, files: Sequence[ChainFile], take: Callable[[ChainFile, memoryview], None]
+        self,
+        offer: CheckpointOffer,
+        files: Sequence[ChainFile],
+        take: Callable[[ChainFile, memoryview], None],
     ) -> Future[None]:
         for file in files:
             take(file, memoryview(self._chains[offer.teacher][file]))
@@ -145,7 +150,7 @@ class _MemoryExchange:
     def store_checkpoint(self, frames: Iterable[LogFrame]) -> None:
         self._board.checkpoints[self._student] = {ChainFile(0, each.step, ""): each.data for each in frames}
 
-    def follow_with(self, make_follower: Callable[..., Follower]) -> None:
+    def follow_with(self, make_follower: Callable[..., ChainDecoder]) -> None:
         self._make_follower = make_follower
         self._followers = {teacher: make_follower(max_bytes=sys.maxsize) for teacher in self._teachers}
 

@@ -35,7 +35,7 @@ from torch import nn
 from p2pcodistill.assembly.config import FormerMembers
 from p2pcodistill.assembly.joining import Join, make_codistiller
 from p2pcodistill.codistiller import Codistiller
-from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.checkpoint.offer import CheckpointOffer
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.group.link_messages import NodeOrder, StopRequested
 from p2pcodistill.core.topology.flooded import FloodedTopology
@@ -264,7 +264,7 @@ class _Hooks(NamedTuple):
 
 
 class _TrainingRanks:
-    """The `Ranks` of a site with a student that really trains."""
+    """The `VirtualRanks` of a site with a student that really trains."""
 
     def __init__(
         self,
@@ -299,11 +299,11 @@ class _TrainingRanks:
 
     @property
     def num_steps(self) -> int:
-        """See `virtual.ranks.Ranks`."""
+        """See `virtual.ranks.VirtualRanks`."""
         return self._codistiller.num_steps if self._codistiller is not None else 0
 
-    def launch(self, offers: Sequence[Offer]) -> None:
-        """See `virtual.ranks.Ranks`."""
+    def launch(self, offers: Sequence[CheckpointOffer]) -> None:
+        """See `virtual.ranks.VirtualRanks`."""
         self.num_launches += 1
         self._on_stopped = None
         self.has_finished = self._has_updated_last = False
@@ -338,11 +338,11 @@ class _TrainingRanks:
         return FormerMembers(revoked=revoked, retired=retired, withdrawals=revoked)
 
     def kill(self) -> None:
-        """See `virtual.ranks.Ranks`."""
+        """See `virtual.ranks.VirtualRanks`."""
         self.num_launches += 1
 
     def leave(self, done: Callable[[], None]) -> None:
-        """See `virtual.ranks.Ranks`. The student finds out through `Codistiller.stop_requested`."""
+        """See `virtual.ranks.VirtualRanks`. The student finds out through `Codistiller.stop_requested`."""
         if self._exchange is None or self.has_finished:
             done()
         else:
@@ -350,20 +350,20 @@ class _TrainingRanks:
             self._on_stopped = done
 
     def obey(self, order: NodeOrder) -> None:
-        """See `virtual.ranks.Ranks`."""
+        """See `virtual.ranks.VirtualRanks`."""
         if self._exchange is not None:
             self._exchange.obey(order)
 
     def forget(self) -> None:
-        """See `virtual.ranks.Ranks`."""
+        """See `virtual.ranks.VirtualRanks`."""
         self._hooks.forget(self._name)
 
     def slow_down(self, factor: float) -> None:
-        """See `virtual.ranks.Ranks`. Takes effect after the current step."""
+        """See `virtual.ranks.VirtualRanks`. Takes effect after the current step."""
         self._factor = factor
 
     def corrupt(self) -> None:
-        """See `virtual.ranks.Ranks`."""
+        """See `virtual.ranks.VirtualRanks`."""
         if self._exchange is not None:
             self._exchange.ruin = torch.Generator().manual_seed(self._seed)
 

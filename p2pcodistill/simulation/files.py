@@ -45,7 +45,7 @@ from p2pcodistill.core.runfolder import SCENARIO_FILE
 from p2pcodistill.core.topology.build import files_of, map_files
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.simulation.data import ScenarioText, task_of_site
-from p2pcodistill.simulation.jobs import Job, SiteRun, seeded_training
+from p2pcodistill.simulation.jobs import ArmSiteRun, Job, seeded_training
 from p2pcodistill.simulation.loopback import member_at
 from p2pcodistill.simulation.scenario.model import DATA_KEYS_OF_TEXT, DECIDED_BY_SIMULATION, ScenarioConfig
 from p2pcodistill.simulation.scenario.script import script_group
@@ -269,7 +269,7 @@ def _device(scenario: ScenarioConfig) -> str:
 
 
 def _node_config(
-    site: SiteRun,
+    site: ArmSiteRun,
     members: list[PeerConfig],
     job: Job,
     scenario: ScenarioConfig,
@@ -330,7 +330,7 @@ def _node_config(
     )
 
 
-def _training_of(site: SiteRun, job: Job, scenario: ScenarioConfig) -> TrainingConfig:
+def _training_of(site: ArmSiteRun, job: Job, scenario: ScenarioConfig) -> TrainingConfig:
     training = seeded_training(scenario.training, job.arm, job.seed, scenario.codistillation.averaging_share)
     if job.arm.initialisation != "different":
         return training
@@ -340,6 +340,6 @@ def _training_of(site: SiteRun, job: Job, scenario: ScenarioConfig) -> TrainingC
     return training.model_copy(update={"initialisation_seed": seed})
 
 
-def _start_of(site: SiteRun, scenario: ScenarioConfig) -> str:
+def _start_of(site: ArmSiteRun, scenario: ScenarioConfig) -> str:
     joins = [fault for fault in scenario.faults if fault.kind == "join" and site.name in fault.sites]
     return joins[0].start if joins else "fresh"

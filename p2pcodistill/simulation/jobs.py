@@ -23,7 +23,7 @@ _TEACHER_COST = 1 / 3
 
 
 @dataclass(frozen=True, slots=True)
-class SiteRun:
+class ArmSiteRun:
     """One site in one arm under one seed. `shards` are the sites whose data it trains on."""
 
     name: str
@@ -39,7 +39,7 @@ class Job:
 
     arm: ArmConfig
     seed: int
-    sites: tuple[SiteRun, ...]
+    sites: tuple[ArmSiteRun, ...]
     num_ranks_per_site: int
     num_threads: int
     cost: float
@@ -82,7 +82,7 @@ def make_jobs(scenario: ScenarioConfig) -> list[Job]:
     group = scenario.group.with_exported_threads() if scenario.has_script else scenario.group
     for seed in scenario.seeds:
         for arm in scenario.arms:
-            sites = {name: SiteRun(name, scenario.shards_of(arm, name)) for name in scenario.sites_of(arm)}
+            sites = {name: ArmSiteRun(name, scenario.shards_of(arm, name)) for name in scenario.sites_of(arm)}
             components = scenario.components_of(arm)
             match arm.of_kind.sites:
                 case "together":
@@ -90,7 +90,7 @@ def make_jobs(scenario: ScenarioConfig) -> list[Job]:
                 case "apart":
                     parts = [(site,) for site in sites.values()]
                 case "one":
-                    parts = [(SiteRun(POOLED_SITE, scenario.pool_of(arm)),)]
+                    parts = [(ArmSiteRun(POOLED_SITE, scenario.pool_of(arm)),)]
             cost = _cost(scenario, arm)
             jobs += [
                 Job(

@@ -36,7 +36,13 @@ from p2pcodistill.simulation.jobs import Job, make_jobs
 from p2pcodistill.simulation.processes.clocks import put_right
 from p2pcodistill.simulation.processes.job_run import expected_to_finish, failure
 from p2pcodistill.simulation.report.arm_figures import arm_figures
-from p2pcodistill.simulation.report.comparison import Comparison, arms_table, claims_table, compare, markdown
+from p2pcodistill.simulation.report.comparison import (
+    ArmComparison,
+    arms_table,
+    claims_table,
+    compare,
+    markdown,
+)
 from p2pcodistill.simulation.report.synthetic import SyntheticResult, summarise_synthetic, synthetic_table
 from p2pcodistill.simulation.run_record import describe_changes, read_run_record, read_shared_files
 from p2pcodistill.simulation.scenario.arms import ArmConfig
@@ -186,7 +192,7 @@ def _recommend(scenario: ScenarioConfig, summary: Summary, arms: Sequence[ArmRes
 
 
 def _screen_of_arms(
-    scenario: ScenarioConfig, summary: Summary, comparison: Comparison | None, *, is_complete: bool
+    scenario: ScenarioConfig, summary: Summary, comparison: ArmComparison | None, *, is_complete: bool
 ) -> tuple[list[RenderableType], list[str]]:
     """The tables and sentences of the last screen."""
     told = story(summary) if is_complete else []
@@ -203,7 +209,7 @@ def _screen_of_arms(
 
 
 def _screen_of_graphs(
-    summary: Summary, comparison: Comparison | None
+    summary: Summary, comparison: ArmComparison | None
 ) -> tuple[list[RenderableType], list[str]]:
     """The same for a comparison of graphs. A row for each site on each graph would fill it, and is in the report."""
     graphs = summary["graphs"]
@@ -280,7 +286,7 @@ def _first_codistilled(scenario: ScenarioConfig, arms: Sequence[ArmResult]) -> A
 
 def _compare(
     scenario: ScenarioConfig, folder: Path, arms: Sequence[ArmResult], baseline: str | None
-) -> Comparison | None:
+) -> ArmComparison | None:
     """All arms, side by side; None if neither the scenario nor the user asks for that."""
     wanted = scenario.report
     if not (scenario.claims or wanted.curves or wanted.metrics or wanted.bars or baseline is not None):
@@ -298,7 +304,7 @@ def _compare(
 
 
 def _draw(
-    comparison: Comparison, scenario: ScenarioConfig, out: Path, baseline: str | None
+    comparison: ArmComparison, scenario: ScenarioConfig, out: Path, baseline: str | None
 ) -> dict[str, Any]:
     """Save the pictures of the comparison in `out`, and return its section of the report."""
     from p2pcodistill.simulation.report.comparison_figures import CURVE_AXES

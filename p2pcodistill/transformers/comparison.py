@@ -23,7 +23,7 @@ from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.snapshot import unwrap
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.losses.criterion import IGNORED_CLASS
-from p2pcodistill.core.losses.outputs import CHOICES, OutputKind, Outputs
+from p2pcodistill.core.losses.outputs import CHOICES, OutputKind, OutputSpec
 from p2pcodistill.core.models.copying import in_eval_mode
 from p2pcodistill.core.models.forward import State
 from p2pcodistill.core.models.sharding import has_shards
@@ -100,7 +100,7 @@ def answer(model: nn.Module, asked: Any, state: State) -> tuple[Tensor, State]:
         return select(model(*asked.arguments, **asked.keywords)["logits"], asked.positions_P), None
 
 
-class Comparison:
+class TrainerDistillation:
     """Computes the distillation loss of a trainer's `model`. `options` are the script's keywords for `join`."""
 
     def __init__(self, model: nn.Module, options: Mapping[str, Any]) -> None:
@@ -109,7 +109,7 @@ class Comparison:
         self._forward, self._criterion = options.get("forward"), options.get("criterion")
         self._has_strategies = bool(options.get("strategies"))
         self._is_shared = options.get("shared") is not None
-        self._outputs = Outputs.of(options.get("outputs"), options.get("class_axis", -1))
+        self._outputs = OutputSpec.of(options.get("outputs"), options.get("class_axis", -1))
         # A model that is given labels fills this in by itself, whatever loss the trainer goes on to use.
         self._is_problem_declared = getattr(self._config, "problem_type", None) is not None
         self.is_settled = False
@@ -160,14 +160,14 @@ class Comparison:
         if self._outputs.kind != "none":
             known = self._ask_model(step, observe)
             axis = known.class_axis if self._outputs.class_axis == -1 else self._outputs.class_axis
-            self._outputs = Outputs(self._outputs.kind or known.kind, axis)
+            self._outputs = OutputSpec(self._outputs.kind or known.kind, axis)
         if self._outputs.kind is None and codistiller.has_global_model:
             warn(
                 "it is not certain what the model's outputs mean, so the global model may forget members that finish "
                 f"long before this site: to distil from them, or to silence this, pass codistil {CHOICES}"
             )
         if self._outputs.kind is None and (codistiller.has_global_model or not codistiller.distils):
-            self._outputs = Outputs("none")
+            self._outputs = OutputSpec("none")
         is_float = isinstance(step.labels, Tensor) and step.labels.is_floating_point()
         if self._outputs.kind is None and not is_float:  # floats may still turn out to be distributions
             why = f"the batches ({', '.join(step.batch)}) have no labels that tell what the model's outputs mean"
@@ -178,25 +178,25 @@ class Comparison:
                     f"otherwise, {advice}"
                 )
             warn(f"{why}, so this site only averages weights. To distil as well, {advice}")
-            self._outputs = Outputs("none")
+            self._outputs = OutputSpec("none")
         criterion = (lambda losses, _: losses.mean()) if self.uses_own_loss else None
         codistiller.batches.set_outputs(
             self._outputs.kind, class_axis=self._outputs.class_axis, criterion=criterion
         )
 
-    def _ask_model(self, step: Step, observe: _Observe) -> Outputs:
+    def _ask_model(self, step: Step, observe: _Observe) -> OutputSpec:
         """What the model knows of its outputs, or what the type and shape of the labels make certain."""
         if not step.calls or not isinstance(step.labels, Tensor):
-            return Outputs()
+            return OutputSpec()
         call = step.calls[0]
         if head_of(self._model).endswith("ForSemanticSegmentation"):
-            return Outputs("classes" if getattr(self._config, "num_labels", 2) > 1 else "multi-label", 1)
+            return OutputSpec("classes" if getattr(self._config, "num_labels", 2) > 1 else "multi-label", 1)
         if (kind := self._kind_of_problem(step)) is not None:
-            return Outputs(kind)
+            return OutputSpec(kind)
         has_classes = self.student.has_logits(call) and (
             self.student.align(call, observe()[0], step.labels) is not None
         )
-        return Outputs("classes" if has_classes else None)
+        return OutputSpec("classes" if has_classes else None)
 
     def _kind_of_problem(self, step: Step) -> OutputKind | None:
         """The model's `problem_type`, if the script has declared it, or if the trainer uses the loss that it has chosen."""

@@ -15,7 +15,7 @@ from p2pcodistill.assembly.validation_sample import loader_like
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.telemetry.training_events import TaskDescribed
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.sums.head import Rows, fit_head
+from p2pcodistill.federated.sums.head import HeadExamples, fit_head
 from p2pcodistill.federated.sums.last_layer import LastLayer
 
 
@@ -53,11 +53,11 @@ class TrainerHead:
         if not head.members:
             codistiller.context.warn(head.in_words)
 
-    def _rows_of(self, dataset: Any) -> Rows:
+    def _rows_of(self, dataset: Any) -> HeadExamples:
         read, size = self._reader(dataset), self._trainer.args.per_device_eval_batch_size
         batches = torch.split(torch.arange(len(dataset), device="cpu"), size)
         labels_N = torch.cat([self._check(read(indices_B.tolist())[1]) for indices_B in batches])
-        return Rows(labels_N, lambda indices_B: self._logits(read(indices_B.tolist())[0]), size)
+        return HeadExamples(labels_N, lambda indices_B: self._logits(read(indices_B.tolist())[0]), size)
 
     def _reader(self, dataset: Any) -> Callable[[list[int]], tuple[dict[str, Any], Tensor]]:
         """What the trainer's own loader makes of rows, without its sampler, which repeats some for the last ranks."""

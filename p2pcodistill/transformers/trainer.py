@@ -49,7 +49,7 @@ from p2pcodistill.transformers.checkpoints import (
     save_state,
 )
 from p2pcodistill.transformers.classes import classes_of
-from p2pcodistill.transformers.comparison import Comparison, Step, answer
+from p2pcodistill.transformers.comparison import Step, TrainerDistillation, answer
 from p2pcodistill.transformers.ending import end_training, export
 from p2pcodistill.transformers.head import TrainerHead
 from p2pcodistill.transformers.label_shift import correction, count_classes, has_plain_loss, is_classifier
@@ -119,7 +119,7 @@ def codistil(
     if (trainer.args.fp16_full_eval or trainer.args.bf16_full_eval) and not trainer.is_fsdp_enabled:
         trainer.model.to(trainer.args.device)  # otherwise, it is moved when training begins
     head = TrainerHead(trainer) if head_from_sums else None
-    comparison = Comparison(trainer.model, options)
+    comparison = TrainerDistillation(trainer.model, options)
     if "forward" in vars(inner_model(trainer.model)) or trainer.args.use_liger_kernel:
         comparison.student.keep_hidden()
     # The trainer only shards its model when training begins.
@@ -163,7 +163,7 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
         self,
         codistiller: Codistiller | None,
         options: Mapping[str, Any],
-        comparison: Comparison,
+        comparison: TrainerDistillation,
         site: str | None,
         *,
         has_plain_loss: bool,

@@ -19,7 +19,7 @@ from p2pcodistill.cards.card import (
     TOPIC,
     TOPIC_NAME,
     Card,
-    Curve,
+    CardCurve,
     Failure,
     Gain,
     allowed_card,
@@ -206,7 +206,7 @@ def test_a_curve_stays_short_keeps_its_ends_and_forgets_steps_that_are_repeated(
         Evaluated(step, 1 / step, 0.0, {"num_rows": 80.0}) for step in (*range(1, 1000), 900)
     ]
     card = full_card(state_of("tokyo", events), 0.0)
-    assert isinstance(card.curve, Curve) and card.scores and card.scores.num_rows == 80
+    assert isinstance(card.curve, CardCurve) and card.scores and card.scores.num_rows == 80
     steps = [step for step, _ in card.curve.points]
     assert (
         (steps[0], steps[-1]) == (1, 900) and 50 < len(steps) <= MAX_CURVE_POINTS and steps == sorted(steps)

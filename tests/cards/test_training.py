@@ -30,7 +30,7 @@ from p2pcodistill.core.gossip.codec import decode_message
 from p2pcodistill.core.gossip.messages import Statement
 from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import METADATA, Metadata
+from p2pcodistill.federated.global_model.contribution import METADATA, ContributionMetadata
 from p2pcodistill.training.trainer.loop import Training
 
 TAPPED_NODE = """
@@ -168,7 +168,7 @@ def test_one_site_tells_that_it_gained_and_the_other_tells_nothing(
         for form in (f"{x:.6f}"[:-1].encode(), struct.pack("<d", x), struct.pack(">d", x))
     ]
     assert [form for form in forms if form in sent] == []
-    metadata = Metadata.decode(tensors[METADATA])
+    metadata = ContributionMetadata.decode(tensors[METADATA])
     assert (metadata.weight, metadata.class_rarities) == (500, b"")
     # As the manual says, the task `table` sends its columns' statistics with or without cards.
     (moments,) = (tensor for name, tensor in tensors.items() if name.endswith("own_moments"))

@@ -13,7 +13,7 @@ from helpers.ports import free_ports
 from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.cli.new_run import advising_new_run
 from p2pcodistill.consortium.membership import MembershipState
-from p2pcodistill.core.node.site import Site
+from p2pcodistill.core.node.site import SiteRuntime
 from p2pcodistill.errors import GroupError
 
 pytestmark = pytest.mark.usefixtures("nobody_answers")
@@ -31,7 +31,7 @@ def refusal_at(desks, name):
             pytest.raises(GroupError) as raised,
             advising_new_run(["node", f"{name}.toml"], config, Path(), lambda: True),
         ):
-            raise Site.run_finished(site).refusal
+            raise SiteRuntime.run_finished(site).refusal
     return str(raised.value)
 
 

@@ -11,7 +11,7 @@ from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.consortium.membership import MembershipState
 from p2pcodistill.core.config.strict import load_toml, parse_model
 from p2pcodistill.core.identity import Identity
-from p2pcodistill.core.node.attempts import Attempts
+from p2pcodistill.core.node.attempts import AttemptCounter
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.errors import RunFolderError
 
@@ -106,9 +106,9 @@ def test_training_checkpoints_go_once_for_each_stage(tmp_path: Path) -> None:
     other.touch()
     for stage, is_kept in [(1, True), (2, False), (2, True)]:
         checkpoint.mkdir(exist_ok=True)
-        Attempts(paths).enter(stage)
+        AttemptCounter(paths).enter(stage)
         assert (checkpoint.exists(), other.exists()) == (is_kept, True)
-    assert Attempts(paths).number == 1
+    assert AttemptCounter(paths).number == 1
 
 
 def test_beginning_again_deletes_nothing(tmp_path: Path) -> None:
@@ -124,7 +124,7 @@ def test_beginning_again_deletes_nothing(tmp_path: Path) -> None:
             file.parent.mkdir(parents=True, exist_ok=True)
             file.unlink(missing_ok=True)
             file.write_text(str(stage))
-        Attempts(paths).enter(stage)
+        AttemptCounter(paths).enter(stage)
     assert (
         paths.model.exists() and (tmp_path / "model/weights").exists()
     )  # until a new result takes their place
@@ -137,7 +137,7 @@ def test_a_new_stage_does_not_resume_the_baseline_of_the_last(tmp_path: Path) ->
     lone, own = paths.training / "baseline/step-00000250", paths.training / "own-model"
     for folder in (lone, own, tmp_path / "baseline/model"):
         folder.mkdir(parents=True)
-    Attempts(paths).begin_again()  # after a revocation, which changes nothing of the site's rows
+    AttemptCounter(paths).begin_again()  # after a revocation, which changes nothing of the site's rows
     assert lone.exists() and not own.exists()
-    Attempts(paths).enter(2)
+    AttemptCounter(paths).enter(2)
     assert not lone.exists() and not (tmp_path / "baseline").exists()

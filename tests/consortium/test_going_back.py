@@ -16,34 +16,40 @@ from p2pcodistill.consortium.membership import MembershipState
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.consortium.settings import check_settings, merge_settings, split_settings
 from p2pcodistill.errors import ConfigError, RunFolderError
-from p2pcodistill.federated.global_model.checkpoints.retention import MAX_THINNED, setback, surplus
+from p2pcodistill.federated.global_model.checkpoints.retention import (
+    MAX_THINNED,
+    checkpoints_to_prune,
+    find_loss_regression,
+)
 from p2pcodistill.federated.global_model.checkpoints.store import (
     BUFFERS_FILE,
     Checkpoint,
+    CheckpointManifest,
+    CheckpointPosition,
     CheckpointStore,
-    File,
-    Manifest,
+    FileDigest,
+    LocalNotes,
     MemberVersion,
-    Notes,
-    Position,
     digest_of_file,
 )
 
 STORED = Path(__file__).with_name("stored") / "rolled-back"
 
 
-def manifest_of(step: int, members: str, rollback: int = 0, *ancestors: Position) -> Manifest:
+def manifest_of(
+    step: int, members: str, rollback: int = 0, *ancestors: CheckpointPosition
+) -> CheckpointManifest:
     versions = dict.fromkeys(members.split(), MemberVersion(step, 1))
-    files = {BUFFERS_FILE: File(1, "0" * 32)}
-    position = Position(rollback, 0, 1, step)
-    return Manifest(
+    files = {BUFFERS_FILE: FileDigest(1, "0" * 32)}
+    position = CheckpointPosition(rollback, 0, 1, step)
+    return CheckpointManifest(
         position=position, ancestors=ancestors, num_tokens=100 * step, members=versions, files=files
     )
 
 
-def write(folder: Path) -> dict[str, File]:
+def write(folder: Path) -> dict[str, FileDigest]:
     (folder / BUFFERS_FILE).write_text("x")
-    return {BUFFERS_FILE: File(1, digest_of_file(folder / BUFFERS_FILE))}
+    return {BUFFERS_FILE: FileDigest(1, digest_of_file(folder / BUFFERS_FILE))}
 
 
 @pytest.fixture
@@ -224,15 +230,15 @@ def test_gaps_grow_with_age(max_bytes: int) -> None:
     kept: list[Checkpoint] = []
     for hour in range(720):
         manifest = manifest_of(hour, "a b" if hour > 100 else "a")
-        kept.append(Checkpoint(str(hour), manifest, Notes(val_loss=2.0 + abs(hour - 333)), hour, False))
-        gone = {each.digest for each in surplus(kept, max_bytes)}
+        kept.append(Checkpoint(str(hour), manifest, LocalNotes(val_loss=2.0 + abs(hour - 333)), hour, False))
+        gone = {each.digest for each in checkpoints_to_prune(kept, max_bytes)}
         kept = [each for each in kept if each.digest not in gone]
     hours = [int(each.digest) for each in kept]
     assert len(hours) == min(max_bytes, MAX_THINNED + 3) and {100, 333, 719} < {*hours}
     assert all(
         720 - one <= (6 if max_bytes == 12 else 2) * (720 - two) for one, two in itertools.pairwise(hours)
     )
-    assert setback(kept)[0].digest == "333"
+    assert find_loss_regression(kept)[0].digest == "333"
 
 
 def test_what_version_0_4_0_has_stored_opens(desks: Desks) -> None:

@@ -17,13 +17,13 @@ from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.cli.commands import main
 from p2pcodistill.consortium.members import MAX_MEMBERS, Member, MemberList, fingerprint
 from p2pcodistill.consortium.membership import MembershipState
-from p2pcodistill.consortium.request import PREFIX, Request, parse_requests, terms_of
+from p2pcodistill.consortium.request import PREFIX, AdmissionRequest, parse_requests, terms_of
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.consortium.service import MemberListService
 from p2pcodistill.consortium.terms import describe_terms
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.statement_store import StatementStore
-from p2pcodistill.core.transport.base import Rejected, Stranger
+from p2pcodistill.core.transport.base import Rejected, UnknownKey
 from p2pcodistill.errors import ConfigError, MalformedError
 
 pytestmark = pytest.mark.usefixtures("nobody_answers")
@@ -176,7 +176,7 @@ def test_a_piece_of_an_answer_may_look_like_an_option(desks: Any, piece: str) ->
     identity = Identity.generate()
     member = Member(name="tokyo", public_identity=str(identity.public))
     terms = b"\0".join(3 * [base64.urlsafe_b64decode(f"AAAAAA{piece}".ljust(12, "A"))])  # in each alignment
-    before, _, after = Request(member, terms).sign(identity).partition(f"AAAAAA{piece}")
+    before, _, after = AdmissionRequest(member, terms).sign(identity).partition(f"AAAAAA{piece}")
     pieces = f"{before}AAAAAA {piece} {after}"
     assert "tokyo has accepted another run" in desks.refuse("berlin", f"admit berlin.toml {pieces} {pieces}")
 
@@ -303,7 +303,7 @@ def test_a_stranger_may_wait_to_be_admitted_but_a_revoked_key_does_not(desks: An
     desks.do("berlin", f"revoke berlin.toml lima {flags}")
     service = MemberListService(membership_of(desks, "berlin"))
     strangers = [
-        Stranger("somebody", membership_of(desks, name).identity.public.curve_key)
+        UnknownKey("somebody", membership_of(desks, name).identity.public.curve_key)
         for name in ("oslo", "lima")
     ]
     waiting, revoked = (service.explain(Rejected(None, "unknown-peer", "", cause=one)) for one in strangers)
@@ -375,7 +375,7 @@ def test_files_of_the_first_format_still_verify() -> None:
         "tokyo",
         "lima",
     ]
-    assert parse_requests((folder / "tokyo.txt").read_text())[0] == Request(
+    assert parse_requests((folder / "tokyo.txt").read_text())[0] == AdmissionRequest(
         run_file.listed.members[1], terms_of(run_file)
     )
 

@@ -28,7 +28,7 @@ from p2pcodistill.core.checkpoint.manifest import (
     sign_manifest,
 )
 from p2pcodistill.core.checkpoint.store.store import FrameStore
-from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.config.roster import MemberStatus
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.node.membership.former_keys import FormerKeys
 from p2pcodistill.core.node.membership.trust import Trust, declare_revoked
@@ -74,7 +74,7 @@ def test_a_kept_member_is_refused_but_teaches_on_until_it_is_revoked_in_full(des
     gossip(desks, "lima")
     config, plan = config_of(desks, "lima"), plan_of(desks, "lima")
     assert (config.roster.refused, config.roster.withdrawn) == (
-        dict.fromkeys(("tokyo", "oslo"), Status.RETIRED),
+        dict.fromkeys(("tokyo", "oslo"), MemberStatus.RETIRED),
         (),
     )
     assert set(plan.exchange_spec().teachers[0]) == {"berlin", "rome", "tokyo", "oslo"}

@@ -15,7 +15,7 @@ from helpers.patience import GENEROUS_S
 from p2pcodistill.assembly import joining as assembled
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.events import from_record
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.group import exchange, joining
 from p2pcodistill.core.group.link_messages import (
@@ -60,7 +60,7 @@ class _Link:
         path, version = Path(message.path), (wire.incarnation, message.step)
         stored = path.rename(path.with_name(f"{wire.incarnation}-{path.name}"))
         before = wire.offer.frames if wire.offer and message.base_step is not None else ()
-        wire.offer = Offer(
+        wire.offer = CheckpointOffer(
             wire.spec.site, *version, str(path.parent), (*before, ChainFile(*version, stored.name))
         )
         wire.obey(FrameTaken(message.step, message.base_step, accepted=True))
@@ -77,7 +77,7 @@ class Wire(exchange.GroupExchange):
 
     def __init__(self, wires: dict[str, Wire], spec: GroupSpec, **options: Any) -> None:
         before, wires[spec.site], self._wires = wires.get(spec.site), self, wires
-        self.offer: Offer | None = None if before is None else before.offer
+        self.offer: CheckpointOffer | None = None if before is None else before.offer
         self.incarnation: int = 1 if before is None else before.incarnation + 1
         self.events: list[Event] = []
         self.num_uses = 0
@@ -95,7 +95,7 @@ class Wire(exchange.GroupExchange):
         self.num_uses += 1
         return super().publish(snapshot)
 
-    def prepare(self, offer: Offer) -> Future[Any]:
+    def prepare(self, offer: CheckpointOffer) -> Future[Any]:
         self.num_uses += 1
         return super().prepare(offer)
 

@@ -15,13 +15,13 @@ from torch import nn
 
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.core.checkpoint import staging
-from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.codistill.progress import TrainingProgress
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.group import capacity
 from p2pcodistill.core.models import device_memory
-from p2pcodistill.core.models.hollow import HollowCopy
 from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.models.unallocated import UnallocatedCopy
 from p2pcodistill.core.observer import sampling
 from p2pcodistill.core.strategies.averaging import roles
 from p2pcodistill.core.telemetry.event import Event
@@ -59,7 +59,9 @@ class Ring:
         self.others = [layers(), layers()]
         config = CodistillationConfig(**keys | {"averaging_share": of_peers})
         self.peers = [
-            Codistiller(other, config, exchange=board.exchange(name, []), teachers=[], progress=Progress(32))
+            Codistiller(
+                other, config, exchange=board.exchange(name, []), teachers=[], progress=TrainingProgress(32)
+            )
             for name, other in zip("bc", self.others, strict=True)
         ]
         exchange = board.exchange("a", ["b", "c"], on_event=self.events.append)
@@ -71,7 +73,7 @@ class Ring:
             teachers=[{"b": 1.0, "c": 1.0}],
             validate=self.validate if validates else None,
             outputs="classes",
-            progress=Progress(32),
+            progress=TrainingProgress(32),
             clock=lambda: 0.0,
         )
 
@@ -130,7 +132,7 @@ def test_a_site_without_room_for_a_copy_warns_and_trains_on(
     if is_foreseen:
         monkeypatch.setattr(device_memory, "spare_bytes", lambda _: ring.num_bytes - 1)
     else:
-        monkeypatch.setattr(HollowCopy, "allocate", mock.Mock(side_effect=torch.OutOfMemoryError))
+        monkeypatch.setattr(UnallocatedCopy, "allocate", mock.Mock(side_effect=torch.OutOfMemoryError))
     ring.train()
     assert any("no room" in each.why and named in each.why for each in ring.told(WorkerWarned))
     assert gpu.peak_bytes["cuda:0"] < 1.35 * ring.num_bytes
@@ -173,7 +175,7 @@ def test_an_exchange_copies_less_than_a_tenth_of_the_model_while_the_training_th
         exchange=exchange,
         teachers=[{"b": 1.0, "c": 1.0}],
         validate=lambda model: 2 - model[0].bias.mean(),
-        progress=Progress(32),
+        progress=TrainingProgress(32),
         clock=lambda: 0.0,
     )
     inputs = torch.zeros(1, 256).to("cuda")

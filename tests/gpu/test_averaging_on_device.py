@@ -12,13 +12,19 @@ from torch import Tensor, nn
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.core.checkpoint import slabs, staging
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, copy_state
-from p2pcodistill.core.checkpoint.staging import Lane
-from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.checkpoint.staging import CopyStream
+from p2pcodistill.core.codistill.progress import TrainingProgress
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.strategies.averaging import moves
-from p2pcodistill.core.strategies.averaging.moves import Backup, Move, Origin, copy_of, distance_and_size
-from p2pcodistill.core.strategies.averaging.owners import Owners
-from p2pcodistill.core.teachers import held
+from p2pcodistill.core.strategies.averaging import arithmetic
+from p2pcodistill.core.strategies.averaging.arithmetic import (
+    AveragingUpdate,
+    ReferenceWeights,
+    WeightBackup,
+    copy_of,
+    distance_and_size,
+)
+from p2pcodistill.core.strategies.averaging.owners import TensorOwners
+from p2pcodistill.core.teachers import host_checkpoint
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WeightsAveraged
 from p2pcodistill.simulation.board import MemoryBoard
@@ -44,7 +50,7 @@ class Pair:
         )
         exchange = self._board.exchange("a", ["b"], on_event=self.events.append)
         exchange.publish = lambda _snapshot: None  # at a real site, another thread encodes
-        options: dict[str, Any] = {"progress": Progress(1000), "clock": lambda: 0.0}
+        options: dict[str, Any] = {"progress": TrainingProgress(1000), "clock": lambda: 0.0}
         self._peer = Codistiller(
             self._other, config, exchange=self._board.exchange("b", []), teachers=[], **options
         )
@@ -100,17 +106,17 @@ def some_weights() -> dict[str, Tensor]:
 
 
 def test_all_readers_of_an_origin_follow_its_download(gpu: Machine) -> None:
-    state, lane = some_weights(), Lane(GPU)
+    state, lane = some_weights(), CopyStream(GPU)
     origin, theirs = copy_of(state, state, lane), {name: torch.zeros(20_000).pin_memory() for name in state}
-    published = copy_state(Snapshot(1, state, {}), made=[origin], lane=Lane(GPU))
+    published = copy_state(Snapshot(1, state, {}), made=[origin], lane=CopyStream(GPU))
     assert not gpu.num_default_stream_bytes
     torch._foreach_add_([*state.values()], 1.0)  # the next update
     with pytest.raises(DeviceFault, match="without having waited"):
-        Move(theirs, Origin(origin.tensors), 0.5).add_to(state)
+        AveragingUpdate(theirs, ReferenceWeights(origin.tensors), 0.5).add_to(state)
     gpu.faults.clear()
-    backup = Backup(Owners(), lane)
+    backup = WeightBackup(TensorOwners(), lane)
     backup.take(state, state)
-    Move(theirs, Origin(origin.for_training()), 0.5).add_to(state)
+    AveragingUpdate(theirs, ReferenceWeights(origin.for_training()), 0.5).add_to(state)
     moved = state["6"].clone()
     backup.restore(state)
     assert not gpu.waits
@@ -122,12 +128,12 @@ def test_the_device_only_holds_a_piece_and_limited_stand_ins(
     gpu: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(slabs, "_MAX_SLAB_BYTES", 1 << 17)
-    monkeypatch.setattr(moves, "MAX_STAND_IN_BYTES", 1 << 17)
+    monkeypatch.setattr(arithmetic, "MAX_STAND_IN_BYTES", 1 << 17)
     monkeypatch.setattr(staging, "MAX_GPU_PIECE_ELEMENTS", 1 << 14)
     state = some_weights()
     own_bytes = gpu.num_bytes[str(GPU)]
-    origin = copy_of(state, state, Lane(GPU)).for_training()
-    Move(origin, Origin(origin, None, 0.5), 0.5).add_to(state)
+    origin = copy_of(state, state, CopyStream(GPU)).for_training()
+    AveragingUpdate(origin, ReferenceWeights(origin, None, 0.5), 0.5).add_to(state)
     assert distance_and_size(state, origin, [*state], Ranks())[0] == 0 and len(gpu.waits) == 1
     assert 0 < gpu.peak_bytes[str(GPU)] - own_bytes <= 1 << 17 < own_bytes / 4
 
@@ -135,9 +141,9 @@ def test_the_device_only_holds_a_piece_and_limited_stand_ins(
 def test_shards_from_other_ranks_are_pinned_with_one_wait(
     gpu: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(held, "_BATCH_BYTES", 200_000)
+    monkeypatch.setattr(host_checkpoint, "_BATCH_BYTES", 200_000)
     parts = ((str(index), torch.full((20_000,), float(index), device=GPU)) for index in range(8))
-    tensors = held.HeldCheckpoint(parts, {}).tensors
+    tensors = host_checkpoint.HostCheckpoint(parts, {}).tensors
     assert len(gpu.waits) == 1 and not gpu.num_blocking_bytes
     assert [each.unique().item() for each in tensors.values()] == [*range(8)]
     assert gpu.peak_bytes[str(GPU)] <= 4 * 80_000 and gpu.num_bytes[PINNED] >= 8 * 80_000

@@ -11,9 +11,9 @@ from gpu.hardware import PINNED, Machine
 from torch import Tensor, nn
 
 from p2pcodistill import Codistiller
-from p2pcodistill.core.checkpoint.staging import Lane
-from p2pcodistill.core.strategies.averaging.moves import Move, Origin, copy_of
-from p2pcodistill.core.strategies.averaging.owners import Owners
+from p2pcodistill.core.checkpoint.staging import CopyStream
+from p2pcodistill.core.strategies.averaging.arithmetic import AveragingUpdate, ReferenceWeights, copy_of
+from p2pcodistill.core.strategies.averaging.owners import TensorOwners
 
 
 @pytest.mark.parametrize("on_device", [False, True])
@@ -46,12 +46,12 @@ def test_ranks_meet_in_gloo_and_then_broadcast_on_their_devices(
     monkeypatch.setattr(torch.distributed, "broadcast", broadcast)
     shapes = {"large": (1024, 512), "small": (8,), "tiny": (), "own": (1024, 512)}
     ranks = SimpleNamespace(rank=1, barrier=lambda: calls.append("barrier"))
-    owners = Owners({name: int(name == "own") for name in shapes}, ranks)
+    owners = TensorOwners({name: int(name == "own") for name in shapes}, ranks)
     state = {name: torch.ones(shape, device="cuda") for name, shape in shapes.items()}
     theirs = {name: 3 * each for name, each in state.items()}
-    origin = copy_of(state, owners.own(state), Lane(torch.device("cuda", 0)))
+    origin = copy_of(state, owners.own(state), CopyStream(torch.device("cuda", 0)))
     gpu.waits.clear()
-    Move(theirs, Origin(origin.for_training()), 0.5, owners=owners).add_to(state)
+    AveragingUpdate(theirs, ReferenceWeights(origin.for_training()), 0.5, owners=owners).add_to(state)
     assert calls == ["barrier", (0, "cuda"), (0, "cuda"), (1, "cuda")] and not gpu.waits
     assert gpu.num_bytes[PINNED] == state["own"].nbytes
     assert [each.cpu().unique().tolist() for each in state.values()] == [[7.0], [7.0], [7.0], [2.0]]

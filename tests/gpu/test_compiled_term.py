@@ -2,13 +2,13 @@
 
 import torch
 
-from p2pcodistill.core.losses import distillation, kept_logits
+from p2pcodistill.core.losses import distillation, saved_logits
 from p2pcodistill.core.losses.distillation import distillation_loss
 
 
 def test_a_loop_that_overwrites_its_logits_is_noticed_without_waiting(gpu, monkeypatch):
     monkeypatch.setattr(distillation, "is_fused", lambda _: True)
-    monkeypatch.setattr(kept_logits, "_loop", kept_logits._Loop())
+    monkeypatch.setattr(saved_logits, "_loop", saved_logits._Loop())
     own, theirs = torch.randn(6, 7, device="cuda").requires_grad_(), torch.randn(6, 7, device="cuda")
     gradients = []
     gpu.waits.clear()

@@ -14,13 +14,13 @@ from p2pcodistill.core.checkpoint.codec.warm_up import warm_up
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
+from p2pcodistill.core.series.decoding import EarlierChain
 from p2pcodistill.core.series.encoding import Series
-from p2pcodistill.core.series.following import EarlierChain
-from p2pcodistill.core.series.whole import SnapshotEncoder
-from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
-from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.series import ContributionEncoder, ContributionFollower
-from p2pcodistill.federated.global_model.vectors import Amounts
+from p2pcodistill.core.series.unfragmented import SnapshotEncoder
+from p2pcodistill.federated.global_model.contribution import Contribution, ContributionMetadata, FlatLayout
+from p2pcodistill.federated.global_model.owners import VectorShards
+from p2pcodistill.federated.global_model.series import ContributionDecoder, ContributionEncoder
+from p2pcodistill.federated.global_model.vectors import WeightDeltas
 
 GPU, CONFIG = torch.device("cuda", 1), FramesConfig()
 SHAPES = {"a": (300, 500), "b": (7,), "c": (0, 3), "d": (400, 333)}
@@ -31,12 +31,12 @@ type Frames = list[tuple[Version, bytes]]
 class Member:
     def __init__(self, max_weights: int, gpu: torch.device | None) -> None:
         with in_fragments(max_weights):
-            self._layout = Layout(
+            self._layout = FlatLayout(
                 Snapshot(0, {name: torch.zeros(shape) for name, shape in SHAPES.items()}, {})
             )
-        parts = self._layout, self._layout, Owners(self._layout.fragment_sizes, gpu=gpu)
+        parts = self._layout, self._layout, VectorShards(self._layout.fragment_sizes, gpu=gpu)
         self._encoder = ContributionEncoder(*parts, torch.zeros(8), tells_importance=True)
-        self.follower, self._whole = ContributionFollower(*parts, max_bytes=1 << 30), SnapshotEncoder(CONFIG)
+        self.follower, self._whole = ContributionDecoder(*parts, max_bytes=1 << 30), SnapshotEncoder(CONFIG)
 
     def encode(self, own: Contribution, number: int) -> Frames:
         series = self._encoder.version(own, number, {}, is_exact=False, fits_links=False)
@@ -47,12 +47,12 @@ class Member:
             frames.append((Version(1, pending.write(file := io.BytesIO()).step), file.getvalue()))
         return frames
 
-    def decode(self, frames: Frames) -> Amounts:
+    def decode(self, frames: Frames) -> WeightDeltas:
         for version, frame in frames:
             self.follower.apply(version, frame)
         return self.follower.reference.amounts
 
-    def tensors_of(self, amounts: Amounts) -> list[Tensor]:
+    def tensors_of(self, amounts: WeightDeltas) -> list[Tensor]:
         return [each for each in self._layout.views(amounts, SHAPES).values() if each.numel()]
 
 
@@ -60,11 +60,12 @@ def versions(count: int) -> list[Contribution]:
     generator, importance_N = torch.Generator().manual_seed(0), torch.ones(NUM_WEIGHTS, dtype=torch.int8)
     steps_VN = torch.randn(count, NUM_WEIGHTS, generator=generator)
     return [
-        Contribution(Metadata(), Amounts(each_N.half()), importance_N, {}) for each_N in steps_VN.cumsum(0)
+        Contribution(ContributionMetadata(), WeightDeltas(each_N.half()), importance_N, {})
+        for each_N in steps_VN.cumsum(0)
     ]
 
 
-def numbers(amounts: Amounts) -> Tensor:
+def numbers(amounts: WeightDeltas) -> Tensor:
     return amounts[0:NUM_WEIGHTS].clone()
 
 
@@ -117,11 +118,11 @@ def test_a_chain_that_goes_on_after_a_restart_has_its_reference_in_pinned_memory
 def test_only_amounts_that_nobody_has_taken_move_in_place(
     gpu: Machine, max_weights: int, device: torch.device | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    member, empty, allocated = Member(max_weights, device), Layout.empty, []
+    member, empty, allocated = Member(max_weights, device), FlatLayout.empty, []
     first, *later = (member.encode(own, number) for number, own in enumerate(versions(4)))
     kept = numbers(counting := member.decode(first))
     monkeypatch.setattr(
-        Layout, "empty", lambda self, names, *rest: allocated.extend(names) or empty(self, names, *rest)
+        FlatLayout, "empty", lambda self, names, *rest: allocated.extend(names) or empty(self, names, *rest)
     )
     newest = member.decode([frame for frames in later for frame in frames])
     assert torch.equal(numbers(counting), kept) and not torch.equal(numbers(newest), kept)

@@ -9,7 +9,7 @@ from torch import nn
 
 import p2pcodistill
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.distributed.transfers import Transfers
+from p2pcodistill.core.distributed.transfers import RankTransfers
 from p2pcodistill.core.group.machine import submit
 from p2pcodistill.core.models.part import ModelPart
 
@@ -24,7 +24,7 @@ from p2pcodistill.core.models.part import ModelPart
     ],
 )
 def test_pieces_travel_on_the_device_of_the_weights(gpu, device: str, backends: str, expected: str) -> None:
-    transfers = Transfers(ModelPart(nn.Linear(2, 2).to(device)), ["weight"], Ranks())
+    transfers = RankTransfers(ModelPart(nn.Linear(2, 2).to(device)), ["weight"], Ranks())
     with mock.patch.multiple(dist, get_backend_config=lambda: backends, broadcast=lambda *_: None):
         pieces = [transfers.broadcast(batch, 4, 0) for batch in (None, torch.ones(4))]
     assert [str(piece.device) for piece in pieces] == [expected] * 2

@@ -20,9 +20,9 @@ from p2pcodistill.core.checkpoint.codec.decoder import decode_frame, decode_shar
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
 from p2pcodistill.core.checkpoint.codec.warm_up import warm_up
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, copy_state
-from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.distributed.gpu_memory import SidePool
 from p2pcodistill.core.group.receiving import FrameReceiver
@@ -52,7 +52,7 @@ def send(
     config: FramesConfig, chain: list[Snapshot], *, on_device: bool = False
 ) -> tuple[list[bytes], Reference]:
     """As at a site: this thread takes the snapshots, and another one encodes them."""
-    encoder, lane, frames = FrameEncoder(config), Lane(GPU), []
+    encoder, lane, frames = FrameEncoder(config), CopyStream(GPU), []
     with ThreadPoolExecutor(1) as sending:
         for state in chain:
             snapshot = copy_state(state, on_device=on_device, lane=lane)
@@ -61,7 +61,7 @@ def send(
     return frames, encoder.reference
 
 
-def receive(frames: list[bytes], lane: Lane | None) -> Reference:
+def receive(frames: list[bytes], lane: CopyStream | None) -> Reference:
     reference = None
     with ThreadPoolExecutor(1) as decoding:
         for frame in frames:
@@ -97,14 +97,16 @@ def test_all_devices_get_the_same_bits(
     )
     assert sent.tensors["large"].is_cuda if on_device else sent.tensors["large"].is_pinned()
     assert (
-        bits(receive(frames, Lane(GPU)).tensors) == bits(receive(frames, None).tensors) == bits(sent.tensors)
+        bits(receive(frames, CopyStream(GPU)).tensors)
+        == bits(receive(frames, None).tensors)
+        == bits(sent.tensors)
     )
     assert not gpu.intrusions
 
 
 def test_a_shard_is_decoded_on_the_device(gpu: Machine) -> None:
     frames, sent = send(FramesConfig(), chain := states())
-    own, lane, cut = None, Lane(GPU), (slice(100, 300), slice(0, 520))
+    own, lane, cut = None, CopyStream(GPU), (slice(100, 300), slice(0, 520))
     for frame in frames:
         own = decode_shards(
             frame, own, {"large": cut}, max_bytes=MAX_BYTES, schema=chain[0].schema, lane=lane
@@ -117,7 +119,7 @@ def test_rank_zero_gets_its_shard_in_dense_pinned_memory(gpu: Machine, tmp_path:
     (tmp_path / "frame").write_bytes(frame)
     cuts, offer = (
         {"large": (slice(0, 513), slice(0, 260))},
-        Offer("b", 1, 0, str(tmp_path), (ChainFile(1, 0, "frame"),)),
+        CheckpointOffer("b", 1, 0, str(tmp_path), (ChainFile(1, 0, "frame"),)),
     )
     with contextlib.closing(
         FrameReceiver(tmp_path, MAX_BYTES, print, chain[0].schema, cuts=cuts, gpu=GPU)
@@ -131,7 +133,7 @@ def test_rank_zero_gets_its_shard_in_dense_pinned_memory(gpu: Machine, tmp_path:
 
 
 def test_what_a_gpu_copies_in_the_background_is_not_moved_by_the_next_frame(gpu: Machine) -> None:
-    (key, delta, _), lane = send(FramesConfig(), states())[0], Lane(GPU)
+    (key, delta, _), lane = send(FramesConfig(), states())[0], CopyStream(GPU)
     reference = decode_frame(key, None, max_bytes=MAX_BYTES, lane=lane)
     first = dict(reference.tensors)
     before = bits(first)
@@ -178,7 +180,7 @@ def test_a_script_may_write_to_its_weights_at_once(
     gpu: Machine, has_room: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(SidePool, "claim", lambda *_: has_room)
-    (state, *_), lane = states(), Lane(GPU)
+    (state, *_), lane = states(), CopyStream(GPU)
     expected, snapshots = bits(state.tensors), []
     gpu.waits.clear()
     gpu.num_default_stream_bytes = 0
@@ -197,7 +199,7 @@ def test_frames_need_no_kernel_that_join_has_not_loaded(gpu: Machine, on_device:
     warm_up({each.dtype for each in chain[0].tensors.values()}, GPU, on_device=on_device)
     loaded = {*gpu.kernels}
     for config in (FramesConfig(delta="3-bit"), FramesConfig(delta="ternary", keyframe="fp32")):
-        receive(send(config, chain, on_device=on_device)[0], Lane(GPU))
+        receive(send(config, chain, on_device=on_device)[0], CopyStream(GPU))
     assert gpu.kernels - loaded == set()
 
 

@@ -9,9 +9,9 @@ from torch import nn
 
 from benchmarks.sites.as_if_large import as_if_large
 from p2pcodistill.core.models.part import ModelPart
-from p2pcodistill.federated.global_model.contribution import Layout
-from p2pcodistill.federated.global_model.shares import importance_of
-from p2pcodistill.federated.global_model.training.weights import Weights
+from p2pcodistill.federated.global_model.aggregation_weights import importance_of
+from p2pcodistill.federated.global_model.contribution import FlatLayout
+from p2pcodistill.federated.global_model.training.weights import FlatWeights
 
 
 @pytest.mark.parametrize("second_device", ["cuda:0", "cuda:1"])
@@ -31,7 +31,7 @@ def test_importance_is_read_without_waiting_for_the_steps_that_fused_adam_counts
         "step": torch.tensor(2.0, device="cuda"),
         "exp_avg_sq": (1 - 0.99**2) * torch.tensor([[1.0, 16.0, 1 / 64]], device="cuda"),
     }
-    weights = Weights(part, Layout(part.read()))
+    weights = FlatWeights(part, FlatLayout(part.read()))
     exponents_N = weights.new_vector(3, torch.int8)
     gpu.waits.clear()
     weights.read_exponents(optimizer, exponents_N)

@@ -6,7 +6,7 @@ import pytest
 import torch
 from gpu.hardware import Machine
 
-from p2pcodistill.core.checks.erased_writes import ErasedWrites
+from p2pcodistill.core.checks.erased_writes import ErasedWritesCheck
 
 
 @pytest.mark.parametrize("has_master", [False, True])
@@ -15,7 +15,7 @@ def test_an_erased_write_is_found_without_a_wait(gpu: Machine, has_master: bool)
     weight, moves = torch.randn(40, 40).to("cuda").requires_grad_(), torch.randn(20, 40, 40).to("cuda")
     found: list[str] = []
     updated = weight.detach().clone() if has_master else weight.detach()
-    writes = ErasedWrites(lambda: {"w": weight}, found.append)
+    writes = ErasedWritesCheck(lambda: {"w": weight}, found.append)
     gpu.waits.clear()
     for step in range(len(moves)):
         updated.add_(moves[step], alpha=0.01)

@@ -15,15 +15,15 @@ from benchmarks.cost.bus_counter import BusCounter
 from p2pcodistill.core.checkpoint import staging
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.federated.global_model import dense, outer
+from p2pcodistill.federated.global_model.aggregation_weights import AggregationWeights
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
+from p2pcodistill.federated.global_model.contribution import Contribution, ContributionMetadata, FlatLayout
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, exact_length
 from p2pcodistill.federated.global_model.correction import Correction, CorrectionVector
 from p2pcodistill.federated.global_model.matrices import orthogonalised
-from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.rebalancing import Move
-from p2pcodistill.federated.global_model.shares import Shares
-from p2pcodistill.federated.global_model.vectors import Amounts
+from p2pcodistill.federated.global_model.owners import VectorShards
+from p2pcodistill.federated.global_model.rebalancing import RebalancingStep
+from p2pcodistill.federated.global_model.vectors import WeightDeltas
 from p2pcodistill.federated.global_model.warm_up import warm_up
 
 GPU = torch.device("cuda", 1)
@@ -41,16 +41,19 @@ class Member:
 
     def __init__(self, way: str, gpu: torch.device | None, dtype: torch.dtype = torch.float32) -> None:
         self.config = GlobalModelConfig(**WAYS[way])
-        self.layout = Layout(
+        self.layout = FlatLayout(
             Snapshot(0, {name: torch.zeros(shape, dtype=dtype) for name, shape in SHAPES.items()}, {})
         )
-        self.owners = Owners(self.layout.fragment_sizes, gpu=gpu)
+        self.owners = VectorShards(self.layout.fragment_sizes, gpu=gpu)
         start_N, self.vector_N, *rest = torch.randn(
             5, self.owners.size, generator=torch.Generator().manual_seed(0)
         )
         self.own, *self.others = (
             Contribution(
-                Metadata(has_importance=True), Amounts((size * each).half()), each.to(torch.int8), {}
+                ContributionMetadata(has_importance=True),
+                WeightDeltas((size * each).half()),
+                each.to(torch.int8),
+                {},
             )
             for size, each in zip((1e-6, 0.1, 3.0), rest, strict=True)
         )
@@ -59,7 +62,9 @@ class Member:
             self.known, CorrectionVector(self.layout, self.owners, self.vector_N, lambda: None)
         )
         self.correction.clear([0])
-        self.rule: Any = Shares(self.own, self.others, self.others[:1], self.config.max_share, self.owners)
+        self.rule: Any = AggregationWeights(
+            self.own, self.others, self.others[:1], self.config.max_share, self.owners
+        )
         if self.config.has_outer_optimizer:
             self.rule = outer.OuterOptimizer(self.config, self.layout, self.owners)
 
@@ -70,7 +75,7 @@ class Member:
     def exchange(self) -> None:
         gradient_N = self.correction.subtract_global_model([0])
         options = {"share": 0.5, "factor": 1 / self.owners.rms(gradient_N, [0]), "num_intervals": 3}
-        moves = [Move(0, 0.01, self.others[0].amounts)]
+        moves = [RebalancingStep(0, 0.01, self.others[0].amounts)]
         amounts = dense.with_step(
             self.owners, self.layout, self.own.amounts, self.rule, gradient_N, [0], moves=moves, **options
         )
@@ -123,7 +128,7 @@ def test_members_on_a_gpu_and_on_a_cpu_add_up_the_same_bits(way: str) -> None:
 @pytest.mark.parametrize("way", WAYS)
 def test_it_needs_no_kernel_that_has_not_been_loaded(gpu: Machine, way: str, dtype: torch.dtype) -> None:
     on_cpu = Member(way, None, dtype)
-    warm_up(on_cpu.config, on_cpu.layout, staging.Lane(GPU), 3)
+    warm_up(on_cpu.config, on_cpu.layout, staging.CopyStream(GPU), 3)
     loaded, member = {*gpu.kernels}, Member(way, GPU, dtype)
     member.exchange()
     member.exchange()

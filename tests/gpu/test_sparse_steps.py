@@ -13,13 +13,13 @@ from torch import Tensor, nn
 from p2pcodistill.core.checkpoint import staging
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Layout
-from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.contribution import FlatLayout
+from p2pcodistill.federated.global_model.owners import VectorShards
 from p2pcodistill.federated.global_model.sparse import optimizer
 from p2pcodistill.federated.global_model.sparse.coding import UNIT
 from p2pcodistill.federated.global_model.sparse.entries import Bodies
 from p2pcodistill.federated.global_model.sparse.optimizer import SparseOptimizer
-from p2pcodistill.federated.global_model.sparse.total import StepSum, Total, add
+from p2pcodistill.federated.global_model.sparse.total import StepSum, SumShard, add
 from p2pcodistill.federated.global_model.warm_up import warm_up
 
 GPU = torch.device("cuda", 0)
@@ -35,8 +35,8 @@ def small_windows(monkeypatch: pytest.MonkeyPatch) -> None:
 class Member:
     def __init__(self, gpu: torch.device | None, name: Any = "nesterov", shapes: Any = SHAPES) -> None:
         model = nn.ParameterDict({name: torch.empty(shape) for name, shape in shapes.items()})
-        self.layout = Layout(ModelPart(model).read())
-        self.owners = Owners(self.layout.fragment_sizes, gpu=gpu)
+        self.layout = FlatLayout(ModelPart(model).read())
+        self.owners = VectorShards(self.layout.fragment_sizes, gpu=gpu)
         self.config = GlobalModelConfig(outer_optimizer=name, density=0.05)
         self.optimizer = SparseOptimizer(self.config, self.layout, self.owners)
 
@@ -55,7 +55,7 @@ class Member:
 
     def outcome(self) -> list[Tensor]:
         """The sum of these steps, and the error that they leave."""
-        total = Total(self.layout, self.owners)
+        total = SumShard(self.layout, self.owners)
         for bodies in self.steps():
             add(self.owners, total, bodies)
         return [total.amounts().flat_N * UNIT, self.optimizer.error().flat_N]

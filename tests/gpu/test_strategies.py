@@ -22,7 +22,7 @@ from p2pcodistill.core import strategies
 from p2pcodistill.core.models.forward import map_tensors
 from p2pcodistill.core.strategies import base
 from p2pcodistill.core.strategies.shared_examples import predictions
-from p2pcodistill.core.validation.judge import Judge
+from p2pcodistill.core.validation.validator import Validator
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated import global_model
 
@@ -186,14 +186,14 @@ def train(sites, way, monkeypatch, second_device="cuda:0"):
     (kind,) = (kind for kind in all_strategies() if kind.__name__ == way.strategy)
     set_up, setup = [], kind.setup
     monkeypatch.setattr(kind, "setup", lambda self, context: (set_up.append(self), setup(self, context)))
-    asking = Judge.asking
+    asking = Validator.asking
 
     def ask(judge, *purpose):  # a step in which the site validates is no plain one
         for wire in sites.wires.values():
             wire.num_uses += 1
         return asking(judge, *purpose)
 
-    monkeypatch.setattr(Judge, "asking", ask)
+    monkeypatch.setattr(Validator, "asking", ask)
     # On a busy machine, an exchange would be declined once it is due, and its step be taken for a plain one.
     monkeypatch.setattr(predictions, "MAX_RENEWAL_SHARE", math.inf)
     scripts = {name: Script(sites, name, way, second_device) for name in NAMES}

@@ -132,7 +132,9 @@ def test_no_task_is_left_out():
 )
 def test_two_sites_codistil(case, sites, tmp_path, monkeypatch):
     weigh = fit.weigh  # no teacher is to rest
-    monkeypatch.setattr(fit, "weigh", lambda *args, **kwargs: dict.fromkeys(weigh(*args, **kwargs), 1.0))
+    monkeypatch.setattr(
+        fit, "select_teacher_weights", lambda *args, **kwargs: dict.fromkeys(weigh(*args, **kwargs), 1.0)
+    )
     for last in train(sites, tmp_path, case, codistillation={"gate_margin": 100.0}):
         assert last["StepMeasured"].distillation_loss > 0
     if case not in ("custom", "shared pictures"):

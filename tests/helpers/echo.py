@@ -7,8 +7,8 @@ import time
 from pathlib import Path
 
 from p2pcodistill.codistiller import Codistiller
-from p2pcodistill.core.checkpoint.manifest import Part
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.manifest import FramePart
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.devices import gpu_of
 from p2pcodistill.core.group.exchange import RankExchange
@@ -60,15 +60,19 @@ class EchoExchange(RankExchange):
             self.chain.clear()
         self.chain.append(ChainFile(1, message.step, Path(message.path).name))
         self.obey(FrameTaken(message.step, message.base_step, accepted=True))
-        if Part.FRAGMENT not in (words := message.codec.split()):
+        if FramePart.FRAGMENT not in (words := message.codec.split()):
             strides = [int(word.removeprefix("stride=")) for word in words if word.startswith("stride=")]
             step = message.step // max([1, *strides])
-            self.obey(FrameOffered(Offer("echo", 1, step, str(self._frames), tuple(self.chain))))
+            self.obey(FrameOffered(CheckpointOffer("echo", 1, step, str(self._frames), tuple(self.chain))))
             with self._offered:
                 self._offered_step = step
                 self._offered.notify_all()
         elif not any(word.startswith("copies=") for word in words):
-            self.obey(FragmentArrived(Offer("echo", 1, message.step, str(self._frames), tuple(self.chain))))
+            self.obey(
+                FragmentArrived(
+                    CheckpointOffer("echo", 1, message.step, str(self._frames), tuple(self.chain))
+                )
+            )
 
 
 def take_echo(codistiller: Codistiller, exchange: EchoExchange) -> None:

@@ -12,7 +12,7 @@ from p2pcodistill.training.regression.codings import History
 from p2pcodistill.training.regression.cohort import describe_cohort
 from p2pcodistill.training.regression.columns import Coded, Columns
 from p2pcodistill.training.regression.scales import Declared
-from p2pcodistill.training.regression.study import Question, Study, study
+from p2pcodistill.training.regression.study import Question, RegressionStudy, study
 from p2pcodistill.training.regression.summing import Part, Summing
 
 
@@ -68,7 +68,7 @@ def studies_of(
     histories: Mapping[str, History] | None = None,
     tells_precision: bool = True,
     **options: Any,
-) -> dict[str, Study]:
+) -> dict[str, RegressionStudy]:
     """What each `site` finds for the label `y`, and for Cox's model or as an exposure the column `time`."""
     num_classes = {"binomial": 2, "cox": 2, "multinomial": frame["y"].nunique()}.get(family, 0)
     sites = {str(name): columns_of(rows, num_classes) for name, rows in frame.groupby("site")}
@@ -81,7 +81,7 @@ def studies_of(
         family, numbers, "y", classes, time, **{"references": {}, "may_change": ["*"], **options}
     )
 
-    def at(site: str, own: Columns) -> Summing[Study]:
+    def at(site: str, own: Columns) -> Summing[RegressionStudy]:
         history = None if histories is None else histories[site]
         cohort = yield from describe_cohort(own, [], min_rows, None, declared, rule, history, tells_precision)
         return (yield from study(own, cohort, question))

@@ -17,7 +17,7 @@ from torch import nn
 
 from p2pcodistill.training.tasks.folder import saved_module
 from p2pcodistill.training.tasks.model_folder import find_model
-from p2pcodistill.training.tasks.saved import Predicted
+from p2pcodistill.training.tasks.saved import PredictedRows
 
 CPU = torch.device("cpu")
 TEMPLATE = (
@@ -98,7 +98,7 @@ def train_and_load(keys: dict[str, Any], folder: Path, **training: Any) -> tuple
     return loop._task, loop.model.eval(), saved_module(config.name).load(config, path, CPU)
 
 
-def columns_of(batches: Iterable[Predicted]) -> dict[str, list[Any]]:
+def columns_of(batches: Iterable[PredictedRows]) -> dict[str, list[Any]]:
     """All columns that `predict` would write."""
     columns: dict[str, list[Any]] = {}
     for batch in batches:

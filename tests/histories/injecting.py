@@ -12,7 +12,7 @@ import numpy as np
 import torch
 from histories.drawing import CUTS, Fault
 
-from p2pcodistill.core.checks.erased_writes import ErasedWrites
+from p2pcodistill.core.checks.erased_writes import ErasedWritesCheck
 from p2pcodistill.simulation import copies
 from p2pcodistill.simulation.virtual.run import VirtualRun
 
@@ -82,7 +82,7 @@ def separates(cut: Fault, one: str, other: str) -> bool:
 def without_needless_work() -> Iterator[None]:
     """These scripts have no optimizers, and draw nothing from the global generators, which take long to swap."""
     with (
-        mock.patch.object(ErasedWrites, "after_update", lambda _self, _step: None),
+        mock.patch.object(ErasedWritesCheck, "after_update", lambda _self, _step: None),
         mock.patch.multiple(copies, random_states=lambda *_: {}, restore_random_states=lambda *_: None),
         mock.patch.object(torch, "manual_seed", lambda _seed: None),
     ):

@@ -8,7 +8,7 @@ from p2pcodistill.core.codistill.codistiller import CoreCodistiller
 from p2pcodistill.core.observer import lookahead
 from p2pcodistill.core.observer.history import WeightHistory
 from p2pcodistill.core.observer.observer import UpdateObserver
-from p2pcodistill.core.teachers.rollbacks import Rollbacks
+from p2pcodistill.core.teachers.rollbacks import RollbackMarks
 from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.global_model.training.trained_weights import TrainedWeights
 from p2pcodistill.results import writing
@@ -37,7 +37,7 @@ def test_a_history(seed: int) -> None:
         ),
         ("taken back", "global", ["overwrite"], (TrainedWeights, "_swap", lambda _: None)),
         ("taken back", "global", ["reload"], (WeightHistory, "rolled_back_by_write", lambda *_, **__: [])),
-        ("taken back", "average", ["reload-marks"], (Rollbacks, "would_undo", lambda *_: False)),
+        ("taken back", "average", ["reload-marks"], (RollbackMarks, "would_undo", lambda *_: False)),
         ("few updates", "teachers", ["skips"], (UpdateObserver, "has_too_few_updates", lambda *_: False)),
         ("lookahead", "average", ["lookahead"], (lookahead, "_find_fit", lambda *_, **__: None)),
     ],

@@ -10,8 +10,8 @@ from histories.drawing import Fault, History, draw
 from histories.playing import OuterStep, Play
 
 from p2pcodistill.federated.global_model import forks
-from p2pcodistill.federated.global_model.absence import Partitions
-from p2pcodistill.federated.global_model.replay import Replay
+from p2pcodistill.federated.global_model.partitions import PartitionTracker
+from p2pcodistill.federated.global_model.replay import ContributionReplay
 
 SITES = ((6, 1.2), (12, 1.0), (16, 1.05))
 REQUEUES = History(SITES, (Fault("requeue", "c", 1, 8), Fault("requeue", "a", 8, 8)), num_rounds=14)
@@ -81,7 +81,7 @@ def test_a_loser_whose_frames_are_gone_says_that_it_estimates(monkeypatch: pytes
     def gone(*_: object) -> bool:
         raise FileNotFoundError
 
-    monkeypatch.setattr(Replay, "_is_past", gone)
+    monkeypatch.setattr(ContributionReplay, "_is_past", gone)
     play = Play(draw(51208))
 
     assert [*broken(play)] == ["conceded"] and concessions(play) == {"estimate"}
@@ -139,7 +139,7 @@ def test_a_random_history(seed: int) -> None:
 
 
 def test_a_rule_that_sees_no_fork_is_found_and_its_history_shrinks(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(forks, "decide", lambda *_, **__: forks.Verdict())
+    monkeypatch.setattr(forks, "resolve_fork", lambda *_, **__: forks.ForkResolution())
     history = CUT._replace(faults=(*CUT.faults, Fault("kill", "a", 3, 1)))
 
     assert shrunk(history, lambda fewer: "parallel" in broken(Play(fewer))) == CUT
@@ -168,8 +168,8 @@ def _concede(play: Play, member: str, at: float) -> None:
 
 
 def test_without_a_budget_work_that_no_side_keeps_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    scaled_back = Partitions._scaled_back
-    monkeypatch.setattr(Partitions, "_scaled_back", lambda *given: scaled_back(*given[:-1], 0.0))
+    scaled_back = PartitionTracker._scaled_back
+    monkeypatch.setattr(PartitionTracker, "_scaled_back", lambda *given: scaled_back(*given[:-1], 0.0))
 
     assert "kept" in broken(Play(History(SITES, (Fault("cut", "c", 3, 8),), num_rounds=14, has_budget=False)))
 
@@ -187,7 +187,7 @@ def test_a_fork_excuses_no_loss_outside_of_it() -> None:
 
 
 def test_a_warning_only_excuses_the_member_that_it_names(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(forks, "decide", lambda *_, **__: forks.Verdict())
+    monkeypatch.setattr(forks, "resolve_fork", lambda *_, **__: forks.ForkResolution())
     play = Play(CUT._replace(sites=((2, 1.0), (12, 1.0), (16, 1.0))))
 
     _concede(play, "a", at=9)

@@ -17,10 +17,10 @@ from torch.nn.parallel import DistributedDataParallel
 
 import p2pcodistill
 from p2pcodistill.core.checkpoint import fragments
-from p2pcodistill.core.codistill import kept_start
+from p2pcodistill.core.codistill import saved_init
 
 torch.set_num_threads(1)
-kept_start.MIN_WEIGHTS = 0
+saved_init.MIN_WEIGHTS = 0
 folder = Path(sys.argv[1])
 if (folder.parent / "in-fragments").exists():
     fragments.MAX_FRAGMENT_WEIGHTS = 100

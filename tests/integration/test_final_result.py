@@ -60,13 +60,13 @@ codistiller.finish()
 FAILING_NODE = """
 import os, sys
 from p2pcodistill.cli import main
-from p2pcodistill.core.node.site import Site
-tick = Site.tick
+from p2pcodistill.core.node.site import SiteRuntime
+tick = SiteRuntime.tick
 async def fail(site):
     if os.path.exists("disk fails"):
         raise OSError(28, "No space left on device")
     await tick(site)
-Site.tick = fail
+SiteRuntime.tick = fail
 sys.exit(main(sys.argv[1:]))
 """
 AVERAGING = {"averaging_share": "auto", "weight": 0.0, "wait_s": 600.0}

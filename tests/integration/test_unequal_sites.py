@@ -60,7 +60,7 @@ async def test_a_short_site_waits_for_a_long_one_that_starts_late(sites, monkeyp
 
 async def test_two_ranks_agree_on_exchanges_that_are_put_off(sites, monkeypatch):
     monkeypatch.chdir(sites.folder)
-    no_link_is_quick = "from p2pcodistill.core.codistill import deliveries\ndeliveries.QUICK_S = 0\n"
+    no_link_is_quick = "from p2pcodistill.core.codistill import backpressure\nbackpressure.QUICK_S = 0\n"
     (sites.folder / "train.py").write_text(no_link_is_quick + TRAIN)
     berlin, lagos = sites.make("berlin", "lagos", group={"script": "train.py"})
     await berlin.start("--average", "--wait", "600", "--set", "group.num_ranks=2")

@@ -3,8 +3,8 @@
 from pathlib import Path
 
 from p2pcodistill.core.checkpoint.store.store import FrameStore
-from p2pcodistill.core.series.following import Follower
-from p2pcodistill.core.series.owners import Owners
+from p2pcodistill.core.series.decoding import ChainDecoder
+from p2pcodistill.core.series.owners import FragmentOwners
 
 SCRIPT = Path(__file__).with_name("learn_from_predictions.py")
 
@@ -26,7 +26,7 @@ async def test_only_predictions_on_shared_examples_travel(sites):
         folder = site.run_folder / "store"
         store = FrameStore(folder, site=site.name, keys=keys)
         for origin in keys:
-            follower = Follower(Owners([0]), max_bytes=1 << 20)
+            follower = ChainDecoder(FragmentOwners([0]), max_bytes=1 << 20)
             for frame in store.chain(origin):
                 name = f"{frame.signed.frame_id}.frame"
                 follower.apply(frame.version, (folder / "frames" / name).read_bytes())

@@ -20,7 +20,7 @@ from torchmetrics import SumMetric
 
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistiller import Codistiller
-from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.initial_weights import InitFingerprint
 from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE
 from p2pcodistill.core.group import joining
 from p2pcodistill.core.models.part import ModelPart
@@ -187,7 +187,7 @@ def test_sites_that_average_try_the_mean_of_their_last_weights(
 ) -> None:
     torch.manual_seed(0)
     teacher, board, events = ModelPart.of(Classifier()), MemoryBoard(), list[Any]()
-    start = Start(teacher.read())
+    start = InitFingerprint(teacher.read())
     teacher.state()["layer.weight"] += 5 * torch.eye(4, 3)
     board.exchange("tokyo", []).publish(start.mark(teacher.take_snapshot(1), is_last=True))
     exchange: Any = board.exchange("berlin", ["tokyo"], on_event=events.append)
@@ -204,7 +204,7 @@ def test_the_trainer_tells_its_length_and_its_validation_judges_a_doubtful_mean(
 ) -> None:
     torch.manual_seed(0)
     teacher, board, events = ModelPart.of(Classifier()), MemoryBoard(), list[Any]()
-    start = Start(teacher.read())
+    start = InitFingerprint(teacher.read())
     teacher.state()["layer.weight"] += 5 * torch.eye(4, 3)
     board.exchange("tokyo", []).publish(start.mark(teacher.take_snapshot(1), is_last=True))
     exchange: Any = board.exchange("berlin", ["tokyo"], on_event=events.append)

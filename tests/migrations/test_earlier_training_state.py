@@ -5,7 +5,7 @@ import copy
 import pytest
 import torch
 
-from p2pcodistill.federated.global_model.history import Apart, History
+from p2pcodistill.federated.global_model.history import ContributionHistory, UnsyncedExchanges
 from p2pcodistill.migrations.training_state import upgraded, upgraded_ring_position, with_text
 
 
@@ -13,7 +13,7 @@ from p2pcodistill.migrations.training_state import upgraded, upgraded_ring_posit
     ("amounts", "before", "number"), [({"vector": 0}, {"vector": 1}, 7), (None, torch.tensor(4.0), 4)]
 )
 def test_a_member_that_was_apart_under_0_5_0_knows_the_version_before(amounts, before, number):
-    history = History(apart={"lima": Apart(num_own=5, num_open=2)}).encode().decode()
+    history = ContributionHistory(apart={"lima": UnsyncedExchanges(num_own=5, num_open=2)}).encode().decode()
     own = {"amounts": amounts, "num_exchanges": 9, "history": history, "before": {"lima": before}}
     entries = {"global_model": {"samples": {"samples": {}}, "own": own}}
     given = copy.deepcopy(entries)

@@ -16,7 +16,7 @@ from p2pcodistill.core.config.strict import override, parse_model
 from p2pcodistill.core.runfolder import lock_folder
 from p2pcodistill.errors import UserError
 from p2pcodistill.notebook.frames import Data
-from p2pcodistill.notebook.grid import Grid
+from p2pcodistill.notebook.grid import ResultTable
 from p2pcodistill.notebook.settings import assignments_of
 from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.tasks.table.data import load_site_rows
@@ -170,7 +170,7 @@ def test_a_second_call_leaves_the_rows_of_a_running_site_alone(tmp_path: Path) -
 
 def test_names_stay_text() -> None:
     name = '<img src=x onerror="f()">\x1b[2J'
-    grid = Grid(name, name, {name: {name: 0.5}}, [name])
+    grid = ResultTable(name, name, {name: {name: 0.5}}, [name])
     assert "<img" not in grid.to_html()
     assert grid.to_html().count("&lt;img") == 5
     assert "\x1b" not in str(grid)

@@ -15,7 +15,13 @@ from rich.console import Console
 from p2pcodistill.report.reaching import Point
 from p2pcodistill.simulation.report.arm_figures import ArmFigures, Predicted
 from p2pcodistill.simulation.report.claim_config import ClaimConfig, MeasureName
-from p2pcodistill.simulation.report.comparison import Comparison, arms_table, claims_table, compare, markdown
+from p2pcodistill.simulation.report.comparison import (
+    ArmComparison,
+    arms_table,
+    claims_table,
+    compare,
+    markdown,
+)
 
 
 def arm(name: str, *losses: float, num_bytes: int = 0, passes: float | None = None) -> ArmFigures:
@@ -49,7 +55,7 @@ CLAIMS = [
 ]
 
 
-def example() -> Comparison:
+def example() -> ArmComparison:
     arms = [arm("ours", 1.0, 1.2, num_bytes=2_500_000), arm("theirs", 2.0, 2.0), arm("third", 3.0, math.nan)]
     return compare({of.name: of for of in arms}, CLAIMS)
 
@@ -99,7 +105,7 @@ def test_how_often_the_data_was_read_is_shown_where_it_is_known() -> None:
     assert "data passes" not in markdown(example(), heading="pair", facts=[])
 
 
-def measured(*measures: MeasureName) -> Comparison:
+def measured(*measures: MeasureName) -> ArmComparison:
     """Two arms under three seeds, of which only `ours` has left predictions, of a single site."""
     predictions = {
         seed: {"berlin": partial(Predicted, np.array([[1 - click, click]]), np.array([1]))}

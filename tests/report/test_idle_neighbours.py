@@ -20,7 +20,7 @@ from p2pcodistill.core.telemetry.node_events import (
     PeerConnected,
 )
 from p2pcodistill.core.telemetry.records import to_record
-from p2pcodistill.core.telemetry.state.ending import Ending, cautions_of, ending_of
+from p2pcodistill.core.telemetry.state.ending import ExchangeOutcome, cautions_of, ending_of
 from p2pcodistill.core.telemetry.training_events import (
     FinalMeanTried,
     LossUseChanged,
@@ -102,7 +102,7 @@ def test_no_view_says_that_an_averaged_neighbour_teaches_rests_or_needs_the_loss
     assert [
         word for word in ("teach", "taught", "not learn", "alone", "codistiller.loss") if word in told
     ] == []
-    assert ending_of(state) == Ending() and cautions_of(state) == []
+    assert ending_of(state) == ExchangeOutcome() and cautions_of(state) == []
     tokyo = status_of(state).as_json()["teachers"]["tokyo"]
     assert (tokyo["why_idle"], tokyo["why_not_teaching"], tokyo["num_taught_steps"]) == ("averaged", None, 0)
     metrics = render(metrics_of(state, run="", version="", now_s=0, free_bytes=None))
@@ -141,17 +141,17 @@ def test_a_site_that_has_turned_all_means_down_says_so_and_has_no_fault(refusal:
     state = state_after(*loaded(900), refusal, *END)
     assert [*figure_lines(state, "FILE")][1:] == [Naming("as if alone", "no mean"), Naming("tokyo", why)]
     assert [*_on_exchange(SiteHistory(state=state))] == [Naming("tokyo", why)]
-    assert ending_of(state) == Ending()
+    assert ending_of(state) == ExchangeOutcome()
 
 
 def test_a_final_mean_alone_is_enough() -> None:
     state = state_after(*loaded(1000), FinalMeanTried(1000, NAMES, 0.9, 1.0, True), *END)
-    assert ending_of(state) == Ending() and len([*figure_lines(state, "FILE")]) == 1
+    assert ending_of(state) == ExchangeOutcome() and len([*figure_lines(state, "FILE")]) == 1
 
 
 def test_a_neighbour_that_keeps_its_own_start_only_teaches_from_then_on() -> None:
     state = state_after(*loaded(10, "adoption"), OTHER_START, TeachersIdle(400, {}), *END)
-    assert row_of(state)["steps taught"] == "600 of 600" and ending_of(state) == Ending()
+    assert row_of(state)["steps taught"] == "600 of 600" and ending_of(state) == ExchangeOutcome()
 
 
 def test_a_run_that_had_fitted_weights_keeps_their_record_and_shows_no_present_one() -> None:

@@ -18,7 +18,7 @@ from p2pcodistill.core.telemetry.state.ending import ending_of
 from p2pcodistill.core.telemetry.training_events import FramesDescribed, RowsCounted, TrainingStarted
 from p2pcodistill.errors import RunFolderError
 from p2pcodistill.federated.sums.events import PartPublished, SumTaken
-from p2pcodistill.federated.sums.records import Part, decode
+from p2pcodistill.federated.sums.records import MaskedPart, decode
 from p2pcodistill.report.outgoing import OUTGOING_FILE, Kind, Outgoing, items_of
 from p2pcodistill.report.runs import report_runs
 
@@ -48,7 +48,7 @@ def test_every_part_that_leaves_a_site_is_on_record_even_without_a_total():
         for some in records
         if isinstance(some, list)
         for each in some
-        if isinstance(each.says, Part)
+        if isinstance(each.says, MaskedPart)
     }
     assert signers == {name for name, events in net.published.items() if events} == set("abc")
     [event] = net.published["b"]

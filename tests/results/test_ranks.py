@@ -17,7 +17,7 @@ from torch.distributed.fsdp import fully_shard
 
 from p2pcodistill import load_weights
 from p2pcodistill.assembly.joining import make_codistiller
-from p2pcodistill.core.distributed import meeting
+from p2pcodistill.core.distributed import barriers
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.results import restoring, weights
@@ -190,7 +190,7 @@ def check_finishing_alone(rank: int, root: Path) -> None:
             time.sleep(0.1)
 
         if rank in finishing:
-            with mock.patch.object(meeting, "LATE_WAIT_S", 0.0), mock.patch.object(weights, "sync", sync):
+            with mock.patch.object(barriers, "LATE_WAIT_S", 0.0), mock.patch.object(weights, "sync", sync):
                 site.finish()
             assert (folder / "kept-model.safetensors").exists() == (0 in finishing)
         dist.barrier()

@@ -7,12 +7,12 @@ import pytest
 import safetensors.torch
 import torch
 
-from p2pcodistill.core.distributed.whole import PIECE_ELEMENTS, Whole
+from p2pcodistill.core.distributed.full_tensors import PIECE_ELEMENTS, LazyFullTensor
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.results import weights
-from p2pcodistill.results.weights import Header, WeightsFile
+from p2pcodistill.results.weights import WeightsFile, WeightsHeader
 
-HEADER = Header(digest="0", run='ä "\\ \n')
+HEADER = WeightsHeader(digest="0", run='ä "\\ \n')
 
 
 def tensors_of_all_types():
@@ -67,7 +67,10 @@ def test_each_number_is_read_once_and_in_bounded_pieces(tmp_path):
         return torch.zeros(stop - start, dtype=torch.uint8)
 
     weights.save(
-        {"a": Whole(torch.uint8, (3, PIECE_ELEMENTS), read)}, HEADER, tmp_path / "a", with_digest=True
+        {"a": LazyFullTensor(torch.uint8, (3, PIECE_ELEMENTS), read)},
+        HEADER,
+        tmp_path / "a",
+        with_digest=True,
     )
     assert sizes == 3 * [PIECE_ELEMENTS]
 

@@ -35,7 +35,7 @@ from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.simulation.arms.ensemble import MeanPrediction
 from p2pcodistill.simulation.arms.gossip_averaging import mixing_weights
 from p2pcodistill.simulation.arms.kinds import KINDS
-from p2pcodistill.simulation.arms.replica import Replica
+from p2pcodistill.simulation.arms.replica import RemoteReplica
 from p2pcodistill.simulation.arms.rounds import ModelsBefore
 from p2pcodistill.simulation.arms.run import ArmRun, make_workers
 from p2pcodistill.simulation.arms.weights import put, weights_of
@@ -524,7 +524,7 @@ def test_averages_may_travel_in_four_bits(run: Run, arm: dict[str, Any]) -> None
 def test_rounding_errors_of_a_common_mean_are_not_added_again() -> None:
     generator = torch.Generator().manual_seed(0)
     start, ends = torch.zeros(5000), [torch.randn(5000, generator=generator) for _ in range(2)]
-    replica = Replica([start], 1, "4-bit")
+    replica = RemoteReplica([start], 1, "4-bit")
     replica.follow([ends[0]])
     assert 0.05 < (ends[0] - replica.weights[0]).norm() / ends[0].norm() < 0.25
     replica.follow([ends[0]])
@@ -549,7 +549,7 @@ def test_an_ensemble_of_models_with_a_single_output_has_their_mean() -> None:
 
 
 def test_four_bits_of_a_model_that_diverged_are_no_error() -> None:
-    replica = Replica([torch.zeros(3)], 1, "4-bit")
+    replica = RemoteReplica([torch.zeros(3)], 1, "4-bit")
     assert replica.follow([torch.tensor([1.0, math.nan, 2.0])]) > 0
     assert replica.weights[0].isnan().any()
 

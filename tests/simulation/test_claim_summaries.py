@@ -15,7 +15,7 @@ import pytest
 from benchmarks import origin
 from p2pcodistill import __version__
 from p2pcodistill.simulation.report.claims import Settled
-from p2pcodistill.simulation.report.comparison import ArmRow, Comparison
+from p2pcodistill.simulation.report.comparison import ArmComparison, ArmRow
 from p2pcodistill.simulation.report.verdicts import spread_of
 from p2pcodistill.simulation.run_record import write_run_record
 from p2pcodistill.simulation.scenario.file import load_scenario_table, scenario_digest
@@ -125,7 +125,7 @@ class Simulations:
         config, figures = load_scenario(file), {"0": -0.5, "1": -0.3, "2": -0.1}
         rows = [ArmRow(arm.name, (0,), True, spread_of([1.5]), None, 1, 1.0, 0.0) for arm in config.arms]
         settled = Settled(config.claims[0], "codistilled", figures, spread_of(figures.values()), "reproduced")
-        record = Comparison({}, rows, None, [settled], {}).to_record()
+        record = ArmComparison({}, rows, None, [settled], {}).to_record()
         (self.folder / "summary.json").write_text(json.dumps({"comparison": record}))
         (self.folder / "result.md").write_text("")
         return 0

@@ -21,9 +21,9 @@ from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.cli import main
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.errors import UserError
-from p2pcodistill.simulation.comparison.dealing import Dealing, SiteRows, Unit, deal
-from p2pcodistill.simulation.comparison.run import Comparison, compare
-from p2pcodistill.simulation.comparison.units import Columns, read_units
+from p2pcodistill.simulation.comparison.dealing import Dealing, SitePartition, Unit, deal
+from p2pcodistill.simulation.comparison.run import ComparisonRequest, compare
+from p2pcodistill.simulation.comparison.units import SplitColumns, read_units
 from p2pcodistill.simulation.scenario.arms import ArmConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.virtual import pool
@@ -31,7 +31,7 @@ from p2pcodistill.simulation.virtual import pool
 UNITS = [Unit([{"id": index, "label": index % 10}], label=str(index % 10)) for index in range(1000)]
 
 
-def all_rows(site: SiteRows) -> list[dict[str, int]]:
+def all_rows(site: SitePartition) -> list[dict[str, int]]:
     return site.train + site.validation + site.test
 
 
@@ -75,7 +75,7 @@ def patients(tmp_path: Path) -> Path:
 
 
 def test_a_patient_stays_on_one_side_and_the_site_column_is_not_learnt(patients: Path) -> None:
-    units = read_units([patients], TableFormat(), Columns(site="hospital", group="patient"))
+    units = read_units([patients], TableFormat(), SplitColumns(site="hospital", group="patient"))
     sites = deal(units, Dealing(), keeps_test=True)
     assert [*sites] == ["St.-Mary-s", "north"]
     for site in sites.values():
@@ -126,7 +126,7 @@ def test_a_file_that_extends_another_has_its_arms_searched(
         '[[search.grid]]\nkey = "training.learning_rate"\nvalues = [1e-9, 0.3]\n'
     )
     stream = io.StringIO()
-    comparison = Comparison(file, [patients], Dealing(), site_column="hospital")
+    comparison = ComparisonRequest(file, [patients], Dealing(), site_column="hospital")
     assert in_process(compare, comparison, run_root=tmp_path / "runs", stream=stream) == 0
     assert "pooled has the best of 2 trials: training.learning_rate = 0.3" in stream.getvalue()
     results = json.loads(next(tmp_path.glob("runs/compare-*/comparison.json")).read_text())
@@ -139,7 +139,7 @@ def test_a_stopped_comparison_does_not_advise_a_resumption_that_would_test_no_mo
     program = f"import os, signal; os.kill(os.getppid(), {signal.SIGINT:d}); signal.pause()"
     monkeypatch.setattr(pool, "WORKER_COMMAND", (sys.executable, "-c", program))
     (file := tmp_path / "task.toml").write_text('[task]\nname = "table"\nclasses = ["well", "ill"]\n')
-    comparison, stream = Comparison(file, [patients], Dealing(), site_column="hospital"), io.StringIO()
+    comparison, stream = ComparisonRequest(file, [patients], Dealing(), site_column="hospital"), io.StringIO()
     assert compare(comparison, run_root=tmp_path / "runs", stream=stream) == 128 + signal.SIGINT
     assert "anew" in stream.getvalue().splitlines()[-1] and "--resume" not in stream.getvalue()
 
@@ -214,7 +214,7 @@ def test_what_every_model_finds_in_the_test_rows_is_said_once(
     )
     (data := tmp_path / "data.csv").write_text("ward,label\n" + "north,well\nsouth,ill\n" * 50)
     (test := tmp_path / "test.csv").write_text("ward,label\nnorth,well\nwest,ill\n")
-    comparison = Comparison(file, [data], Dealing(sizes=(60, 40)), test=[test])
+    comparison = ComparisonRequest(file, [data], Dealing(sizes=(60, 40)), test=[test])
     assert in_process(compare, comparison, run_root=tmp_path / "runs", stream=io.StringIO()) == 0
     assert sum("a category or gap in 'ward'" in message for message in caplog.messages) == 1
 
@@ -231,7 +231,7 @@ def test_an_exact_fit_is_shown_by_its_log_loss_with_one_note_on_a_column_and_no_
     rows = "".join(f"{value},{int(value + 30 * (row % 3) > 270)}\n" for row, value in enumerate(chol))
     (data := tmp_path / "data.csv").write_text(f"chol,label\n{rows}")
     (test := tmp_path / "test.csv").write_text("chol,label\n" + "0,0\n0,1\n240,0\n260,1\n" * 10)
-    comparison, told = Comparison(file, [data], Dealing(sizes=(100, 60)), test=[test]), io.StringIO()
+    comparison, told = ComparisonRequest(file, [data], Dealing(sizes=(100, 60)), test=[test]), io.StringIO()
     assert in_process(compare, comparison, run_root=tmp_path / "runs", stream=told) == 0
     assert sum("'chol'" in message for message in caplog.messages) == 1
     assert told.getvalue() == Naming("log loss", "same rows")
@@ -251,7 +251,7 @@ def test_without_a_step_the_global_model_is_the_pooled_one_and_fedavg_is_refused
         f'[task]\nname = "text-classification"\npretrained = "{encoder}"\nclasses = ["a", "b"]\n'
         "[training]\nnum_steps = 0\n[sums]\n"
     )
-    comparison, told = Comparison(file, [texts], Dealing(sizes=(200, 100))), io.StringIO()
+    comparison, told = ComparisonRequest(file, [texts], Dealing(sizes=(200, 100))), io.StringIO()
     assert in_process(compare, comparison, run_root=tmp_path / "runs", stream=told) == 0
     page = next(tmp_path.glob("runs/compare-*/latest/report.html")).read_text()
     for untrue in ("not reached", "never reached", "times as long", "% of the steps", "0.0 steps/s"):
@@ -291,7 +291,7 @@ def test_a_sites_own_validation_rows_judge_its_own_head(
         "[training]\nnum_steps = 2\nbatch_size = 8\nlearning_rate = 1e-9\n[sums]\n"
         '[[arms]]\nname = "all"\nkind = "global-model"\n'
     )
-    comparison = Comparison(file, [texts], Dealing(), site_column="site")
+    comparison = ComparisonRequest(file, [texts], Dealing(), site_column="site")
     assert in_process(compare, comparison, run_root=tmp_path / "runs", stream=io.StringIO()) == 0
     losses = json.loads(next(tmp_path.glob("runs/compare-*/comparison.json")).read_text())["log_losses"]
     assert losses["small"]["own-model"][0] < losses["small"]["all"][0] / 2

@@ -80,7 +80,7 @@ class Encounter:
         self.feed(gossip.PeerOpened("tokyo"))
         self.take(greeting)
 
-    def feed(self, event: gossip.Event) -> None:
+    def feed(self, event: gossip.ProtocolEvent) -> None:
         for action in self.berlin.handle(event, self.now_s):
             self.actions.append(action)
             match action:

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.simulation.jobs import (
     MAX_PLANNED_THREADS,
+    ArmSiteRun,
     Job,
-    SiteRun,
     make_jobs,
     plan,
     startable,
@@ -42,7 +42,7 @@ def test_a_lone_site_is_the_codistilled_one_without_peers() -> None:
         (together,) = [job.sites for job in of_seed if job.arm.kind == "codistilled"]
         assert together == tuple(job.sites[0] for job in of_seed if job.arm.kind == "alone")
         (pooled,) = [job.sites[0] for job in of_seed if job.arm.kind == "pooled"]
-        assert pooled == SiteRun("pooled", ("a", "b", "c"))
+        assert pooled == ArmSiteRun("pooled", ("a", "b", "c"))
         assert [site.shards for site in together] == [("a",), ("b",), ("c",)]
 
 
@@ -57,8 +57,8 @@ def test_an_arm_with_fewer_sites_does_not_change_their_data() -> None:
     kinds = ["codistilled", "alone", "pooled", "fedavg"]
     arms = [{"name": kind, "kind": kind, "num_sites": 2} for kind in kinds]
     jobs = make_jobs(scenario(mode="virtual", arms=arms))
-    a, b = SiteRun("a", ("a",)), SiteRun("b", ("b",))
-    assert [job.sites for job in jobs] == [(a, b), (a,), (b,), (SiteRun("pooled", ("a", "b")),), (a, b)]
+    a, b = ArmSiteRun("a", ("a",)), ArmSiteRun("b", ("b",))
+    assert [job.sites for job in jobs] == [(a, b), (a,), (b,), (ArmSiteRun("pooled", ("a", "b")),), (a, b)]
     same = {"name": "same", "kind": "codistilled", "num_sites": 2, "sharing": "same"}
     (job,) = make_jobs(scenario(mode="virtual", arms=[same]))
     assert [site.shards for site in job.sites] == [("a", "b"), ("a", "b")]
@@ -97,7 +97,7 @@ JOBS = st.lists(
         lambda index, num_sites, num_ranks, cost: Job(
             arm=ArmConfig(name=f"arm{index}", kind="codistilled"),
             seed=index,
-            sites=tuple(SiteRun(f"s{n}", (f"s{n}",)) for n in range(num_sites)),
+            sites=tuple(ArmSiteRun(f"s{n}", (f"s{n}",)) for n in range(num_sites)),
             num_ranks_per_site=num_ranks,
             num_threads=1,
             cost=cost,

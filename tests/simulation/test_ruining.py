@@ -8,7 +8,7 @@ from torch import nn
 
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
-from p2pcodistill.core.checkpoint.position import Position
+from p2pcodistill.core.checkpoint.position import RunPosition
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.simulation.processes.hostile_node import checkpoint_to_ruin, ruin
@@ -24,7 +24,7 @@ def test_a_site_ruins_a_checkpoint_of_its_model_even_without_any_keyframe(tmp_pa
     for step in (1, 2):
         model[0].weight.data += 0.001
         with (path := tmp_path / f"{step}.frame").open("wb") as file:
-            frame = encoder.encode(Position(step / 9, 0.1, False).add_to(take_snapshot(model, step)), file)
+            frame = encoder.encode(RunPosition(step / 9, 0.1, False).add_to(take_snapshot(model, step)), file)
         frames.append(
             SimpleNamespace(path=path, signed=SimpleNamespace(base=frame.base_step, manifest=frame))
         )

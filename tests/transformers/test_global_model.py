@@ -22,7 +22,7 @@ from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.runfolder import GLOBAL_MODEL_FILE
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import METADATA, Metadata
+from p2pcodistill.federated.global_model.contribution import METADATA, ContributionMetadata
 from p2pcodistill.lightning import callback as lightning_integration
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.transformers import trainer as integration
@@ -60,8 +60,8 @@ class Members:
             self._patch.setattr(module, "join", join)
         return join
 
-    def metadata_in(self, site: str) -> Metadata:
-        return Metadata.decode(self.board.newest[site].tensors[METADATA])
+    def metadata_in(self, site: str) -> ContributionMetadata:
+        return ContributionMetadata.decode(self.board.newest[site].tensors[METADATA])
 
 
 @pytest.fixture

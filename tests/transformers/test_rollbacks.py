@@ -8,7 +8,7 @@ import torch
 
 from p2pcodistill.errors import BeginAgainError
 from p2pcodistill.federated.global_model import launching
-from p2pcodistill.federated.global_model.checkpoints import keeper
+from p2pcodistill.federated.global_model.checkpoints import writer
 from p2pcodistill.federated.global_model.checkpoints.start import RunStart
 from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStore
 from p2pcodistill.federated.global_model.checkpoints.tensors import read_tensors
@@ -36,7 +36,7 @@ def test_weights_and_schedule_go_back_with_a_lower_rate(
 
     store = CheckpointStore(tmp_path)
     monkeypatch.setattr(launching, "RunStart", lambda _, *rest: RunStart(store.folder, *rest))
-    monkeypatch.setattr(keeper.Keeper, "before_exchange", keeper.Keeper.save)
+    monkeypatch.setattr(writer.CheckpointWriter, "before_exchange", writer.CheckpointWriter.save)
     train(tmp_path / "out", resumes=False)
     (half,) = (each.digest for each in store.listed() if each.manifest.position.num_steps == 4)
     rollback = {"rollback": 1, "checkpoint": half, "rate_factor": 1e-4}

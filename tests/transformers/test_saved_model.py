@@ -25,7 +25,7 @@ from transformers.trainer_utils import get_last_checkpoint
 
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistiller import Codistiller
-from p2pcodistill.core.codistill.ending import Ending
+from p2pcodistill.core.codistill.finalization import Finalizer
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.lightning import callback as lightning_integration
@@ -277,7 +277,7 @@ def test_a_site_that_is_killed_in_its_ending_takes_one_final_mean(
     sites = Sites("average", tmp_path, monkeypatch)
     monkeypatch.setattr(integration, "choose_checkpoint", lambda folder, *_: get_last_checkpoint(folder))
     with monkeypatch.context() as killing, pytest.raises(ZeroDivisionError):
-        killing.setattr(Ending, killed_in, lambda *_, **__: 1 / 0)
+        killing.setattr(Finalizer, killed_in, lambda *_, **__: 1 / 0)
         getattr(sites, loop)(stops_early=False)
     sites.check(getattr(sites, loop)(stops_early=False))
     assert len(sites.told("final-mean-tried")) == num_means

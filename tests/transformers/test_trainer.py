@@ -40,7 +40,7 @@ from transformers import (
 
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistiller import Codistiller
-from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.initial_weights import InitFingerprint
 from p2pcodistill.core.checkpoint.snapshot import START
 from p2pcodistill.core.codistill.exchange import Exchange
 from p2pcodistill.core.config.codistillation import CodistillationConfig
@@ -133,7 +133,7 @@ class Site:
         """`teacher` has published its weights before training begins."""
         self.teacher = teacher
         part = ModelPart.of(teacher, "trained")
-        snapshot = Start(part.read()).mark(part.take_snapshot(7), is_last=True)
+        snapshot = InitFingerprint(part.read()).mark(part.take_snapshot(7), is_last=True)
         self.board.exchange("tokyo", []).publish(snapshot)
 
     def join(self, model: nn.Module, *, classes: Any, vocabulary: Any, **options: Any) -> Codistiller:
@@ -399,7 +399,7 @@ def test_sites_that_only_average_judge_means_by_the_loss_of_dpo(
         )
 
     other = make(*((" c", " b") if is_ruined else (" b", " c")), max_steps=3, learning_rate=0.1)
-    start = Start(ModelPart.of(other.model, "trained").read())
+    start = InitFingerprint(ModelPart.of(other.model, "trained").read())
     other.train()
     site.board.exchange("tokyo", []).publish(
         start.mark(ModelPart.of(other.model, "trained").take_snapshot(3))
@@ -439,7 +439,7 @@ def test_a_detector_averages_weights_and_judges_them_by_its_own_loss(
 
     own = (0, [0.2, 0.2, 0.2, 0.2])
     other = make(*((1, [0.8, 0.8, 0.9, 0.9]) if is_ruined else own), max_steps=6, learning_rate=0.1)
-    start = Start(ModelPart.of(other.model, "trained").read())
+    start = InitFingerprint(ModelPart.of(other.model, "trained").read())
     other.train()
     site.board.exchange("tokyo", []).publish(
         start.mark(ModelPart.of(other.model, "trained").take_snapshot(6))

@@ -19,7 +19,7 @@ from p2pcodistill import load_weights
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.run_state import RunState
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.global_model.membership.greeting import Greeting
+from p2pcodistill.federated.global_model.membership.first_contribution import FirstContribution
 from p2pcodistill.lightning.callback import Codistillation
 from p2pcodistill.results.events import ResultSpec
 from tests.lightning.test_callback import pytestmark as pytestmark
@@ -146,7 +146,9 @@ def test_a_launch_that_is_refused_at_its_start_leaves_the_interrupted_weights(lo
     with pytest.raises(MemoryError):
         loops.plain(0)
     saved = (file := loops.folder / "interrupted-model.safetensors").read_bytes()
-    monkeypatch.setattr(Greeting, "greet", mock.Mock(side_effect=ConfigError("from other initial weights")))
+    monkeypatch.setattr(
+        FirstContribution, "greet", mock.Mock(side_effect=ConfigError("from other initial weights"))
+    )
     site = loops.join(nn.Linear(3, 3), num_steps=4, weight=1)
     with pytest.raises(ConfigError, match="other initial weights"), contextlib.closing(site):
         site.step()

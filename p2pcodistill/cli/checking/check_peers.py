@@ -26,7 +26,7 @@ from p2pcodistill.core.gossip.messages import PROTOCOL_VERSION, Ballast, Hello, 
 from p2pcodistill.core.node.plan import UNKNOWN_MODEL
 from p2pcodistill.core.runfolder import is_locked
 from p2pcodistill.core.transport.bandwidth import Lane
-from p2pcodistill.core.transport.base import Cause, Closed, Opened, Received, Rejected, split_address
+from p2pcodistill.core.transport.base import Closed, Opened, Received, RefusalCause, Rejected, split_address
 from p2pcodistill.core.transport.lanes import CHECK_RUN
 from p2pcodistill.core.transport.sockets import Timing, resolve_address
 from p2pcodistill.core.transport.tunnels import Tunnels
@@ -302,7 +302,7 @@ class PeerCheck:
 
     def _explain_silence(self, peer: str, address: str | None) -> Fault:
         refusal = self._heard[peer].refusal
-        if refusal and self._has_lead and refusal.cause is Cause.OWN_KEY_UNKNOWN:
+        if refusal and self._has_lead and refusal.cause is RefusalCause.OWN_KEY_UNKNOWN:
             what = f"{peer} can be reached, but has no list of members with this site: is it admitted yet?"
             return Fault(Stage.RECOGNISING, what, may_pass=True)
         if refusal and refusal.why and refusal.reason not in (UnansweredError.reason, UnresolvedError.reason):

@@ -24,7 +24,7 @@ from p2pcodistill.consortium.membership import (
     require_own_part,
     require_place,
 )
-from p2pcodistill.consortium.request import PREFIX, Request, terms_of
+from p2pcodistill.consortium.request import PREFIX, AdmissionRequest, terms_of
 from p2pcodistill.consortium.revocations import Revocations
 from p2pcodistill.consortium.run_file import SUFFIX, RunFile
 from p2pcodistill.consortium.settings import merge_settings
@@ -203,7 +203,7 @@ def accept(options: argparse.Namespace) -> None:
         tell(
             f"Send {lead} the line that begins with {PREFIX}. You can start at once, and wait to be admitted: {start}"
         )
-        print(Request(own, terms_of(run_file)).sign(identity))
+        print(AdmissionRequest(own, terms_of(run_file)).sign(identity))
 
 
 def _first(options: argparse.Namespace, run_file: RunFile, path: Path) -> _Agreement:

@@ -18,7 +18,7 @@ from p2pcodistill.core.config.site import run_folder_of
 from p2pcodistill.core.config.strict import load_toml, parse_model
 from p2pcodistill.core.runfolder import stage_of
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.global_model.config import Rollback
+from p2pcodistill.federated.global_model.config import RollbackConfig
 from p2pcodistill.federated.global_model.rules import recorded_rollback
 
 
@@ -49,7 +49,9 @@ def continue_run(options: argparse.Namespace) -> None:
 
 def _roll_back_alone(options: argparse.Namespace, config: NodeConfig) -> None:
     """Without a lead, the rollback stands in each site's file."""
-    present = Rollback(**{key: getattr(config.global_model, key) for key in Rollback.model_fields})
+    present = RollbackConfig(
+        **{key: getattr(config.global_model, key) for key in RollbackConfig.model_fields}
+    )
     folder = run_folder_of(config, options.file.parent)
     way = WayBack(folder, present, config.roster.withdrawn)
     start = _next_rollback(options, way, present, folder, is_signed=False)
@@ -63,8 +65,13 @@ def _roll_back_alone(options: argparse.Namespace, config: NodeConfig) -> None:
 
 
 def _next_rollback(
-    options: argparse.Namespace, way: WayBack, present: Rollback, folder: Path | None, *, is_signed: bool
-) -> Rollback:
+    options: argparse.Namespace,
+    way: WayBack,
+    present: RollbackConfig,
+    folder: Path | None,
+    *,
+    is_signed: bool,
+) -> RollbackConfig:
     """What follows the `present` rollback, which members may have followed if it `is_signed`. Raises ConfigError."""
     begun = present if folder is None else recorded_rollback(folder)[0]
     factor = present.rate_factor if options.rate_factor is None else options.rate_factor
@@ -76,7 +83,7 @@ def _next_rollback(
         else options.rollback
     )
     table = {"rollback": number, "checkpoint": digest, "rate_factor": factor}
-    start = parse_model(Rollback, table, source="the command line")
+    start = parse_model(RollbackConfig, table, source="the command line")
     for used in (begun, present) if is_signed else (begun,):
         if not number or number < used.rollback or (number == used.rollback and digest != used.checkpoint):
             raise ConfigError(f"the run has had {used.rollback} rollback(s) already: give a later --rollback")
@@ -91,7 +98,7 @@ def _as_the_lead(options: argparse.Namespace) -> None:
         changes = _changes(options, config, has_folder=lead.config is not None)
         changed = _with(settings, changes)
         if options.checkpoint is not None:
-            present = lead.former.start or Rollback()
+            present = lead.former.start or RollbackConfig()
             way = WayBack(lead.run_folder, present, lead.revocations.applied_to(lead.former).withdrawn)
             start = _next_rollback(options, way, present, lead.run_folder, is_signed=True)
             lead.sign(settings=changed, start=start)

@@ -31,8 +31,8 @@ from p2pcodistill.consortium.commands.study_run import (
 )
 from p2pcodistill.consortium.last_day_service import LastDayService
 from p2pcodistill.consortium.service import MemberListService
-from p2pcodistill.consortium.study.decisions import OVER, Step, outcome_in_words, pause_in_words
-from p2pcodistill.consortium.study.documents import Entry, Stage, run_name
+from p2pcodistill.consortium.study.decisions import OVER, StudyAction, outcome_in_words, pause_in_words
+from p2pcodistill.consortium.study.documents import QueueEntry, Stage, run_name
 from p2pcodistill.consortium.study.folder import StudyFolder, cards_in
 from p2pcodistill.consortium.study.membership import StudyMembership
 from p2pcodistill.consortium.study.service import RunListService, StudyService
@@ -112,10 +112,10 @@ class Following:
             raise ConfigError("the site's file is now that of another study or folder: start the node again")
         return config
 
-    async def _wait(self) -> Step:
+    async def _wait(self) -> StudyAction:
         """Run a node without workers, until there is something to do or the members have changed."""
         self._config = self._reload()
-        since_s: dict[Step, float] = {}
+        since_s: dict[StudyAction, float] = {}
         self._folder = StudyFolder(self._config, self._file)
         (self._folder.idle / CONFIG_FILE).unlink(missing_ok=True)  # nothing there depends on the settings
         self._refusals.clear()
@@ -167,7 +167,7 @@ class Following:
             self._tell_last_card(number, has_failed=stage in ("crashed", "error"))
             self._follower.mark(number, stage)
 
-    async def _train(self, number: int, entry: Entry, membership: StudyMembership) -> bool:
+    async def _train(self, number: int, entry: QueueEntry, membership: StudyMembership) -> bool:
         """Run the node of this run. Returns whether it has nothing left to do."""
 
         def of_run(config: NodeConfig) -> NodeConfig:
@@ -207,7 +207,7 @@ class Following:
             outcome = await run_guarded(node, originals, lambda: self._heed_guard(number))
         return outcome.reason == "finished" and self._follower.own.marks[number].stage == "trained"
 
-    async def _conclude(self, number: int, entry: Entry, membership: StudyMembership) -> Stage | None:
+    async def _conclude(self, number: int, entry: QueueEntry, membership: StudyMembership) -> Stage | None:
         """Train the baseline of a run, and tell what has come of it. Returns None if a signal has stopped that."""
         self._heed_guard(number)
         stage: Stage | None = "finished"
@@ -254,7 +254,9 @@ class Following:
             if (state := board.state(number)) in OVER
         ]
 
-    def _tell_news(self, membership: StudyMembership, step: Step, since_s: dict[Step, float]) -> None:
+    def _tell_news(
+        self, membership: StudyMembership, step: StudyAction, since_s: dict[StudyAction, float]
+    ) -> None:
         waited_s = time.monotonic() - since_s.setdefault(step, time.monotonic())
         before, self._outcomes = {*self._outcomes}, self._outcomes_now()
         for told in self._outcomes:

@@ -12,7 +12,7 @@ from p2pcodistill.consortium.commands.signing import Signing, signing, warn_of_a
 from p2pcodistill.consortium.members import MemberList
 from p2pcodistill.consortium.run_file import RunFile
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.global_model.config import Rollback
+from p2pcodistill.federated.global_model.config import RollbackConfig
 
 
 def revoke(options: argparse.Namespace) -> None:
@@ -52,9 +52,9 @@ def revoke(options: argparse.Namespace) -> None:
         lead.spread()
 
 
-def _way_back(options: argparse.Namespace, lead: Signing, names: Sequence[str]) -> Rollback | None:
+def _way_back(options: argparse.Namespace, lead: Signing, names: Sequence[str]) -> RollbackConfig | None:
     """The rollback that takes out the work of these members. This says what it costs, and asks a user at a terminal."""
-    present = lead.former.start or Rollback()
+    present = lead.former.start or RollbackConfig()
     way = WayBack(lead.run_folder, present, [*lead.revocations.applied_to(lead.former).withdrawn, *names])
     digest = way.last_clean() if options.checkpoint is None else way.named(options.checkpoint)
     if digest is None and options.checkpoint is None:

@@ -10,7 +10,7 @@ from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.checkpoints.retention import unabandoned
 from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStore
-from p2pcodistill.federated.global_model.config import DIGEST_PATTERN, Rollback
+from p2pcodistill.federated.global_model.config import DIGEST_PATTERN, RollbackConfig
 
 INITIAL = "initial"
 """What `--from` calls the initial weights. In this module, their digest is None."""
@@ -20,7 +20,7 @@ class WayBack:
     """The checkpoints in `run_folder`, if the command has one. `present` is the run's last rollback, and `withdrawals`
     has a name for each revocation."""
 
-    def __init__(self, run_folder: Path | None, present: Rollback, withdrawals: Sequence[str]) -> None:
+    def __init__(self, run_folder: Path | None, present: RollbackConfig, withdrawals: Sequence[str]) -> None:
         self._withdrawals = withdrawals
         self._store = None if run_folder is None else CheckpointStore(RunPaths(run_folder).checkpoints)
         listed = [] if self._store is None else self._store.listed()

@@ -18,7 +18,7 @@ from p2pcodistill.assembly.mirror.originals import Originals, entries, mirrored
 from p2pcodistill.assembly.mirror.start_files import StartFiles
 from p2pcodistill.cli.mirror import environment, hidden_folder, originals_of
 from p2pcodistill.consortium.study.config import PartOfStudy
-from p2pcodistill.consortium.study.documents import Entry, run_name
+from p2pcodistill.consortium.study.documents import QueueEntry, run_name
 from p2pcodistill.core.config.site import identity_file_of, run_folder_of
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.errors import SeparationError, UserError
@@ -32,7 +32,7 @@ _DOUBTS = {
 }
 
 
-def config_of_run(config: NodeConfig, base_folder: Path, number: int, entry: Entry) -> NodeConfig:
+def config_of_run(config: NodeConfig, base_folder: Path, number: int, entry: QueueEntry) -> NodeConfig:
     """One run of the study of `config`. This is the only way from the lead's values to a command. Raises UserError."""
     assert config.study is not None, "other sites have a single run"
     arguments = config.study.placed(config.group.script_arguments, entry.values)

@@ -18,7 +18,7 @@ from p2pcodistill.consortium.commands.signing import signing
 from p2pcodistill.consortium.membership import MembershipState, require_fit
 from p2pcodistill.consortium.study.config import StudyConfig, Value, read_value
 from p2pcodistill.consortium.study.decisions import OVER, Board, outcome_in_words, pause_in_words
-from p2pcodistill.consortium.study.documents import MAX_ENTRIES, Entry, Queue, run_name
+from p2pcodistill.consortium.study.documents import MAX_ENTRIES, Queue, QueueEntry, run_name
 from p2pcodistill.consortium.study.folder import StudyFolder
 from p2pcodistill.consortium.study.runs import is_study, read_study
 from p2pcodistill.core.runfolder import is_locked
@@ -147,7 +147,7 @@ def _entry(
     options: argparse.Namespace,
     repeats: int | None = None,
     left_out: Sequence[str] = (),
-) -> Entry:
+) -> QueueEntry:
     """A run among today's members. Those that were `left_out` of the run that it `repeats` stay out."""
     listed, without = membership.listed, ",".join(options.without).split(",") if options.without else []
     names = [member.name for member in listed.members if not member.only_relays]
@@ -162,7 +162,7 @@ def _entry(
     if (giver := membership.run_file.settings.get("global_model", {}).get("initial_weights_from")) in without:
         raise ConfigError(f"{giver} gives the initial weights, so no run can do without it")
     require_fit(membership.run_file.settings, listed)
-    return Entry(
+    return QueueEntry(
         values=values,
         members=tuple(name for name in names if name not in without),
         without=tuple(name for name in names if name in without),
@@ -170,7 +170,9 @@ def _entry(
     )
 
 
-def _extended(board: Board, added: Sequence[Entry], cancelled: Sequence[int], study: StudyConfig) -> Queue:
+def _extended(
+    board: Board, added: Sequence[QueueEntry], cancelled: Sequence[int], study: StudyConfig
+) -> Queue:
     queue = Queue(entries=board.queue.entries, cancelled=(*board.queue.cancelled, *cancelled))
     if len(queue.entries) + len(added) > MAX_ENTRIES:
         raise ConfigError(f"a queue holds {MAX_ENTRIES} runs, with the cancelled ones: begin another study")

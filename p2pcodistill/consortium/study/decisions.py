@@ -24,11 +24,11 @@ from p2pcodistill.consortium.study.documents import (
     DOUBTS,
     ERRORS,
     FAILURES,
-    Entry,
     Mark,
     Queue,
+    QueueEntry,
     Stage,
-    Standing,
+    StudyStanding,
 )
 from p2pcodistill.errors import ConfigError
 
@@ -42,14 +42,14 @@ class Board:
     """What a site knows of the study. The lead has removed the members that are `gone`. The `testers` only test."""
 
     queue: Queue
-    standings: Mapping[str, Standing]
+    standings: Mapping[str, StudyStanding]
     gone: Collection[str] = ()
     testers: Collection[str] = ()
     causes: Mapping[str, Mapping[int, str]] = field(default_factory=dict, kw_only=True)
 
-    def standing(self, site: str) -> Standing:
+    def standing(self, site: str) -> StudyStanding:
         """An empty one if nothing has been heard of `site`."""
-        return self.standings.get(site) or Standing()
+        return self.standings.get(site) or StudyStanding()
 
     def stage(self, number: int, site: str) -> Stage | None:
         """How far a member of a run has come. One that has used this number for another run refuses it."""
@@ -171,7 +171,7 @@ def pause_in_words(pauses: Mapping[str, tuple[int, int]], lead_file: Path | None
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class AgreedTerms:
     """What `site` has agreed to. `digest` stands for its settings and its list of `members`, of which the `trainers` train.
 
     It is None while the site has yet to be admitted, or to accept the lead's newest file. If the site `keeps_pace`, the
@@ -189,19 +189,19 @@ class Terms:
     """Whether that node has all weights that it is to test, and so needs the others no longer."""
 
 
-class Step(NamedTuple):
+class StudyAction(NamedTuple):
     """What a site does about the run of this `number`: `wait`, have its node `run`, or `conclude` it without a node."""
 
     action: Literal["wait", "run", "conclude"]
     number: int | None = None
 
 
-def decide(board: Board, terms: Terms, running: int | None) -> tuple[Standing, Step]:
+def decide(board: Board, terms: AgreedTerms, running: int | None) -> tuple[StudyStanding, StudyAction]:
     """The next standing of the site, which has to be on its disk first, and what it does then.
 
     `running` is the number of the run whose node it has now."""
     own = board.standing(terms.site)
-    marks, step, answer = dict(own.marks), Step("wait"), None
+    marks, step, answer = dict(own.marks), StudyAction("wait"), None
     for number, entry in board.queue.numbered.items():
         if terms.site not in entry.members or (number in marks and marks[number].is_final):
             continue
@@ -211,7 +211,7 @@ def decide(board: Board, terms: Terms, running: int | None) -> tuple[Standing, S
             board.stage(number, site) in (None, "begun") for site in terms.served
         )
         if stage == "trained" and (state in OVER or not is_needed):
-            step = Step("conclude", number)
+            step = StudyAction("conclude", number)
             break
         is_still_testing = (state, stage, running) == ("complete", "begun", number) and terms.has_weights
         if state in OVER and not is_still_testing:
@@ -237,15 +237,17 @@ def decide(board: Board, terms: Terms, running: int | None) -> tuple[Standing, S
         is_complete = all(site in answering or others[site] == "finished" for site in others)
         if is_running or is_complete or any(present[site].is_running for site in answering):
             marks.setdefault(number, Mark(digest=entry.digest, stage="begun"))
-            step = Step("run", number)
+            step = StudyAction("run", number)
         else:
-            step = Step("wait", number)
+            step = StudyAction("wait", number)
         break
     runs = step.action == "run"
-    return Standing(marks=marks, at=step.number, is_running=runs, call=own.call, answer=answer), step
+    return StudyStanding(marks=marks, at=step.number, is_running=runs, call=own.call, answer=answer), step
 
 
-def _objection(entry: Entry, terms: Terms, others: set[Stage | None], num_begun: int) -> Stage | None:
+def _objection(
+    entry: QueueEntry, terms: AgreedTerms, others: set[Stage | None], num_begun: int
+) -> Stage | None:
     """Why the site neither begins nor resumes a run, whose other members are at these stages."""
     try:
         terms.study.checked(entry.values)

@@ -1,4 +1,5 @@
-"""What the members of a study sign: the lead its `Queue`, and each site its `Standing`, its `Causes` and its `LastCards`.
+"""What the members of a study sign: the lead its `Queue`, and each site its `StudyStanding`, its `Causes` and its
+`LastCards`.
 
 They travel as statements, whose bodies are JSON.
 """
@@ -72,7 +73,7 @@ class Document(BaseModel):
             raise MalformedError(f"{where} is not valid, or of a newer release: {first['msg']}") from None
 
 
-class Entry(Document):
+class QueueEntry(Document):
     """One run, among these `members`. The lead has left out those `without`, and may say which run this one `repeats`."""
 
     values: Annotated[dict[Annotated[str, Field(max_length=32)], Value], Field(max_length=MAX_PARAMETERS)]
@@ -93,11 +94,11 @@ class Entry(Document):
 class Queue(Document):
     """All runs that the lead has ever submitted, in order. To cancel a run that has failed lifts the pause after it."""
 
-    entries: Annotated[tuple[Entry, ...], Field(max_length=MAX_ENTRIES)] = ()
+    entries: Annotated[tuple[QueueEntry, ...], Field(max_length=MAX_ENTRIES)] = ()
     cancelled: Annotated[tuple[RunNumber, ...], Field(max_length=MAX_ENTRIES)] = ()
 
     @cached_property
-    def numbered(self) -> dict[int, Entry]:
+    def numbered(self) -> dict[int, QueueEntry]:
         """The entries by their numbers, from 1."""
         return dict(enumerate(self.entries, 1))
 
@@ -114,7 +115,7 @@ class Mark(Document):
         return self.stage not in ("begun", "trained")
 
 
-class Standing(Document):
+class StudyStanding(Document):
     """Where a site stands. It is `at` the run for which it is ready, or whose node `is_running`. See `decisions` for the
     roll `call` and its `answer`."""
 

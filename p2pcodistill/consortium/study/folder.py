@@ -50,7 +50,7 @@ class Description(Document):
 
 
 class StudyFolder:
-    """The `Disk` of the site whose `file` has this `config`, with a `[study]`. Its methods raise OSError."""
+    """The `StatementFiles` of the site whose `file` has this `config`, with a `[study]`. Its methods raise OSError."""
 
     def __init__(self, config: NodeConfig, file: Path) -> None:
         assert config.study is not None, "other sites have a single run"
@@ -81,11 +81,11 @@ class StudyFolder:
         return self.path / run_name(self._config.run, number)
 
     def load(self) -> list[Statement]:
-        """See `Disk`."""
+        """See `StatementFiles`."""
         return [*self._lasting.load(), *self._store.load()]
 
     def keep(self, statement: Statement) -> None:
-        """See `Disk`."""
+        """See `StatementFiles`."""
         self.path.mkdir(parents=True, exist_ok=True, mode=0o700)
         if statement.topic != CARDS:
             with contextlib.suppress(OSError):  # a service may only read the folder of its key

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from typing import Protocol
 
 from p2pcodistill.consortium.members import MemberList
-from p2pcodistill.consortium.study.decisions import Board, Step, Terms, decide
+from p2pcodistill.consortium.study.decisions import AgreedTerms, Board, StudyAction, decide
 from p2pcodistill.consortium.study.documents import (
     CARDS,
     CAUSES,
@@ -20,7 +20,7 @@ from p2pcodistill.consortium.study.documents import (
     Mark,
     Queue,
     Stage,
-    Standing,
+    StudyStanding,
 )
 from p2pcodistill.core.gossip.messages import MAX_STATEMENT_BYTES, Statement
 from p2pcodistill.core.gossip.statements import Statements, Topic, sign_statement, verify_statement
@@ -30,7 +30,7 @@ from p2pcodistill.errors import ConfigError, RefusedError, UnknownPeerError
 _MAX_CARDS_BYTES = MAX_STATEMENT_BYTES // 2
 
 
-class Disk(Protocol):
+class StatementFiles(Protocol):
     """Where statements outlast the process."""
 
     def load(self) -> list[Statement]:
@@ -46,7 +46,7 @@ class Held:
     def __init__(self, statements: Iterable[Statement]) -> None:
         self.statements: dict[tuple[str, str], Statement] = {}
         self.queue, self._queue_rank = Queue(), (0, 0)
-        self.standings: dict[str, Standing] = {}
+        self.standings: dict[str, StudyStanding] = {}
         self.causes: dict[str, dict[int, str]] = {}
         for statement in statements:
             with contextlib.suppress(RefusedError, ValueError):  # peers send a damaged one again
@@ -61,7 +61,7 @@ class Held:
         if statement.serial <= self.serial(statement.topic, statement.signer):
             return
         if statement.topic == STANDING:
-            self.standings[statement.signer] = Standing.decode(statement.body)
+            self.standings[statement.signer] = StudyStanding.decode(statement.body)
         elif statement.topic == CAUSES:
             self.causes[statement.signer] = Causes.decode(statement.body).of_runs
         elif (
@@ -75,7 +75,9 @@ class Held:
 class Follower:
     """The `site` with this `identity` in the `study`. `listed` is the lead's newest list."""
 
-    def __init__(self, study: str, site: str, identity: Identity, listed: MemberList, disk: Disk) -> None:
+    def __init__(
+        self, study: str, site: str, identity: Identity, listed: MemberList, disk: StatementFiles
+    ) -> None:
         self.study, self.site, self.listed = study, site, listed
         self._identity, self._disk = identity, disk
         self.held = Held(())
@@ -84,7 +86,7 @@ class Follower:
             QUEUE: ("queue", Queue),
             CARDS: ("last cards", LastCards),  # ahead of the standing that says "finished"
             CAUSES: ("causes", Causes),
-            STANDING: ("standing", Standing),
+            STANDING: ("standing", StudyStanding),
         }
         self.topics = {
             name: Topic(
@@ -107,7 +109,7 @@ class Follower:
         )
 
     @property
-    def own(self) -> Standing:
+    def own(self) -> StudyStanding:
         """The standing that the site has signed last."""
         return self.board.standing(self.site)
 
@@ -178,13 +180,13 @@ class Follower:
 
     def call(self, token: str) -> None:
         """The site has no run's node, and begins to wait. `token` is random."""
-        self.declare(Standing(marks=self.own.marks, call=token))
+        self.declare(StudyStanding(marks=self.own.marks, call=token))
 
     def leave(self) -> None:
         """The site's node is being stopped, so no run should count on it."""
-        self.declare(Standing(marks=self.own.marks, has_left=True))
+        self.declare(StudyStanding(marks=self.own.marks, has_left=True))
 
-    def step(self, terms: Terms, *, running: int | None = None) -> Step:
+    def step(self, terms: AgreedTerms, *, running: int | None = None) -> StudyAction:
         """What the site does now. While the node of a run is `running`, it is ready for no other."""
         while True:
             standing, step = decide(self.board, terms, running)
@@ -197,7 +199,7 @@ class Follower:
         mark = Mark(digest=self.own.marks[number].digest, stage=stage)
         self.declare(self.own.model_copy(update={"marks": self.own.marks | {number: mark}}))
 
-    def declare(self, standing: Standing) -> None:
+    def declare(self, standing: StudyStanding) -> None:
         """Sign the site's next standing."""
         self._sign(STANDING, self.site, standing, self._identity)
 

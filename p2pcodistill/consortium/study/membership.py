@@ -8,13 +8,13 @@ from pathlib import Path
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.consortium.members import MAX_RELAYS, MemberList, short_digest, with_members
 from p2pcodistill.consortium.membership import MembershipState, require_place, topology_of
-from p2pcodistill.consortium.study.decisions import Terms
-from p2pcodistill.consortium.study.documents import Entry
+from p2pcodistill.consortium.study.decisions import AgreedTerms
+from p2pcodistill.consortium.study.documents import QueueEntry
 from p2pcodistill.core.config.site import run_folder_of
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.global_model.config import Rollback
+from p2pcodistill.federated.global_model.config import RollbackConfig
 
 
 def why_unplaced(config: NodeConfig) -> str | None:
@@ -39,17 +39,17 @@ def require_placed(config: NodeConfig) -> None:
 class StudyMembership(MembershipState):
     """Lists are signed for the whole study, whose `config` this takes. Without an `entry`, the site is between two runs."""
 
-    def __init__(self, config: NodeConfig, base_folder: Path, entry: Entry | None = None) -> None:
+    def __init__(self, config: NodeConfig, base_folder: Path, entry: QueueEntry | None = None) -> None:
         super().__init__(config, base_folder)
         self._entry = entry
 
     @property
-    def terms(self) -> Terms:
+    def terms(self) -> AgreedTerms:
         """What the site's decisions go by."""
         config, listed = self._config, self.listed
         assert config.study is not None, "other sites have a single run"
         is_ready = self.awaited is None and listed.settings == self._consortium.agreed
-        return Terms(
+        return AgreedTerms(
             site=config.name,
             study=config.study,
             digest=short_digest([listed.settings, listed.digest]) if is_ready else None,
@@ -81,7 +81,7 @@ class StudyMembership(MembershipState):
         require_place(config, self.identity, self.listed, self.statement.serial)
         listed = self.listed.model_copy(update={"revoked": (), "retired": (), "start": None})
         if config.global_model is not None:
-            anew = config.global_model.model_copy(update=dict(Rollback()))
+            anew = config.global_model.model_copy(update=dict(RollbackConfig()))
             config = config.model_copy(update={"global_model": anew})
         if self._entry is None:
             return with_members(config, listed, is_waiting=True)

@@ -12,12 +12,12 @@ from p2pcodistill.assembly.plan import SitePlan
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.consortium.members import MemberList
 from p2pcodistill.consortium.service import MemberListService
-from p2pcodistill.consortium.study.decisions import Step, outcome_in_words
+from p2pcodistill.consortium.study.decisions import StudyAction, outcome_in_words
 from p2pcodistill.consortium.study.documents import CARDS
 from p2pcodistill.consortium.study.folder import StudyFolder
 from p2pcodistill.consortium.study.follower import Follower
 from p2pcodistill.consortium.study.membership import StudyMembership
-from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.config.roster import MemberStatus
 from p2pcodistill.core.gossip.events import StatementFound
 from p2pcodistill.core.gossip.statements import Topic
 from p2pcodistill.core.node.membership.trust import Trust
@@ -25,7 +25,7 @@ from p2pcodistill.core.node.process import Node
 from p2pcodistill.core.node.service import Service
 from p2pcodistill.core.node.workers.supervise import StopSwitch
 from p2pcodistill.core.telemetry.node_events import MembersChanged, RunAbandoned
-from p2pcodistill.core.transport.base import Cause, Rejected, Stranger
+from p2pcodistill.core.transport.base import RefusalCause, Rejected, UnknownKey
 from p2pcodistill.errors import UnknownPeerError
 from p2pcodistill.federated.cross_site.folder import Arrivals, CrossSiteFolder, read_note
 
@@ -52,7 +52,7 @@ class StudyService(Service[NodeConfig, SiteState]):
         self._in_touch_s: dict[str, float] = {}
         self._list = membership.newest
         follower.follow(self._list.listed)
-        self.step = Step("wait")
+        self.step = StudyAction("wait")
         """The last decision."""
         self.on_news: Callable[[], None] = lambda: None
         """Called after each decision."""
@@ -73,7 +73,7 @@ class StudyService(Service[NodeConfig, SiteState]):
             return None  # a new member's standing has come before the list counts, and will come again
         standing = self._follower.board.standing(rejected.peer or "")
         is_here = standing.is_running and standing.at == self._number
-        return None if rejected.cause is Cause.DIGESTS_DIFFER and not is_here else rejected
+        return None if rejected.cause is RefusalCause.DIGESTS_DIFFER and not is_here else rejected
 
     async def run(self, node: Node[NodeConfig, SiteState]) -> None:
         """Decide anew whenever a statement or a list has come, until cancelled."""
@@ -95,7 +95,7 @@ class StudyService(Service[NodeConfig, SiteState]):
             await asyncio.sleep(LOOK_INTERVAL_S)
 
     def _served(self, state: SiteState) -> list[str]:
-        """See `Terms.served`."""
+        """See `AgreedTerms.served`."""
         if self._number is None or state.site in state.testing_members:
             return []
         board, now_s = self._follower.board, time.monotonic()
@@ -177,7 +177,7 @@ class RunListService(MemberListService):
     def explain(self, rejected: Rejected) -> Rejected | None:
         """A member that was admitted during this run can connect after it."""
         keys = (member.identity.curve_key for member in self.membership.listed.members)
-        if isinstance(rejected.cause, Stranger) and rejected.cause.curve_key in keys:
+        if isinstance(rejected.cause, UnknownKey) and rejected.cause.curve_key in keys:
             return None
         return super().explain(rejected)
 
@@ -190,7 +190,7 @@ class RunListService(MemberListService):
         revoked = former.without(listed)
         trust.report(MembersChanged(membership.newest.number, listed.without(former), revoked, False))
         for name in trust.plan.endpoints.keys() & revoked:
-            await self.site.change_status(name, Status.REVOKED, f"{listed.lead_name} has revoked it")
+            await self.site.change_status(name, MemberStatus.REVOKED, f"{listed.lead_name} has revoked it")
             trust.transport.deny(name)
         plan = SitePlan(membership.among_members(trust.config), base_folder=trust.base_folder)
         self.site.gossip.restate(plan.keys, plan.topology_digest)

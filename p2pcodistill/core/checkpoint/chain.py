@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from p2pcodistill.core.checkpoint.log import log_path, tail_start
-from p2pcodistill.core.checkpoint.manifest import Part, Version
+from p2pcodistill.core.checkpoint.manifest import FramePart, Version
 
 MAX_CHAIN_FRAMES = 64
 """The longest path that is used. It limits what one answer announces, what one offer to the ranks lists, and what a store
@@ -44,7 +44,7 @@ class ChainFrame(Protocol):
         """What it costs to fetch."""
 
     @property
-    def part(self) -> Part:
+    def part(self) -> FramePart:
         """What it holds of a checkpoint."""
 
     @property
@@ -54,7 +54,7 @@ class ChainFrame(Protocol):
 
 def max_chain_frames(frame: ChainFrame) -> int:
     """The longest path that may end with `frame`."""
-    return MAX_CHAIN_FRAMES if frame.part is Part.WHOLE else MAX_SERIES_CHAIN_FRAMES
+    return MAX_CHAIN_FRAMES if frame.part is FramePart.WHOLE else MAX_SERIES_CHAIN_FRAMES
 
 
 def cheapest_path[T: ChainFrame](
@@ -84,7 +84,9 @@ def shortest_chain[T: ChainFrame](frames: Iterable[T]) -> list[T]:
     if log := _log_in(ordered):
         return log[: tail_start(log, 0)]
     ways = _ways(ordered, None)
-    ends = [frame.version for frame in ordered if frame.part is not Part.FRAGMENT and frame.version in ways]
+    ends = [
+        frame.version for frame in ordered if frame.part is not FramePart.FRAGMENT and frame.version in ways
+    ]
     if not ends:
         return []
     return min(ways[ends[-1]], key=lambda way: (way.num_frames, way.num_bytes)).unroll()
@@ -124,7 +126,7 @@ def worth_keeping[T: ChainFrame](frames: Sequence[T], *, keyframe_bytes: int | N
     """
     if not frames:
         return []
-    if any(frame.part is not Part.WHOLE for frame in frames):
+    if any(frame.part is not FramePart.WHOLE for frame in frames):
         return _log_in(sorted(frames, key=lambda frame: frame.version)) or _newest_chains(frames)
     keyframes: dict[Version, T] = {}
     deltas: dict[Version, T] = {}
@@ -155,7 +157,7 @@ def worth_keeping[T: ChainFrame](frames: Sequence[T], *, keyframe_bytes: int | N
 
 def _newest_chains[T: ChainFrame](frames: Sequence[T]) -> list[T]:
     of_version = {frame.version: frame for frame in frames}
-    checkpoints = (version for version, frame in of_version.items() if frame.part is not Part.FRAGMENT)
+    checkpoints = (version for version, frame in of_version.items() if frame.part is not FramePart.FRAGMENT)
     kept: dict[Version, T] = {}
     for version in (max(of_version), max(checkpoints, default=None)):
         for _ in range(MAX_SERIES_CHAIN_FRAMES):

@@ -19,7 +19,7 @@ MAX_TURNS = 8
 """In an interval. A frame is then late by an eighth of the time that all fragments take on the link."""
 
 
-def cut(sizes: Mapping[str, int]) -> list[list[str]]:
+def split_into_fragments(sizes: Mapping[str, int]) -> list[list[str]]:
     """The names of the tensors in each fragment, given the weights of each tensor. Names are in sorted order."""
     names, num_weights = sorted(sizes), sum(sizes.values())
     if num_weights <= MAX_FRAGMENT_WEIGHTS:
@@ -36,18 +36,18 @@ def cut(sizes: Mapping[str, int]) -> list[list[str]]:
     return fragments
 
 
-def max_whole_bytes() -> int:
+def max_unfragmented_bytes() -> int:
     """The most that the tensors of a frame take, unless it has only one: 256 MB."""
     return MAX_FRAGMENT_WEIGHTS * 16 // 5
 
 
-def is_always_cut(num_numbers: int) -> bool:
+def is_always_fragmented(num_numbers: int) -> bool:
     """Whether a teacher with so many numbers travels in fragments, whatever their precision. A smaller teacher only does
-    if its keyframe would exceed `max_whole_bytes`."""
+    if its keyframe would exceed `max_unfragmented_bytes`."""
     return num_numbers > MAX_FRAGMENT_WEIGHTS
 
 
-def cut_teacher(sizes: Mapping[str, int], itemsizes: Mapping[str, int]) -> list[list[str]]:
+def split_teacher(sizes: Mapping[str, int], itemsizes: Mapping[str, int]) -> list[list[str]]:
     """The `cut` of a model that codistils, given the numbers of each tensor and their bytes. Empty tensors are left out.
 
     Any tensor may have to travel exactly, so a number counts by its bytes if it has more than three. A model that could
@@ -55,17 +55,17 @@ def cut_teacher(sizes: Mapping[str, int], itemsizes: Mapping[str, int]) -> list[
     """
     sizes = {name: size for name, size in sizes.items() if size}
     num_bytes = sum(size * itemsizes[name] for name, size in sizes.items())
-    if not is_always_cut(sum(sizes.values())) and num_bytes <= max_whole_bytes():
+    if not is_always_fragmented(sum(sizes.values())) and num_bytes <= max_unfragmented_bytes():
         return [sorted(sizes)]
-    return cut({name: size * max(itemsizes[name], 3) // 3 for name, size in sizes.items()})
+    return split_into_fragments({name: size * max(itemsizes[name], 3) // 3 for name, size in sizes.items()})
 
 
 def fragment_sizes(sizes: Mapping[str, int]) -> list[int]:
     """The weights of each fragment of the `cut`."""
-    return [sum(sizes[name] for name in names) for names in cut(sizes)]
+    return [sum(sizes[name] for name in names) for names in split_into_fragments(sizes)]
 
 
-def turns_of(sizes: Sequence[int]) -> list[int]:
+def sync_slots_of(sizes: Sequence[int]) -> list[int]:
     """The turn of each of the fragments with these `sizes`. Neighbours share a turn, and no turn is empty."""
     total = max(1, sum(sizes))
     ends = itertools.accumulate(sizes)
@@ -97,6 +97,6 @@ def owned_weights(sizes: Mapping[str, int], num_ranks: int) -> list[int]:
     return loads
 
 
-def turns_between(first: int, last: int, num_turns: int) -> frozenset[int]:
+def sync_slots_between(first: int, last: int, num_turns: int) -> frozenset[int]:
     """The turns of the exchanges after the `first` up to the `last`, which are counted from 1."""
     return frozenset(number % num_turns for number in range(max(first, last - num_turns), last))

@@ -17,9 +17,9 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.rate import MIN_SAMPLES, sample_places, sample_rows
-from p2pcodistill.core.checkpoint.near_starts import Carrier, NearStarts, accepting_near
+from p2pcodistill.core.checkpoint.init_similarity import Carrier, InitSimilarity, accepting_near
 from p2pcodistill.core.checkpoint.snapshot import MAX_TOLD_SAMPLES, START, Snapshot
-from p2pcodistill.core.checkpoint.stacks import alike, mean_squares, rows, stack
+from p2pcodistill.core.checkpoint.stacks import mean_squares, stack, stack_flattened, stackable_groups
 from p2pcodistill.core.distributed.shards import values_at
 
 MAX_HIDDEN_SHARE = 0.25
@@ -35,12 +35,12 @@ _LAST_MARK = 0xA5
 """The lowest byte of the last value of `START`, far below the tolerance, if a site has finished training."""
 
 
-class Start:
+class InitFingerprint:
     """The start of the parameters in `state`, which is a snapshot or has a model's own tensors."""
 
     def __init__(self, state: Snapshot) -> None:
         self._samples = _sample(state)
-        self.near = near_starts_of(state)
+        self.near = init_similarity_of(state)
         """Knows the parameters in the order in which their start is told, which the model may lose later."""
         self._adopted: Tensor | None = None
         self._joined: Tensor | None = None
@@ -87,7 +87,7 @@ class Start:
     def mark(self, snapshot: Snapshot, *, is_last: bool = False) -> Snapshot:
         """`snapshot`, which also tells what it started from, and whether training has ended. Students' copies will hold
         nearly all of the change since the start, because their weights may be averaged."""
-        told = telling_last(self.tell("frame"), is_last)
+        told = with_final_mark(self.tell("frame"), is_last)
         return replace(
             snapshot,
             tensors=snapshot.tensors
@@ -111,7 +111,7 @@ class Start:
 
     def is_same(self, told: Tensor | None) -> bool:
         """Whether a checkpoint with this tensor called `START` comes from a site that started from the same weights."""
-        return told is not None and is_same_start(self.describe(), told)
+        return told is not None and is_same_init(self.describe(), told)
 
     def is_like(self, told: Tensor | None) -> bool:
         """Whether it comes from the same weights, or from near ones."""
@@ -175,7 +175,7 @@ class Start:
             )
 
 
-def is_same_start(own: Tensor, told: Tensor) -> bool:
+def is_same_init(own: Tensor, told: Tensor) -> bool:
     """Whether two tensors called `START` describe the same weights."""
     if (told.dtype, told.shape) != (own.dtype, own.shape) or not own.isfinite().all():
         return False
@@ -183,22 +183,22 @@ def is_same_start(own: Tensor, told: Tensor) -> bool:
     return torch.allclose(told.cpu(), own, rtol=_TOLERANCE, atol=_TOLERANCE * size)
 
 
-def near_starts_of(state: Snapshot) -> NearStarts:
+def init_similarity_of(state: Snapshot) -> InitSimilarity:
     """The looser test, for models like `state`."""
-    return NearStarts(tuple(tensor.shape) for tensor in _parameters_of(state).values())
+    return InitSimilarity(tuple(tensor.shape) for tensor in _parameters_of(state).values())
 
 
-def tells_last(told: Tensor | None) -> bool:
+def is_marked_final(told: Tensor | None) -> bool:
     """Whether a checkpoint with this tensor called `START` has the weights with which its site has ended training."""
     if told is None or told.dtype != torch.float32 or told.ndim != 1 or not len(told):
         return False
     return int(told[-1:].view(torch.int32)) & 0xFF == _LAST_MARK
 
 
-def telling_last(told: Tensor, is_last: bool) -> Tensor:
-    """The same tensor called `START`, of which `tells_last` says this."""
+def with_final_mark(told: Tensor, is_last: bool) -> Tensor:
+    """The same tensor called `START`, of which `is_marked_final` says this."""
     if (
-        tells_last(told) == is_last or told.dtype != torch.float32 or not told.any()
+        is_marked_final(told) == is_last or told.dtype != torch.float32 or not told.any()
     ):  # zeros have no tolerance
         return told
     bits = told.clone().view(torch.int32)
@@ -240,13 +240,13 @@ def _parameters_of(state: Snapshot) -> dict[str, Tensor]:
 
 def _sample_stacks(parameters: Mapping[str, Tensor]) -> list[tuple[list[str], Tensor]]:
     """The names of some `parameters`, and a row of samples for each, on the host."""
-    groups, chosen = alike(parameters), list[Tensor]()
+    groups, chosen = stackable_groups(parameters), list[Tensor]()
     for names in groups:
         if len(names) == 1:
             tensor = parameters[names[0]]
             chosen.append(values_at(tensor, sample_places(tensor.numel(), MIN_SAMPLES)))
         else:
-            chosen.append(sample_rows(rows(parameters, names), MIN_SAMPLES).float().reshape(-1))
+            chosen.append(sample_rows(stack_flattened(parameters, names), MIN_SAMPLES).float().reshape(-1))
     if not chosen:
         return []
     # One transfer from an accelerator, also if the model is spread over several.

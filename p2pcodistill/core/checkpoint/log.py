@@ -4,7 +4,8 @@ A log has no keyframes. Instead, a site's ranks now and then store one *checkpoi
 node then prunes the old frames that it covers. So a log may begin anywhere, and a peer that is too far behind is only given
 its tail. The node does not mind such a gap. The ranks notice it, and ask for another site's checkpoint.
 
-The store keeps the checkpoint as a series of the origin `CHECKPOINT`, whose record is an `Index`. Everything here is pure.
+The store keeps the checkpoint as a series of the origin `CHECKPOINT`, whose record is an `LogCoverage`. Everything here is
+pure.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from typing import TYPE_CHECKING, Annotated, NamedTuple
 
 from pydantic import BaseModel, Field, ValidationError
 
-from p2pcodistill.core.checkpoint.manifest import Part, Version
+from p2pcodistill.core.checkpoint.manifest import FramePart, Version
 from p2pcodistill.errors import MalformedError
 
 if TYPE_CHECKING:
@@ -40,7 +41,7 @@ class LogFrame(NamedTuple):
     num_fp16_bytes: int
 
 
-class Index(BaseModel, frozen=True, strict=True):
+class LogCoverage(BaseModel, frozen=True, strict=True):
     """How far a checkpoint reaches, or has to."""
 
     epoch: Annotated[str, Field(max_length=64)]
@@ -53,14 +54,14 @@ class Index(BaseModel, frozen=True, strict=True):
         return self.model_dump_json(exclude_defaults=True).encode()
 
     @classmethod
-    def decode(cls, data: bytes) -> Index:
+    def decode(cls, data: bytes) -> LogCoverage:
         """The inverse of `encode`, for untrusted bytes. Raises MalformedError."""
         try:
             return cls.model_validate_json(data)
         except ValidationError:
             raise MalformedError("the index of a checkpoint cannot be read") from None
 
-    def num_met(self, needed: Index) -> int:
+    def num_met(self, needed: LogCoverage) -> int:
         """For how many origins this reaches as far as `needed`."""
         if self.epoch != needed.epoch:
             return 0
@@ -69,7 +70,7 @@ class Index(BaseModel, frozen=True, strict=True):
 
 def tail_start(log: Sequence[ChainFrame], num_versions: int) -> int:
     """The index at which the last so many versions of a `log` begin."""
-    ends = [index + 1 for index, frame in enumerate(log) if frame.part is not Part.FRAGMENT]
+    ends = [index + 1 for index, frame in enumerate(log) if frame.part is not FramePart.FRAGMENT]
     return ends[-num_versions - 1] if len(ends) > num_versions else 0
 
 

@@ -10,7 +10,7 @@ and `digests` is the concatenated BLAKE3 hashes of the chunks, in order. The ori
 Ed25519 key; the SHA-256 of the body names the frame everywhere. What is verified, kept and passed on is the body as
 received, never a re-encoding of it.
 
-`codec` is words with spaces between them. The first names the encoding, for people. A further word may be a `Part`;
+`codec` is words with spaces between them. The first names the encoding, for people. A further word may be a `FramePart`;
 `stride=STEPS` if so many steps number the frames of one step of training; or `copies=STEP` if the frame only repeats what
 the origin's chain holds at that step of the same incarnation. `log=VERSIONS` marks a frame of a `log`, of which
 a peer that is too far behind is given so many versions. `start=BYTES` marks a keyframe of the origin's initial weights,
@@ -72,7 +72,7 @@ _START = re.compile(r" start=([1-9][0-9]{0,5})(?: |$)")
 _STRIDE = re.compile(r" stride=([1-9][0-9]{0,5})(?: |$)")
 
 
-class Part(StrEnum):
+class FramePart(StrEnum):
     """What a frame holds of a checkpoint. A large one travels as a *series*: some of its fragments, and then a record."""
 
     WHOLE = ""
@@ -83,7 +83,7 @@ class Part(StrEnum):
 
 def codec_words(
     encoding: str,
-    part: Part = Part.WHOLE,
+    part: FramePart = FramePart.WHOLE,
     *,
     stride: int = 1,
     copied_step: int | None = None,
@@ -177,10 +177,12 @@ class Manifest:
         return "keyframe" if self.base is None else "delta"
 
     @property
-    def part(self) -> Part:
+    def part(self) -> FramePart:
         """What the frame holds of a checkpoint."""
         words = self.codec.split(" ")[1:]
-        return next((part for part in (Part.FRAGMENT, Part.RECORD) if part in words), Part.WHOLE)
+        return next(
+            (part for part in (FramePart.FRAGMENT, FramePart.RECORD) if part in words), FramePart.WHOLE
+        )
 
     @property
     def stride(self) -> int:
@@ -302,7 +304,7 @@ class SignedManifest:
     """The manifest's base."""
     num_bytes: int = field(init=False, repr=False, compare=False)
     """The frame's size."""
-    part: Part = field(init=False, repr=False, compare=False)
+    part: FramePart = field(init=False, repr=False, compare=False)
     """What the frame holds of a checkpoint."""
     log_length: int = field(init=False, repr=False, compare=False)
     """See `log_length_of`."""

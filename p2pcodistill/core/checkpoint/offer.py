@@ -23,7 +23,7 @@ class ChainFile(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Offer:
+class CheckpointOffer:
     """A teacher's checkpoint that is ready to be read: a chain of verified frames, keyframe first, the last of which leads
     to it.
 
@@ -52,7 +52,7 @@ class Offer:
         return bool(self.frames) and self.frames[-1].step != self.step
 
 
-def offer_fields(offer: Offer) -> tuple[object, ...]:
+def offer_fields(offer: CheckpointOffer) -> tuple[object, ...]:
     """What `read_offer` takes."""
     return (
         offer.teacher,
@@ -73,7 +73,7 @@ def read_offer(
     frames: Sequence[tuple[int, int, str]],
     num_repairs: int,
     is_log: bool = False,
-) -> Offer:
+) -> CheckpointOffer:
     """The offer with these fields, as they arrive in a message. Raises ValueError or TypeError for frames that are none."""
     chain = tuple(ChainFile(int(number), int(frame_step), str(name)) for number, frame_step, name in frames)
-    return Offer(teacher, incarnation, step, folder, chain, num_repairs, is_log)
+    return CheckpointOffer(teacher, incarnation, step, folder, chain, num_repairs, is_log)

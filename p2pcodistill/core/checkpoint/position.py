@@ -1,5 +1,5 @@
-"""What a site that waits for its neighbours tells of its progress: a `Position` in each checkpoint, and its `Pace` in
-between.
+"""What a site that waits for its neighbours tells of its progress: a `RunPosition` in each checkpoint, and its
+`ProgressReport` in between.
 
 A position travels as the tensor `METADATA`, which is no part of the schema. That tensor also marks the checkpoints of a
 site whose script has rolled its weights back, with or without a position.
@@ -23,7 +23,7 @@ _PACE_LAYOUT = struct.Struct("<dddd?")
 POSITION_BYTES = _LAYOUT.size
 
 
-class Position(NamedTuple):
+class RunPosition(NamedTuple):
     """Both numbers are fractions of the site's run. `progress` exceeds 1 if the run is longer than was assumed."""
 
     progress: float
@@ -40,7 +40,7 @@ class Position(NamedTuple):
         return _with_note(snapshot, self.to_tensor())
 
     @classmethod
-    def read_from(cls, note: Tensor | None) -> Position | None:
+    def read_from(cls, note: Tensor | None) -> RunPosition | None:
         """The position in a peer's tensor `METADATA`; None for anything else."""
         if note is None or note.dtype != torch.uint8 or note.shape != (POSITION_BYTES,):
             return None
@@ -57,10 +57,10 @@ def _with_note(snapshot: Snapshot, note: Tensor) -> Snapshot:
     )
 
 
-def mark_rolled_back(snapshot: Snapshot, position: Position | None, mark: int) -> Snapshot:
+def mark_rolled_back(snapshot: Snapshot, position: RunPosition | None, mark: int) -> Snapshot:
     """The same snapshot, which also says how far its weights have been rolled back. Zeros are no position."""
     packed = _LAYOUT.pack(
-        _ROLLED_BACK + mark.to_bytes(2, "little"), *(position or Position(0.0, 0.0, is_last=False))
+        _ROLLED_BACK + mark.to_bytes(2, "little"), *(position or RunPosition(0.0, 0.0, is_last=False))
     )
     return _with_note(snapshot, torch.tensor([*packed], dtype=torch.uint8, device="cpu"))
 
@@ -73,11 +73,11 @@ def rollback_mark(note: Tensor | None) -> int | None:
     return int.from_bytes(packed[2:4], "little") if packed.startswith(_ROLLED_BACK) else None
 
 
-ONLY_TEACHING = Position(1.0, 1e-9, is_last=True)
+ONLY_TEACHING = RunPosition(1.0, 1e-9, is_last=True)
 """What a site tells that offers a finished model, and trains nothing. No run has so short an interval."""
 
 
-class Pace(NamedTuple):
+class ProgressReport(NamedTuple):
     """All numbers are fractions of the site's run."""
 
     progress: float
@@ -94,7 +94,7 @@ class Pace(NamedTuple):
         return _PACE_LAYOUT.pack(*self)
 
     @classmethod
-    def decode(cls, data: bytes) -> Pace | None:
+    def decode(cls, data: bytes) -> ProgressReport | None:
         """The pace in a peer's bytes, to which later releases may add; None for anything else."""
         if len(data) < _PACE_LAYOUT.size:
             return None
@@ -103,6 +103,6 @@ class Pace(NamedTuple):
         return pace if is_valid else None
 
 
-WITHDRAWN = Pace(0.0, 0.0, 0.0, 1e-9, is_last=True).encode()
+WITHDRAWN = ProgressReport(0.0, 0.0, 0.0, 1e-9, is_last=True).encode()
 """What a site tells in place of its pace while it cannot publish. It gives no progress away, and no real pace has the
 interval 0."""

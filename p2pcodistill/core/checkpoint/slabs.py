@@ -38,7 +38,7 @@ def host_copy(tensor: Tensor) -> Tensor:
 def host_copies(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """The same for many, in slabs. On the host, that saves most page faults, which cost more than the copying does."""
     shared = {name: each for name, each in tensors.items() if each.is_cuda or each.nbytes >= _MIN_SLAB_BYTES}
-    slabs = Slabs(specs_of(shared))
+    slabs = SlabLayout(specs_of(shared))
     if any(each.is_cuda for each in shared.values()):
         room = slabs.tensors_in(slabs.allocate())
     else:
@@ -55,7 +55,7 @@ def pinned_size(size: int) -> int:
     return 1 << (size - 1).bit_length() if size else 0
 
 
-class Slabs:
+class SlabLayout:
     """Where tensors with these `specs` lie: the largest first, each in the first slab with room."""
 
     def __init__(self, specs: Mapping[str, Spec]) -> None:

@@ -26,8 +26,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.core.checkpoint.base_tag import BaseTag
 from p2pcodistill.core.checkpoint.slabs import host_copy, specs_of
-from p2pcodistill.core.checkpoint.staging import Download, Lane
-from p2pcodistill.core.distributed.devices import mark
+from p2pcodistill.core.checkpoint.staging import CopyStream, DeviceToHostCopy
+from p2pcodistill.core.distributed.devices import record_event
 from p2pcodistill.core.distributed.shards import full_tensor, is_sharded, to_local
 from p2pcodistill.errors import ConfigError, OtherArchitectureError, OtherColumnsError, SchemaMismatchError
 
@@ -244,15 +244,15 @@ def unwrap(model: nn.Module) -> nn.Module:
 
 def own_state(model: nn.Module, *, keep_vars: bool = False) -> dict[str, Any]:
     """The state dict of the user's own module, by its own names, even if it or parts of it are wrapped."""
-    return Modules(unwrap(model)).state(keep_vars=keep_vars)
+    return ModuleIndex(unwrap(model)).state(keep_vars=keep_vars)
 
 
 def own_tensors(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
     """The parameters and persistent buffers of the unwrapped `model`, by their own names, tied ones under each name."""
-    return Modules(model).tensors()
+    return ModuleIndex(model).tensors()
 
 
-class Modules:
+class ModuleIndex:
     """Those of the unwrapped `model` as they are now. Searching them takes longer than copying adapters, so one search
     serves several questions. It must not be kept, since a script may replace modules at any time."""
 
@@ -369,12 +369,12 @@ def copy_state(
     *,
     on_device: bool = False,
     made: Sequence[Snapshot] = (),
-    lane: Lane | None = None,
+    lane: CopyStream | None = None,
     max_stand_in_bytes: float = math.inf,
     wholes: Iterable[Tensor] | None = None,
 ) -> Snapshot:
     """A snapshot with copies of the tensors of `state`, which are a model's own. From a GPU, they may still be in progress:
-    `wait` before reading them. Training goes on meanwhile if they take the side stream of a `lane`: see `StandIns`.
+    `wait` before reading them. Training goes on meanwhile if they take the side stream of a `lane`: see `StagingBuffers`.
 
     Sharded tensors are gathered one at a time, in which all ranks have to take part; or else `wholes` yields them. Some
     whole tensors may be in snapshots on the host that have just been `made`. These are used as they are, unless the
@@ -395,7 +395,7 @@ def copy_state(
             if each.device == lane.gpu and name not in shared
         }
     download, tensors = (
-        Download(lane, specs_of(streamed), max_stand_in_bytes) if lane and streamed else None,
+        DeviceToHostCopy(lane, specs_of(streamed), max_stand_in_bytes) if lane and streamed else None,
         {},
     )
     # Being strict, this also lets `wholes` run to its end, where other ranks may need it.
@@ -410,7 +410,7 @@ def copy_state(
             tensors[name] = host_copy(tensor)
         if tensor.is_cuda and tensor.device not in gpus:  # offloaded shards are gathered there
             gpus.append(tensor.device)
-    copied = [mark(torch.cuda.current_stream(gpu)) for gpu in gpus]
+    copied = [record_event(torch.cuda.current_stream(gpu)) for gpu in gpus]
     copied += (event for other in made if shared for event in other.copied)
     if download is not None:
         copied.append(download.start())
@@ -423,11 +423,11 @@ def schema_of(model: nn.Module) -> Schema:
 
 
 def _read(model: nn.Module, step: int) -> Snapshot:
-    modules = Modules(unwrap(model))
+    modules = ModuleIndex(unwrap(model))
     return read_state(modules.state(keep_vars=None), modules, step)
 
 
-def read_state(state: Mapping[str, Any], modules: Modules, step: int) -> Snapshot:
+def read_state(state: Mapping[str, Any], modules: ModuleIndex, step: int) -> Snapshot:
     """A snapshot with the tensors of `state`, those of `modules`, instead of copies. They need not be detached."""
     detached = _plain_views(state)
     parameters = modules.parameters()

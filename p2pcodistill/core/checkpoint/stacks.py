@@ -18,7 +18,9 @@ _STACK_NUMBERS, _STACK_SHARE = 1 << 18, 1 / 8
 """A stack has at most so many numbers, and this share of all: it must never amount to a copy of a model."""
 
 
-def alike[K](tensors: Mapping[K, Tensor], kind: Callable[[K], Hashable] | None = None) -> list[list[K]]:
+def stackable_groups[K](
+    tensors: Mapping[K, Tensor], kind: Callable[[K], Hashable] | None = None
+) -> list[list[K]]:
     """All keys, in groups that can be stacked and are of one `kind`. A tensor that is large, empty, sharded or packed is
     on its own. The first key leads the first group."""
     layouts: dict[Hashable, list[K]] = defaultdict(list)
@@ -52,7 +54,7 @@ def stack[K](tensors: Mapping[K, Tensor], keys: Sequence[K]) -> Tensor:
     return tensors[keys[0]][None] if len(keys) == 1 else stacked([tensors[key] for key in keys])
 
 
-def rows[K](tensors: Mapping[K, Tensor], keys: Sequence[K]) -> Tensor:
+def stack_flattened[K](tensors: Mapping[K, Tensor], keys: Sequence[K]) -> Tensor:
     """The same with a flat row for each."""
     return stack(tensors, keys).reshape(len(keys), -1)
 
@@ -66,6 +68,6 @@ def copy_each(targets: Sequence[Tensor], sources: Sequence[Tensor]) -> None:
 def mean_squares[K](tensors: Mapping[K, Tensor]) -> dict[K, float]:
     """Of each of these small tensors."""
     found = dict.fromkeys(tensors, 0.0)
-    for keys in alike(tensors):
-        found.update(zip(keys, rows(tensors, keys).square().mean(1).tolist(), strict=True))
+    for keys in stackable_groups(tensors):
+        found.update(zip(keys, stack_flattened(tensors, keys).square().mean(1).tolist(), strict=True))
     return found

@@ -18,10 +18,10 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.blocks import Piece, cut_into_pieces, num_blocks
-from p2pcodistill.core.checkpoint.codec.threads import Threads
-from p2pcodistill.core.checkpoint.slabs import HOST, Slabs, Spec
+from p2pcodistill.core.checkpoint.codec.threads import CodecThreads
+from p2pcodistill.core.checkpoint.slabs import HOST, SlabLayout, Spec
 from p2pcodistill.core.distributed.allocation import empty_tensor
-from p2pcodistill.core.distributed.devices import mark, on_stream
+from p2pcodistill.core.distributed.devices import on_stream, record_event
 from p2pcodistill.core.distributed.gpu_memory import SidePool
 
 type Operand = Sequence[Tensor] | Tensor
@@ -43,13 +43,13 @@ _PRIORITY = -2
 and hands them out again and again. Those of 0, -1 and -3 go to FSDP2 and NCCL, and so may be held by a collective."""
 
 
-class Lane:
+class CopyStream:
     """Where the work on the frames of a model with `num_elements` is done: on a side stream of the `gpu`. Without one, it is
     done where the tensors are, on the current stream."""
 
     def __init__(self, gpu: torch.device | None = None, num_elements: int = 0) -> None:
         self.gpu = gpu
-        self.threads = Threads(num_elements, gpu)
+        self.threads = CodecThreads(num_elements, gpu)
         """For the part of the work that only the host can do."""
         self._piece_elements = min(
             max(num_elements // _NUM_PIECES, MIN_GPU_PIECE_ELEMENTS), MAX_GPU_PIECE_ELEMENTS
@@ -71,13 +71,13 @@ class Lane:
             try:
                 yield
             finally:
-                mark(self.stream).synchronize()
+                record_event(self.stream).synchronize()
 
     def empty(self, specs: Mapping[str, Spec]) -> dict[str, Tensor]:
         """New tensors on the host, which are pinned if this lane has a GPU."""
         if self.gpu is None:
             return {name: empty_tensor(*spec) for name, spec in specs.items()}
-        slabs = Slabs(specs)
+        slabs = SlabLayout(specs)
         return slabs.tensors_in(slabs.allocate())
 
     def empty_like(
@@ -147,7 +147,7 @@ class Lane:
     def _on_gpu[P, T](self, work: Callable[[P, torch.device | None], T], piece: P) -> T:
         with contextlib.suppress(torch.OutOfMemoryError), self._lock:
             return work(piece, self.gpu)
-        mark(self.stream).synchronize()
+        record_event(self.stream).synchronize()
         return work(piece, HOST)
 
     def _fitting_elements(self) -> int:
@@ -171,7 +171,7 @@ class Lane:
             yield
 
 
-class StandIns:
+class StagingBuffers:
     """On the training thread: stand-ins for flat `pinned` tensors, in spare memory of the GPU of the `lane`.
 
     A script may use its weights at any time, so only its own stream can copy them. With a stand-in, that is far faster than
@@ -179,7 +179,9 @@ class StandIns:
     themselves, and training waits for their bus. The lane must not serve other threads: its stream waits for training.
     """
 
-    def __init__(self, lane: Lane, pinned: Sequence[Tensor], max_bytes: float = MAX_STAND_IN_BYTES) -> None:
+    def __init__(
+        self, lane: CopyStream, pinned: Sequence[Tensor], max_bytes: float = MAX_STAND_IN_BYTES
+    ) -> None:
         self._side, self._training = lane.stream, torch.cuda.current_stream(lane.gpu)
         ends = [end for end in itertools.accumulate(each.nbytes for each in pinned) if end <= max_bytes]
         self._pinned, self._staged = pinned, list[Tensor]()
@@ -201,7 +203,7 @@ class StandIns:
         """The pinned tensors have those values once the event has happened."""
         self.release()
         self._copy(self._pinned, self._staged)
-        return mark(self._side)
+        return record_event(self._side)
 
     def upload(self) -> list[Tensor]:
         """The stand-ins, for training's stream to read before `release`. The bus works while it runs its queued updates."""
@@ -218,14 +220,14 @@ class StandIns:
                 target.copy_(source, non_blocking=True)
 
 
-class Download:
+class DeviceToHostCopy:
     """On the training thread: pinned copies of tensors with these `specs`, which lie on the GPU of the `lane`. They pass
-    through `StandIns` of at most `max_bytes`."""
+    through `StagingBuffers` of at most `max_bytes`."""
 
-    def __init__(self, lane: Lane, specs: Mapping[str, Spec], max_bytes: float = math.inf) -> None:
-        slabs = Slabs(specs)
+    def __init__(self, lane: CopyStream, specs: Mapping[str, Spec], max_bytes: float = math.inf) -> None:
+        slabs = SlabLayout(specs)
         pinned = slabs.allocate()
-        self._stand_ins = StandIns(lane, pinned, max_bytes)
+        self._stand_ins = StagingBuffers(lane, pinned, max_bytes)
         self._copies, self._targets = slabs.tensors_in(pinned), slabs.tensors_in(self._stand_ins.to_write())
 
     def add(self, name: str, tensor: Tensor) -> Tensor:
@@ -252,7 +254,7 @@ def _store(result: Tensor, operand: Operand, piece: Piece, is_queued: bool) -> N
 
 
 def run_in_line(compute: Arithmetic, inputs: Sequence[Sequence[Tensor]], outputs: Sequence[Operand]) -> None:
-    """On the training thread: `Lane.run` for weights that are being trained, which are the first of the `inputs`. The
+    """On the training thread: `CopyStream.run` for weights that are being trained, which are the first of the `inputs`. The
     tensors of each input have one dtype and device.
 
     The next update has to follow this work anyway. So it goes to training's own stream, in memory that is idle between two

@@ -8,7 +8,7 @@ from p2pcodistill.core.checks.base import Check
 from p2pcodistill.core.diagnostics import Warner
 
 
-class Result(Protocol):
+class FinishedWeights(Protocol):
     """What is known of the weights that `finish` has left."""
 
     def has_outrun_result(self, step: int) -> bool:
@@ -18,10 +18,10 @@ class Result(Protocol):
         """Whether the script has put other validated weights into the module."""
 
 
-class AfterFinish(Check):
+class AfterFinishCheck(Check):
     """Compares the module with the `result` when the script closes."""
 
-    def __init__(self, result: Result, warn: Warner) -> None:
+    def __init__(self, result: FinishedWeights, warn: Warner) -> None:
         self._result, self._warn = result, warn
 
     def before_close(self, step: int) -> None:

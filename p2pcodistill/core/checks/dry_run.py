@@ -12,13 +12,13 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.core.checks.base import Check
-from p2pcodistill.core.checks.inference import WHERE
+from p2pcodistill.core.checks.output_kind import WHERE
 from p2pcodistill.core.config.losses import LOSSES
 from p2pcodistill.core.losses.head_logits import HeadLogits, gather_like
-from p2pcodistill.core.losses.outputs import Outputs, are_probabilities
+from p2pcodistill.core.losses.outputs import OutputSpec, are_probabilities
 from p2pcodistill.core.models.device_memory import TeachersTooLargeError
 from p2pcodistill.core.models.forward import all_tensors
-from p2pcodistill.core.models.trial_runs import functions_behind, in_one_line, may_pass
+from p2pcodistill.core.models.trial_runs import autograd_nodes_between, in_one_line, is_transient_error
 from p2pcodistill.core.strategies.base import Batch, Context
 from p2pcodistill.core.strategies.distillation import Distillation
 from p2pcodistill.core.teachers.bank import TeacherBank
@@ -27,7 +27,7 @@ from p2pcodistill.errors import ConfigError
 _REARRANGING = ("Alias", "View", "Squeeze", "Select", "Slice", "Permute", "MaskedFill", "ToCopy")
 
 
-class ClassAxis(Check):
+class ClassAxisCheck(Check):
     """Refuses a class axis that the first logits lack, or from which `teacher_batch_share` would be cut."""
 
     def __init__(self, context: Context) -> None:
@@ -48,7 +48,7 @@ class ClassAxis(Check):
         return batch
 
 
-class DryRun(Check):
+class DryRunCheck(Check):
     """Runs a teacher of each kind on the first rows that `distillation` would give it, whatever its weights are."""
 
     def __init__(self, context: Context, distillation: Distillation) -> None:
@@ -85,7 +85,7 @@ def _dry_run(context: Context, logits: Tensor, inputs: Any, targets: Any) -> Non
     try:
         gate.measure(logits, targets)
     except Exception as error:
-        if may_pass(error):
+        if is_transient_error(error):
             raise
         raise ConfigError(
             f"the gate cannot compute a loss from the logits and targets ({in_one_line(error)}): pass the outputs= that "
@@ -108,7 +108,7 @@ def _run_teacher(context: Context, name: str, logits: Tensor, inputs: Any, own: 
         elif theirs.shape != logits.shape:
             raise ValueError(f"it returns the shape {tuple(theirs.shape)}, the student {tuple(logits.shape)}")
     except Exception as error:  # whatever it is, the message quotes it
-        if may_pass(error) or isinstance(error, TeachersTooLargeError):
+        if is_transient_error(error) or isinstance(error, TeachersTooLargeError):
             raise
         if not bank.is_like_student(name):
             raise ConfigError(
@@ -146,7 +146,7 @@ def _version_of(tensor: Tensor) -> int:
     return 0 if tensor.is_inference() else tensor._version
 
 
-def _require_logits(outputs: Outputs, logits: Tensor) -> None:
+def _require_logits(outputs: OutputSpec, logits: Tensor) -> None:
     """Raise ConfigError if the outputs cannot be what they are said to be."""
     if outputs.kind == "classes" and (logits.ndim < 2 or logits.shape[outputs.class_axis] < 2):
         raise ConfigError(
@@ -163,7 +163,7 @@ def _require_logits(outputs: Outputs, logits: Tensor) -> None:
         )
 
 
-def _refuse_probabilities(outputs: Outputs, own: Tensor, theirs: Tensor, *, is_copy: bool) -> None:
+def _refuse_probabilities(outputs: OutputSpec, own: Tensor, theirs: Tensor, *, is_copy: bool) -> None:
     """Raise ConfigError if the student's or a teacher's logits are none. A fresh copy shows a sigmoid by comparison."""
     of_student = of_teacher = False
     if outputs.are_classes:
@@ -198,7 +198,9 @@ def _foreign_weights(bank: TeacherBank, name: str, inputs: Any) -> set[int]:
         with torch.enable_grad():
             logits = bank.dry_run(inputs, name)
     except Exception as error:  # it did run without gradients, as teachers do
-        if bank.student.is_sharded and may_pass(error):  # the other ranks may go on gathering the teacher
+        if bank.student.is_sharded and is_transient_error(
+            error
+        ):  # the other ranks may go on gathering the teacher
             raise
         return set()
     return _weights_behind(logits, all_tensors(inputs))
@@ -206,6 +208,6 @@ def _foreign_weights(bank: TeacherBank, name: str, inputs: Any) -> set[int]:
 
 def _weights_behind(logits: Tensor, given: list[Tensor]) -> set[int]:
     """The ids of the parameters into which a gradient would flow from `logits`, other than through the `given` inputs."""
-    leaves = (getattr(function, "variable", None) for function in functions_behind(logits, given))
+    leaves = (getattr(function, "variable", None) for function in autograd_nodes_between(logits, given))
     # Reentrant checkpointing also passes dummies.
     return {id(leaf) for leaf in leaves if isinstance(leaf, nn.Parameter)} - {id(tensor) for tensor in given}

@@ -30,7 +30,7 @@ _MAX_SURVIVED, _MAX_JUDGED = 2, 32
 """A weight is no longer watched once so many writes have survived, or have been judged."""
 
 
-class ErasedWrites(Check):
+class ErasedWritesCheck(Check):
     """Watches some of the `parameters` from the first update on, at this rank alone, until it has warned."""
 
     def __init__(self, parameters: Callable[[], Mapping[str, Tensor]], warn: Callable[[str], None]) -> None:

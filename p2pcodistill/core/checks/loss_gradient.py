@@ -37,7 +37,7 @@ class _Pass(NamedTuple):
     """Of the positions, those where several logits are clearly pushed up."""
 
 
-class LossGradient:
+class LossGradientCheck:
     """Watches the backward passes through `logits`."""
 
     def __init__(self, logits: Tensor) -> None:

@@ -22,7 +22,7 @@ _NUM_SOUGHT = 16
 _SEARCHED_AT_ONCE = 1 << 22
 
 
-class MasterWeights(Check):
+class MasterWeightsCheck(Check):
     """Judges the `named` optimizers of `part`; without any, those that make steps from now on."""
 
     def __init__(self, part: ModelPart, ranks: Ranks, named: Optimizers | None) -> None:

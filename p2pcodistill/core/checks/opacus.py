@@ -18,7 +18,7 @@ def refuse_opacus(model: nn.Module) -> None:
         )
 
 
-class LateOpacus(Check):
+class OpacusCheck(Check):
     """A script may wrap its model after it has joined."""
 
     def __init__(self, model: nn.Module) -> None:

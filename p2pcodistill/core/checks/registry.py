@@ -4,22 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from p2pcodistill.core.checks.after_finish import AfterFinish, Result
+from p2pcodistill.core.checks.after_finish import AfterFinishCheck, FinishedWeights
 from p2pcodistill.core.checks.base import Check
-from p2pcodistill.core.checks.dry_run import ClassAxis, DryRun
-from p2pcodistill.core.checks.erased_writes import ErasedWrites
-from p2pcodistill.core.checks.inference import Inference, InferenceBesideShared
-from p2pcodistill.core.checks.master_weights import MasterWeights
-from p2pcodistill.core.checks.opacus import LateOpacus
-from p2pcodistill.core.checks.replicas import Replicas
-from p2pcodistill.core.checks.run_length import RunLength
-from p2pcodistill.core.checks.same_batch import SameBatch
-from p2pcodistill.core.checks.same_scale import SameScale
-from p2pcodistill.core.checks.unused_loss import UnusedLoss
+from p2pcodistill.core.checks.dry_run import ClassAxisCheck, DryRunCheck
+from p2pcodistill.core.checks.erased_writes import ErasedWritesCheck
+from p2pcodistill.core.checks.master_weights import MasterWeightsCheck
+from p2pcodistill.core.checks.opacus import OpacusCheck
+from p2pcodistill.core.checks.output_kind import OutputKindCheck, SharedOutputKindCheck
+from p2pcodistill.core.checks.replicas import ReplicaCheck
+from p2pcodistill.core.checks.run_length import RunLengthCheck
+from p2pcodistill.core.checks.same_batch import SameBatchCheck
+from p2pcodistill.core.checks.same_scale import LogitScaleCheck
+from p2pcodistill.core.checks.unused_loss import UnusedLossCheck
 from p2pcodistill.core.diagnostics import Warner, warn
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.part import ModelPart
-from p2pcodistill.core.strategies.base import Context, Teaching
+from p2pcodistill.core.strategies.base import Context, TeachingStrategy
 from p2pcodistill.core.strategies.distillation import Distillation
 from p2pcodistill.core.strategies.optimizers import Optimizers
 
@@ -29,31 +29,31 @@ def checks_of_weights(
 ) -> Iterator[Check]:
     """For a `part` that travels, before any collective relies on it. It `takes_weights` if other sites change it."""
     if takes_weights:
-        yield MasterWeights(part, ranks, optimizers)
-        yield ErasedWrites(part.parameters, warn if ranks.rank else of_site)  # each rank watches its own
+        yield MasterWeightsCheck(part, ranks, optimizers)
+        yield ErasedWritesCheck(part.parameters, warn if ranks.rank else of_site)  # each rank watches its own
     if ranks.world_size > 1:
-        yield Replicas(part, ranks, of_site)
+        yield ReplicaCheck(part, ranks, of_site)
 
 
 def checks_of_training(
-    context: Context, teaching: Teaching, result: Result, *, distils: bool, has_budget: bool
+    context: Context, teaching: TeachingStrategy, result: FinishedWeights, *, distils: bool, has_budget: bool
 ) -> Iterator[Check]:
     """For the batches, the updates and the `result` of a student that learns by `teaching`."""
-    yield LateOpacus(context.model)
-    yield AfterFinish(result, context.warn)
+    yield OpacusCheck(context.model)
+    yield AfterFinishCheck(result, context.warn)
     if isinstance(teaching, Distillation) and context.teachers.teachers:
         if teaching.stand_in is None:
-            yield ClassAxis(context)
-            yield Inference(context, distils=distils)
+            yield ClassAxisCheck(context)
+            yield OutputKindCheck(context, distils=distils)
         else:
-            yield InferenceBesideShared(context, distils=distils)
-        yield DryRun(context, teaching)
-        yield SameBatch(context, teaching)
+            yield SharedOutputKindCheck(context, distils=distils)
+        yield DryRunCheck(context, teaching)
+        yield SameBatchCheck(context, teaching)
         if teaching.fit is not None and teaching.own_loss is None:
-            # After `SameBatch`, which reads the change that this forgets.
-            yield SameScale(context, teaching)
-        yield UnusedLoss(context.report, teaching.is_due)
+            # After `SameBatchCheck`, which reads the change that this forgets.
+            yield LogitScaleCheck(context, teaching)
+        yield UnusedLossCheck(context.report, teaching.is_due)
         if context.link is not None:
-            yield RunLength(context, context.link.run_clock, has_budget=has_budget)
+            yield RunLengthCheck(context, context.link.run_clock, has_budget=has_budget)
     elif distils:
-        yield Inference(context, distils=True)
+        yield OutputKindCheck(context, distils=True)

@@ -35,7 +35,7 @@ _USE_DTENSORS = (
 _KEEP_LOCAL = "to keep it at each rank, name it in join(local=[...]) at all sites, and save it yourself"
 
 
-class Replicas(Check):
+class ReplicaCheck(Check):
     """Compares the student `part` between several `ranks` when it joins, and in its first updates."""
 
     def __init__(self, part: ModelPart, ranks: Ranks, warn: Warner) -> None:

@@ -13,7 +13,7 @@ FAR_OFF = 1.5
 """The factor by which the real length may differ from the planned one."""
 
 
-class RunLength(Check):
+class RunLengthCheck(Check):
     """Warns once of the length, and once of too few exchanges. A run that `has_budget` is planned in tokens."""
 
     def __init__(self, context: Context, clock: RunClock, *, has_budget: bool) -> None:

@@ -13,14 +13,14 @@ from torch import Tensor
 
 from p2pcodistill.core.checks.base import Check
 from p2pcodistill.core.distributed.shards import to_local
-from p2pcodistill.core.models.batch import KeptBatch
-from p2pcodistill.core.models.copying import leaving_no_trace, same_random_numbers
+from p2pcodistill.core.models.batch import CachedBatch
+from p2pcodistill.core.models.copying import isolated_eval, same_random_numbers
 from p2pcodistill.core.models.forward import own_containers
 from p2pcodistill.core.models.sharding import reshard
-from p2pcodistill.core.models.trial_runs import may_pass
+from p2pcodistill.core.models.trial_runs import is_transient_error
 from p2pcodistill.core.strategies.base import Batch, Context
 from p2pcodistill.core.strategies.distillation import Distillation
-from p2pcodistill.core.strategies.offers import takes_share
+from p2pcodistill.core.strategies.model_protocols import is_sliceable
 
 _NUM_MISMATCHES = 8
 """So many updates have to show a mismatch before any shows a match, among the first `_MAX_UPDATES`."""
@@ -35,7 +35,7 @@ _WARNING = (
 )
 
 
-class SameBatch(Check):
+class SameBatchCheck(Check):
     """Looks at one batch of each of the first updates. All ranks do so equally often, since a pass may need them all."""
 
     def __init__(self, context: Context, distillation: Distillation) -> None:
@@ -44,7 +44,7 @@ class SameBatch(Check):
         self._num_left = _MAX_UPDATES if bank.teachers and bank.student.module is context.model else 0
         self._num_mismatches = 0
         self._finding: int | None = None
-        self._put_off: tuple[Tensor, KeptBatch] | None = None
+        self._put_off: tuple[Tensor, CachedBatch] | None = None
 
     def after_loss(self, batch: Batch, term: Tensor | None) -> None:
         """The dry run has shown whether the logits also depend on a carried state."""
@@ -63,7 +63,7 @@ class SameBatch(Check):
             self._finding = self._compare(_pattern(given), batch.inputs)
         else:  # one update changes the logits far less than another batch would
             self._finding = _UNKNOWN
-            self._put_off = _pattern(given), KeptBatch(batch.inputs, None, None, bank.device)
+            self._put_off = _pattern(given), CachedBatch(batch.inputs, None, None, bank.device)
 
     def after_update(self, step: int) -> None:
         """On every rank: draw the conclusion."""
@@ -88,11 +88,11 @@ class SameBatch(Check):
         try:
             with (
                 same_random_numbers(bank.device),
-                leaving_no_trace(model, keeps_hooks=is_sharded, keeps_mode=True),
+                isolated_eval(model, keeps_hooks=is_sharded, keeps_mode=True),
             ):
                 first, second = (_pattern(forward(model, own_containers(inputs), None)[0]) for _ in range(2))
         except Exception as error:  # the script's `forward` need only work on teachers
-            if is_sharded and may_pass(error):
+            if is_sharded and is_transient_error(error):
                 raise
             return _MATCH
         # Constant logits, as from a last layer of zeros, and sheer noise tell nothing.
@@ -107,7 +107,7 @@ class SameBatch(Check):
 
 def passes_own_inputs(context: Context, batch: Batch) -> bool:
     """Whether this is a Trainer or the reference loop, which pass the model's very inputs and outputs."""
-    return takes_share(batch.inputs) or context.judge.draw is not None
+    return is_sliceable(batch.inputs) or context.judge.draw is not None
 
 
 def some_rows(logits: Any) -> Tensor:

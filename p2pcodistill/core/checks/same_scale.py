@@ -19,17 +19,17 @@ from torch.linalg import vector_norm as norm
 from p2pcodistill.core.checks.base import Check
 from p2pcodistill.core.checks.same_batch import passes_own_inputs, some_rows
 from p2pcodistill.core.losses.masks import are_masked
-from p2pcodistill.core.models.batch import KeptBatch
+from p2pcodistill.core.models.batch import CachedBatch
 from p2pcodistill.core.models.compilation import compiler_stance
-from p2pcodistill.core.models.copying import leaving_no_trace, same_random_numbers
-from p2pcodistill.core.models.cuda_graphs import sparing_outputs
+from p2pcodistill.core.models.copying import isolated_eval, same_random_numbers
+from p2pcodistill.core.models.cuda_graphs import preserving_graph_outputs
 from p2pcodistill.core.models.forward import forward_stateless, own_containers
-from p2pcodistill.core.models.routes import Step, through
+from p2pcodistill.core.models.logit_transforms import ElementwiseOp, apply_ops
 from p2pcodistill.core.models.sharding import reshard
-from p2pcodistill.core.models.trial_runs import may_pass
+from p2pcodistill.core.models.trial_runs import is_transient_error
 from p2pcodistill.core.strategies.base import Batch, Context
 from p2pcodistill.core.strategies.distillation import Distillation
-from p2pcodistill.core.teachers.loop_change import Change, Sight
+from p2pcodistill.core.teachers.logit_postprocessing import BatchPostprocessing, TraceState
 from p2pcodistill.errors import ConfigError
 
 _MAX_UPDATES = 20
@@ -41,7 +41,7 @@ _CERTAIN, _MIN_NUMBERS = 0.999, 16
 _SAME, _UNKNOWN, _GAP, _CERTAIN_GAP = range(4)
 
 
-class SameScale(Check):
+class LogitScaleCheck(Check):
     """Tells `distillation` the change of each batch, and raises ConfigError if a large one cannot be told."""
 
     def __init__(self, context: Context, distillation: Distillation) -> None:
@@ -49,7 +49,7 @@ class SameScale(Check):
         self._loop = distillation.loop
         self._num_left, self._num_gaps = _MAX_UPDATES, 0
         self._finding: int | None = None
-        self._put_off: tuple[Tensor, tuple[Step, ...], KeptBatch] | None = None
+        self._put_off: tuple[Tensor, tuple[ElementwiseOp, ...], CachedBatch] | None = None
         self._factor, self._is_followed = 1.0, False
 
     def before_loss(self, batch: Batch) -> Batch:
@@ -64,12 +64,12 @@ class SameScale(Check):
         return batch
 
     def after_loss(self, batch: Batch, term: Tensor | None) -> None:
-        change, self._distillation.change = self._distillation.change, Change()
-        if not self._num_left or self._finding is not None or change.sight is Sight.NEXT_TIME:
+        change, self._distillation.change = self._distillation.change, BatchPostprocessing()
+        if not self._num_left or self._finding is not None or change.sight is TraceState.NEXT_TIME:
             return
-        context, self._is_followed = self._context, change.sight is Sight.FOLLOWED
+        context, self._is_followed = self._context, change.sight is TraceState.FOLLOWED
         # A script's own `forward` may sharpen or soften its teachers on purpose.
-        is_meant = change.sight is Sight.UNCHANGED and context.forward is not forward_stateless
+        is_meant = change.sight is TraceState.UNCHANGED and context.forward is not forward_stateless
         if change.logits is None or is_meant or context.teachers.carries_state:
             self._finding = _SAME
             return
@@ -79,7 +79,7 @@ class SameScale(Check):
             self._finding = self._compare(given, steps, batch.inputs)
         else:
             self._finding = _UNKNOWN
-            self._put_off = given, steps, KeptBatch(batch.inputs, None, None, context.teachers.device)
+            self._put_off = given, steps, CachedBatch(batch.inputs, None, None, context.teachers.device)
 
     def after_update(self, step: int) -> None:
         """On every rank: draw the conclusion."""
@@ -113,7 +113,7 @@ class SameScale(Check):
     def before_close(self, step: int) -> None:
         self._loop.close()
 
-    def _compare(self, given: Tensor, steps: tuple[Step, ...], inputs: Any) -> int:
+    def _compare(self, given: Tensor, steps: tuple[ElementwiseOp, ...], inputs: Any) -> int:
         """`given` should be some rows of the model's outputs after these `steps`."""
         model, bank = self._context.model, self._context.teachers
         is_sharded = bank.student.is_sharded
@@ -121,16 +121,16 @@ class SameScale(Check):
             with (
                 same_random_numbers(bank.device),
                 compiler_stance("eager_on_recompile"),
-                sparing_outputs(bank.device),
-                leaving_no_trace(model, keeps_hooks=is_sharded, keeps_mode=True),
+                preserving_graph_outputs(bank.device),
+                isolated_eval(model, keeps_hooks=is_sharded, keeps_mode=True),
             ):
                 for module in model.modules():  # running statistics are far off at the start
                     vars(module)["training"] = module.training and bool(module._buffers)
                 theirs = some_rows(
-                    through(steps, self._context.forward(model, own_containers(inputs), None)[0])
+                    apply_ops(steps, self._context.forward(model, own_containers(inputs), None)[0])
                 )
         except Exception as error:  # the script's `forward` need only work on teachers
-            if is_sharded and may_pass(error):
+            if is_sharded and is_transient_error(error):
                 raise
             return _SAME
         if theirs.shape != given.shape:

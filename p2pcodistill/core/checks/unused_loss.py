@@ -12,7 +12,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import LossUseChanged
 
 
-class UnusedLoss(Check):
+class UnusedLossCheck(Check):
     """Reports when such updates begin and end. Each gap has to be twice as long as the one before, so that a script which
     only distils now and then does not fill the log."""
 

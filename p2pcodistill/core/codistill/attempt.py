@@ -13,7 +13,7 @@ from p2pcodistill.core.codistill.exchange import AttemptExchange, Exchange
 from p2pcodistill.core.run_state import LastAttempt
 
 
-class Attempt:
+class TrainingAttempt:
     """The attempt that this launch belongs to. It is a new one unless it is resumed before it begins."""
 
     def __init__(self, exchange: Exchange | None = None, teachers: Collection[str] = ()) -> None:

@@ -12,30 +12,30 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checks.base import Check
-from p2pcodistill.core.codistill.calling import needs_targets
 from p2pcodistill.core.codistill.collaboration import Collaboration
-from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.codistill.model_inputs import needs_targets
+from p2pcodistill.core.codistill.progress import TrainingProgress
 from p2pcodistill.core.losses.criterion import Criterion
 from p2pcodistill.core.losses.head_logits import HeadLogits, gather_logits
-from p2pcodistill.core.losses.outputs import OutputKind, Outputs
+from p2pcodistill.core.losses.outputs import OutputKind, OutputSpec
 from p2pcodistill.core.models.stopwatch import Stopwatch
-from p2pcodistill.core.models.subclasses import call_plainly, plain
-from p2pcodistill.core.strategies.base import Batch, Context, Strategy, Teaching
-from p2pcodistill.core.strategies.offers import takes_share
+from p2pcodistill.core.models.subclasses import call_and_strip_metadata, strip_metadata
+from p2pcodistill.core.strategies.base import Batch, Context, Strategy, TeachingStrategy
+from p2pcodistill.core.strategies.model_protocols import is_sliceable
 from p2pcodistill.errors import ConfigError
 
 
-class Batches:
+class BatchRouter:
     """Those of one rank. Every `step` is the number of completed updates."""
 
     def __init__(
         self,
         context: Context,
         strategies: Sequence[Strategy],
-        teaching: Teaching,
+        teaching: TeachingStrategy,
         collaboration: Collaboration,
         checks: Sequence[Check],
-        progress: Progress,
+        progress: TrainingProgress,
         stopwatch: Stopwatch,
         *,
         has_own_strategies: bool,
@@ -64,13 +64,13 @@ class Batches:
         Raises:
             ConfigError: No way of learning is left with such outputs.
         """
-        said = Outputs.of(outputs, class_axis)
+        said = OutputSpec.of(outputs, class_axis)
         if not self._exchanges_weights:
             if not said.are_classes or class_axis not in (-1, 1):
                 raise ConfigError(
                     "shared= is for classifiers, with one class for each example: exchange weights instead"
                 )
-            said = Outputs("classes")
+            said = OutputSpec("classes")
         only_distils = (
             self._has_teachers and self._context.config.fixed_weight > 0 and len(self._strategies) == 1
         )
@@ -81,7 +81,9 @@ class Batches:
             )
         gate = self._context.gate
         gate.outputs = said
-        gate.criterion = functools.partial(call_plainly, criterion) if criterion else gate.criterion
+        gate.criterion = (
+            functools.partial(call_and_strip_metadata, criterion) if criterion else gate.criterion
+        )
 
     @functools.cached_property
     def needs_judge(self) -> bool:
@@ -91,7 +93,7 @@ class Batches:
 
     def num_running_teachers(self, step: int) -> int:
         """How many teachers' forward passes the next update computes; the same on every rank."""
-        return sum(len(each.running(step)) for each in self._strategies if isinstance(each, Teaching))
+        return sum(len(each.running(step)) for each in self._strategies if isinstance(each, TeachingStrategy))
 
     def are_wanted(self, step: int) -> bool:
         """Whether `loss` has any use for the next batch; the same on every rank."""
@@ -111,11 +113,11 @@ class Batches:
             raise ConfigError(
                 f"loss got a {type(logits).__name__} instead of logits: pass the tensor alone, such as output.logits"
             )
-        logits = cast("Tensor | None", plain(logits))  # from here on, `HeadLogits` pass for a tensor
-        labels = targets if self._context.gate.criterion else plain(targets)
+        logits = cast("Tensor | None", strip_metadata(logits))  # from here on, `HeadLogits` pass for a tensor
+        labels = targets if self._context.gate.criterion else strip_metadata(targets)
         terms: list[Tensor | None] = []
         if torch.is_grad_enabled():
-            self._progress.note_batch(logits, plain(targets), self._context.gate.outputs.class_axis)
+            self._progress.note_batch(logits, strip_metadata(targets), self._context.gate.outputs.class_axis)
             is_compared = needs_logits or self._collaboration.distils
             if logits is not None and (needs_logits or self._collaboration.takes_batches):
                 if self._passes_targets is None:
@@ -125,11 +127,11 @@ class Batches:
                 if self._passes_targets:
                     inputs = (inputs, targets)
                 given = logits if self._are_logits_left_as_given else gather_logits(logits, keeps_head=False)
-                terms = self._terms(Batch(given, inputs, labels, plain(mask)), step)
+                terms = self._terms(Batch(given, inputs, labels, strip_metadata(mask)), step)
         elif self.needs_judge and logits is not None:
             inputs = (inputs, targets) if self._passes_targets else inputs
-            batch = Batch(logits, inputs, labels, plain(mask))
-            self._context.judge.show(batch, step, is_trainers=takes_share(inputs))
+            batch = Batch(logits, inputs, labels, strip_metadata(mask))
+            self._context.judge.show(batch, step, is_trainers=is_sliceable(inputs))
         if found := [term for term in terms if term is not None]:
             return sum(found[1:], found[0])
         return torch.zeros(

@@ -10,7 +10,7 @@ from enum import IntEnum
 
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
-from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.checkpoint.offer import CheckpointOffer
 from p2pcodistill.core.codistill.exchange import Exchange
 
 
@@ -31,7 +31,7 @@ class Vote(IntEnum):
 class Candidate:
     """A checkpoint that is being decoded or has been. `refusal` is the reason why this rank voted against it."""
 
-    offer: Offer
+    offer: CheckpointOffer
     reference: Future[Reference]
     refusal: Exception | None = None
 
@@ -46,7 +46,7 @@ class Candidates:
         # The newest version of each teacher that was loaded or refused: only newer ones become candidates.
         self._settled: dict[str, Version] = {}
         self._refused: dict[
-            str, Offer
+            str, CheckpointOffer
         ] = {}  # those settled versions that may come again, with repaired files
 
     def version(self, teacher: str) -> Version | None:
@@ -95,11 +95,11 @@ class Candidates:
         settled = self._settled.get(teacher)
         return settled is not None and not is_overtaken(settled, version) and teacher not in self._candidates
 
-    def wants(self, offers: Mapping[str, Offer]) -> bool:
+    def wants(self, offers: Mapping[str, CheckpointOffer]) -> bool:
         """Whether `take_up` would start to decode any of these."""
         return any(map(self._is_wanted, offers.values()))
 
-    def _is_wanted(self, offer: Offer) -> bool:
+    def _is_wanted(self, offer: CheckpointOffer) -> bool:
         settled, refused = self._settled.get(offer.teacher), self._refused.get(offer.teacher)
         is_new = settled is None or is_overtaken(settled, offer.version)
         is_repaired = (
@@ -109,7 +109,7 @@ class Candidates:
         )
         return offer.teacher not in self._candidates and (is_new or is_repaired)
 
-    def take_up(self, offers: Mapping[str, Offer], exchange: Exchange) -> None:
+    def take_up(self, offers: Mapping[str, CheckpointOffer], exchange: Exchange) -> None:
         """Start to decode offers that are newer than anything before, for teachers without a candidate."""
         for teacher, offer in offers.items():
             if self._is_wanted(offer):

@@ -24,19 +24,19 @@ from torch import Tensor, nn
 
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checks.registry import checks_of_training
-from p2pcodistill.core.codistill.ending import Conclusion, Ending
+from p2pcodistill.core.codistill.finalization import Finalizer, FinalModelHandler
 from p2pcodistill.core.codistill.loop_errors import LoopError, LoopErrors
-from p2pcodistill.core.codistill.reporter import Reporter
-from p2pcodistill.core.codistill.resuming import Resuming
+from p2pcodistill.core.codistill.reporter import StepReporter
 from p2pcodistill.core.codistill.schedule import Schedule, follower_of
+from p2pcodistill.core.codistill.state_dict import StateDictHandler
 from p2pcodistill.core.codistill.training_log import Number, TimeLog, to_float
-from p2pcodistill.core.codistill.wiring import Options, Parts
+from p2pcodistill.core.codistill.wiring import CodistillerComponents, CodistillerOptions
 from p2pcodistill.core.codistill.write_retries import WriteRetries
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.distributed.gpu_memory import note_update
 from p2pcodistill.core.losses.head_logits import HeadLogits
-from p2pcodistill.core.models.cuda_graphs import sparing_outputs
+from p2pcodistill.core.models.cuda_graphs import preserving_graph_outputs
 from p2pcodistill.core.models.garbage import without_collections
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.base import Evaluate, unmeasured
@@ -55,13 +55,14 @@ _MAX_POLL_S = 0.1
 class CoreCodistiller:
     """One student's side of codistillation. `p2pcodistill.Codistiller` adds the methods of the features.
 
-    It counts the updates, and calls its `Parts` in the right order. The `options` are those of `Options`.
+    It counts the updates, and calls its `CodistillerComponents` in the right order. The `options` are those of
+    `CodistillerOptions`.
     """
 
     _is_compared = False
 
     def __init__(self, model: nn.Module | ModelPart, config: CodistillationConfig, **options: Any) -> None:
-        given = Options(**options)
+        given = CodistillerOptions(**options)
         self._exchange, self._run, self._sleep = given.exchange, given.run, given.sleep
         self._num_steps = 0
         self._has_ended = False
@@ -75,7 +76,7 @@ class CoreCodistiller:
         teachers."""
         # The script's `make_teacher` may leave whole models behind as garbage.
         with contextlib.nullcontext() if given.make_teacher else without_collections():
-            self._parts = parts = Parts(model, config, given, self.report, self.hears_stop)
+            self._parts = parts = CodistillerComponents(model, config, given, self.report, self.hears_stop)
         self._collaboration, self._strategies = parts.collaboration, parts.strategies
         self._teaching = parts.teaching
         self._progress, self._stop_vote, self._ranks = parts.progress, parts.stop_vote, parts.context.ranks
@@ -86,7 +87,7 @@ class CoreCodistiller:
         """For trainers: what `loss` does with a batch."""
         self.times = TimeLog(self._stopwatch, self.report, given.clock)
         """For trainers: tells the node what the run's time goes into."""
-        self.reporter = Reporter(context, self._collaboration, self._progress, self._planned_steps)
+        self.reporter = StepReporter(context, self._collaboration, self._progress, self._planned_steps)
         """For trainers: what the node hears of the loop."""
         self.validations = self.reporter.validations
         """For trainers: the record of the site's validations."""
@@ -98,7 +99,7 @@ class CoreCodistiller:
         )
         self.write_retries = WriteRetries(context.warn, self.hears_stop, given.sleep)
         """For trainers: repeats writes that fail at the end."""
-        self.ending = Ending(
+        self.ending = Finalizer(
             context,
             self._collaboration,
             self._strategies,
@@ -110,7 +111,7 @@ class CoreCodistiller:
         )
         """For trainers: what `finish` goes through."""
         self._collaboration.before_replacing = self.ending.save_replaced
-        self._resuming = Resuming(
+        self._resuming = StateDictHandler(
             given.run, self._ranks, self._collaboration, self.ending, self._strategies, given.strategies
         )
         self._note_progress()
@@ -123,8 +124,8 @@ class CoreCodistiller:
         of_all = self._collaboration.progress
         return self._progress.known_share(self._num_steps) if of_all is None else of_all
 
-    def _make_conclusion(self) -> Conclusion:
-        return Conclusion()
+    def _make_conclusion(self) -> FinalModelHandler:
+        return FinalModelHandler()
 
     def __deepcopy__(self, memo: Any) -> Self:
         """A module may hold its codistiller and be copied: a copy is not trained, and an exchange cannot be copied."""
@@ -291,7 +292,7 @@ class CoreCodistiller:
     @contextlib.contextmanager
     def _in_call(self) -> Iterator[None]:
         """Around each call of the script in which a model may run."""
-        with self._parts.tensors, sparing_outputs(self.context.teachers.device):
+        with self._parts.tensors, preserving_graph_outputs(self.context.teachers.device):
             yield
 
     def _step(self, num_tokens: int | None, *, is_last: bool) -> None:

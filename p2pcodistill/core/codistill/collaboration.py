@@ -1,4 +1,4 @@
-"""How a site works with the others: the protocol between the codistiller and `WithTeachers` or `GlobalModel`.
+"""How a site works with the others: the protocol between the codistiller and `TeacherCollaboration` or `GlobalModel`.
 
 All ranks make the same calls, and all properties are the same on every rank unless they say otherwise. Every `step` is the
 number of completed updates.
@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
-from p2pcodistill.core.codistill.attempt import Attempt
+from p2pcodistill.core.codistill.attempt import TrainingAttempt
 from p2pcodistill.core.codistill.selection import Predictions, teacher_strategies
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.stopping import StopVote
@@ -25,7 +25,7 @@ class Collaboration:
     """Each is like `Strategy.finish`. They are called before those, also if the script gives no `evaluate`."""
     stop_vote: StopVote
     """The codistiller sets it before `setup`, and takes it before each `step`. Whoever waits has to poll it."""
-    attempt = Attempt()
+    attempt = TrainingAttempt()
     """Says whose training may be built on. `setup` replaces it at a site with a node."""
     has_start = False
     """Whether the initial weights are settled, by `fix_start` or by a training checkpoint."""

@@ -9,23 +9,23 @@ from types import MappingProxyType
 from typing import Any, NamedTuple, Protocol, runtime_checkable
 
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.log import Index, LogFrame
+from p2pcodistill.core.checkpoint.initial_keyframe import InitialKeyframe
+from p2pcodistill.core.checkpoint.log import LogCoverage, LogFrame
 from p2pcodistill.core.checkpoint.manifest import Version
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
-from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.run_state import LastAttempt
+from p2pcodistill.core.series.decoding import ChainDecoder
 from p2pcodistill.core.series.encoding import Series
-from p2pcodistill.core.series.following import Follower
 from p2pcodistill.core.series.teachers import TeacherFragments
 from p2pcodistill.core.telemetry.event import Event
 
 NO_VERSION = Version(2**63 - 1, 2**63 - 1)
-"""Higher than any real version. Used in `Inbox.trusted_from` while no version is trusted."""
+"""Higher than any real version. Used in `ExchangeInbox.trusted_from` while no version is trusted."""
 
 
-class Inbox(NamedTuple):
+class ExchangeInbox(NamedTuple):
     """What has arrived: the newest offer of each teacher, and whether training should stop early.
 
     `announced` is the newest version that each teacher is known to have. It may be newer than the one on offer, and still be
@@ -35,7 +35,7 @@ class Inbox(NamedTuple):
     launch. `run_finished` says that the site has finished this run before.
     """
 
-    offers: Mapping[str, Offer] = MappingProxyType({})
+    offers: Mapping[str, CheckpointOffer] = MappingProxyType({})
     stop_requested: bool = False
     announced: Mapping[str, Version] = MappingProxyType({})
     trusted_from: Mapping[str, Version] = MappingProxyType({})
@@ -54,7 +54,7 @@ class Inbox(NamedTuple):
         }
 
 
-class Links(NamedTuple):
+class LinkStatus(NamedTuple):
     """What is on its way. Neighbours without a session do not appear here."""
 
     paces: Mapping[str, bytes] = MappingProxyType({})
@@ -74,10 +74,10 @@ class Exchange(Protocol):
     def publish(self, snapshot: Snapshot, /) -> object:
         """Rank 0: hand over a snapshot to be encoded and sent. Never blocks."""
 
-    def inbox(self) -> Inbox:
+    def inbox(self) -> ExchangeInbox:
         """Rank 0: what has arrived so far. Empty on other ranks."""
 
-    def prepare(self, offer: Offer) -> Future[Reference]:
+    def prepare(self, offer: CheckpointOffer) -> Future[Reference]:
         """Every rank: read and decode a checkpoint without blocking the training thread.
 
         The reference does not change until the same teacher is released, or its next offer is prepared. The future raises
@@ -104,7 +104,7 @@ class PacedExchange(Protocol):
     def allow_frames(self, duration_s: float, min_bytes: int) -> None:
         """Rank 0: a delta frame only gets coarser if it would take longer than this, and has more than `min_bytes`."""
 
-    def links(self) -> Links:
+    def links(self) -> LinkStatus:
         """Rank 0, once it has called `tell_pace`, if only with no bytes."""
 
 
@@ -134,16 +134,16 @@ class AttemptExchange(Protocol):
 
 
 @runtime_checkable
-class StartExchange(Protocol):
+class InitialWeightsExchange(Protocol):
     """An exchange over which common initial weights need not travel."""
 
     start_path: Path | None
     """Where rank 0 keeps them; None: in memory."""
 
-    def hold_start(self, start: StartFrame | None) -> None:
+    def hold_start(self, start: InitialKeyframe | None) -> None:
         """Rank 0: the teachers' initial weights are compared with these. The first call counts."""
 
-    def begin_with(self, start: StartFrame, run_steps: float, *, is_awaited: bool) -> None:
+    def begin_with(self, start: InitialKeyframe, run_steps: float, *, is_awaited: bool) -> None:
         """Rank 0, before anything is published: the first checkpoint travels as a change of `start`. If it `is_awaited`,
         it has a single update, and students stand still for it. `run_steps` is the length of the run."""
 
@@ -187,7 +187,7 @@ class MemberExchange(Exchange, Protocol):
         """Rank 0, before anything is published, and once the offer of this very `site` has been decoded: let the first frame
         build on that offer instead of being a keyframe, as far as that is sound."""
 
-    def follow_with(self, make_follower: Callable[..., Follower]) -> None:
+    def follow_with(self, make_follower: Callable[..., ChainDecoder]) -> None:
         """Before anything is published or prepared: rank 0 alone decodes each member's chains, with
         `make_follower(max_bytes=...)`. All chains stay as they were signed, so that members can pass them on."""
 
@@ -200,7 +200,10 @@ class MemberExchange(Exchange, Protocol):
         """Publish the next frame of this site's log. Never blocks, and skips none."""
 
     def read(
-        self, offer: Offer, files: Sequence[ChainFile], take: Callable[[ChainFile, memoryview], None]
+        self,
+        offer: CheckpointOffer,
+        files: Sequence[ChainFile],
+        take: Callable[[ChainFile, memoryview], None],
     ) -> Future[None]:
         """Give the bytes of some `files` of an offer to `take`, on the decoding thread. The future raises what that raises,
         and OSError. Frames that are refused are fetched again."""
@@ -208,5 +211,5 @@ class MemberExchange(Exchange, Protocol):
     def store_checkpoint(self, frames: Iterable[LogFrame]) -> None:
         """Write a checkpoint of the logs for the node. It replaces one that still waits for its turn."""
 
-    def want_checkpoint(self, needed: Index) -> None:
+    def want_checkpoint(self, needed: LogCoverage) -> None:
         """Let the node look for a checkpoint that reaches so far, for some seconds."""

@@ -13,7 +13,7 @@ from p2pcodistill.core.strategies.counts import UNCOUNTED_TOKENS, steps_of, toke
 from p2pcodistill.errors import ConfigError
 
 
-class Progress:
+class TrainingProgress:
     """Counts the tokens of one site, whose training ends after `num_tokens` or else after `num_steps`."""
 
     def __init__(self, num_steps: int | None = None, num_tokens: int | None = None) -> None:

@@ -10,19 +10,19 @@ from typing import Any
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.initial_weights import Start
-from p2pcodistill.core.checkpoint.position import Position, mark_rolled_back
+from p2pcodistill.core.checkpoint.initial_weights import InitFingerprint
+from p2pcodistill.core.checkpoint.position import RunPosition, mark_rolled_back
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, copy_state
-from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.core.codistill.ema import MovingAverage
 from p2pcodistill.core.codistill.exchange import Exchange, SeriesExchange
-from p2pcodistill.core.codistill.weight_sample import Sample, Sampler, are_alike
+from p2pcodistill.core.codistill.weight_sample import Sample, WeightFingerprinter, fingerprints_match
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.distributed.devices import gpu_of
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.rpc import RankRpc
-from p2pcodistill.core.distributed.transfers import Transfers
+from p2pcodistill.core.distributed.transfers import RankTransfers
 from p2pcodistill.core.models.changed_tensors import describe_change
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.series.encoding import Series
@@ -37,7 +37,7 @@ from p2pcodistill.errors import MachineError, SchemaMismatchError
 _NO_STEP = -1
 
 
-class Publisher:
+class CheckpointPublisher:
     """Publishes `model` on `exchange`. With `on_device`, snapshots stay on the model's device.
 
     With `tells_start`, snapshots tell what the model started from, which is `start`. Of a sharded model, every rank has a
@@ -51,7 +51,7 @@ class Publisher:
         exchange: Exchange,
         *,
         on_device: bool,
-        start: Start,
+        start: InitFingerprint,
         tells_start: bool,
         is_rank_zero: bool = True,
     ) -> None:
@@ -59,8 +59,8 @@ class Publisher:
         self._start, self._tells_start = start, tells_start
         self.on_device, self._is_rank_zero = on_device, is_rank_zero
         self._schema = model.schema()
-        self._lane = Lane(gpu_of(model.module))
-        self._sampler = Sampler(model.module)
+        self._lane = CopyStream(gpu_of(model.module))
+        self._sampler = WeightFingerprinter(model.module)
         self._published: Sample = {}
         self._average: MovingAverage | None = None
         if config.published_average_decay > 0 and is_rank_zero:
@@ -71,7 +71,7 @@ class Publisher:
         """Whether that snapshot was published as the last one of training."""
         self.is_withdrawn = False
         """Whether the model had other tensors than at first when a snapshot was last due. Nobody could use that one."""
-        self.position: Position | None = None
+        self.position: RunPosition | None = None
         """What the next snapshot tells of the site's progress, if anything."""
         self.rollback_mark: int | None = None
         """If its weights lack the other sites' training: how far they have gone back; see `teachers.rollbacks`."""
@@ -121,7 +121,7 @@ class Publisher:
         if not self._published or (self.last_step or 0) < num_steps:
             return False
         with self._model.opened():
-            return not are_alike(self._published, self._sampler.take())
+            return not fingerprints_match(self._published, self._sampler.take())
 
     def _has_published(self, num_steps: int) -> bool:
         return self.last_step is not None and self.last_step >= num_steps
@@ -182,11 +182,11 @@ class Publisher:
             self._average.load_state_dict(saved)
 
 
-class FragmentPublisher(Publisher):
+class FragmentPublisher(CheckpointPublisher):
     """Publishes a model that is cut as in `layout`. All `ranks` have one, and create it at the same point.
 
     At an exchange, each rank copies the fragments that it owns. What only rank 0 may have goes to the owners over `rpc`: the
-    average, and the last weights of a model that is not sharded. The other arguments are those of `Publisher`.
+    average, and the last weights of a model that is not sharded. The other arguments are those of `CheckpointPublisher`.
     """
 
     def __init__(
@@ -199,7 +199,7 @@ class FragmentPublisher(Publisher):
         rpc: RankRpc,
         *,
         on_device: bool,
-        start: Start,
+        start: InitFingerprint,
         tells_start: bool,
     ) -> None:
         super().__init__(
@@ -215,7 +215,7 @@ class FragmentPublisher(Publisher):
         self._skipped_step = _NO_STEP  # the other ranks have yet to hear of it
         self._layout = layout
         self._spread(rpc)
-        self._transfers = Transfers(model, self._own.rank_of, ranks)
+        self._transfers = RankTransfers(model, self._own.rank_of, ranks)
 
     def _spread(self, rpc: RankRpc) -> None:
         self._rpc, buffers = rpc, self._model.read().buffers
@@ -232,14 +232,14 @@ class FragmentPublisher(Publisher):
         is_declined: bool = False,
         copies: Sequence[Snapshot] = (),
     ) -> None:
-        """See `Publisher`. Rank 0 decides for all."""
+        """See `CheckpointPublisher`. Rank 0 decides for all."""
         if self._config.published_average_decay == 0:
             self._publish_together(num_steps, copies, is_last=is_last, is_declined=is_declined)
         elif not is_declined:
             self._publish_alone(num_steps, is_last=is_last)
 
     def publish_at_end(self, num_steps: int, *, is_last: bool) -> None:
-        """See `Publisher`."""
+        """See `CheckpointPublisher`."""
         if self._model.is_sharded:
             self._publish_together(num_steps, (), is_last=is_last, is_declined=False)
         else:

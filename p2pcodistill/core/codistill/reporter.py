@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from p2pcodistill.core.codistill.collaboration import Collaboration
-from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.codistill.progress import TrainingProgress
 from p2pcodistill.core.codistill.training_log import Number, TrainingLog
-from p2pcodistill.core.codistill.validations import Validations
+from p2pcodistill.core.codistill.validations import ValidationLog
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.telemetry.training_events import Evaluated, StateKept
 
 
-class Reporter:
+class StepReporter:
     """That of one rank. Every `step` is the number of completed updates, and `exchange_s` the time that exchanges have
     taken in all. `planned_steps` returns the length of the run, or 0."""
 
@@ -20,14 +20,14 @@ class Reporter:
         self,
         context: Context,
         collaboration: Collaboration,
-        progress: Progress,
+        progress: TrainingProgress,
         planned_steps: Callable[[], int],
     ) -> None:
         self._context, self._report, self._progress = context, context.report, progress
         self._planned_steps = planned_steps
         self._log = TrainingLog(context.model, context.report, clock=context.clock)
         self._has_told_state = False
-        self.validations = Validations(context, collaboration, self._report_validation)
+        self.validations = ValidationLog(context, collaboration, self._report_validation)
         self.tells_progress = False
         """Whether the node hears of the step, the speed and the loss of `validate`. `join` switches that on, and a loop
         that reports all of this itself switches it off."""

@@ -7,21 +7,21 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from p2pcodistill.core.checkpoint.ages import AgeClock
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
-from p2pcodistill.core.checkpoint.position import ONLY_TEACHING, WITHDRAWN, Position, rollback_mark
+from p2pcodistill.core.checkpoint.position import ONLY_TEACHING, WITHDRAWN, RunPosition, rollback_mark
 from p2pcodistill.core.checkpoint.snapshot import METADATA
-from p2pcodistill.core.codistill.bulletin import Bulletin, max_bulletin_bytes
+from p2pcodistill.core.checkpoint.version_ages import VersionAges
 from p2pcodistill.core.codistill.candidates import Candidate, Candidates, Vote
-from p2pcodistill.core.codistill.exchange import Exchange, Inbox, PacedExchange, SeriesExchange
-from p2pcodistill.core.distributed.consensus import SLOW_STEP_S, Agreement
+from p2pcodistill.core.codistill.exchange import Exchange, ExchangeInbox, PacedExchange, SeriesExchange
+from p2pcodistill.core.codistill.teacher_status import TeacherStatus, max_bulletin_bytes
+from p2pcodistill.core.distributed.consensus import SLOW_STEP_S, RankConsensus
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.strategies.base import Strategy
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
-from p2pcodistill.core.teachers.rollbacks import Rollbacks
+from p2pcodistill.core.teachers.rollbacks import RollbackMarks
 from p2pcodistill.core.teachers.run_clock import RunClock
-from p2pcodistill.core.teachers.staleness import Limits, staleness_steps
+from p2pcodistill.core.teachers.staleness import StalenessLimits, staleness_steps
 from p2pcodistill.core.telemetry.training_events import (
     ProgressTold,
     TeacherExpired,
@@ -46,8 +46,8 @@ class TeacherRounds:
         ranks: Ranks,
         bank: TeacherBank,
         gate: Gate,
-        ages: AgeClock,
-        limits: Limits,
+        ages: VersionAges,
+        limits: StalenessLimits,
         run_clock: RunClock,
         strategies: Sequence[Strategy],
     ) -> None:
@@ -56,14 +56,14 @@ class TeacherRounds:
         self._exchange = exchange
         self._series_exchange = exchange if isinstance(exchange, SeriesExchange) else None
         self._ranks = ranks
-        self._agreement = Agreement(ranks, max_bulletin_bytes(bank.teachers))
+        self._agreement = RankConsensus(ranks, max_bulletin_bytes(bank.teachers))
         self._bank, self._gate, self._ages, self._limits = bank, gate, ages, limits
         self.is_rank_zero = ranks.rank == 0
         """Whether this is rank 0."""
         self._candidates = Candidates(bank.check)
         self.newest: Mapping[str, Version] = {}
         """The newest version of each teacher, as the last round knew it."""
-        self.rollbacks = Rollbacks()
+        self.rollbacks = RollbackMarks()
         """Whose weights lack the other sites' training."""
         self.held_out_loss: float | None = None
         """The student's last held-out loss, as far as this rank knows."""
@@ -99,7 +99,7 @@ class TeacherRounds:
     def finished(self) -> frozenset[str]:
         """The teachers that have finished or can no longer publish, and whose last checkpoint has been loaded or refused.
         Only rank 0 knows any."""
-        inbox = self._exchange.inbox() if self.is_rank_zero else Inbox()
+        inbox = self._exchange.inbox() if self.is_rank_zero else ExchangeInbox()
         newest = inbox.newest
         return frozenset(
             name
@@ -151,11 +151,11 @@ class TeacherRounds:
         last_step, last_s = self._begun
         self._begun = step, self._ages.now_s
         is_slow = self._ages.now_s - last_s > SLOW_STEP_S * (step - last_step) > 0
-        inbox = self._exchange.inbox() if self.is_rank_zero else Inbox()
+        inbox = self._exchange.inbox() if self.is_rank_zero else ExchangeInbox()
         newest = inbox.newest
         self._ages.hear(newest, inbox.known_ages_s)
         names = self._bank.teachers
-        self._bulletin = Bulletin(
+        self._bulletin = TeacherStatus(
             {name: inbox.offers[name] for name in names if name in inbox.offers},
             {name: newest[name] for name in names if name in newest},
             {name: inbox.trusted_from[name] for name in names if name in inbox.trusted_from},
@@ -177,7 +177,7 @@ class TeacherRounds:
         decision = self._agreement.conclude()
         if decision is None:
             return
-        bulletin = self._bulletin if self.is_rank_zero else Bulletin.decode(decision.bulletin)
+        bulletin = self._bulletin if self.is_rank_zero else TeacherStatus.decode(decision.bulletin)
         self.is_impatient = bulletin.is_slow
         self._run_clock.owes_exchange |= bulletin.is_sign_of_life_due
         self._loaded.clear()
@@ -230,7 +230,7 @@ class TeacherRounds:
             self._ages.age_s(name, self._candidates.version(name)),
         )
 
-    def _apply_limits(self, bulletin: Bulletin, step: int) -> None:
+    def _apply_limits(self, bulletin: TeacherStatus, step: int) -> None:
         """Note how fresh the teachers are, and which of them exceed a limit."""
         newest = bulletin.newest
         for name, version in self._bank.versions.items():
@@ -273,7 +273,7 @@ class TeacherRounds:
         if offer.teacher in self._gate.gated:
             self._bank.forget_state(offer.teacher)
         self._exchange.report(TeacherSwapped(step, offer.teacher, offer.incarnation, offer.step))
-        position = Position.read_from(reference.tensors.get(METADATA))
+        position = RunPosition.read_from(reference.tensors.get(METADATA))
         self.rollbacks.note_loaded(offer.teacher, rollback_mark(reference.tensors.get(METADATA)))
         self._run_clock.note_loaded(offer.teacher, offer.step, position)
         if position is not None:

@@ -17,7 +17,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.core.codistill.collaboration import Collaboration
-from p2pcodistill.core.codistill.weight_sample import Sample, Sampler, are_alike
+from p2pcodistill.core.codistill.weight_sample import Sample, WeightFingerprinter, fingerprints_match
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.telemetry.training_events import Evaluated
@@ -29,22 +29,22 @@ _MAX_WEIGHT = 1e4
 """Weights that are still finite can make a forward pass overflow."""
 
 
-class Validation(NamedTuple):
+class ValidationRecord(NamedTuple):
     """The `event` has the step, the figures and their source."""
 
     event: Evaluated
     weights: Sample
 
 
-class Validations:
+class ValidationLog:
     """Those of the student of `context`. Only rank 0 keeps them, and passes them to `report`."""
 
     def __init__(
         self, context: Context, collaboration: Collaboration, report: Callable[[Evaluated], None]
     ) -> None:
         self._context, self._judge, self._collaboration = context, context.judge, collaboration
-        self._report, self._sampler, self._pid = report, Sampler(context.model), os.getpid()
-        self._entries: deque[Validation] = deque(maxlen=_MAX_VALIDATIONS)
+        self._report, self._sampler, self._pid = report, WeightFingerprinter(context.model), os.getpid()
+        self._entries: deque[ValidationRecord] = deque(maxlen=_MAX_VALIDATIONS)
         self._result: tuple[int, Sample] | None = None  # the step and the weights of the kept model's file
         self._is_scripts = True
         self._has_changed = False
@@ -76,7 +76,7 @@ class Validations:
             if math.isnan(event.val_loss):
                 event = replace(event, is_undefined=_is_sound(self._context.model))
             self.last = event = self._with_direction(event)
-            self._entries.append(Validation(event, self._sampler.take_to_host()))
+            self._entries.append(ValidationRecord(event, self._sampler.take_to_host()))
             self._has_changed = False
             self._report(event)
 
@@ -115,12 +115,14 @@ class Validations:
         self._has_changed = True
 
     @property
-    def newest(self) -> Validation | None:
+    def newest(self) -> ValidationRecord | None:
         """The last entry."""
         return self._entries[-1] if self._entries else None
 
-    def _find(self, sample: Sample) -> Validation | None:
-        return next((each for each in reversed(self._entries) if are_alike(each.weights, sample)), None)
+    def _find(self, sample: Sample) -> ValidationRecord | None:
+        return next(
+            (each for each in reversed(self._entries) if fingerprints_match(each.weights, sample)), None
+        )
 
     def fix_result(self, step: int, *, is_scripts: bool) -> None:
         """The present weights are the result, whatever the module holds later. Unless the choice `is_scripts`, the module
@@ -134,7 +136,7 @@ class Validations:
     def has_left_result(self) -> bool:
         """Whether the module has other weights by now than those of the result."""
         result = self._result and self._result[1]
-        return bool(result and not are_alike(result, self._sampler.take_to_host()))
+        return bool(result and not fingerprints_match(result, self._sampler.take_to_host()))
 
     def has_other_model(self) -> bool:
         """Whether the script has put other validated weights into the module than those of the `last` validation."""

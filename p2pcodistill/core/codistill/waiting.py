@@ -21,8 +21,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
-from p2pcodistill.core.checkpoint.initial_weights import tells_last
-from p2pcodistill.core.codistill.deliveries import Deliveries
+from p2pcodistill.core.checkpoint.initial_weights import is_marked_final
+from p2pcodistill.core.codistill.backpressure import Backpressure
 from p2pcodistill.core.codistill.teacher_rounds import TeacherRounds
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.teachers.run_clock import RunClock
@@ -51,11 +51,11 @@ class _Silence:
     waited_s: float = 0.0
 
 
-class Waiting:
+class TeacherWait:
     """Whom the student of `context` waits for. All ranks make the same calls, and the clock of rank 0 counts."""
 
     def __init__(
-        self, context: Context, run_clock: RunClock, rounds: TeacherRounds, deliveries: Deliveries
+        self, context: Context, run_clock: RunClock, rounds: TeacherRounds, deliveries: Backpressure
     ) -> None:
         self._bank, self._ranks, self._limits = context.teachers, context.ranks, context.limits
         self._wait_s, self._report, self._now_s = context.config.wait_s, context.report, context.clock
@@ -143,7 +143,7 @@ class Waiting:
             for name, teacher in self._bank.teachers.items()
             if name not in gone
             and (name not in self._absent or self._absent[name] != self._furthest(name))
-            and not (told.is_last if (told := self._clock.told.get(name)) else tells_last(teacher.start))
+            and not (told.is_last if (told := self._clock.told.get(name)) else is_marked_final(teacher.start))
         ]
 
     def poll(self, step: int, names: Iterable[str], *, is_end: bool = False) -> bool:

@@ -17,7 +17,7 @@ Sample: TypeAlias = dict[str, Tensor]
 _NUM_TENSORS, _NUM_NUMBERS = 4, 32
 
 
-class Sampler:
+class WeightFingerprinter:
     """Always reads the same places of `model`."""
 
     def __init__(self, model: nn.Module) -> None:
@@ -67,7 +67,7 @@ def _readable(named: Iterable[tuple[str, object]]) -> dict[str, Tensor]:
     }
 
 
-def are_alike(old: Sample, new: Sample) -> bool:
+def fingerprints_match(old: Sample, new: Sample) -> bool:
     """The model may have been cast or moved, and a schedule-free optimizer rounds whenever it changes its mode."""
     return bool(new) and all(
         name in old

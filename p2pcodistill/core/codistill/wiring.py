@@ -12,40 +12,40 @@ from torch import nn
 
 from p2pcodistill.core.checks.base import Check
 from p2pcodistill.core.checks.registry import checks_of_weights
-from p2pcodistill.core.codistill.batches import Batches
+from p2pcodistill.core.codistill.batches import BatchRouter
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.exchange import Exchange
-from p2pcodistill.core.codistill.late_weights import StartWatch
-from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.codistill.late_loading import InitialWeightsTracker
+from p2pcodistill.core.codistill.progress import TrainingProgress
 from p2pcodistill.core.codistill.schedule import PeakRates
 from p2pcodistill.core.codistill.selection import Predictions, with_added
-from p2pcodistill.core.codistill.with_teachers import WithTeachers
+from p2pcodistill.core.codistill.teacher_collaboration import TeacherCollaboration
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
 from p2pcodistill.core.distributed.stopping import StopVote
 from p2pcodistill.core.losses.criterion import Criterion
 from p2pcodistill.core.losses.outputs import OutputKind
-from p2pcodistill.core.models.changed_tensors import TensorWatch
+from p2pcodistill.core.models.changed_tensors import TensorChangeExplainer
 from p2pcodistill.core.models.forward import Forward, forward_stateless
 from p2pcodistill.core.models.part import ModelPart, Published
 from p2pcodistill.core.models.sharding import has_shards
 from p2pcodistill.core.models.stopwatch import Stopwatch
-from p2pcodistill.core.models.subclasses import call_plainly
+from p2pcodistill.core.models.subclasses import call_and_strip_metadata
 from p2pcodistill.core.observer.observer import UpdateObserver
-from p2pcodistill.core.strategies.base import Context, Strategy, Teaching
+from p2pcodistill.core.strategies.base import Context, Strategy, TeachingStrategy
 from p2pcodistill.core.strategies.optimizers import GivenOptimizers, Optimizers
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.teachers.generation import Write
-from p2pcodistill.core.teachers.staleness import Limits
+from p2pcodistill.core.teachers.staleness import StalenessLimits
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.validation.judge import Judge, Validate, check_validate
+from p2pcodistill.core.validation.validator import Validate, Validator, check_validate
 from p2pcodistill.errors import ConfigError
 
 
 @dataclass(frozen=True, kw_only=True)
-class Options:
+class CodistillerOptions:
     """The keywords of a codistiller. `p2pcodistill.join` describes those that it takes, too."""
 
     exchange: Exchange | None
@@ -69,7 +69,7 @@ class Options:
     """The predictions on shared examples, if these travel in place of weights."""
     collaboration: Collaboration | None = None
     """How the site works with the others; by default, it learns from `teachers`."""
-    progress: Progress | None = None
+    progress: TrainingProgress | None = None
     """Knows the length of the site's own training; by default, none is known."""
     forward: Forward | None = None
     criterion: Criterion | None = None
@@ -84,20 +84,20 @@ class Options:
     optimizer: GivenOptimizers | None = None
 
 
-class Parts:
+class CodistillerComponents:
     """What a codistiller works with. All ranks make them at the same time. Raises ConfigError."""
 
     def __init__(
         self,
         model: nn.Module | ModelPart,
         config: CodistillationConfig,
-        given: Options,
+        given: CodistillerOptions,
         report: Callable[[Event], None],
         hears_stop: Callable[[], bool],
     ) -> None:
         check_validate(given.validate)
         self._config, self._given, self._report = config, given, report
-        self.progress = given.progress or Progress()
+        self.progress = given.progress or TrainingProgress()
         self.optimizers = Optimizers.of(given.optimizer)
         self.peak_rates = PeakRates(self.optimizers)
         group = given.process_group
@@ -106,7 +106,9 @@ class Parts:
         ranks = Ranks(group)
         self.collaboration = given.collaboration or self._with_teachers(config, given)
         self.strategies = with_added(self.collaboration.strategies(config, given.shared), given.strategies)
-        self.teaching = next((each for each in self.strategies if isinstance(each, Teaching)), Teaching())
+        self.teaching = next(
+            (each for each in self.strategies if isinstance(each, TeachingStrategy)), TeachingStrategy()
+        )
         stand_in = next((each.stand_in for each in self.strategies if each.stand_in is not None), None)
         self.exchanges_weights = stand_in is None
         """False if predictions travel in their place."""
@@ -128,7 +130,7 @@ class Parts:
         )
         if travelling is not None:
             self.checks += checks_of_weights(part, ranks, self.optimizers, warn, takes_weights=takes_weights)
-        self.tensors = TensorWatch(travelling)
+        self.tensors = TensorChangeExplainer(travelling)
         self.observer = UpdateObserver(
             None if given.exchange is None else travelling or ModelPart(student),
             observes=ranks.rank == 0,
@@ -145,7 +147,7 @@ class Parts:
             _check_teacher_models(
                 given.teacher_models, context.teachers.teachers, has_predictions=stand_in is not None
             )
-        self.batches = Batches(
+        self.batches = BatchRouter(
             context,
             self.strategies,
             self.teaching,
@@ -159,13 +161,13 @@ class Parts:
         self.batches.set_outputs(given.outputs, class_axis=given.class_axis, criterion=given.criterion)
         for strategy in self.strategies:
             strategy.setup(context)
-        self.start = StartWatch(context, self.collaboration, travelling)
+        self.start = InitialWeightsTracker(context, self.collaboration, travelling)
         self.context = replace(context, fit=self.teaching.fit)
 
-    def _with_teachers(self, config: CodistillationConfig, given: Options) -> Collaboration:
+    def _with_teachers(self, config: CodistillationConfig, given: CodistillerOptions) -> Collaboration:
         if given.exchange is None:
             return Collaboration()
-        return WithTeachers(
+        return TeacherCollaboration(
             given.exchange,
             given.teachers,
             given.teacher_models,
@@ -183,9 +185,11 @@ class Parts:
         no_gate = Gate(
             (), config.gate_margin, no_teachers.device, criterion=given.criterion, loss=config.loss
         )
-        forward = functools.partial(call_plainly, given.forward) if given.forward else forward_stateless
+        forward = (
+            functools.partial(call_and_strip_metadata, given.forward) if given.forward else forward_stateless
+        )
         judge_of = functools.partial(
-            Judge,
+            Validator,
             ranks=ranks,
             forward=forward,
             validate=given.validate if self.exchanges_weights else None,
@@ -201,7 +205,7 @@ class Parts:
             teachers=no_teachers,
             gate=no_gate,
             judge=judge_of(no_teachers, no_gate),
-            limits=Limits(config),
+            limits=StalenessLimits(config),
             ranks=ranks,
             link=None,
             clock=given.clock,

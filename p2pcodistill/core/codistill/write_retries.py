@@ -7,7 +7,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from p2pcodistill.core.diagnostics import Warner
-from p2pcodistill.core.distributed.whole import require_room
+from p2pcodistill.core.distributed.full_tensors import require_disk_space
 from p2pcodistill.core.runfolder import RETRY_S, awaiting_disk
 
 
@@ -46,4 +46,4 @@ class WriteRetries:
         library has the last word."""
         existing = next(each for each in (folder.absolute(), *folder.absolute().parents) if each.exists())
         with contextlib.suppress(OSError):
-            self(folder, lambda: require_room(existing, num_bytes))
+            self(folder, lambda: require_disk_space(existing, num_bytes))

@@ -14,7 +14,7 @@ from enum import Enum, auto
 from p2pcodistill.core.identity import PublicIdentity
 
 
-class Status(Enum):
+class MemberStatus(Enum):
     """How far a site trusts a member. Only an ACTIVE member may connect."""
 
     ACTIVE = auto()
@@ -32,19 +32,19 @@ class Status(Enum):
 
 
 _IN_WORDS = {
-    Status.ACTIVE: "it is a member",
-    Status.KEYLESS: "its public identity is not listed yet",
-    Status.RETIRED: "it has retired, and only its contribution stays",
-    Status.REVOKED: "it is listed under `revoked`",
+    MemberStatus.ACTIVE: "it is a member",
+    MemberStatus.KEYLESS: "its public identity is not listed yet",
+    MemberStatus.RETIRED: "it has retired, and only its contribution stays",
+    MemberStatus.REVOKED: "it is listed under `revoked`",
 }
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class RosterEntry:
     """One entry of a roster."""
 
     name: str
-    status: Status = Status.ACTIVE
+    status: MemberStatus = MemberStatus.ACTIVE
     identity: PublicIdentity | None = None
     """None if the key is not known yet, and for the site itself, whose key is in its identity file."""
     address: str | None = None
@@ -67,13 +67,13 @@ class Roster:
     """All `members` of the run of `site`, the site included, in the order that all nodes agree on: relays come last."""
 
     site: str
-    members: tuple[Member, ...]
+    members: tuple[RosterEntry, ...]
     withdrawals: tuple[str, ...] = ()
     """One token for each revocation whose contribution has to go, sorted: `NAME` for the file's own `revoked`, and
     `NAME/FINGERPRINT` for the lead's. A name can be both here and among the members, if it was admitted with a new key."""
 
     @property
-    def peers(self) -> tuple[Member, ...]:
+    def peers(self) -> tuple[RosterEntry, ...]:
         """The members other than the site."""
         return tuple(member for member in self.members if member.name != self.site)
 
@@ -88,9 +88,11 @@ class Roster:
         return tuple(member.name for member in self.members if member.is_placed and member.trains)
 
     @property
-    def refused(self) -> dict[str, Status]:
+    def refused(self) -> dict[str, MemberStatus]:
         """The status of each member that may not connect."""
-        return {member.name: member.status for member in self.members if member.status is not Status.ACTIVE}
+        return {
+            member.name: member.status for member in self.members if member.status is not MemberStatus.ACTIVE
+        }
 
     @property
     def former_keys(self) -> dict[str, tuple[PublicIdentity, ...]]:
@@ -102,7 +104,7 @@ class Roster:
         """The name in each of the `withdrawals`."""
         return tuple(token.partition("/")[0] for token in self.withdrawals)
 
-    def having(self, *statuses: Status) -> tuple[str, ...]:
+    def having(self, *statuses: MemberStatus) -> tuple[str, ...]:
         """The names of the members with one of these `statuses`."""
         return tuple(member.name for member in self.members if member.status in statuses)
 

@@ -16,7 +16,7 @@ from pydantic import Field, PrivateAttr, model_validator
 
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.config.proxy import check_proxy, check_rule
-from p2pcodistill.core.config.roster import Departures, Member, Roster, Status
+from p2pcodistill.core.config.roster import Departures, MemberStatus, Roster, RosterEntry
 from p2pcodistill.core.config.strict import (
     NonNegativeFloat,
     NonNegativeInt,
@@ -290,7 +290,7 @@ class CoreConfig(StrictModel):
         }
         former_keys.update(departures.former_keys)
         members = [
-            Member(
+            RosterEntry(
                 self.name,
                 only_relays=self.only_relays,
                 former_keys=former_keys.get(self.name, ()),
@@ -298,7 +298,7 @@ class CoreConfig(StrictModel):
             )
         ]
         members += [
-            Member(
+            RosterEntry(
                 peer.name,
                 self._status_of(peer),
                 peer.identity,
@@ -314,12 +314,12 @@ class CoreConfig(StrictModel):
         members.sort(key=lambda one: (places.get(one.name, 0) if one.trains else last, one.name))
         return Roster(self.name, tuple(members), tuple(sorted({*self.revoked, *departures.withdrawals})))
 
-    def _status_of(self, peer: PeerConfig) -> Status:
+    def _status_of(self, peer: PeerConfig) -> MemberStatus:
         if peer.name in self.revoked:
-            return Status.REVOKED
+            return MemberStatus.REVOKED
         if peer.name in self.retired:
-            return Status.RETIRED
-        return Status.KEYLESS if peer.public_identity is None else Status.ACTIVE
+            return MemberStatus.RETIRED
+        return MemberStatus.KEYLESS if peer.public_identity is None else MemberStatus.ACTIVE
 
     @property
     def departures(self) -> Departures:

@@ -59,7 +59,7 @@ class StrictModel(BaseModel):
 _adapter_of: Callable[[Any], TypeAdapter[Any]] = functools.cache(TypeAdapter)
 
 
-class Late:
+class LazyType:
     """The type of a key whose real type is only imported when the key has a value; see `late`."""
 
     type_of: ClassVar[Callable[[Any], Any]]
@@ -77,9 +77,9 @@ class Late:
         return core_schema.with_info_plain_validator_function(validate)
 
 
-def late(type_of: Callable[[Any], Any]) -> type[Late]:
+def late(type_of: Callable[[Any], Any]) -> type[LazyType]:
     """A type that validates a value as `type_of(value)` does. `type_of(None)` allows for all values."""
-    return type("Late", (Late,), {"type_of": staticmethod(type_of)})
+    return type("LazyType", (LazyType,), {"type_of": staticmethod(type_of)})
 
 
 def defaults_of(model: BaseModel) -> dict[str, Any]:
@@ -217,7 +217,7 @@ def parse_model[Model: StrictModel](
     raise ConfigError(f"{parsed[0].source}: {parsed[0].text}{more}")
 
 
-class Mistake(NamedTuple):
+class KeyProblem(NamedTuple):
     """What is wrong with one key. `keys` lead to it, with the positions in lists as text. `source` gave the key."""
 
     keys: tuple[str, ...]
@@ -227,7 +227,7 @@ class Mistake(NamedTuple):
 
 def parse_or_list[Model: StrictModel](
     model: type[Model], table: Mapping[str, Any], *, source: str, flags: Flags | None = None
-) -> Model | list[Mistake]:
+) -> Model | list[KeyProblem]:
     """The `model` that `table` describes, or the mistakes in its single keys. Raises ConfigError for any other one."""
     try:
         document = json.dumps(model.upgraded(table), default=str, ensure_ascii=False).encode()
@@ -242,14 +242,14 @@ def parse_or_list[Model: StrictModel](
         if found[0]["type"] == "json_invalid":  # valid, but nested more deeply than pydantic allows
             raise _excessive(source, RecursionError()) from None
         return [
-            Mistake(keys, _describe(model, one, table), _flag_of(keys, one["type"], flags or {}) or source)
+            KeyProblem(keys, _describe(model, one, table), _flag_of(keys, one["type"], flags or {}) or source)
             for one in _join_alternatives(model, found, table)
             for keys in (tuple(_keys_of(model, one["loc"])[0]),)
         ]
     except UserError as error:
         raise ConfigError(f"{source}: {error}") from None
     return [
-        Mistake(
+        KeyProblem(
             keys,
             f'{".".join(keys)}: the path "{_shorten(typed)}" has a backslash, as in Windows: {ADVICE}',
             _flag_of(keys, "", flags or {}) or source,
@@ -365,7 +365,7 @@ def _models_in(annotation: Any) -> dict[str, type[BaseModel]]:
     """The models that `annotation` allows, by the tag that selects each ("" if there is none)."""
     if isinstance(annotation, type) and issubclass(annotation, BaseModel):
         return {"": annotation}
-    if isinstance(annotation, type) and issubclass(annotation, Late):
+    if isinstance(annotation, type) and issubclass(annotation, LazyType):
         return _models_in(annotation.type_of(None))
     found: dict[str, type[BaseModel]] = {}
     arguments = typing.get_args(annotation)

@@ -11,7 +11,7 @@ from datetime import timedelta
 import torch
 import torch.distributed as dist
 
-from p2pcodistill.core.distributed.stalls import mark_beside_training
+from p2pcodistill.core.distributed.stalls import mark_background_group
 
 _PART_BYTES = 4 << 20
 _GLANCE = timedelta(seconds=0.2)
@@ -21,10 +21,10 @@ class BackgroundGroup:
     """Wraps a gloo `group` that only one thread uses. Past `deadline_s`, waiting raises TimeoutError."""
 
     def __init__(self, group: dist.ProcessGroup) -> None:
-        mark_beside_training(group)
+        mark_background_group(group)
         self._group = group
         self.deadline_s = math.inf
-        # Kept, so that gloo's threads never hold the last reference to a tensor (see `Agreement`).
+        # Kept, so that gloo's threads never hold the last reference to a tensor (see `RankConsensus`).
         self._number = torch.zeros(1, dtype=torch.int64, device="cpu")
         self._buffer = bytearray(_PART_BYTES)
 

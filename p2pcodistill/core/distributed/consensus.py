@@ -33,7 +33,7 @@ class Decision(NamedTuple):
     bulletin: bytes
 
 
-class Agreement:
+class RankConsensus:
     """Rounds among `ranks`, one at a time. Rank 0's bulletins have at most `max_bulletin_bytes`."""
 
     def __init__(self, ranks: Ranks, max_bulletin_bytes: int = 0) -> None:

@@ -26,7 +26,7 @@ def on_stream(stream: torch.cuda.Stream) -> Iterator[None]:
         yield
 
 
-def mark(stream: torch.cuda.Stream) -> torch.cuda.Event:
+def record_event(stream: torch.cuda.Stream) -> torch.cuda.Event:
     """The end of what `stream` has been given so far. A thread that waits for it leaves its core to training."""
     event = torch.cuda.Event(blocking=True)  # type: ignore[no-untyped-call]
     event.record(stream)

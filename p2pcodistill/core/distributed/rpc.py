@@ -38,7 +38,11 @@ from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.calls import decode, encode, is_marked
 from p2pcodistill.core.distributed.devices import thread_initializer
 from p2pcodistill.core.distributed.ranks import COLLECTIVE_TIMEOUT
-from p2pcodistill.core.distributed.stalls import ScriptWatch, awaited_in_vain, mark_beside_training
+from p2pcodistill.core.distributed.stalls import (
+    ScriptMonitor,
+    mark_background_group,
+    ranks_missing_from_collective,
+)
 from p2pcodistill.errors import MachineError
 
 MAX_IDLE_S = 60.0
@@ -93,8 +97,8 @@ class RankRpc:
             target=self._answer_watch if self.rank else self._watch, name="p2pcodistill-watch", daemon=True
         )
         if group is not None:
-            mark_beside_training(group)
-            self._script = ScriptWatch()
+            mark_background_group(group)
+            self._script = ScriptMonitor()
             self._watching.start()
         for thread in self._answering:
             thread.start()
@@ -241,7 +245,9 @@ class RankRpc:
             now = self._num_calls, states
             if now != before or any(lock.locked() for lock in self._locks):
                 before, since_s = now, time.monotonic()
-            elif time.monotonic() - since_s >= MAX_STALL_S and (ended := awaited_in_vain(states)):
+            elif time.monotonic() - since_s >= MAX_STALL_S and (
+                ended := ranks_missing_from_collective(states)
+            ):
                 return ended
         return []
 

@@ -53,7 +53,7 @@ def chunk(span: range, num_chunks: int, index: int) -> range:
     return span[index * size : (index + 1) * size]
 
 
-def cut_of(sharded: Any) -> Cut | None:
+def shard_slices(sharded: Any) -> Cut | None:
     """Where this rank's part of `sharded` lies. None unless it `has_plain_shards`."""
     if not has_plain_shards(sharded):
         return None
@@ -74,7 +74,7 @@ def queued_to(device: torch.device | str, tensor: Tensor) -> Tensor:
 def values_at(tensor: Any, places: Tensor) -> Tensor:
     """The numbers at these `places` of the flattened whole `tensor`, in float32. If it is sharded, all ranks have to call
     this, in the same order. Of plain shards, only these numbers travel. Nothing waits for a GPU."""
-    if (cut := cut_of(tensor)) is None or not cut:
+    if (cut := shard_slices(tensor)) is None or not cut:
         flat = full_tensor(tensor).reshape(-1)
         return flat[queued_to(flat.device, places)].float()
     from torch.distributed.tensor import DTensor, Partial
@@ -90,11 +90,11 @@ def values_at(tensor: Any, places: Tensor) -> Tensor:
     return DTensor.from_local(queued_to(mesh.device_type, values_P), mesh, placements).full_tensor()
 
 
-def cut_like(tensor: Tensor, sharded: Any) -> Tensor:
+def local_shard_like(tensor: Tensor, sharded: Any) -> Tensor:
     """The part of the whole `tensor` that this rank holds of `sharded`. Needs no other rank."""
     if not is_sharded(sharded):
         return tensor
-    if (cut := cut_of(sharded)) is not None:
+    if (cut := shard_slices(sharded)) is not None:
         return tensor[cut]
     from torch.distributed.tensor import distribute_tensor
 

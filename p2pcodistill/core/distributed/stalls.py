@@ -21,7 +21,7 @@ from p2pcodistill.core.distributed.calls import remote
 _beside_training: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()
 
 
-def mark_beside_training(group: dist.ProcessGroup) -> None:
+def mark_background_group(group: dist.ProcessGroup) -> None:
     """Only other threads than the script's use this `group`, so the script never waits in it."""
     _beside_training.add(group)
 
@@ -37,7 +37,7 @@ class ScriptState(NamedTuple):
     """By the name of the process group. Groups in which a running script cannot be waiting now are left out."""
 
 
-class ScriptWatch:
+class ScriptMonitor:
     """Reads the `ScriptState` of this rank."""
 
     def __init__(self) -> None:
@@ -75,7 +75,7 @@ def _num_collectives(group: dist.ProcessGroup) -> int | None:
         return None
 
 
-def awaited_in_vain(states: Sequence[ScriptState]) -> list[int]:
+def ranks_missing_from_collective(states: Sequence[ScriptState]) -> list[int]:
     """The ranks whose scripts have ended before a collective that another rank has begun. This only shows a stall if
     the `states` stay the same for a while."""
     running = [state.num_collectives for state in states if not state.has_ended]

@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable
 
 from p2pcodistill.core.distributed import preemption
-from p2pcodistill.core.distributed.consensus import SLOW_STEP_S, Agreement
+from p2pcodistill.core.distributed.consensus import SLOW_STEP_S, RankConsensus
 from p2pcodistill.core.distributed.ranks import Ranks
 
 DISREGARD_S = 10.0
@@ -23,7 +23,7 @@ class StopVote:
         interval_steps: int = 1,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._agreement = Agreement(ranks) if ranks.world_size > 1 else None
+        self._agreement = RankConsensus(ranks) if ranks.world_size > 1 else None
         self.wants_stop = wants_stop
         self._interval_steps = interval_steps
         self._clock = clock

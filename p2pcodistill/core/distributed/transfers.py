@@ -21,10 +21,10 @@ from p2pcodistill.core.distributed.devices import gpu_of
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import (
     chunk,
-    cut_like,
     full_tensor,
     has_plain_shards,
     is_sharded,
+    local_shard_like,
     to_local,
 )
 
@@ -64,7 +64,7 @@ def _shards_of(tensor: Any, world_size: int) -> _Shards | None:
     return None
 
 
-class Transfers:
+class RankTransfers:
     """For the tensors of `part` with these `names`. The `ranks` are all those of the default process group."""
 
     def __init__(self, part: ModelPart, names: Collection[str], ranks: Ranks) -> None:
@@ -130,7 +130,7 @@ class Transfers:
                 continue
             batch = tensor.reshape(-1) if owner == self._rank else None
             [(_, values)] = self.scatter(batch, {name: tuple(tensor.shape)}, owner, tensor.dtype)
-            yield name, cut_like(values, own.get(name)) if self._shards[name] is None else values
+            yield name, local_shard_like(values, own.get(name)) if self._shards[name] is None else values
         self._ranks.barrier()
 
     def _fill(self, target: Tensor, values: Tensor, owner: int) -> None:

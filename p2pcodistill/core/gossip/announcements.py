@@ -16,7 +16,7 @@ from p2pcodistill.core.checkpoint.chain import max_chain_frames
 from p2pcodistill.core.checkpoint.manifest import (
     MAX_CREDIBLE_INCARNATION,
     MAX_MANIFEST_BYTES,
-    Part,
+    FramePart,
     SignedManifest,
     Version,
     verify_manifest,
@@ -50,7 +50,7 @@ Verify: TypeAlias = Callable[[bytes, bytes, PublicIdentity], SignedManifest]
 
 def max_manifest_bytes(signed: SignedManifest) -> int:
     """The cap on all manifests of a plan or a path with this frame. Chains of series are longer."""
-    if signed.part is Part.WHOLE:
+    if signed.part is FramePart.WHOLE:
         return MAX_PLAN_MANIFEST_BYTES
     return _SERIES_MANIFESTS_FACTOR * MAX_PLAN_MANIFEST_BYTES
 

@@ -1,8 +1,8 @@
 """Which attempts the teachers are running now, so that a script which begins anew does not learn from aborted ones.
 
-Each site signs its `provenance.Standing`. That travels ahead of the site's frames, whoever announces these, and students
-keep it. Whether the attempt still runs is not signed or kept: it holds for the session in which it was said. A peer passes
-that on as long as it holds for itself, and counts the hops, so that hearsay cannot go round in circles.
+Each site signs its `provenance.AttemptStatement`. That travels ahead of the site's frames, whoever announces these, and
+students keep it. Whether the attempt still runs is not signed or kept: it holds for the session in which it was said. A
+peer passes that on as long as it holds for itself, and counts the hops, so that hearsay cannot go round in circles.
 
 Nothing is known of frames that come without a standing.
 """
@@ -19,7 +19,7 @@ from p2pcodistill.core.checkpoint.manifest import claimed_origin
 from p2pcodistill.core.gossip.codec import attempt_text, is_announcement, send
 from p2pcodistill.core.gossip.events import Action, KeepAttempts, Report, SendPayload
 from p2pcodistill.core.gossip.messages import Attempt
-from p2pcodistill.core.gossip.provenance import Provenance, Standing
+from p2pcodistill.core.gossip.provenance import AttemptStatement, Provenance
 from p2pcodistill.core.gossip.role import Role
 from p2pcodistill.core.identity import PublicIdentity
 from p2pcodistill.core.run_state import LastAttempt
@@ -34,7 +34,7 @@ MAX_UPDATES_PER_S, MAX_BURST_UPDATES = 2.0, 50.0
 
 class _Heard(NamedTuple):
     message: Attempt
-    standing: Standing
+    standing: AttemptStatement
     peer: str = ""
 
     @property
@@ -48,7 +48,7 @@ class _Heard(NamedTuple):
         return _Heard(replace(self.message, num_hops=None), self.standing)
 
 
-class Attempts:
+class AttemptTracker:
     """What the site with this `role` knows and tells. It goes on from the `record` of its last `KeepAttempts`. The keys of
     the `members` change outside."""
 
@@ -149,7 +149,7 @@ class Attempts:
             return  # two honest sites may list different keys for a third one
         self._choose(origin)
 
-    def of_other_folder(self, origin: str) -> Standing | None:
+    def of_other_folder(self, origin: str) -> AttemptStatement | None:
         """The standing of the teacher `origin`, if it has learnt from this site in another run folder."""
         held = self._held.get(origin) if origin in self._role.teachers else None
         if held is None or not self._own.meets_other_folder(
@@ -164,7 +164,7 @@ class Attempts:
             return _Heard(message, held.standing)
         text = attempt_text(self._role.run, message.origin, message.body)
         self._members[message.origin].verify(message.signature, text)
-        return _Heard(message, Standing.decode(message.body))
+        return _Heard(message, AttemptStatement.decode(message.body))
 
     def _choose(self, *origins: str) -> None:
         """The origin's own word counts, and otherwise the newest."""

@@ -15,26 +15,26 @@ from p2pcodistill.core.identity import PublicIdentity
 from p2pcodistill.core.telemetry.event import Event as TelemetryEvent
 from p2pcodistill.core.telemetry.training_events import AttemptBegun, OnlyTeaches, TeacherSwapped
 from p2pcodistill.core.transport.bandwidth import Lane
-from p2pcodistill.core.transport.base import Cause
+from p2pcodistill.core.transport.base import RefusalCause
 
 # --- events ------------------------------------------------------------------------------------------------
 
 
-class Event:
+class ProtocolEvent:
     """Base of all that goes in."""
 
     __slots__ = ()
 
 
 @dataclass(frozen=True, slots=True)
-class PeerOpened(Event):
+class PeerOpened(ProtocolEvent):
     """The transport has opened a session with `peer`: both lanes are there."""
 
     peer: str
 
 
 @dataclass(frozen=True, slots=True)
-class PeerClosed(Event):
+class PeerClosed(ProtocolEvent):
     """The session with `peer` is over; whatever was under way in it is lost."""
 
     peer: str
@@ -42,7 +42,7 @@ class PeerClosed(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class PayloadReceived(Event):
+class PayloadReceived(ProtocolEvent):
     """`peer` sent this within the current session."""
 
     peer: str
@@ -52,7 +52,7 @@ class PayloadReceived(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class TransportRefused(Event):
+class TransportRefused(ProtocolEvent):
     """The transport has refused something from `peer` `num_times`, and reported that. `reason` is as in `Refusal`."""
 
     peer: str
@@ -61,7 +61,7 @@ class TransportRefused(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class FramePublished(Event):
+class OwnFrameStored(ProtocolEvent):
     """This site's checkpoint is signed and in the store.
 
     It is newer than all before it, or a keyframe of the newest version, which somebody needed.
@@ -71,7 +71,7 @@ class FramePublished(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class FetchBegun(Event):
+class FetchBegun(ProtocolEvent):
     """The store is ready for the frame of a `BeginFetch`. `present` are the verified chunks that it already holds.
 
     If `only` some chunks are wanted, the download pauses once it has these, until this event comes again."""
@@ -82,7 +82,7 @@ class FetchBegun(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class FrameStored(Event):
+class FrameStored(ProtocolEvent):
     """The frame of a `CompleteFrame` is durably in the store.
 
     `held` is the version that the store's chain of the frame's origin now leads to, None if there is no chain.
@@ -93,7 +93,7 @@ class FrameStored(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class FrameLost(Event):
+class FrameLost(ProtocolEvent):
     """A frame of this site, or of another origin, is no longer in the store: it was pruned, or found damaged.
 
     Obligation: feed this for every frame of another origin that is pruned, and for every `ServeChunk` that finds no frame.
@@ -103,7 +103,7 @@ class FrameLost(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class FetchRefused(Event):
+class FetchRefused(ProtocolEvent):
     """The store refused the frame of a `BeginFetch`, or could not complete it. `reason` and `why` are as in `Refusal`."""
 
     frame_id: str
@@ -112,31 +112,31 @@ class FetchRefused(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class ChainBroken(Event):
+class ChainDecodeFailed(ProtocolEvent):
     """The ranks could not apply the chain of this origin's frames that the store holds."""
 
     origin: str
 
 
 @dataclass(frozen=True, slots=True)
-class TrainingFinished(Event):
+class TrainingFinished(ProtocolEvent):
     """This site's training is over. It keeps serving, but learns from nobody and can make no keyframe on request."""
 
 
 @dataclass(frozen=True, slots=True)
-class KeyframeUnavailable(Event):
+class KeyframeUnavailable(ProtocolEvent):
     """Nobody can make the keyframe of a `RequestKeyframe` now: those who are waiting for it get what there is."""
 
 
 @dataclass(frozen=True, slots=True)
-class IncarnationRaised(Event):
+class IncarnationRaised(ProtocolEvent):
     """The node began a new incarnation by itself, as it does for each launch of its workers."""
 
     incarnation: int
 
 
 @dataclass(frozen=True, slots=True)
-class MemberRevoked(Event):
+class MemberRevoked(ProtocolEvent):
     """The key of this member is no longer trusted here. What the store holds of it stays, but nothing more is accepted.
 
     If it `is_retired`, only its connections are refused: its frames are still taken from others, and passed on."""
@@ -147,14 +147,14 @@ class MemberRevoked(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class MemberRestored(Event):
+class MemberRestored(ProtocolEvent):
     """The key of this member is trusted again."""
 
     member: str
 
 
 @dataclass(frozen=True, slots=True)
-class MemberRekeyed(Event):
+class MemberRekeyed(ProtocolEvent):
     """This member, which is revoked at present, has a new public identity: whatever the old one signed is void."""
 
     member: str
@@ -162,7 +162,7 @@ class MemberRekeyed(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class Declared(Event):
+class StatementDeclared(ProtocolEvent):
     """This site has something new to say on one of its topics. It is signed, kept, and passed on to all members."""
 
     topic: str
@@ -170,28 +170,28 @@ class Declared(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class StatementFound(Event):
+class StatementFound(ProtocolEvent):
     """A statement, which is not verified yet, has reached this site in another way than through a peer."""
 
     statement: Statement
 
 
 @dataclass(frozen=True, slots=True)
-class PaceChanged(Event):
+class PaceChanged(ProtocolEvent):
     """The ranks want receipts for their checkpoints, and their students to be told `data`, unless that is empty."""
 
     data: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class RanksReported(Event):
+class RanksReported(ProtocolEvent):
     """The ranks have begun to train, or have loaded a teacher's checkpoint."""
 
     event: AttemptBegun | OnlyTeaches | TeacherSwapped
 
 
 @dataclass(frozen=True, slots=True)
-class RanksStopped(Event):
+class RanksStopped(ProtocolEvent):
     """The ranks have ended before their training was over, `on_purpose` if the node has got a signal."""
 
     on_purpose: bool = False
@@ -200,7 +200,7 @@ class RanksStopped(Event):
 
 
 @dataclass(frozen=True, slots=True)
-class Ticked(Event):
+class Ticked(ProtocolEvent):
     """Time has passed; fed about once a second, so that stalled requests are noticed."""
 
 
@@ -274,7 +274,7 @@ class PinSchema:
 class RaiseIncarnation:
     """Neighbours know of an earlier incarnation of this site: save this incarnation, and publish under it from now on.
 
-    Obligation: sign the frames of this site that are kept again under it, and feed them as `FramePublished`, oldest first.
+    Obligation: sign the frames of this site that are kept again under it, and feed them as `OwnFrameStored`, oldest first.
     """
 
     incarnation: int
@@ -348,7 +348,7 @@ class Report:
     """Tell telemetry. A refusal may have a `cause`, which services can act on."""
 
     event: TelemetryEvent
-    cause: Cause | None = None
+    cause: RefusalCause | None = None
 
 
 Action: TypeAlias = (

@@ -24,7 +24,7 @@ MAX_STATEMENTS = 20
 one for each earlier incarnation that it is told of."""
 
 
-class Finishing:
+class FinishedMembers:
     """Which other members have finished training. Each says so itself in a signed statement, which others pass on unchanged.
 
     The signature covers the run, the member and its incarnation. So a statement counts in no other run and for nobody else,

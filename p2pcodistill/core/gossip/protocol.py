@@ -18,31 +18,31 @@ from p2pcodistill.core.checkpoint.chain import bypasses
 from p2pcodistill.core.checkpoint.manifest import (
     MAX_CHUNK_BYTES,
     MAX_CREDIBLE_INCARNATION,
-    Part,
+    FramePart,
     SignedManifest,
     claimed_origin,
     verify_manifest,
 )
 from p2pcodistill.core.gossip import events, messages
 from p2pcodistill.core.gossip.announcements import Accepted, Announcements, Verify
-from p2pcodistill.core.gossip.attempts import Attempts
+from p2pcodistill.core.gossip.attempts import AttemptTracker
 from p2pcodistill.core.gossip.codec import send
 from p2pcodistill.core.gossip.events import Action, Report
-from p2pcodistill.core.gossip.fetching.transfers import Transfers
+from p2pcodistill.core.gossip.fetching.transfers import ChunkScheduler
 from p2pcodistill.core.gossip.finished_run import FinishedRun
-from p2pcodistill.core.gossip.finishing import Finishing
+from p2pcodistill.core.gossip.finishing import FinishedMembers
 from p2pcodistill.core.gossip.handshake import Handshake
 from p2pcodistill.core.gossip.messages import Announce, Hello
 from p2pcodistill.core.gossip.pacing import Pacing
-from p2pcodistill.core.gossip.publishing import Publishing
-from p2pcodistill.core.gossip.recovering import Recovery
+from p2pcodistill.core.gossip.publishing import FrameAnnouncer
+from p2pcodistill.core.gossip.recovery import OwnFrameRecovery
 from p2pcodistill.core.gossip.relay_filter import RelayFilter
-from p2pcodistill.core.gossip.relaying import Sharing
+from p2pcodistill.core.gossip.relaying import FrameForwarder
 from p2pcodistill.core.gossip.role import Role, StoredState
-from p2pcodistill.core.gossip.serving import Serving
+from p2pcodistill.core.gossip.serving import FrameServer
 from p2pcodistill.core.gossip.sessions import BLAMED, SessionHooks, Sessions
 from p2pcodistill.core.gossip.statements import Statements, Topic
-from p2pcodistill.core.gossip.withholding import Withholding
+from p2pcodistill.core.gossip.withholding import FrameAccessControl
 from p2pcodistill.core.telemetry import node_events
 from p2pcodistill.core.telemetry.training_events import AttemptBegun, OnlyTeaches, TeacherSwapped
 from p2pcodistill.core.transport.bandwidth import LinkEstimate
@@ -111,9 +111,9 @@ class Gossip:
             max_frame_bytes=role.max_frame_bytes,
             verify=verify,
         )
-        self._finishing = Finishing(site, run, members, self._announcements.versions, self._teachers)
+        self._finishing = FinishedMembers(site, run, members, self._announcements.versions, self._teachers)
         self._finished_run = FinishedRun(role, stored_state, patience_s=relay_after_s)
-        self._transfers = Transfers(
+        self._transfers = ChunkScheduler(
             site,
             {teacher: held[teacher] for teacher in teachers if teacher in held},
             window_bytes=window_bytes,
@@ -125,7 +125,7 @@ class Gossip:
             site, run, members, topics or {}, stored_state.statements, sign=role.identity.sign
         )
         """The signed statements that this site holds. Callers only read them: events change them."""
-        self._serving = Serving(
+        self._serving = FrameServer(
             self._transfers.downloads,
             stored_state.chains,
             window_bytes=window_bytes,
@@ -138,14 +138,14 @@ class Gossip:
         )
         self._ready, self._revoked = self._sessions.ready, self._sessions.revoked
         self._retired: set[str] = set()  # those of the revoked whose frames still travel
-        self._withholding = Withholding(self.statements, self._ready)
+        self._withholding = FrameAccessControl(self.statements, self._ready)
         self.pacing = Pacing(role, self._is_fetching, lambda peer: self._ready[peer].is_suspect)
         """Callers only read it."""
-        self.attempts = Attempts(role, members, stored_state.attempts)
+        self.attempts = AttemptTracker(role, members, stored_state.attempts)
         """Callers only read it."""
         is_student = frozenset(role.students)
         students = [member for member in members if member in is_student]
-        self._publishing = Publishing(
+        self._publishing = FrameAnnouncer(
             site,
             run,
             students,
@@ -155,7 +155,7 @@ class Gossip:
             keeps_chain=role.neighbours_of is not None,
         )
         self._serving.hold(site, self._publishing.served, now_s=0.0)
-        self._recovery = Recovery(
+        self._recovery = OwnFrameRecovery(
             site,
             members[site],
             self._publishing,
@@ -166,7 +166,7 @@ class Gossip:
         )
         self._awaited: list[str] | None = None  # as last reported, once a site that only teaches has finished
         self._is_flooded = role.neighbours_of is not None
-        self._sharing = Sharing(
+        self._sharing = FrameForwarder(
             role,
             members,
             ready=self._ready,
@@ -264,7 +264,7 @@ class Gossip:
 
     # --- events ------------------------------------------------------------------------------------------------------
 
-    def handle(self, event: events.Event, now_s: float) -> list[Action]:
+    def handle(self, event: events.ProtocolEvent, now_s: float) -> list[Action]:
         """What follows from `event`, in order. `now_s` is monotonic; only differences matter."""
         if type(event) is events.PayloadReceived:  # by far the most common
             actions = self._sessions.receive(event.peer, event.payload, now_s, event.digest)
@@ -281,7 +281,7 @@ class Gossip:
         actions = self._withholding.screen(self._finished_run.screen(actions))
         return self._relay_filter.screen(self.attempts.screen(actions, self.incarnation, now_s))
 
-    def _handle(self, event: events.Event, now_s: float) -> list[Action]:
+    def _handle(self, event: events.ProtocolEvent, now_s: float) -> list[Action]:
         match event:
             case events.FetchBegun(frame_id, present, only):
                 self._transfers.begin(frame_id, present, only)
@@ -305,11 +305,11 @@ class Gossip:
                 if self._serving.origin_of(frame_id) == self._site:
                     self._publishing.lose(frame_id)
                 self._serving.lose(frame_id, now_s)
-            case events.FramePublished(signed):
+            case events.OwnFrameStored(signed):
                 self._recovery.publish(signed)
                 actions = [*self._finished_run.publish(), *self._publishing.publish(signed)]
                 self._serving.hold(self._site, self._publishing.served, now_s)
-                return actions if signed.part is Part.FRAGMENT else actions + self.pacing.publish()
+                return actions if signed.part is FramePart.FRAGMENT else actions + self.pacing.publish()
             case events.PaceChanged(data):
                 self.pacing.own = data
             case events.RanksReported(OnlyTeaches()):
@@ -330,9 +330,9 @@ class Gossip:
                         self._transfers.retry_later(download.origin, now_s)
                     refused = Report(node_events.Refused(download.origin, reason, why))
                     return [events.AbandonFrame(frame_id), *self._sharing.abandon(frame_id), refused]
-            case events.ChainBroken(origin) if origin == self._site:
+            case events.ChainDecodeFailed(origin) if origin == self._site:
                 return self._recovery.doubt(now_s)
-            case events.ChainBroken(origin):
+            case events.ChainDecodeFailed(origin):
                 was_held = self._transfers.break_chain(origin)
                 return [
                     events.DropChain(origin),
@@ -349,7 +349,7 @@ class Gossip:
                 self._publishing.incarnation = max(self.incarnation, incarnation)
                 self.pacing.own = None
                 self.attempts.launch()
-            case events.Declared(topic, body):
+            case events.StatementDeclared(topic, body):
                 return self.statements.declare(topic, body)
             case events.StatementFound(statement):
                 return self.statements.add(statement)

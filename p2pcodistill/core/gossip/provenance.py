@@ -1,8 +1,9 @@
 """Whose training is in a site's weights, and whether that has been given up since.
 
 An *attempt* begins when ranks train from step 0, and goes on in every launch that resumes from it. For each member whose
-training has reached the weights, directly or through others, the site keeps a `Source`. All numbers in it are incarnations
-of that member, so no clocks are compared. A new run folder counts from 1 again, so each folder has a random mark, too.
+training has reached the weights, directly or through others, the site keeps a `ProvenanceEntry`. All numbers in it are
+incarnations of that member, so no clocks are compared. A new run folder counts from 1 again, so each folder has a random
+mark, too.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ MAX_EARLIER_ATTEMPTS = 8
 _MARK_CHARS = 8
 
 
-class Source(NamedTuple):
+class ProvenanceEntry(NamedTuple):
     """The `oldest` incarnation of a member that has trained the weights. As far as is known, its present attempt has `begun`
     with this one, and it has last `changed` its script or arguments with that one (0: never). To begin anew after Ctrl-C
     counts as such a change, since the node sees neither data nor imported files."""
@@ -36,13 +37,13 @@ class Source(NamedTuple):
     changed: int = 0
 
 
-class Standing(NamedTuple):
+class AttemptStatement(NamedTuple):
     """What a site signs of its attempt: the checkpoints of the incarnations from `first` to `last` belong to it."""
 
     first: int
     last: int
     has_finished: bool
-    sources: Mapping[str, Source]
+    sources: Mapping[str, ProvenanceEntry]
     folders: Mapping[str, str] = MappingProxyType({})
     """The mark of the run folder from which each source has first come, as far as it has told one."""
 
@@ -52,13 +53,13 @@ class Standing(NamedTuple):
         return bytes(msgpack.packb((*self[:3], sorted(self.sources.items()), *folders)))
 
     @classmethod
-    def decode(cls, body: bytes) -> Standing:
+    def decode(cls, body: bytes) -> AttemptStatement:
         """The standing in a peer's bytes, to which later releases may add fields. Raises MalformedError."""
         try:
             first, last, has_finished, pairs, *more = msgpack.unpackb(
                 body, max_array_len=MAX_SIGNERS, max_str_len=4 * MAX_NAME_CHARS, max_map_len=0, max_ext_len=0
             )
-            sources = {name: Source(*numbers) for name, numbers in pairs}
+            sources = {name: ProvenanceEntry(*numbers) for name, numbers in pairs}
         except (ValueError, TypeError, msgpack.UnpackException) as error:
             raise MalformedError(f"an attempt does not parse: {str(error) or type(error).__name__}") from None
         numbers = [first, last, *(number for source in sources.values() for number in source)]
@@ -90,7 +91,7 @@ class Provenance:
         self.was_stopped = bool(record.get("was_stopped"))
         self.was_interrupted = bool(record.get("was_interrupted"))
         self._attempts = {
-            number: Standing.decode(bytes.fromhex(body)) for number, body in record.get("own", ())
+            number: AttemptStatement.decode(bytes.fromhex(body)) for number, body in record.get("own", ())
         }
         self._loaded: set[tuple[str, int]] = set()  # in this launch: teachers and their incarnations
         self.has_begun = False
@@ -113,7 +114,7 @@ class Provenance:
         )
 
     @property
-    def standing(self) -> Standing | None:
+    def standing(self) -> AttemptStatement | None:
         """That of the last attempt that has trained."""
         return next(reversed(self._attempts.values()), None)
 
@@ -135,11 +136,11 @@ class Provenance:
         resumed = self._attempts.pop(attempt.number, None)
         if resumed is None or not attempt.is_resumed:
             begun = max(1, min(attempt.number, incarnation)) if attempt.is_resumed else incarnation
-            resumed = Standing(incarnation, incarnation, False, {site: Source(begun, begun)})
+            resumed = AttemptStatement(incarnation, incarnation, False, {site: ProvenanceEntry(begun, begun)})
         sources = {**resumed.sources, site: resumed.sources[site]._replace(changed=changed)}
         self._attempts = dict([*self._attempts.items()][-MAX_EARLIER_ATTEMPTS:])
         first = resumed.first if resumed is last else incarnation
-        self._attempts[attempt.number] = Standing(
+        self._attempts[attempt.number] = AttemptStatement(
             first, incarnation, False, sources, {**resumed.folders, site: self._marks[0]}
         )
         self._program, self.has_begun = attempt.program, True
@@ -150,7 +151,7 @@ class Provenance:
         if (standing := self.standing) is None or not self.has_begun or standing.last == incarnation:
             return False
         own = standing.sources[self._site]
-        own = Source(incarnation, incarnation) if own.oldest == standing.last else own
+        own = ProvenanceEntry(incarnation, incarnation) if own.oldest == standing.last else own
         self._restate(first=incarnation, last=incarnation, sources={**standing.sources, self._site: own})
         return True
 
@@ -165,7 +166,7 @@ class Provenance:
         self._loaded.add((teacher, incarnation))
         return is_new
 
-    def meets_other_folder(self, theirs: Standing, *, is_running: bool) -> bool:
+    def meets_other_folder(self, theirs: AttemptStatement, *, is_running: bool) -> bool:
         """Whether a teacher's weights contain training of this site that this folder knows nothing of. If the teacher
         `is_running`, the folder carries that on."""
         mark = theirs.folders.get(self._site, self._marks[0])
@@ -173,7 +174,7 @@ class Provenance:
             self._marks = [self._marks[0], *self._marks[1:][-MAX_EARLIER_ATTEMPTS:], mark]
         return is_other
 
-    def absorb(self, teachers: Mapping[str, Standing]) -> None:
+    def absorb(self, teachers: Mapping[str, AttemptStatement]) -> None:
         """Add the sources of what has been loaded, and what the `teachers` know of all sources."""
         if (standing := self.standing) is None or not self.has_begun:
             return
@@ -181,17 +182,19 @@ class Provenance:
         for teacher, incarnation in () if standing.has_finished else self._loaded:
             theirs = teachers.get(teacher)
             behind = theirs.sources if theirs and theirs.first <= incarnation <= theirs.last else {}
-            for name, (oldest, *_) in ((teacher, Source(incarnation)), *behind.items()):
+            for name, (oldest, *_) in ((teacher, ProvenanceEntry(incarnation)), *behind.items()):
                 if name in sources:
                     sources[name] = sources[name]._replace(oldest=min(sources[name].oldest, oldest))
                 elif name in self._members and len(sources) < MAX_SIGNERS:
-                    sources[name] = Source(oldest)
+                    sources[name] = ProvenanceEntry(oldest)
                 if theirs and name in behind and name in sources and name in theirs.folders:
                     folders.setdefault(name, theirs.folders[name])
         for theirs in teachers.values():
             for name in theirs.sources.keys() & sources.keys() - {self._site}:
                 own, told = sources[name], theirs.sources[name]
-                sources[name] = Source(own.oldest, max(own.begun, told.begun), max(own.changed, told.changed))
+                sources[name] = ProvenanceEntry(
+                    own.oldest, max(own.begun, told.begun), max(own.changed, told.changed)
+                )
         self._restate(sources=sources, folders=folders)
 
     @property

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Callable, Sequence
 
 from p2pcodistill.core.checkpoint.chain import bypasses, cheapest_path, worth_keeping
-from p2pcodistill.core.checkpoint.manifest import MAX_RECALLED_INCARNATION, Part, SignedManifest
+from p2pcodistill.core.checkpoint.manifest import MAX_RECALLED_INCARNATION, FramePart, SignedManifest
 from p2pcodistill.core.gossip.codec import encode_message, finished_text, send
 from p2pcodistill.core.gossip.events import (
     Action,
@@ -34,7 +34,7 @@ BELIEVE_AGAIN_AFTER_S = 3600.0
 """How often a peer's word that this site has forgotten an incarnation is believed: each time, students need a keyframe."""
 
 
-class Publishing:
+class FrameAnnouncer:
     """What one site says of itself, to its students and to the peers that follow it to relay its frames.
 
     A new version is announced to every student when it is published, and the newest one again at the beginning of a session.
@@ -255,7 +255,7 @@ class Publishing:
             # Once training is over, no keyframe will come. The peer then drops what it holds, and follows the path.
             is_bypassed = bypasses(path, request.held) and self._statement is None
             return None if is_doubted or is_bypassed else path
-        if path is None or at_any_price or newest.part is not Part.WHOLE:
+        if path is None or at_any_price or newest.part is not FramePart.WHOLE:
             return path
         if request.afresh:
             keyframes = (s for s in self.kept if s.version == newest.version and s.base is None)

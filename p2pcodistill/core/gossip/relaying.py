@@ -8,7 +8,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from p2pcodistill.core.checkpoint.chain import cheapest_path, max_chain_frames, shortest_chain
-from p2pcodistill.core.checkpoint.manifest import Part, SignedManifest, Version
+from p2pcodistill.core.checkpoint.manifest import FramePart, SignedManifest, Version
 from p2pcodistill.core.gossip.announcements import Accepted, Announcements, max_manifest_bytes
 from p2pcodistill.core.gossip.codec import send
 from p2pcodistill.core.gossip.events import (
@@ -16,9 +16,9 @@ from p2pcodistill.core.gossip.events import (
     OfferFrame,
     Report,
 )
-from p2pcodistill.core.gossip.fetching.plan import Download
-from p2pcodistill.core.gossip.fetching.transfers import Transfers
-from p2pcodistill.core.gossip.finishing import Finishing
+from p2pcodistill.core.gossip.fetching.plan import FrameDownload
+from p2pcodistill.core.gossip.fetching.transfers import ChunkScheduler
+from p2pcodistill.core.gossip.finishing import FinishedMembers
 from p2pcodistill.core.gossip.messages import (
     Announce,
     CatchUp,
@@ -32,7 +32,7 @@ from p2pcodistill.core.gossip.messages import (
 )
 from p2pcodistill.core.gossip.publishing import MAX_ANSWERS, MAX_FOLLOWERS, announce_path
 from p2pcodistill.core.gossip.role import Role
-from p2pcodistill.core.gossip.serving import Serving
+from p2pcodistill.core.gossip.serving import FrameServer
 from p2pcodistill.core.identity import PublicIdentity
 from p2pcodistill.core.telemetry import node_events
 from p2pcodistill.errors import UnknownPeerError
@@ -67,7 +67,7 @@ class _Waiting:
     since_s: float
 
 
-class Sharing:
+class FrameForwarder:
     """What this site passes on for others: the frames of its teachers and of origins that it relays, and who has finished.
 
     Students of one origin that are connected tell each other what they have of it, so that the origin need not send every
@@ -96,9 +96,9 @@ class Sharing:
         *,
         ready: Collection[str],
         announcements: Announcements,
-        transfers: Transfers,
-        serving: Serving,
-        finishing: Finishing,
+        transfers: ChunkScheduler,
+        serving: FrameServer,
+        finishing: FinishedMembers,
         relay_after_s: float,
     ) -> None:
         """The keys of the `members` and the `ready` peers change outside. The rest is as in `Gossip`."""
@@ -252,7 +252,7 @@ class Sharing:
                 if frames := self._chains.get(origin):
                     # A fragment that begins a new chain would hide the last checkpoint.
                     newest = next(
-                        (each for each in frames[::-1] if each.part is not Part.FRAGMENT), frames[-1]
+                        (each for each in frames[::-1] if each.part is not FramePart.FRAGMENT), frames[-1]
                     )
                     actions += self._tell([peer], newest, has_all=True)
         return actions
@@ -406,7 +406,7 @@ class Sharing:
         has_all = any(held.frame_id == newest.frame_id for held in self._chains.get(origin, ()))
         return self._tell([peer], newest, has_all=has_all)
 
-    def receive(self, download: Download) -> list[Action]:
+    def receive(self, download: FrameDownload) -> list[Action]:
         """A chunk of this download has arrived."""
         if download.origin in self._relay_search.relays:
             self._relay_search.delivered.add(download.origin)
@@ -562,7 +562,7 @@ class Sharing:
             self._note_told(peer, signed)
         return announce_path(peer, path, has_all=has_all)
 
-    def _tell_parts(self, download: Download) -> list[Action]:
+    def _tell_parts(self, download: FrameDownload) -> list[Action]:
         self._num_untold[download.frame_id] = 0
         self._told_parts_of[download.frame_id] = download.origin
         have, signed = Have(download.frame_id, download.held), download.frame.signed
@@ -598,7 +598,7 @@ class Sharing:
 def _last_checkpoint(frames: Sequence[SignedManifest], held: Version | None) -> Version | None:
     """The version to which a peer that has `held` is led first, if the newest of `frames` is a fragment: its origin may have
     died before the record. None: the newest."""
-    chain = shortest_chain(frames) if frames[-1].part is Part.FRAGMENT else []
+    chain = shortest_chain(frames) if frames[-1].part is FramePart.FRAGMENT else []
     return chain[-1].version if chain and (held is None or held < chain[-1].version) else None
 
 

@@ -37,8 +37,8 @@ class Role:
     model_digest: bytes = bytes(MODEL_DIGEST_BYTES)
     """What peers are told of this site's model (see `Terms`)."""
     neighbours_of: Mapping[str, Collection[str]] | None = None
-    """The neighbours of every member, if the frames of all teachers are flooded along these links (see `Sharing`). The ranks
-    are then also offered the site's own frames."""
+    """The neighbours of every member, if the frames of all teachers are flooded along these links (see `FrameForwarder`).
+    The ranks are then also offered the site's own frames."""
     mismatch_advice: MismatchAdvice = PLAIN_ADVICE
     has_lead: bool = False
     """Whether somebody else than this site names its runs."""

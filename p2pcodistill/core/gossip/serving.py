@@ -6,14 +6,14 @@ from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from p2pcodistill.core.checkpoint.chain import max_chain_frames, worth_keeping
-from p2pcodistill.core.checkpoint.manifest import Manifest, Part, SignedManifest
+from p2pcodistill.core.checkpoint.manifest import FramePart, Manifest, SignedManifest
 from p2pcodistill.core.gossip.announcements import max_manifest_bytes
 from p2pcodistill.core.gossip.codec import send
 from p2pcodistill.core.gossip.events import (
     Action,
     ServeChunk,
 )
-from p2pcodistill.core.gossip.fetching.plan import Download
+from p2pcodistill.core.gossip.fetching.plan import FrameDownload
 from p2pcodistill.core.gossip.messages import Gone, Want
 from p2pcodistill.errors import MalformedError
 
@@ -36,7 +36,7 @@ class _Reader:
         return now_s - self.wanted_s < READER_IDLE_S
 
 
-class Serving:
+class FrameServer:
     """The frames that this site holds for others to fetch, and who is in the middle of fetching them.
 
     Peers may ask for every frame of this site's own chain, for what the store holds of other origins, and for those chunks
@@ -51,7 +51,7 @@ class Serving:
 
     def __init__(
         self,
-        downloads: Mapping[str, Download],
+        downloads: Mapping[str, FrameDownload],
         chains: Mapping[str, Sequence[SignedManifest]],
         *,
         window_bytes: int,
@@ -101,7 +101,7 @@ class Serving:
         num_manifest_bytes = self._num_manifest_bytes.get(origin, 0) + len(signed.body)
         self._num_manifest_bytes[origin] = num_manifest_bytes
         is_long = len(frames) > max_chain_frames(signed) or num_manifest_bytes > max_manifest_bytes(signed)
-        may_replace = signed.base is None or (signed.part is Part.RECORD and not signed.log_length)
+        may_replace = signed.base is None or (signed.part is FramePart.RECORD and not signed.log_length)
         if not (may_replace or is_long):
             self._held[signed.frame_id] = signed.manifest
             self._offered.setdefault(origin, {})[signed.frame_id] = None
@@ -171,7 +171,9 @@ class Serving:
         readers = self._readers.get(origin, {}).values()
         read = dict.fromkeys(reader.frame_id for reader in readers if reader.is_reading(now_s))
         manifests = [self._held[frame_id] for frame_id in read if frame_id in self._held]
-        versions = [each.version for each in manifests if self._keeps_onward and each.part is not Part.WHOLE]
+        versions = [
+            each.version for each in manifests if self._keeps_onward and each.part is not FramePart.WHOLE
+        ]
         if not versions:
             return read
         following = {

@@ -34,12 +34,12 @@ from p2pcodistill.core.gossip.codec import (
     send,
 )
 from p2pcodistill.core.gossip.events import Action, PassToService, Report
-from p2pcodistill.core.gossip.fetching.transfers import Transfers
+from p2pcodistill.core.gossip.fetching.transfers import ChunkScheduler
 from p2pcodistill.core.gossip.handshake import DigestMismatchError, Handshake, other_protocol
 from p2pcodistill.core.gossip.messages import HELLO_VERSION, Hello
 from p2pcodistill.core.gossip.statements import Statements
 from p2pcodistill.core.telemetry import node_events
-from p2pcodistill.core.transport.base import Cause
+from p2pcodistill.core.transport.base import RefusalCause
 from p2pcodistill.core.transport.rate_limit import TokenBucket
 from p2pcodistill.errors import (
     FloodedError,
@@ -140,7 +140,7 @@ class Sessions:
     def __init__(
         self,
         handshake: Handshake,
-        transfers: Transfers,
+        transfers: ChunkScheduler,
         statements: Statements,
         hooks: SessionHooks,
         *,
@@ -304,7 +304,7 @@ class Sessions:
     def _shut_out(self, peer: str, error: RefusedError, now_s: float) -> list[Action]:
         """Refuse the session, and say so."""
         self._states[peer] = _State.REFUSED
-        cause = Cause.DIGESTS_DIFFER if isinstance(error, DigestMismatchError) else None
+        cause = RefusalCause.DIGESTS_DIFFER if isinstance(error, DigestMismatchError) else None
         return [
             *self._leave(peer, str(error), now_s),
             send(peer, messages.Refusal(error.reason, str(error)[: messages.MAX_WHY_CHARS])),

@@ -27,7 +27,7 @@ def encode_names(names: Collection[str]) -> bytes:
     return " ".join(sorted(names)).encode()
 
 
-class Withholding:
+class FrameAccessControl:
     """What one site keeps from its `ready` peers, going by the `statements`. Both change outside."""
 
     def __init__(self, statements: Statements, ready: Collection[str]) -> None:

@@ -11,11 +11,11 @@ from collections.abc import Collection, Mapping
 import torch
 
 from p2pcodistill.core.checkpoint.codec.threads import choose_num_threads
-from p2pcodistill.core.checkpoint.fragments import MAX_FRAGMENTS, max_whole_bytes, owners_of
+from p2pcodistill.core.checkpoint.fragments import MAX_FRAGMENTS, max_unfragmented_bytes, owners_of
 from p2pcodistill.core.checkpoint.manifest import MAX_FRAME_BYTES
-from p2pcodistill.core.checkpoint.slabs import Slabs, pinned_size, specs_of
+from p2pcodistill.core.checkpoint.slabs import SlabLayout, pinned_size, specs_of
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
-from p2pcodistill.core.checkpoint.store import room
+from p2pcodistill.core.checkpoint.store import quota
 from p2pcodistill.core.config.site import CoreSpec
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.core.distributed.devices import gpu_of
@@ -27,10 +27,10 @@ from p2pcodistill.core.group.host_memory import (
     why_memory_may_run_out,
 )
 from p2pcodistill.core.models import device_memory
-from p2pcodistill.core.models.halving import are_worth_halving
+from p2pcodistill.core.models.half_precision import should_use_half_precision
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.series.teachers import TeacherLayout
-from p2pcodistill.core.strategies.averaging.owners import Owners
+from p2pcodistill.core.strategies.averaging.owners import TensorOwners
 from p2pcodistill.errors import ConfigError
 
 _OVERHEAD = 1.01
@@ -125,10 +125,10 @@ class Capacity:
         own = TeacherLayout(self._state.schema)
         layouts = [TeacherLayout(unlike[name].schema) if name in unlike else own for name in teachers]
         num_fp16_bytes = 2 * sum(sum(layout.sizes) for layout in layouts if layout.is_cut)
-        room_bytes = room.cap_bytes(self._spec.max_frame_bytes, len(teachers))
+        room_bytes = quota.cap_bytes(self._spec.max_frame_bytes, len(teachers))
         if own.is_cut and self._spec.num_students:
-            room_bytes = max(room_bytes, room.beside_own_series_bytes(2 * sum(own.sizes), 1 + len(teachers)))
-        if (why := room.why_too_small(room_bytes, num_fp16_bytes, len(teachers))) is not None:
+            room_bytes = max(room_bytes, quota.beside_own_series_bytes(2 * sum(own.sizes), 1 + len(teachers)))
+        if (why := quota.why_too_small(room_bytes, num_fp16_bytes, len(teachers))) is not None:
             raise ConfigError(f"this site's store is too small for its teachers: {why}")
 
     def _num_fragments(self) -> int:
@@ -147,7 +147,9 @@ class Capacity:
         layout = TeacherLayout(state.schema)
         num_bytes = max(sum(sizes_bytes[name] for name in names) for names in layout.fragments)
         return (
-            num_bytes if layout.is_cut else max(num_bytes, min(sum(sizes_bytes.values()), max_whole_bytes()))
+            num_bytes
+            if layout.is_cut
+            else max(num_bytes, min(sum(sizes_bytes.values()), max_unfragmented_bytes()))
         )
 
     def _host_bytes(self, part: ModelPart, ranks: Ranks, local_ranks: range) -> float:
@@ -201,7 +203,7 @@ class Capacity:
         if not self._others:
             return 0.0
         config, layout = self._spec.codistillation, TeacherLayout(self._state.schema)
-        slabs = Slabs(specs_of({name: to_local(self._state.tensors[name]) for name in self._sizes}))
+        slabs = SlabLayout(specs_of({name: to_local(self._state.tensors[name]) for name in self._sizes}))
         wasted_share = slabs.num_wasted_bytes / max(1, sum(slabs.sizes_bytes))
         move_bytes = 0 if validates and config.averaging_share == "auto" else _MOVE_BYTES
         kept = self._kept_weights(part, ranks, local_ranks)
@@ -224,9 +226,9 @@ class Capacity:
         slabs that frames replace, and their codes."""
         specs = [specs_of({name: self._state.tensors[name] for name in names}) for names in fragments]
         in_fp16 = [
-            Slabs({name: (shape, torch.float16) for name, (shape, _) in each.items()}) for each in specs
+            SlabLayout({name: (shape, torch.float16) for name, (shape, _) in each.items()}) for each in specs
         ]
-        snapshot = Slabs({name: spec for each in specs for name, spec in each.items()})
+        snapshot = SlabLayout({name: spec for each in specs for name, spec in each.items()})
         replaced = Counter[int]()  # of each size, as many slabs as any fragment has
         for slabs in in_fp16:
             replaced |= Counter(map(pinned_size, slabs.sizes_bytes))
@@ -255,7 +257,7 @@ class Capacity:
         publishes from the newest."""
         if not self._averages:
             return []
-        owners, is_cut = Owners.of(part, ranks).rank_of, TeacherLayout(self._state.schema).is_cut
+        owners, is_cut = TensorOwners.of(part, ranks).rank_of, TeacherLayout(self._state.schema).is_cut
         sizes = {name: to_local(self._state.tensors[name]).numel() for name in self._sizes}
         may_share = not (
             part.is_sharded
@@ -273,7 +275,7 @@ class Capacity:
     def _require_device_memory(self, part: ModelPart) -> None:
         precision = self._spec.codistillation.teacher_precision
         num_teachers = self.num_given_models if self._holds_neighbours else len(self._others)
-        halves = are_worth_halving(self._spec.codistillation, averages=self._averages)
+        halves = should_use_half_precision(self._spec.codistillation, averages=self._averages)
         device_memory.require_device_memory(
             part, precision, num_teachers, averages=self._averages, halves=halves
         )

@@ -28,13 +28,13 @@ from typing import TYPE_CHECKING, Any, Protocol
 import torch
 
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.log import Index, LogFrame
+from p2pcodistill.core.checkpoint.initial_keyframe import InitialKeyframe
+from p2pcodistill.core.checkpoint.log import LogCoverage, LogFrame
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.checkpoint.snapshot import Schema, Snapshot
-from p2pcodistill.core.checkpoint.start_frame import StartFrame
-from p2pcodistill.core.codistill.exchange import NO_VERSION, Inbox, Links
+from p2pcodistill.core.codistill.exchange import NO_VERSION, ExchangeInbox, LinkStatus
 from p2pcodistill.core.config.site import CoreSpec, LaunchSpec
 from p2pcodistill.core.diagnostics import append_to, warn
 from p2pcodistill.core.distributed import preemption
@@ -72,8 +72,8 @@ from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.group.sending import FrameSender
 from p2pcodistill.core.run_state import LastAttempt
 from p2pcodistill.core.runfolder import START_FILE, WRITE_PATIENCE_S
+from p2pcodistill.core.series.decoding import ChainDecoder, EarlierChain
 from p2pcodistill.core.series.encoding import Series
-from p2pcodistill.core.series.following import EarlierChain, Follower
 from p2pcodistill.core.series.teachers import TeacherFragments
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
@@ -121,7 +121,7 @@ class RankExchange:
     from any thread. Only rank 0 has a `sender`."""
 
     start_path: Path | None = None
-    """See `StartExchange`."""
+    """See `InitialWeightsExchange`."""
     folder: Path | None = None
     """See `MemberExchange`."""
     attempt = 0
@@ -137,7 +137,7 @@ class RankExchange:
         self._sender, self._receiver, self._clock = sender, receiver, clock
         self._lock = threading.Lock()
         self._after_close: list[Callable[[], None]] = []
-        self._offers: dict[str, Offer] = {}
+        self._offers: dict[str, CheckpointOffer] = {}
         self._announced: dict[str, Version] = {}
         # When the versions listed in the node's welcome were announced.
         self._known_since_s: dict[str, dict[Version, float]] = {}
@@ -166,7 +166,7 @@ class RankExchange:
         """See `FrameSender.publish`."""
         return None if self._sender is None else self._sender.publish(checkpoint)
 
-    def inbox(self) -> Inbox:
+    def inbox(self) -> ExchangeInbox:
         """The newest offers, the versions that teachers have announced, who may be trusted, and whether to stop."""
         now_s = self._clock()
         if self._sender is not None:
@@ -176,7 +176,7 @@ class RankExchange:
                 teacher: {version: now_s - time_s for version, time_s in since_s.items()}
                 for teacher, since_s in self._known_since_s.items()
             }
-            return Inbox(
+            return ExchangeInbox(
                 {name: offer for name, offer in self._offers.items() if self._counts(name, offer.version)},
                 self._stop_requested,
                 {name: version for name, version in self._announced.items() if self._counts(name, version)},
@@ -230,22 +230,25 @@ class RankExchange:
         if self._sender is not None:
             self._sender.budget.allowance = (duration_s, min_bytes) if self.links().num_students else None
 
-    def links(self) -> Links:
+    def links(self) -> LinkStatus:
         """See `PacedExchange`."""
         # In this order: the node tells who lacks a frame before it says that it has taken it.
         is_encoding, known = self._sender is not None and self._sender.is_busy, self._links
         if known is None:
-            return Links()
+            return LinkStatus()
         lacking = known.students if is_encoding else known.lacking
-        return Links(known.paces, lacking, known.fetching, len(known.students), is_encoding)
+        return LinkStatus(known.paces, lacking, known.fetching, len(known.students), is_encoding)
 
-    def prepare(self, offer: Offer) -> Future[Reference]:
+    def prepare(self, offer: CheckpointOffer) -> Future[Reference]:
         """Read and decode a teacher's frames on the decoding thread; see `FrameReceiver.prepare` for what the caller must
         ensure."""
         return self._receiver.prepare(offer)
 
     def read(
-        self, offer: Offer, files: Sequence[ChainFile], take: Callable[[ChainFile, memoryview], None]
+        self,
+        offer: CheckpointOffer,
+        files: Sequence[ChainFile],
+        take: Callable[[ChainFile, memoryview], None],
     ) -> Future[None]:
         """See `MemberExchange`."""
         return self._receiver.read(offer, files, take)
@@ -260,7 +263,7 @@ class RankExchange:
         assert self._sender is not None
         self._sender.log.store_checkpoint(frames)
 
-    def want_checkpoint(self, needed: Index) -> None:
+    def want_checkpoint(self, needed: LogCoverage) -> None:
         """See `MemberExchange`."""
         assert self.ask_service is not None
         self.ask_service(CheckpointWanted(needed.encode()))
@@ -283,12 +286,12 @@ class RankExchange:
         """See `Exchange`."""
         self._receiver.forget(teacher)
 
-    def hold_start(self, start: StartFrame | None) -> None:
-        """See `StartExchange`."""
+    def hold_start(self, start: InitialKeyframe | None) -> None:
+        """See `InitialWeightsExchange`."""
         self._receiver.hold_start(start)
 
-    def begin_with(self, start: StartFrame, run_steps: float, *, is_awaited: bool) -> None:
-        """See `StartExchange`."""
+    def begin_with(self, start: InitialKeyframe, run_steps: float, *, is_awaited: bool) -> None:
+        """See `InitialWeightsExchange`."""
         if self._sender is not None:
             self._sender.begin_with(start, run_steps, is_awaited=is_awaited)
 
@@ -305,7 +308,7 @@ class RankExchange:
         """See `SeriesExchange`."""
         self._receiver.teacher_fragments = fragments
 
-    def follow_with(self, make_follower: Callable[..., Follower]) -> None:
+    def follow_with(self, make_follower: Callable[..., ChainDecoder]) -> None:
         """See `MemberExchange`."""
         self._receiver.follow_with(make_follower)
         if self._sender is not None:
@@ -408,7 +411,7 @@ class RankExchange:
         if last is None or is_overtaken(last, version):
             self._announced[known.origin] = version
 
-    def _take(self, offer: Offer) -> None:
+    def _take(self, offer: CheckpointOffer) -> None:
         if offer.teacher in self._revoked:  # its key has been replaced, or nothing new would be offered
             self._revoked.remove(offer.teacher)
             self._trusted_from[offer.teacher] = offer.version
@@ -501,7 +504,7 @@ class GroupExchange(RankExchange):
             warn.connect(self.report)
         atexit.register(self._close_at_exit)  # a user's script may end without closing it
 
-    def inbox(self) -> Inbox:
+    def inbox(self) -> ExchangeInbox:
         """Also tells the node that training goes on."""
         now_s = time.monotonic()
         if self._link is not None and now_s - self._told_s >= SIGN_INTERVAL_S:
@@ -511,7 +514,7 @@ class GroupExchange(RankExchange):
             self._stop_requested = True
         return super().inbox()
 
-    def prepare(self, offer: Offer) -> Future[Reference]:
+    def prepare(self, offer: CheckpointOffer) -> Future[Reference]:
         """Raises MachineError if the ranks of a job can no longer pass frames on."""
         if self._frame_broadcast is not None:
             self._frame_broadcast.require_working()

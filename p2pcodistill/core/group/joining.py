@@ -24,24 +24,24 @@ from torch import nn
 from p2pcodistill.core.checkpoint.snapshot import Schema, Snapshot
 from p2pcodistill.core.checks.opacus import refuse_opacus
 from p2pcodistill.core.codistill.codistiller import POLL_S, CoreCodistiller
-from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.codistill.progress import TrainingProgress
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, START_FILE_VARIABLE, CoreSpec, LaunchSpec
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.diagnostics import note, warn
 from p2pcodistill.core.distributed import preemption
+from p2pcodistill.core.distributed.barriers import awaiting_rank_zero
 from p2pcodistill.core.distributed.devices import gpu_of
-from p2pcodistill.core.distributed.meeting import awaiting_rank_zero
 from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
 from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.core.files.private import FILE_MODE
 from p2pcodistill.core.group.arguments import common_count, common_function, require_same
 from p2pcodistill.core.group.capacity import Capacity
 from p2pcodistill.core.group.exchange import CONNECT_TIMEOUT_S, GroupExchange
-from p2pcodistill.core.group.job.attach import Attachment, attach, told_in_one_line
+from p2pcodistill.core.group.job.attach import Attachment, attach, without_traceback
 from p2pcodistill.core.group.job.key import is_in_job
 from p2pcodistill.core.group.orphans import die_with_parent
-from p2pcodistill.core.losses.outputs import Outputs
+from p2pcodistill.core.losses.outputs import OutputSpec
 from p2pcodistill.core.models.local import patterns_of
 from p2pcodistill.core.models.part import ModelPart, feature_names
 from p2pcodistill.core.models.sharding import has_shards
@@ -124,10 +124,10 @@ def join(
         for name, other in teacher_models.items():
             _refuse_lazy(other, f"the model for {name}")
         # This raises before the node is involved.
-        Outputs.of(options.get("outputs"), options.get("class_axis", -1))
+        OutputSpec.of(options.get("outputs"), options.get("class_axis", -1))
     predictions = predictions_of(model, shared, options.get("forward"))
     part, others = parts_for(launch)
-    options |= {"shared": predictions, "progress": Progress(num_steps, num_tokens)}
+    options |= {"shared": predictions, "progress": TrainingProgress(num_steps, num_tokens)}
     if not has_node:
         note("no p2pcodistill node has started this script: it trains alone, without teachers")
         return extension.make(part, CodistillationConfig(), None, teachers=[], **options)
@@ -135,7 +135,7 @@ def join(
     is_rank_zero = not dist.is_initialized() or dist.get_rank() == 0
     if published == "all" and predictions is None and is_rank_zero:
         _tell_of_frozen(part.module)
-    reached = reach(launch, is_rank_zero=is_rank_zero, spec_type=extension.spec_type)
+    reached = find_node(launch, is_rank_zero=is_rank_zero, spec_type=extension.spec_type)
     ranks = Ranks(new_gloo_group())
     with _leaving(reached, "has ranks whose arguments of join do not fit together"):
         described = {
@@ -150,7 +150,7 @@ def join(
         has_steps = ranks.min_max(int(num_steps is not None))[1]
         num_steps = common_count(ranks, "num_steps", steps_of(num_steps))
         num_tokens = common_count(ranks, "num_tokens", tokens_of(num_tokens))
-        options["progress"] = Progress((num_steps or 0) if has_steps else None, num_tokens)
+        options["progress"] = TrainingProgress((num_steps or 0) if has_steps else None, num_tokens)
         extension.agree(ranks, num_steps, num_tokens)
     if isinstance(reached, Attachment) and reached.spec.codistillation.local:  # a job only hears of them now
         with _leaving(reached, "has a model that codistillation.local does not fit"):
@@ -279,14 +279,14 @@ def prepare_launch(launch: LaunchSpec) -> None:
     sys.excepthook = functools.partial(_tell_node_why, launch, sys.excepthook)
 
 
-def reach(
+def find_node(
     launch: LaunchSpec | None, *, is_rank_zero: bool, spec_type: type[CoreSpec]
 ) -> LaunchSpec | Attachment:
     """What this rank has of its node, whether it belongs to a `launch` or else to a job. Raises GroupError if this launch
     has joined already, and what `attach` raises."""
     if launch is not None and is_rank_zero:
         _join_once(launch)
-    with told_in_one_line():
+    with without_traceback():
         return launch or attach(CONNECT_TIMEOUT_S, spec_type)
 
 
@@ -329,7 +329,7 @@ def _refuse_flattened(model: nn.Module) -> None:
         )
 
 
-def tell_node(spec: LaunchSpec, error: BaseException) -> None:
+def report_error_to_node(spec: LaunchSpec, error: BaseException) -> None:
     """Tell the node about an `error` that only the user can fix, so that it does not launch the workers again, or about one
     of the machine.
 
@@ -347,7 +347,7 @@ def _tell_node_why(
     spec: LaunchSpec, show: Callable[..., Any], kind: type, error: BaseException, at: Any
 ) -> None:
     """Handle an exception that a user's script has not caught: show it as usual, and tell the node."""
-    tell_node(spec, error)
+    report_error_to_node(spec, error)
     show(kind, error, at)
 
 

@@ -14,7 +14,7 @@ from typing import Any, TypeAlias, get_args
 import msgpack
 
 from p2pcodistill.core.checkpoint.chain import MAX_SERIES_CHAIN_FRAMES
-from p2pcodistill.core.checkpoint.offer import Offer, offer_fields, read_offer
+from p2pcodistill.core.checkpoint.offer import CheckpointOffer, offer_fields, read_offer
 from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.run_state import LastAttempt
 from p2pcodistill.core.telemetry.records import CORE_EVENTS, EventTypes, Record
@@ -110,7 +110,7 @@ class VersionKnown:
 
 @dataclass(frozen=True, slots=True)
 class AttemptsKnown:
-    """node -> rank, at each change: the `incarnation` of this launch, and what `gossip.attempts.Attempts` knows."""
+    """node -> rank, at each change: the `incarnation` of this launch, and what `gossip.attempts.AttemptTracker` knows."""
 
     incarnation: int
     proven: dict[str, tuple[int, ...]]
@@ -125,7 +125,7 @@ class Welcome:
     announced, and which teachers have had their key `revoked`. A member of a global model is also offered its own
     checkpoint, and `known` has its own fragments beyond that."""
 
-    offers: tuple[Offer, ...]
+    offers: tuple[CheckpointOffer, ...]
     known: tuple[VersionKnown, ...] = ()
     revoked: tuple[str, ...] = ()
     finished: RunFinished | None = None
@@ -145,7 +145,7 @@ class TrustChanged:
 class FrameOffered:
     """node -> rank: a newer checkpoint of a teacher is complete."""
 
-    offer: Offer
+    offer: CheckpointOffer
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,7 +153,7 @@ class FragmentArrived:
     """node -> rank: a teacher's next checkpoint is on its way. This `offer` has its chain so far, which ends with a
     fragment, so it can be decoded, but not loaded. Its files may go at any time."""
 
-    offer: Offer
+    offer: CheckpointOffer
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,7 +224,7 @@ class CopyWanted:
 @dataclass(frozen=True, slots=True)
 class CheckpointWanted:
     """rank -> node, repeated while it holds: logs have gaps, so the ranks need a checkpoint that reaches as far as this
-    encoded `log.Index`."""
+    encoded `log.LogCoverage`."""
 
     index: bytes
 
@@ -249,7 +249,7 @@ class LinksKnown:
 @dataclass(frozen=True, slots=True)
 class StartWanted:
     """node -> rank, repeated until it is answered: the frame with this `step` and `footer` has initial weights of `origin`.
-    See `node.starts`. `asked_s` tells a new question from a repeated one."""
+    See `node.local_init`. `asked_s` tells a new question from a repeated one."""
 
     origin: str
     incarnation: int
@@ -365,7 +365,7 @@ def decode_link_message(data: bytes, event_types: EventTypes = CORE_EVENTS) -> R
         raise MalformedError(f"not a link message: {error}") from None
 
 
-def _read_offer(*fields: Any) -> Offer:
+def _read_offer(*fields: Any) -> CheckpointOffer:
     offer = read_offer(*fields)
     if not 0 < len(offer.frames) <= MAX_SERIES_CHAIN_FRAMES:
         raise ValueError(f"a chain has 1 to {MAX_SERIES_CHAIN_FRAMES} frames")

@@ -27,17 +27,17 @@ import torch
 
 from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame
 from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.initial_keyframe import InitialKeyframe
 from p2pcodistill.core.checkpoint.manifest import Version
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.checkpoint.snapshot import Schema
-from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.diagnostics import note
 from p2pcodistill.core.distributed.shards import Cut
 from p2pcodistill.core.group.link_messages import GUESS, ChainBroken, CopyWanted, ReferenceReady, StartWanted
 from p2pcodistill.core.group.machine import THIS_MACHINE, Machine, submit
-from p2pcodistill.core.series.following import Follower
-from p2pcodistill.core.series.owners import Owners
-from p2pcodistill.core.series.teachers import TeacherFollower, TeacherFragments
+from p2pcodistill.core.series.decoding import ChainDecoder
+from p2pcodistill.core.series.owners import FragmentOwners
+from p2pcodistill.core.series.teachers import TeacherDecoder, TeacherFragments
 from p2pcodistill.errors import (
     MalformedError,
     OtherArchitectureError,
@@ -60,12 +60,15 @@ class FrameSource(Protocol):
     """Where the decoding thread gets the frames of offers."""
 
     def deliver(
-        self, offer: Offer, files: Sequence[ChainFile], apply: Callable[[ChainFile, memoryview], None]
+        self,
+        offer: CheckpointOffer,
+        files: Sequence[ChainFile],
+        apply: Callable[[ChainFile, memoryview], None],
     ) -> None:
         """Call `apply` with the bytes of each of `files`, the end of the offer's chain, in order. Raises what that raises,
         RefusedError for a frame that is empty or too large, and OSError."""
 
-    def sizes_bytes(self, offer: Offer) -> list[int]:
+    def sizes_bytes(self, offer: CheckpointOffer) -> list[int]:
         """The size of each frame of the chain; only on rank 0. Raises OSError."""
 
     def stop(self) -> None:
@@ -88,7 +91,10 @@ class StoredFrames:
         self._is_stopped = False
 
     def deliver(
-        self, offer: Offer, files: Sequence[ChainFile], apply: Callable[[ChainFile, memoryview], None]
+        self,
+        offer: CheckpointOffer,
+        files: Sequence[ChainFile],
+        apply: Callable[[ChainFile, memoryview], None],
     ) -> None:
         """See `FrameSource`."""
         if self._is_stopped:
@@ -96,7 +102,7 @@ class StoredFrames:
         for file in files:
             apply(file, self._map(Path(offer.folder, file.file_name)))
 
-    def sizes_bytes(self, offer: Offer) -> list[int]:
+    def sizes_bytes(self, offer: CheckpointOffer) -> list[int]:
         """See `FrameSource`."""
         return [Path(offer.folder, file.file_name).stat().st_size for file in offer.frames]
 
@@ -149,35 +155,37 @@ class FrameReceiver:
         self._outbox, self._max_frame_bytes, self._send = outbox, max_frame_bytes, send
         self._schema, self._schemas = schema, schemas
         largest = max((each.num_elements for each in (schema, *schemas.values()) if each), default=0)
-        self._alone = Owners([largest], gpu=gpu)  # of a single fragment, each rank is the owner
+        self._alone = FragmentOwners([largest], gpu=gpu)  # of a single fragment, each rank is the owner
         self._source, self._machine = source or StoredFrames(max_frame_bytes), machine
         self._cuts = cuts
-        self._make_follower: Callable[..., Follower] | None = None
+        self._make_follower: Callable[..., ChainDecoder] | None = None
         self.shortens_chains = True
         """Whether the node gets a keyframe to keep in place of a long chain."""
         self.teacher_fragments: TeacherFragments | None = None
         """For the teachers that travel as series."""
         self._own_source = own_source or self._source
-        self._start: Future[StartFrame | None] = Future()
+        self._start: Future[InitialKeyframe | None] = Future()
         self._starts_wanted: dict[str, StartWanted] = {}
-        self._arrived: dict[str, tuple[Offer, Version | None]] = {}  # the arguments of `decode_ahead`
+        self._arrived: dict[
+            str, tuple[CheckpointOffer, Version | None]
+        ] = {}  # the arguments of `decode_ahead`
         self._released: set[str] = set()
         # Only the decoding thread changes these.
         self._prepared: dict[str, Version] = {}
         self._failed_ahead: set[str] = set()
-        self._followers: dict[str, Follower] = {}
+        self._followers: dict[str, ChainDecoder] = {}
         self._wanted: dict[str, CopyWanted] = {}
         self._unreadable: set[str] = set()
         self._missing: dict[str, Version] = {}
         self._thread = machine.start_thread("p2pcodistill-decode")
 
-    def follow_with(self, make_follower: Callable[..., Follower]) -> None:
+    def follow_with(self, make_follower: Callable[..., ChainDecoder]) -> None:
         """See `MemberExchange`."""
         self._make_follower = make_follower
         self._source = self._own_source
         self.shortens_chains = False
 
-    def prepare(self, offer: Offer) -> Future[Reference]:
+    def prepare(self, offer: CheckpointOffer) -> Future[Reference]:
         """Apply the frames of an offer's chain that have not been applied yet.
 
         The caller must no longer be using the reference of the teacher's previous offer. The future raises RefusedError if a
@@ -198,14 +206,17 @@ class FrameReceiver:
             self._released.add(teacher)
             self._thread.put(functools.partial(self._advance_ahead, teacher))
 
-    def decode_ahead(self, arrived: Offer, after: Version | None) -> None:
+    def decode_ahead(self, arrived: CheckpointOffer, after: Version | None) -> None:
         """At rank 0, from any thread: apply the frames that have `arrived` of a series, as soon as the teacher has been
         released `after` its newest offer, which has this version."""
         self._arrived[arrived.teacher] = arrived, after
         self._thread.put(functools.partial(self._advance_ahead, arrived.teacher))
 
     def read(
-        self, offer: Offer, files: Sequence[ChainFile], take: Callable[[ChainFile, memoryview], None]
+        self,
+        offer: CheckpointOffer,
+        files: Sequence[ChainFile],
+        take: Callable[[ChainFile, memoryview], None],
     ) -> Future[None]:
         """See `MemberExchange`."""
 
@@ -215,7 +226,7 @@ class FrameReceiver:
 
         return submit(self._thread, deliver)
 
-    def follower_of(self, origin: str) -> Follower | None:
+    def follower_of(self, origin: str) -> ChainDecoder | None:
         """What has decoded the last offer of `origin`. It must not be used while another one is being prepared."""
         return self._followers.get(origin)
 
@@ -232,8 +243,8 @@ class FrameReceiver:
 
         self._thread.put(note)
 
-    def hold_start(self, start: StartFrame | None) -> None:
-        """See `StartExchange`."""
+    def hold_start(self, start: InitialKeyframe | None) -> None:
+        """See `InitialWeightsExchange`."""
         if not self._start.done():
             self._start.set_result(start)
 
@@ -262,7 +273,7 @@ class FrameReceiver:
         self._own_source.stop()
         self._thread.close()
 
-    def _advance(self, offer: Offer) -> Reference:
+    def _advance(self, offer: CheckpointOffer) -> Reference:
         if offer.is_series:
             raise OtherArchitectureError(
                 "its model is larger, and comes in fragments: all sites must train the same architecture"
@@ -270,11 +281,11 @@ class FrameReceiver:
         self._arrived.pop(offer.teacher, None)  # a series of an earlier launch that has broken off
         cuts = {} if offer.teacher in self._schemas else self._cuts
         follower = self._followers.get(offer.teacher)
-        if follower is None or isinstance(follower, TeacherFollower):
+        if follower is None or isinstance(follower, TeacherDecoder):
             schema = self._schemas.get(offer.teacher, self._schema)
             own_cuts = cuts if self._send is None else None
             make_follower = self._make_follower or functools.partial(
-                Follower, self._alone, schema, cuts=own_cuts
+                ChainDecoder, self._alone, schema, cuts=own_cuts
             )
             follower = self._followers[offer.teacher] = make_follower(max_bytes=self._max_frame_bytes)
         reference = self._follow(follower, offer, self._source)
@@ -287,7 +298,7 @@ class FrameReceiver:
             own, tensors={name: each.contiguous().pin_memory() for name, each in own.tensors.items()}
         )
 
-    def _advance_series(self, offer: Offer, fragments: TeacherFragments) -> Reference:
+    def _advance_series(self, offer: CheckpointOffer, fragments: TeacherFragments) -> Reference:
         follower = self._series_follower(offer.teacher, fragments)
         try:
             reference = self._follow(follower, offer, self._own_source)
@@ -314,19 +325,19 @@ class FrameReceiver:
         except Exception:  # `prepare` meets it again, and knows whose fault it is
             self._failed_ahead.add(teacher)
 
-    def _series_follower(self, teacher: str, fragments: TeacherFragments) -> TeacherFollower:
+    def _series_follower(self, teacher: str, fragments: TeacherFragments) -> TeacherDecoder:
         follower = self._followers.get(teacher)
-        if not isinstance(follower, TeacherFollower):
-            follower = TeacherFollower(fragments, teacher, max_bytes=self._max_frame_bytes)
+        if not isinstance(follower, TeacherDecoder):
+            follower = TeacherDecoder(fragments, teacher, max_bytes=self._max_frame_bytes)
             self._followers[teacher] = follower
         return follower
 
     @staticmethod
-    def _deliver(follower: Follower, offer: Offer, source: FrameSource) -> None:
+    def _deliver(follower: ChainDecoder, offer: CheckpointOffer, source: FrameSource) -> None:
         files = follower.remaining(offer.frames)
         source.deliver(offer, files, lambda file, frame: follower.apply(file.version, frame))
 
-    def _follow(self, follower: Follower, offer: Offer, source: FrameSource) -> Reference:
+    def _follow(self, follower: ChainDecoder, offer: CheckpointOffer, source: FrameSource) -> Reference:
         with self._reporting_damage(offer):
             self._deliver(follower, offer, source)
             reference = follower.reference
@@ -334,7 +345,7 @@ class FrameReceiver:
         return reference
 
     @contextlib.contextmanager
-    def _reporting_damage(self, offer: Offer) -> Iterator[None]:
+    def _reporting_damage(self, offer: CheckpointOffer) -> Iterator[None]:
         try:
             yield
         except Exception as error:
@@ -344,7 +355,7 @@ class FrameReceiver:
         self._unreadable.discard(offer.teacher)
         self._missing.pop(offer.teacher, None)
 
-    def _is_damaged(self, offer: Offer, error: Exception) -> bool:
+    def _is_damaged(self, offer: CheckpointOffer, error: Exception) -> bool:
         """Whether the stored frames are at fault and have to be fetched again: they were refused, or unreadable
         twice running, or missing twice for the same version. (Once, the node may just have replaced them.)
 
@@ -364,7 +375,7 @@ class FrameReceiver:
             return is_again
         return isinstance(error, RefusedError) and not isinstance(error, SchemaMismatchError)
 
-    def _is_long(self, follower: Follower, offer: Offer) -> bool:
+    def _is_long(self, follower: ChainDecoder, offer: CheckpointOffer) -> bool:
         try:
             return follower.is_long(offer.frames, self._source.sizes_bytes(offer))
         except FileNotFoundError:

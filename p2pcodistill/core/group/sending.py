@@ -22,18 +22,18 @@ from typing import Any
 
 from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame
 from p2pcodistill.core.checkpoint.codec.rate import LinkBudget
-from p2pcodistill.core.checkpoint.manifest import Part
+from p2pcodistill.core.checkpoint.initial_keyframe import InitialKeyframe
+from p2pcodistill.core.checkpoint.manifest import FramePart
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
-from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.diagnostics import Warner, note
 from p2pcodistill.core.group.link_messages import EventHappened, FrameReady, FrameTaken
 from p2pcodistill.core.group.log_sending import LogSender
 from p2pcodistill.core.group.machine import THIS_MACHINE, Machine, submit
 from p2pcodistill.core.runfolder import FULL_DISK, RETRY_S, awaiting_disk, is_full_disk
+from p2pcodistill.core.series.decoding import EarlierChain
 from p2pcodistill.core.series.encoding import ChainEncoder, PendingFrame, Series
-from p2pcodistill.core.series.following import EarlierChain
-from p2pcodistill.core.series.whole import SnapshotEncoder
+from p2pcodistill.core.series.unfragmented import SnapshotEncoder
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import SnapshotSkipped
@@ -78,7 +78,7 @@ class FrameSender:
         self._earlier: EarlierChain | None = None  # until the first frame is encoded
         self._on_trial: Series[Any] | None = None  # until the node has taken that frame
         self._has_begun_again = False
-        self._start_frame: StartFrame | None = None  # until the first frame is encoded
+        self._start_frame: InitialKeyframe | None = None  # until the first frame is encoded
         self._is_ending = False
         self._skipped: Series[Any] | None = None  # the newest checkpoint, if the disk has not taken it
         self._unwritten: SnapshotSkipped | None = None  # what to report if no retry succeeds
@@ -142,8 +142,8 @@ class FrameSender:
 
         self._thread.put(note)
 
-    def begin_with(self, start: StartFrame, run_steps: float, *, is_awaited: bool) -> None:
-        """See `StartExchange`. Delta frames of a set coarseness could not carry many updates at once."""
+    def begin_with(self, start: InitialKeyframe, run_steps: float, *, is_awaited: bool) -> None:
+        """See `InitialWeightsExchange`. Delta frames of a set coarseness could not carry many updates at once."""
         config = self._config
         follows = config.delta in ("adaptive", "lossless") and config.delta_budget_bytes is None
         if config.delta != "off" and config.keyframe != "int8" and (follows or is_awaited):
@@ -255,7 +255,7 @@ class FrameSender:
     def _hand_over(self, path: Path, frame: EncodedFrame) -> None:
         self._unwritten = None
         self._warn.withdraw(_UNWRITTEN)
-        ends_version = Part.FRAGMENT not in frame.codec.split()
+        ends_version = FramePart.FRAGMENT not in frame.codec.split()
         if ends_version and (self._series is None or frame.step >= self._series.step):
             self._frames = self._series = None
         self._untaken = FrameReady(

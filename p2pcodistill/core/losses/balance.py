@@ -23,10 +23,10 @@ from torch import Tensor
 from p2pcodistill.core.losses.criterion import have_labels
 from p2pcodistill.core.losses.distillation import by_position, in_parts
 from p2pcodistill.core.losses.fusion import can_fuse, fused
-from p2pcodistill.core.losses.head_logits import HeadLogits, as_head_logits, chunks_of, computed
-from p2pcodistill.core.losses.outputs import Outputs
+from p2pcodistill.core.losses.head_logits import HeadLogits, as_head_logits, chunks_of, materialize
+from p2pcodistill.core.losses.outputs import OutputSpec
 from p2pcodistill.core.models.gradient_hooks import watch_gradient
-from p2pcodistill.core.models.routes import Stage, way_back
+from p2pcodistill.core.models.logit_transforms import BackwardNode, backward_path
 
 MAX_RATIO = 1.5
 """Of the norm of the teachers' gradient to that of the script's."""
@@ -36,8 +36,8 @@ _HEAD_INTERVAL_BATCHES = 7
 _Gradients: TypeAlias = tuple[Tensor | None, ...]
 
 
-class Balance:
-    """One rank's. Each batch has a `Meeting`."""
+class GradientBalancer:
+    """One rank's. Each batch has a `GradientJunction`."""
 
     def __init__(self, *, compares_probabilities: bool = True) -> None:
         self._compares_probabilities = compares_probabilities
@@ -47,8 +47,8 @@ class Balance:
         """All three in the last backward pass; None if that has not shown the script's gradient."""
         self._num_heads = 0
 
-    def meeting(self, outputs: Outputs, logits: Tensor, labels: Tensor | None) -> Meeting | None:
-        """For these `comparable` logits and what `Outputs.labels` makes of the targets. None if they need no gradient."""
+    def meeting(self, outputs: OutputSpec, logits: Tensor, labels: Tensor | None) -> GradientJunction | None:
+        """For these `comparable` logits and what `OutputSpec.labels` makes of the targets. None if they need no gradient."""
         head = as_head_logits(logits)
         if not logits.requires_grad:
             return None
@@ -57,7 +57,7 @@ class Balance:
         if labels is None:
             self.lowering = None
         plain = plain_norm(outputs, logits, labels) if labels is not None and is_due else None
-        return Meeting(self, plain, is_softmax=outputs.are_classes and self._compares_probabilities)
+        return GradientJunction(self, plain, is_softmax=outputs.are_classes and self._compares_probabilities)
 
     def state_dict(self) -> dict[str, Any]:
         """What `HeadLogits` take from earlier batches, as plain data. This waits for the device."""
@@ -73,7 +73,7 @@ class Balance:
         )
 
 
-class Meeting:
+class GradientJunction:
     """Follows the teachers' gradient of one batch back through slices, casts and factors, until the script's joins it.
 
     Autograd adds the two up by itself, and the script's is their difference. In 16 bits, a small one would be lost in that
@@ -81,7 +81,7 @@ class Meeting:
     runs no hook of a node that it does not need, and takes the gradient before all hooks of one that it needs. So the two
     meet in a hook of the tensor, which changes the gradient in place."""
 
-    def __init__(self, balance: Balance, plain: Tensor | None, *, is_softmax: bool) -> None:
+    def __init__(self, balance: GradientBalancer, plain: Tensor | None, *, is_softmax: bool) -> None:
         self._balance, self._plain, self._is_softmax = balance, plain, is_softmax
         self._factor: Tensor | None = None
         self._ours: Tensor | None = None
@@ -105,7 +105,7 @@ class Meeting:
             )
             return cast("Tensor", apart)
         view = logits.view_as(logits)
-        for position, stage in enumerate(way_back(view)):
+        for position, stage in enumerate(backward_path(view)):
             # What a hook holds must not lead back to its node.
             input_, is_first = stage.input, not position
             if position:
@@ -117,7 +117,7 @@ class Meeting:
                 stage.node.register_hook(functools.partial(self._follow, input_, is_first, stage.keeps_size))
         return view
 
-    def _hook(self, stage: Stage, is_put_off: bool) -> None:
+    def _hook(self, stage: BackwardNode, is_put_off: bool) -> None:
         meet, is_last = weakref.WeakMethod(self._meet), stage.input is None
 
         def hook(gradient: Tensor | None) -> None:
@@ -229,8 +229,8 @@ def _norm(gradient: Tensor) -> Tensor:
 
 
 @torch.no_grad()
-def plain_norm(outputs: Outputs, logits: Tensor, labels: Tensor) -> Tensor:
-    """The norm of the gradient of `Outputs.label_loss` at the logits, or at the hidden states of `HeadLogits`. It is NaN
+def plain_norm(outputs: OutputSpec, logits: Tensor, labels: Tensor) -> Tensor:
+    """The norm of the gradient of `OutputSpec.label_loss` at the logits, or at the hidden states of `HeadLogits`. It is NaN
     without any labels."""
     if not outputs.are_classes:
         errors = 2 * (logits - labels) if outputs.kind == "numbers" else logits.float().sigmoid() - labels
@@ -267,7 +267,7 @@ def _at_hidden(head_PC: HeadLogits, labels_P: Tensor) -> Tensor:
     """The norm of that gradient at each position's hidden state."""
     head_PC = head_PC.detach().requires_grad_()
     with torch.enable_grad():
-        logits_PC = computed(head_PC)
+        logits_PC = materialize(head_PC)
     errors_PC = _errors(logits_PC, labels_P).to(logits_PC.dtype)
     (gradient_PH,) = torch.autograd.grad(logits_PC, head_PC.hidden, errors_PC)
     norms_P: Tensor = torch.linalg.vector_norm(gradient_PH.float(), dim=-1)

@@ -24,7 +24,7 @@ _MAX_LOSS = 1e6
 
 
 @dataclass(frozen=True, slots=True)
-class Watched:
+class GatedPrediction:
     """One teacher's predictions for a batch, and whether it may teach on this batch (a bool tensor on the device).
 
     What is `given` makes a finite target, unless it has `tops`: a compiled loss sees to that itself, and needs no copy."""
@@ -36,15 +36,15 @@ class Watched:
     @property
     def logits(self) -> Tensor:
         """Logits that make a finite target."""
-        return self.given if self.tops is None else self.given.where(are_finite_tops(self.tops).all(), 0.0)
+        return self.given if self.tops is None else self.given.where(are_finite_maxima(self.tops).all(), 0.0)
 
 
 def are_finite_classes(logits_C: Tensor) -> Tensor:
     """Whether these logits make a finite target and a finite loss; a bool scalar."""
-    return are_finite_tops(logits_C.amax(-1)).all()
+    return are_finite_maxima(logits_C.amax(-1)).all()
 
 
-def are_finite_tops(tops: Tensor) -> Tensor:
+def are_finite_maxima(tops: Tensor) -> Tensor:
     """The same for each position, given its largest logit. NaN fails the comparison."""
     return tops.float().abs() <= MAX_LOGIT  # in fp16, MAX_LOGIT would be infinite
 
@@ -58,7 +58,8 @@ def are_finite_numbers(numbers: Tensor, student_numbers: Tensor) -> Tensor:
 def compare_losses(
     loss: Tensor, student_loss: Tensor, is_finite: Tensor, num_predictions: Tensor, margin: float
 ) -> tuple[Tensor, list[Tensor]]:
-    """Whether a teacher with this loss is sound on a batch, and the batch's `gate_stats.Counts`. All tensors are scalars."""
+    """Whether a teacher with this loss is sound on a batch, and the batch's `gate_stats.GateCounts`. All tensors are
+    scalars."""
     losses = torch.stack([loss, student_loss])
     has_loss, has_student_loss = (losses.abs() < torch.inf).unbind()
     # If the student's own loss is not finite, nobody can be compared with it.
@@ -72,7 +73,7 @@ def compare_losses(
     return ~(is_broken | is_left_out), counts
 
 
-def keep_sound(
+def mask_invalid_teachers(
     weights: Sequence[float], is_sound: Sequence[Tensor]
 ) -> tuple[Sequence[float | Tensor], Tensor]:
     """Set the weights of unsound teachers to 0 and scale up the others to add up to 1. The second value tells whether any

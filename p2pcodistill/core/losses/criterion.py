@@ -10,7 +10,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from p2pcodistill.core.losses.distillation import by_position
-from p2pcodistill.core.losses.head_logits import as_head_logits, chunks_of, computed
+from p2pcodistill.core.losses.head_logits import as_head_logits, chunks_of, materialize
 
 Criterion: TypeAlias = Callable[[Tensor, Any], Tensor]
 """(logits, targets) -> the mean loss of a batch, a scalar."""
@@ -48,7 +48,7 @@ def _by_label(function: Callable[..., tuple[Tensor]], logits_C: Tensor, targets:
         targets_P = targets.flatten().long().where(is_labelled_P, IGNORED_CLASS)
     if (head_PC := as_head_logits(logits_PC)) is None:
         return by_position(function, logits_PC, targets_P, *others)[0]
-    chunks = ((computed(head_PC[chunk]), targets_P[chunk]) for chunk in chunks_of(head_PC))
+    chunks = ((materialize(head_PC[chunk]), targets_P[chunk]) for chunk in chunks_of(head_PC))
     return torch.cat([by_position(function, *chunk, *others)[0] for chunk in chunks])
 
 

@@ -20,15 +20,15 @@ from torch.utils import _pytree as pytree
 
 from p2pcodistill.core.config.losses import LOSSES, DistillationLoss
 from p2pcodistill.core.losses.fusion import can_fuse, fused
-from p2pcodistill.core.losses.kept_logits import keep
+from p2pcodistill.core.losses.saved_logits import save_logits
 from p2pcodistill.core.losses.soft_targets import Aggregation as Aggregation
 from p2pcodistill.core.losses.soft_targets import (
-    Rule,
-    Teachers,
-    loss_and_pull,
+    SoftTargetSpec,
+    TeacherLogits,
+    loss_and_negative_gradient,
     losses_and_totals,
     weighted_sum,
-    write_pull,
+    write_negative_gradient,
 )
 from p2pcodistill.core.losses.soft_targets import Weight as Weight
 
@@ -72,7 +72,7 @@ def _parts_of(logits_PC: Tensor, *others: Any) -> Iterable[tuple[Any, ...]]:
         yield pytree.tree_unflatten(leaves, structure)
 
 
-def tops_of(logits_C: Tensor) -> Tensor:
+def max_logits_of(logits_C: Tensor) -> Tensor:
     """The largest logit of each position in float32, with an axis in the place of the classes; NaN if any is."""
     logits_C = logits_C.detach()
     found = fused(_tops, logits_C.flatten(0, -2)) if logits_C.ndim > 1 and logits_C.is_contiguous() else None
@@ -84,7 +84,7 @@ def _tops(logits_C: Tensor) -> Tensor:
 
 
 def is_fused(logits: object) -> bool:
-    """Whether the cross-entropy with such logits is compiled, so that it can use their `tops_of`."""
+    """Whether the cross-entropy with such logits is compiled, so that it can use their `max_logits_of`."""
     return can_fuse(losses_and_totals, logits)
 
 
@@ -120,7 +120,7 @@ def distillation_loss(
     With `num_rows`, only the student's first rows are compared, and teachers and `mask` have no others. That is cheaper than
     to pass a slice, whose gradient is copied once more.
 
-    `tops_N` are `tops_of` the teachers' logits, for a cross-entropy that `is_fused`. These then need not be finite.
+    `tops_N` are `max_logits_of` the teachers' logits, for a cross-entropy that `is_fused`. These then need not be finite.
 
     Raises ValueError if a teacher's logits have another shape than the student's, or if logits are not a distribution per
     position because they have fewer than two axes or classes, and `loss` needs one.
@@ -145,8 +145,8 @@ def distillation_loss(
             values = distance(student_C, weighted_sum(teachers_NC, weights_N))
         return _mean(values, mask) * temperature**2
     own_PC = logits_C.detach()[:num_rows].flatten(0, -2)
-    teachers = Teachers([each_C.detach().flatten(0, -2) for each_C in teacher_logits_NC], weights_N)
-    rule = Rule(aggregation, temperature, row.minus_entropy)
+    teachers = TeacherLogits([each_C.detach().flatten(0, -2) for each_C in teacher_logits_NC], weights_N)
+    rule = SoftTargetSpec(aggregation, temperature, row.minus_entropy)
     if tops_N is not None or is_fused(own_PC):
         teachers = _for_compiler(teachers, tops_N)
     counts_P1 = None if mask is None else mask.bool().reshape(-1, 1)
@@ -154,13 +154,15 @@ def distillation_loss(
     return psi
 
 
-def _for_compiler(teachers: Teachers, tops_N: Sequence[Tensor] | None) -> Teachers:
+def _for_compiler(teachers: TeacherLogits, tops_N: Sequence[Tensor] | None) -> TeacherLogits:
     """With tops, and with weights that are tensors: numbers would become constants of a graph."""
-    tops_NP1 = [each.reshape(-1, 1) for each in tops_N or map(tops_of, teachers.logits_NPC)]
+    tops_NP1 = [each.reshape(-1, 1) for each in tops_N or map(max_logits_of, teachers.logits_NPC)]
     weights_N = [
         each if isinstance(each, Tensor) else tops_NP1[0].new_full((), each) for each in teachers.weights_N
     ]
-    saved: Teachers = pytree.tree_map(_fit_to_save, Teachers(teachers.logits_NPC, weights_N, tops_NP1))
+    saved: TeacherLogits = pytree.tree_map(
+        _fit_to_save, TeacherLogits(teachers.logits_NPC, weights_N, tops_NP1)
+    )
     return saved
 
 
@@ -193,8 +195,8 @@ class _Compared(NamedTuple):
     """The student's logits at the positions that are compared, with whom and how, and which of the positions count."""
 
     own_PC: Tensor
-    teachers: Teachers
-    rule: Rule
+    teachers: TeacherLogits
+    rule: SoftTargetSpec
     counts_P1: Tensor | None
 
 
@@ -234,12 +236,14 @@ class _CrossEntropy(torch.autograd.Function):
         return result_C, None
 
 
-def _keeping_gradient(ctx: Any, own_PC: Tensor, teachers: Teachers, counts_P1: Tensor | None) -> Tensor:
+def _keeping_gradient(ctx: Any, own_PC: Tensor, teachers: TeacherLogits, counts_P1: Tensor | None) -> Tensor:
     ctx.scale = _GRADIENT_SCALE if own_PC.dtype == torch.float16 else 1.0
     in_one_pass = own_PC.dtype == torch.bfloat16 and own_PC.numel() >= _MIN_ONE_PASS_NUMBERS
     losses, pulls = [], []
     for part_PC, theirs, counting_P1 in _parts_of(own_PC, teachers, counts_P1):
-        loss, pull_PC = loss_and_pull(part_PC, theirs, ctx.rule, counting_P1, in_one_pass=in_one_pass)
+        loss, pull_PC = loss_and_negative_gradient(
+            part_PC, theirs, ctx.rule, counting_P1, in_one_pass=in_one_pass
+        )
         losses.append(loss)
         if ctx.needs_input_grad[0]:
             pulls.append((pull_PC if ctx.scale == 1 else pull_PC.mul_(ctx.scale)).to(own_PC.dtype))
@@ -255,10 +259,10 @@ def _from_gradient(ctx: Any, factor_11: Tensor, into_PC: Tensor) -> int:
     return start
 
 
-def _keeping_logits(ctx: Any, own_PC: Tensor, teachers: Teachers, counts_P1: Tensor | None) -> Tensor:
-    top_P1, ctx.scale = tops_of(own_PC), 1.0
+def _keeping_logits(ctx: Any, own_PC: Tensor, teachers: TeacherLogits, counts_P1: Tensor | None) -> Tensor:
+    top_P1, ctx.scale = max_logits_of(own_PC), 1.0
     losses_P1, ratios_P1, totals_P1 = by_position(losses_and_totals, own_PC, top_P1, teachers, ctx.rule)
-    own_PC, ctx.watch = keep(own_PC)
+    own_PC, ctx.watch = save_logits(own_PC)
     kept, ctx.structure = pytree.tree_flatten((own_PC, top_P1, teachers, ratios_P1, totals_P1))
     ctx.save_for_backward(*kept)
     ctx.counts_P1 = counts_P1
@@ -269,5 +273,5 @@ def _from_logits(ctx: Any, factor_11: Tensor, into_PC: Tensor) -> int:
     own_PC, top_P1, teachers, ratios_P1, totals_P1 = pytree.tree_unflatten(ctx.saved_tensors, ctx.structure)
     factors_P1 = factor_11 if ctx.counts_P1 is None else factor_11 * ctx.counts_P1
     factors_P1, into_PC = factors_P1 * ctx.watch.is_intact(own_PC) / totals_P1, into_PC[: len(own_PC)]
-    by_position(write_pull, own_PC, top_P1, teachers, ctx.rule, ratios_P1, factors_P1, into_PC)
+    by_position(write_negative_gradient, own_PC, top_P1, teachers, ctx.rule, ratios_P1, factors_P1, into_PC)
     return len(own_PC)

@@ -148,7 +148,7 @@ def _gather(weight: Any, dtype: torch.dtype) -> Tensor:
     return gathered
 
 
-def computed(logits: Tensor | HeadLogits) -> Tensor:
+def materialize(logits: Tensor | HeadLogits) -> Tensor:
     """These logits as a tensor. `HeadLogits` have to be `gathered`."""
     return logits.transformed(logits.project()) if isinstance(logits, HeadLogits) else logits
 
@@ -157,7 +157,7 @@ def gather_logits(logits: Any, *, keeps_head: bool) -> Any:
     """Logits that are not sharded. `HeadLogits` are computed, unless whoever takes them `keeps_head`."""
     if not isinstance(logits, HeadLogits):
         return full_tensor(logits)
-    return logits.gathered() if keeps_head else computed(logits.gathered())
+    return logits.gathered() if keeps_head else materialize(logits.gathered())
 
 
 def gather_like(theirs: Any, own: Tensor | HeadLogits) -> Any:

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.losses.distillation import require_shape
-from p2pcodistill.core.losses.head_logits import HeadLogits, chunks_of, computed
+from p2pcodistill.core.losses.head_logits import HeadLogits, chunks_of, materialize
 
 _NUM_SCALED_PARTS = 32
 """A CPU multiplies by way of two copies in float32."""
@@ -58,7 +58,7 @@ class _ChunkedLoss(torch.autograd.Function):
         total = hidden_PH.new_zeros((), dtype=torch.float32)
         for chunk in chunks_of(student_PC, 1 + len(teachers_NPC)):
             projected_PC = student_PC[chunk].project().requires_grad_()
-            theirs_NPC = [computed(teacher_PC[chunk]) for teacher_PC in teachers_NPC]
+            theirs_NPC = [materialize(teacher_PC[chunk]) for teacher_PC in teachers_NPC]
             counts_P = None if mask_P is None else mask_P[chunk]
             with torch.enable_grad():
                 mean = loss_of(student_PC.transformed(projected_PC), theirs_NPC, counts_P)

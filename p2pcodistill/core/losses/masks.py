@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.losses.criterion import IGNORED_CLASS
-from p2pcodistill.core.losses.outputs import Outputs
+from p2pcodistill.core.losses.outputs import OutputSpec
 
 MASKED_LOGIT = -1e3
 """Loops mask a class by anything from this down to minus infinity."""
@@ -27,7 +27,7 @@ def masked_like(own: Tensor, theirs: Tensor) -> Tensor:
     return masked.clamp_min_(max(_LOWEST_COPIED, torch.finfo(masked.dtype).min))
 
 
-def without_padding(outputs: Outputs, logits: Tensor, targets: Any) -> Tensor | None:
+def without_padding(outputs: OutputSpec, logits: Tensor, targets: Any) -> Tensor | None:
     """A `spread` mask of the targets that are not -100, or of all if there is no other; None if they cannot tell."""
     if (
         not (isinstance(targets, Tensor) and targets.is_signed() and targets.ndim)

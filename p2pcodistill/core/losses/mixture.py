@@ -13,12 +13,12 @@ from torch.nn import functional
 
 from p2pcodistill.core.distributed.shards import full_tensor, is_sharded
 from p2pcodistill.core.losses.distillation import by_position
-from p2pcodistill.core.losses.outputs import Outputs
-from p2pcodistill.core.models.subclasses import plain, with_metadata_of
+from p2pcodistill.core.losses.outputs import OutputSpec
+from p2pcodistill.core.models.subclasses import strip_metadata, with_metadata_of
 
 MixtureLoss: TypeAlias = Callable[[Mapping[str, float]], float]
 """The loss of the mixture in which these teachers have these odds against the student; the same on every rank."""
-Change: TypeAlias = Callable[[Outputs, Tensor], Tensor]
+Change: TypeAlias = Callable[[OutputSpec, Tensor], Tensor]
 """Of logits with the classes on the last axis."""
 
 MAX_KEPT_BYTES = 256 << 20
@@ -28,7 +28,7 @@ _MAX_OPPOSITE_LOGIT = 50.0
 
 
 def mix(
-    outputs: Outputs,
+    outputs: OutputSpec,
     own: Tensor,
     theirs: Sequence[tuple[Tensor, float]],
     *,
@@ -41,8 +41,11 @@ def mix(
     The student's logits enter at this `temperature`. A `change` of them takes the place of the mixture.
     """
     if not (theirs or change) and temperature == 1:
-        return with_metadata_of(own, plain(own).clone()), False
-    whole = [outputs.classes_last(full_tensor(plain(each))) for each in (own, *(each for each, _ in theirs))]
+        return with_metadata_of(own, strip_metadata(own).clone()), False
+    whole = [
+        outputs.classes_last(full_tensor(strip_metadata(each)))
+        for each in (own, *(each for each, _ in theirs))
+    ]
     mixed = whole[0].new_empty(whole[0].shape)
     total = 1 + sum(odds for _, odds in theirs)
     shares = [odds / total for odds in (1.0, *(odds for _, odds in theirs))]
@@ -63,7 +66,7 @@ def _mix_into(
     theirs_NPC: Sequence[Tensor],
     weights: Sequence[Tensor],
     temperature: Tensor | None,
-    outputs: Outputs,
+    outputs: OutputSpec,
     change: Change | None,
     into_PC: Tensor,
 ) -> tuple[Tensor]:
@@ -82,7 +85,7 @@ def _mix_into(
 
 
 def _mean(
-    outputs: Outputs, models: Sequence[Tensor], weights: Sequence[Tensor], temperature: Tensor | None
+    outputs: OutputSpec, models: Sequence[Tensor], weights: Sequence[Tensor], temperature: Tensor | None
 ) -> Tensor:
     """The student comes first. The `weights` are the shares of numbers, and otherwise their logarithms.
     Log-probabilities stay such."""
@@ -99,8 +102,8 @@ def _mean(
     return functools.reduce(torch.add, [weight * each for each, weight in parts])
 
 
-def opposite(outputs: Outputs, logits: Tensor) -> Tensor:
-    """A `Change` that makes the likeliest answer the least likely. Log-probabilities stay such."""
+def opposite(outputs: OutputSpec, logits: Tensor) -> Tensor:
+    """A change of the outputs that makes the likeliest answer the least likely. Log-probabilities stay such."""
     logits = -logits.clamp(-_MAX_OPPOSITE_LOGIT, _MAX_OPPOSITE_LOGIT)
     return logits.log_softmax(-1) if outputs.are_classes else logits
 

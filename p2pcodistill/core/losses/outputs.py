@@ -24,7 +24,7 @@ from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.config.losses import LOSS_FOR_NUMBERS, LOSSES, DistillationLoss
 from p2pcodistill.core.losses.batch_checks import MAX_LOGIT, are_finite_classes, are_finite_numbers
 from p2pcodistill.core.losses.criterion import IGNORED_CLASS, cross_entropy, have_labels
-from p2pcodistill.core.losses.distillation import Weight, distillation_loss, is_fused, tops_of
+from p2pcodistill.core.losses.distillation import Weight, distillation_loss, is_fused, max_logits_of
 from p2pcodistill.core.losses.head_logits import as_head_logits
 from p2pcodistill.core.losses.head_loss import chunked_loss
 from p2pcodistill.errors import ConfigError
@@ -40,7 +40,7 @@ CHOICES = (
 
 
 @dataclass(frozen=True, slots=True)
-class Outputs:
+class OutputSpec:
     """The `kind` of a model's outputs, and the axis of its classes, labels or numbers.
 
     A `kind` of None has not been said. It is treated as classes, which `checks` tries on the first batches.
@@ -50,7 +50,7 @@ class Outputs:
     class_axis: int = -1
 
     @classmethod
-    def of(cls, kind: OutputKind | None, class_axis: int = -1) -> Outputs:
+    def of(cls, kind: OutputKind | None, class_axis: int = -1) -> OutputSpec:
         """From the arguments of `join`. Raises ConfigError for values that they cannot have."""
         if kind is not None and kind not in get_args(OutputKind):
             raise ConfigError(f"outputs={kind!r} is not known: pass {CHOICES}")
@@ -109,7 +109,7 @@ class Outputs:
             self.are_classes and LOSSES[loss].at_positions is None and is_fused(theirs) and is_fused(own)
         ):
             return None
-        return tops_of(self.classes_last(theirs))
+        return max_logits_of(self.classes_last(theirs))
 
     def distillation_loss(
         self,
@@ -229,7 +229,7 @@ def _beside_zero(logits: Tensor) -> Tensor:
     return functional.pad(logits.unsqueeze(-1), (0, 1))
 
 
-class Baseline:
+class ConstantBaseline:
     """The loss of always predicting the mean of this rank's labels or numbers so far. The gate divides losses by it.
 
     A margin in the unit of the targets would let every teacher of concentrations pass, and none of costs. Divided, the
@@ -254,7 +254,7 @@ class Baseline:
             count, mean = old_count + count, old_mean + shift * share
         self._moments = count, mean, squares
 
-    def loss(self, outputs: Outputs) -> Tensor:
+    def loss(self, outputs: OutputSpec) -> Tensor:
         """A positive float32 scalar on the labels' device, after `add`."""
         assert self._moments is not None, "labels have been added"
         count, mean, squares = self._moments

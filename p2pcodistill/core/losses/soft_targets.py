@@ -15,7 +15,7 @@ from typing import Literal, NamedTuple, TypeAlias
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.losses.batch_checks import are_finite_tops
+from p2pcodistill.core.losses.batch_checks import are_finite_maxima
 
 Aggregation = Literal["mean-probabilities", "mean-logits", "mean-losses"]
 Weight: TypeAlias = float | Tensor
@@ -25,7 +25,7 @@ _LOWEST_LOGIT = -1e30
 """A class with this logit or less has no probability next to any class above it."""
 
 
-class Rule(NamedTuple):
+class SoftTargetSpec(NamedTuple):
     """How a student is compared with its teachers."""
 
     aggregation: Aggregation
@@ -33,7 +33,7 @@ class Rule(NamedTuple):
     minus_entropy: bool
 
 
-class Teachers(NamedTuple):
+class TeacherLogits(NamedTuple):
     """Their logits and shares. With `tops_NP1`, positions that are not finite count as if all their logits were 0."""
 
     logits_NPC: Sequence[Tensor]
@@ -41,8 +41,13 @@ class Teachers(NamedTuple):
     tops_NP1: Sequence[Tensor] | None = None
 
 
-def loss_and_pull(
-    own_PC: Tensor, teachers: Teachers, rule: Rule, counts_P1: Tensor | None, *, in_one_pass: bool
+def loss_and_negative_gradient(
+    own_PC: Tensor,
+    teachers: TeacherLogits,
+    rule: SoftTargetSpec,
+    counts_P1: Tensor | None,
+    *,
+    in_one_pass: bool,
 ) -> tuple[Tensor, Tensor]:
     """Without tops: the sum of the losses at the positions that count, and minus its gradient at the scaled logits.
 
@@ -61,7 +66,9 @@ def loss_and_pull(
     return loss, _pull(scores_PC.exp_(), _sum(target_PC), target_PC)
 
 
-def losses_and_totals(own_PC: Tensor, top_P1: Tensor, teachers: Teachers, rule: Rule) -> tuple[Tensor, ...]:
+def losses_and_totals(
+    own_PC: Tensor, top_P1: Tensor, teachers: TeacherLogits, rule: SoftTargetSpec
+) -> tuple[Tensor, ...]:
     """At each position: the loss, the total of the target's odds over that of the student's, and the target's total."""
     target_PC, entropy_P1 = _target(teachers, rule)
     totals_P1, scores_PC = _total(target_PC), _scores(own_PC, top_P1, rule)
@@ -78,11 +85,11 @@ def _pull(odds_PC: Tensor, ratios_P1: Tensor, target_PC: Tensor) -> Tensor:
     return odds_PC.mul_(-ratios_P1).add_(target_PC)
 
 
-def write_pull(
+def write_negative_gradient(
     own_PC: Tensor,
     top_P1: Tensor,
-    teachers: Teachers,
-    rule: Rule,
+    teachers: TeacherLogits,
+    rule: SoftTargetSpec,
     ratios_P1: Tensor,
     factors_P1: Tensor,
     into_PC: Tensor,
@@ -103,13 +110,13 @@ def _total(target_PC: Tensor) -> Tensor:
     return _sum(target_PC).clamp_min_(0.5)
 
 
-def _scaled(logits: Tensor, rule: Rule) -> Tensor:
+def _scaled(logits: Tensor, rule: SoftTargetSpec) -> Tensor:
     """Divided by the temperature. May return the `logits` themselves."""
     logits = logits.float()
     return logits if rule.temperature == 1 else logits / rule.temperature
 
 
-def _scores(own_PC: Tensor, top_P1: Tensor | None, rule: Rule) -> Tensor:
+def _scores(own_PC: Tensor, top_P1: Tensor | None, rule: SoftTargetSpec) -> Tensor:
     """The student's scaled logits, less their top if that is known.
 
     Masked classes may have a logit of minus infinity, which would become NaN with a probability of 0."""
@@ -119,12 +126,12 @@ def _scores(own_PC: Tensor, top_P1: Tensor | None, rule: Rule) -> Tensor:
     return _scaled(scores_PC if top_P1 is None else scores_PC - torch.maximum(top_P1, lowest), rule)
 
 
-def _target(teachers: Teachers, rule: Rule) -> tuple[Tensor, Tensor | None]:
+def _target(teachers: TeacherLogits, rule: SoftTargetSpec) -> tuple[Tensor, Tensor | None]:
     """The odds that the student should predict, and the entropy to subtract from its loss, if any."""
     logits_NPC, weights_N, tops_NP1 = teachers
     if tops_NP1 is not None:
         logits_NPC = [
-            (each_PC.float() - top_P1).where(are_finite_tops(top_P1), 0.0)
+            (each_PC.float() - top_P1).where(are_finite_maxima(top_P1), 0.0)
             for each_PC, top_P1 in zip(logits_NPC, tops_NP1, strict=True)
         ]
         if len(logits_NPC) == 1 and not rule.minus_entropy:

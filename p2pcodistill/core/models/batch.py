@@ -11,7 +11,7 @@ from torch import Tensor
 from torch.utils import _pytree as pytree
 
 from p2pcodistill.core.models.forward import own_containers
-from p2pcodistill.core.models.subclasses import plain, with_metadata_of
+from p2pcodistill.core.models.subclasses import strip_metadata, with_metadata_of
 
 
 class Batch(NamedTuple):
@@ -23,14 +23,16 @@ class Batch(NamedTuple):
     mask: Tensor | None
 
 
-class KeptBatch:
+class CachedBatch:
     """A batch without its logits, on the host. It remembers the autocast of the present moment on `device`."""
 
     def __init__(self, inputs: Any, targets: Any, mask: Tensor | None, device: torch.device) -> None:
         leaves, self._structure = pytree.tree_flatten((own_containers(inputs), targets, mask))
         with torch.inference_mode(False):
             self._leaves = [
-                (_moved(leaf, "cpu", copy=True), leaf.device) if type(plain(leaf)) is Tensor else (leaf, None)
+                (_moved(leaf, "cpu", copy=True), leaf.device)
+                if type(strip_metadata(leaf)) is Tensor
+                else (leaf, None)
                 for leaf in leaves
             ]
         self.num_bytes = sum(leaf.nbytes for leaf, device in self._leaves if device is not None)
@@ -53,4 +55,4 @@ class KeptBatch:
 
 
 def _moved(tensor: Tensor, device: torch.device | str, *, copy: bool = False) -> Tensor:
-    return with_metadata_of(tensor, plain(tensor).detach().to(device, copy=copy))
+    return with_metadata_of(tensor, strip_metadata(tensor).detach().to(device, copy=copy))

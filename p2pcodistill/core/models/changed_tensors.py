@@ -7,7 +7,7 @@ import contextlib
 from p2pcodistill.core.checkpoint.snapshot import Schema, Snapshot
 from p2pcodistill.core.models.copying import in_training_mode
 from p2pcodistill.core.models.part import ModelPart
-from p2pcodistill.core.models.trial_runs import may_pass
+from p2pcodistill.core.models.trial_runs import is_transient_error
 from p2pcodistill.core.words import some_of
 from p2pcodistill.errors import ConfigError
 
@@ -15,7 +15,7 @@ TENSOR_ERRORS = (RuntimeError, ValueError, LookupError)
 """What PyTorch and the library raise about tensors that are missing, or do not fit."""
 
 
-class TensorWatch:
+class TensorChangeExplainer:
     """A context that explains the errors which the library meets once the tensors of `part` have changed. As long as it
     meets none, such a site trains on, and only ceases to publish."""
 
@@ -27,7 +27,7 @@ class TensorWatch:
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
         """Raise ConfigError if such a change explains the `error`, so that the node restarts nothing."""
-        if self._joined is None or not isinstance(error, TENSOR_ERRORS) or may_pass(error):
+        if self._joined is None or not isinstance(error, TENSOR_ERRORS) or is_transient_error(error):
             return
         part, before = self._joined
         with contextlib.suppress(*TENSOR_ERRORS), in_training_mode(part.module):

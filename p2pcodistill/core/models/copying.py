@@ -19,7 +19,7 @@ from torch.nn.modules.dropout import _DropoutNd
 from p2pcodistill.core.checkpoint.codec.rate import NUM_SAMPLES, sample_places
 from p2pcodistill.core.checkpoint.snapshot import all_inherit, inherits, own_names
 from p2pcodistill.core.models.recurrent_dropout import without_cudnn_dropout, without_reseeding_cudnn
-from p2pcodistill.core.models.subclasses import has_metadata, plain
+from p2pcodistill.core.models.subclasses import has_metadata, strip_metadata
 from p2pcodistill.errors import ConfigError
 
 _HOOKS = ("_forward_pre_hooks", "_forward_hooks", "_backward_pre_hooks", "_backward_hooks")
@@ -55,7 +55,7 @@ def copy_frozen(
     }
     # PyTorch cannot deep-copy all of these.
     memo |= {
-        id(buffer): plain(buffer).clone()
+        id(buffer): strip_metadata(buffer).clone()
         for part in modules
         for buffer in part._buffers.values()
         if buffer is not None and (has_metadata(buffer) or buffer.layout != torch.strided)
@@ -225,7 +225,7 @@ def _set_if_flags(modes: Mapping[nn.Module, bool]) -> bool:
 
 
 @contextlib.contextmanager
-def leaving_no_trace(model: nn.Module, *, keeps_hooks: bool, keeps_mode: bool = False) -> Iterator[None]:
+def isolated_eval(model: nn.Module, *, keeps_hooks: bool, keeps_mode: bool = False) -> Iterator[None]:
     """Let `model` run as its copies do: in eval mode, without gradients and without the script's hooks.
 
     The modules get copies of their attributes meanwhile, as they may keep auxiliary losses or caches there. `eval` is not

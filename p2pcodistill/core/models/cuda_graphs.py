@@ -14,7 +14,7 @@ import torch
 from p2pcodistill.core.models.compilation import only_ours_compiled
 
 
-def sparing_outputs(device: torch.device) -> contextlib.AbstractContextManager[object]:
+def preserving_graph_outputs(device: torch.device) -> contextlib.AbstractContextManager[object]:
     """A context in which the script's compiled code runs eagerly if it might end the life of outputs on `device`."""
     trees = sys.modules.get("torch._inductor.cudagraph_trees")
     if trees is None or device.type != "cuda" or torch.compiler.is_compiling():

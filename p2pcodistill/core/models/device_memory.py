@@ -9,7 +9,7 @@ from torch import Tensor
 from p2pcodistill.core.distributed.gpu_memory import spare_bytes
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.copying import device_of
-from p2pcodistill.core.models.halving import Halves, may_be_halved, saved_bytes
+from p2pcodistill.core.models.half_precision import HalfPrecisionWeights, autocast_matrices, saved_bytes
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.models.precision import Precision
 from p2pcodistill.errors import ConfigError, NoRoomError
@@ -37,14 +37,16 @@ def require_device_memory(
 ) -> None:
     """Raise ConfigError if so many teachers cannot fit beside the student. A site that `averages` cannot lower their
     precision. If it `halves` what autocast may cast, that is taken to succeed. A model on several devices is not judged."""
-    if num_teachers and (spare := spare_beside(part)) is not None:
-        saved = saved_bytes(may_be_halved(part).values()) if halves else 0
+    if num_teachers and (spare := free_memory_beside(part)) is not None:
+        saved = saved_bytes(autocast_matrices(part).values()) if halves else 0
         needed = num_teachers * (teacher_bytes(part, precision) - saved)
-        require_room(part, needed, spare, averages=averages)
+        require_free_memory(part, needed, spare, averages=averages)
 
 
-def require_room(part: ModelPart, needed_bytes: int, spare: int | None, *, averages: bool = False) -> None:
-    """Raise ConfigError if teachers need more than is `spare_beside` the student."""
+def require_free_memory(
+    part: ModelPart, needed_bytes: int, spare: int | None, *, averages: bool = False
+) -> None:
+    """Raise ConfigError if teachers need more than is `free_memory_beside` the student."""
     if spare is not None and needed_bytes > spare:
         first = (
             "choose a topology with fewer neighbours"
@@ -57,34 +59,34 @@ def require_room(part: ModelPart, needed_bytes: int, spare: int | None, *, avera
         )
 
 
-def spare_beside(part: ModelPart) -> int | None:
+def free_memory_beside(part: ModelPart) -> int | None:
     """The bytes that its training leaves of its GPU; None if it has none, or several."""
     devices = {parameter.device for parameter in part.module.parameters()}
     return spare_bytes(*devices) if len(devices) == 1 else None
 
 
-def has_room(part: ModelPart, num_bytes: int) -> bool:
+def has_free_memory(part: ModelPart, num_bytes: int) -> bool:
     """Whether so many more bytes may fit beside the training of `part`, so that the next step does not lack them."""
-    return (spare := spare_beside(part)) is None or num_bytes <= spare
+    return (spare := free_memory_beside(part)) is None or num_bytes <= spare
 
 
-class HalvedRoom:
+class HalfPrecisionBudget:
     """Keeps halved teachers within what the `student` has left of its GPU, when some of their matrices have to be widened.
     All `ranks` make it together, before any teacher, and come to the same verdicts."""
 
     def __init__(self, student: ModelPart, ranks: Ranks, *, halves: bool) -> None:
         self._student, self._spare_bytes = student, _UNLIMITED_BYTES
         if halves:
-            spare = spare_beside(student)
+            spare = free_memory_beside(student)
             self._spare_bytes = ranks.min_max(_UNLIMITED_BYTES if spare is None else spare)[0]
-        self._halves: dict[str, Halves] = {}
+        self._halves: dict[str, HalfPrecisionWeights] = {}
         self._wide_bytes = 0
         self._claimed_bytes: dict[str, int] = {}
         """By teacher: what the checkpoint that has last been accepted will add once it is loaded."""
 
-    def halve(self, name: str, part: ModelPart) -> Halves:
+    def halve(self, name: str, part: ModelPart) -> HalfPrecisionWeights:
         """Halve the new teacher with this `part`, and count it."""
-        halves = self._halves[name] = Halves(part)
+        halves = self._halves[name] = HalfPrecisionWeights(part)
         self._wide_bytes += teacher_bytes(part, "float32") + halves.saved_bytes()
         return halves
 
@@ -110,9 +112,9 @@ class HalvedRoom:
         """The checkpoint has been loaded, or another has taken its place."""
         self._claimed_bytes.pop(name, None)
 
-    def keep_only(self, teachers: Collection[Halves], names: Collection[str]) -> None:
+    def keep_only(self, teachers: Collection[HalfPrecisionWeights], names: Collection[str]) -> None:
         """Widen all other matrices of these `teachers` for good. Raises TeachersTooLargeError if they do not fit."""
         if more_bytes := sum(each.saved_bytes(but=names) for each in teachers):
-            require_room(self._student, self._needed_bytes + more_bytes, self._spare_bytes)
+            require_free_memory(self._student, self._needed_bytes + more_bytes, self._spare_bytes)
         for each in teachers:
             each.keep_only(names)

@@ -8,7 +8,7 @@ from typing import Any, TypeAlias
 
 from torch import Tensor, nn
 
-from p2pcodistill.core.models.subclasses import plain
+from p2pcodistill.core.models.subclasses import strip_metadata
 
 State: TypeAlias = Any
 """What a model carries from one batch to the next: tensors in (named) tuples, lists and dicts, or None."""
@@ -22,14 +22,14 @@ def forward_stateless(model: nn.Module, inputs: Any, state: State) -> tuple[Tens
     state. The model may also return them beside a loss, or under the key `logits`."""
     output: Any = model(*inputs) if isinstance(inputs, tuple) else model(inputs)
     if isinstance(output, Mapping):
-        return plain(output.get("logits", output)), None
+        return strip_metadata(output.get("logits", output)), None
     if isinstance(output, tuple | list):
         others = [
             part for part in output if not (part is None or (isinstance(part, Tensor) and not part.ndim))
         ]
         if len(others) == 1:  # anything more may be a state, which only the script's own `forward` can carry
-            return plain(others[0]), None
-    return plain(output), None
+            return strip_metadata(others[0]), None
+    return strip_metadata(output), None
 
 
 def map_tensors(function: Callable[[Tensor], Tensor], state: State) -> State:

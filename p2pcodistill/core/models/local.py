@@ -104,7 +104,7 @@ def is_small_buffer(buffer: Tensor) -> bool:
     return buffer.layout == torch.strided and buffer.nbytes < SMALL_BUFFER_BYTES
 
 
-class LentTensors:
+class SharedLocalTensors:
     """Lets the frozen `copy` of a model compute with the tensors of `student` that have these `names`.
 
     Parameters lie in the student's own memory, so they take none, and follow each update at once. Those that are sharded,

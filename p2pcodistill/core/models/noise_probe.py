@@ -25,7 +25,7 @@ _INDEXING = ("gather", "scatter", "index_select", "index_add")
 
 
 @contextlib.contextmanager
-def guessing(model: nn.Module, sign: int, note_loss: Callable[[Tensor], None]) -> Iterator[None]:
+def injecting_noise(model: nn.Module, sign: int, note_loss: Callable[[Tensor], None]) -> Iterator[None]:
     """Let `model` guess, with noise of this `sign`. `note_loss` sees what loss functions return, and the tensors
     that become numbers."""
 

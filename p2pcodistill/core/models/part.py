@@ -25,10 +25,10 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.utils.parametrize import ParametrizationList
 
 from p2pcodistill.core.checkpoint.base_tag import BaseTag
-from p2pcodistill.core.checkpoint.codec.decoder import worth_cutting
+from p2pcodistill.core.checkpoint.codec.decoder import can_decode_shard
 from p2pcodistill.core.checkpoint.snapshot import (
     FROZEN,
-    Modules,
+    ModuleIndex,
     Schema,
     Snapshot,
     copy_state,
@@ -38,9 +38,9 @@ from p2pcodistill.core.checkpoint.snapshot import (
     read_state,
     unwrap,
 )
+from p2pcodistill.core.distributed.full_tensors import LazyFullTensor, gather_to_rank0
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.distributed.shards import Cut, cut_like, cut_of, full_tensor, to_local
-from p2pcodistill.core.distributed.whole import Whole, gathered
+from p2pcodistill.core.distributed.shards import Cut, full_tensor, local_shard_like, shard_slices, to_local
 from p2pcodistill.core.models.copying import copy_frozen, in_training_mode
 from p2pcodistill.core.models.frozen import describe_frozen
 from p2pcodistill.core.models.garbage import without_collections
@@ -52,7 +52,7 @@ from p2pcodistill.core.models.local import (
     is_small_buffer,
 )
 from p2pcodistill.core.models.sharding import copy_sharded, has_shards, make_like, reshard
-from p2pcodistill.core.models.subclasses import plain
+from p2pcodistill.core.models.subclasses import strip_metadata
 from p2pcodistill.core.words import some_of
 from p2pcodistill.errors import ConfigError
 
@@ -78,7 +78,7 @@ class _Found:
     """What is known of a part, as long as it `is_open`."""
 
     is_open: bool = False
-    modules: Modules | None = None
+    modules: ModuleIndex | None = None
     snapshot: Snapshot | None = None
 
 
@@ -241,24 +241,24 @@ class ModelPart:
         """Of each of these whole tensors, the part that is this rank's. Those in `but` are such parts already."""
         own = self._state() if self.is_sharded else {}
         for name, tensor in tensors.items():
-            yield name, tensor if name in but else cut_like(tensor, own.get(name))
+            yield name, tensor if name in but else local_shard_like(tensor, own.get(name))
 
     def cuts(self) -> dict[str, Cut]:
         """Where this rank's shards lie in those large tensors of a checkpoint of which it needs no more."""
         tensors = self.read().tensors if self.is_sharded else {}
-        cuts = {name: cut_of(tensor) for name, tensor in tensors.items() if worth_cutting(tensor)}
+        cuts = {name: shard_slices(tensor) for name, tensor in tensors.items() if can_decode_shard(tensor)}
         return {name: cut for name, cut in cuts.items() if cut is not None}
 
-    def _modules(self) -> Modules:
+    def _modules(self) -> ModuleIndex:
         if self.is_sharded:
             reshard(self.module)
-        modules = self._found.modules or Modules(self.module)
+        modules = self._found.modules or ModuleIndex(self.module)
         if self._found.is_open:
             self._found.modules = modules
         return modules
 
-    def _state(self, modules: Modules | None = None, *, keep_vars: bool | None = False) -> dict[str, Any]:
-        """See `Modules.state`."""
+    def _state(self, modules: ModuleIndex | None = None, *, keep_vars: bool | None = False) -> dict[str, Any]:
+        """See `ModuleIndex.state`."""
         modules = modules or self._modules()
         if self.names is None:
             state = modules.state(keep_vars=keep_vars)
@@ -266,7 +266,7 @@ class ModelPart:
             own = ((name, each) for name, each in modules.tensors() if name in self.names)
             state = {name: each if keep_vars else each.detach() for name, each in own}
         is_plain = {*map(type, state.values())} <= {Tensor, nn.Parameter}
-        return state if is_plain else {name: plain(each) for name, each in state.items()}
+        return state if is_plain else {name: strip_metadata(each) for name, each in state.items()}
 
     def read(self, step: int = 0) -> Snapshot:
         """A snapshot with the module's own tensors instead of copies. Raises like `checkpoint.snapshot.take_snapshot`."""
@@ -289,14 +289,14 @@ class ModelPart:
         return copy_state(self.read(step), on_device=on_device)
 
     @contextlib.contextmanager
-    def gathered(self, ranks: Ranks) -> Iterator[dict[str, Whole] | None]:
+    def gathered(self, ranks: Ranks) -> Iterator[dict[str, LazyFullTensor] | None]:
         """On every rank: the module's tensors of this part for rank 0, sorted by name; see `whole.gathered`. Tied ones come
         once."""
         with in_training_mode(self.module):
             tensors = {name: each for name, each in self.tensors().items() if isinstance(each, Tensor)}
             with contextlib.suppress(ConfigError):  # a model that cannot travel can still be tested
                 tensors = {name: each for name, each in self.read().tensors.items() if name in tensors}
-            with gathered(ranks, {name: tensors[name] for name in sorted(tensors)}) as wholes:
+            with gather_to_rank0(ranks, {name: tensors[name] for name in sorted(tensors)}) as wholes:
                 yield wholes
 
     def help_with_snapshot(self) -> None:
@@ -315,8 +315,8 @@ class ModelPart:
 
     def copy(self, shard_dtype: torch.dtype | None = None, *, lent: Collection[Tensor] = ()) -> ModelPart:
         """The same part of a frozen copy, which shares with this module what is frozen and does not travel. A sharded one
-        keeps its own matrices in `shard_dtype`. `local.LentTensors` lets it follow the local tensors. It need not have
-        memory of its own for those that are `lent`."""
+        keeps its own matrices in `shard_dtype`. `local.SharedLocalTensors` lets it follow the local tensors. It need not
+        have memory of its own for those that are `lent`."""
         reshard(self.module)
         if self.make_copy is not None:
             return self._in(make_like(self.module, self.make_copy))

@@ -20,7 +20,7 @@ def has_metadata(value: object) -> bool:
     return is_stored and not nn.parameter.is_lazy(value)
 
 
-def plain[T](value: T) -> T:
+def strip_metadata[T](value: T) -> T:
     """`value` without its metadata, in the same memory and graph. What has none is returned as it is."""
     if not has_metadata(value):
         return value
@@ -36,7 +36,11 @@ def with_metadata_of(original: Tensor, tensor: Tensor) -> Tensor:
     return tensor
 
 
-def call_plainly(function: Callable[..., Any], *arguments: Any) -> Any:
+def call_and_strip_metadata(function: Callable[..., Any], *arguments: Any) -> Any:
     """What a script's `forward` or `criterion` returns, with plain logits or a plain loss."""
     result = function(*arguments)
-    return (plain(result[0]), *result[1:]) if isinstance(result, tuple | list) else plain(result)
+    return (
+        (strip_metadata(result[0]), *result[1:])
+        if isinstance(result, tuple | list)
+        else strip_metadata(result)
+    )

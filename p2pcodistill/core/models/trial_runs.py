@@ -19,7 +19,7 @@ _PASSING_TEXTS = (
 )
 
 
-def may_pass(error: Exception) -> bool:
+def is_transient_error(error: Exception) -> bool:
     """Whether this may not happen again after a restart, because the script is not at fault."""
     of_device = isinstance(error, RuntimeError) and any(text in str(error) for text in _PASSING_TEXTS)
     return of_device or isinstance(error, _PASSING)
@@ -31,7 +31,7 @@ def in_one_line(error: Exception) -> str:
     return f"{type(error).__name__}: {reason}"
 
 
-def functions_behind(result: Tensor, given: list[Tensor]) -> Iterator[torch.autograd.graph.Node]:
+def autograd_nodes_between(result: Tensor, given: list[Tensor]) -> Iterator[torch.autograd.graph.Node]:
     """The autograd graph from `result` back to the `given` tensors."""
     waiting, seen = [result.grad_fn], {tensor.grad_fn for tensor in given}
     while waiting:

@@ -17,7 +17,7 @@ from torch.nn.modules.batchnorm import _NormBase
 from torch.nn.modules.loss import _Loss
 from torch.utils.hooks import RemovableHandle
 
-from p2pcodistill.core.checkpoint.stacks import alike, stack
+from p2pcodistill.core.checkpoint.stacks import stack, stackable_groups
 from p2pcodistill.core.models.copying import buffers_of
 from p2pcodistill.core.models.part import ModelPart
 
@@ -26,7 +26,7 @@ _WATCHED_UPDATES = 3
 """Two changes in a row lie between the ends of so many."""
 
 
-class Turns:
+class UpdateRecency:
     """When each tensor has had its turn. A generator may only have one in every fifth update."""
 
     def __init__(self) -> None:
@@ -66,7 +66,7 @@ class _Window:
     always_changed: Tensor | bool = True
 
 
-class Updates:
+class TrainedTensorDetector:
     """What the updates of one rank do to `part`. Only `take_steady` waits for the device."""
 
     def __init__(self, part: ModelPart) -> None:
@@ -92,7 +92,7 @@ class Updates:
         }
         self._in_this_update: set[str] = set()
         self._hooks = {name: self._await_gradient(name) for name in self._weights}
-        self._switched_on = Turns()
+        self._switched_on = UpdateRecency()
         self._window: _Window | None = None
         self._complete: list[_Window] = []
 
@@ -173,7 +173,7 @@ def checksums(tensors: Mapping[str, Tensor]) -> tuple[list[str], Tensor]:
     device."""
     if not tensors:
         return [], torch.zeros(0, dtype=torch.int64, device="cpu")
-    groups, sums = alike(tensors), list[Tensor]()
+    groups, sums = stackable_groups(tensors), list[Tensor]()
     for names in groups:
         values = stack(tensors, names)
         bits = (values if values.ndim > 1 else values[:, None]).view(_INTEGERS[values.itemsize])

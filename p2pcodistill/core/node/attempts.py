@@ -12,7 +12,7 @@ from p2pcodistill.errors import RunFolderError
 _FILE = "attempt.json"
 
 
-class Attempts:
+class AttemptCounter:
     """The attempts in the open run folder `folder`. Raises RunFolderError if its record is damaged."""
 
     def __init__(self, folder: RunPaths) -> None:

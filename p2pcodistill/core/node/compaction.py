@@ -7,9 +7,9 @@ import itertools
 from collections.abc import Collection, Iterable
 from dataclasses import replace
 
-from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED, Index, num_covered, tail_start
+from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED, LogCoverage, num_covered, tail_start
 from p2pcodistill.core.checkpoint.manifest import Manifest, Version
-from p2pcodistill.core.checkpoint.store.backend import Frame
+from p2pcodistill.core.checkpoint.store.backend import FrameRecord
 from p2pcodistill.core.checkpoint.store.store import AnyStore
 from p2pcodistill.errors import MalformedError
 
@@ -21,13 +21,13 @@ class Compaction:
         self._site = site
         self._store = store
         self._last_number = max((each.version.incarnation for each in self._frames()), default=0)
-        self._indexed: tuple[Frame, Index] | None = None
+        self._indexed: tuple[FrameRecord, LogCoverage] | None = None
         self.pinned: dict[str, Collection[str]] = {}
         """The ids of the frames that each peer is fetching, which outlast a newer checkpoint."""
         self.offers_all = bool(store.chain(FETCHED))
         """Whether the ranks want another sum, to which any frame of the logs may lead."""
 
-    def _frames(self) -> list[Frame]:
+    def _frames(self) -> list[FrameRecord]:
         return [*self._store.frames(CHECKPOINT), *self._store.frames(FETCHED)]
 
     @property
@@ -36,11 +36,11 @@ class Compaction:
         return all(each.log_length for each in self._store.chain(self._site)[-1:])
 
     @property
-    def index(self) -> Index | None:
+    def index(self) -> LogCoverage | None:
         """That of the stored checkpoint; None if there is none."""
         return self.index_of(CHECKPOINT)
 
-    def index_of(self, origin: str) -> Index | None:
+    def index_of(self, origin: str) -> LogCoverage | None:
         """The same for either origin of checkpoints."""
         if not (chain := self._store.chain(origin)):
             return None
@@ -48,7 +48,7 @@ class Compaction:
             self._indexed = None
             with contextlib.suppress(MalformedError, OSError):
                 data = self._store.read_chunk(chain[-1].signed.frame_id, 0)
-                self._indexed = chain[-1], Index.decode(data or b"")
+                self._indexed = chain[-1], LogCoverage.decode(data or b"")
         return self._indexed and self._indexed[1]
 
     @property
@@ -81,7 +81,7 @@ class Compaction:
         self._last_number += 1
         return self._last_number
 
-    def uncovered(self, origin: str, log: tuple[Frame, ...]) -> tuple[Frame, ...]:
+    def uncovered(self, origin: str, log: tuple[FrameRecord, ...]) -> tuple[FrameRecord, ...]:
         """What the ranks need of a `log` beside the checkpoint. They may have to take back any of their own frames."""
         if origin == self._site or self.offers_all or (index := self.index) is None:
             return log
@@ -99,7 +99,7 @@ class Compaction:
                 beginnings = [position for position, frame in enumerate(covered) if frame.base is None]
                 self._remove(covered[: max([tail_start(log, max(1, own[-1].log_length)), *beginnings])])
 
-    def _remove(self, frames: Iterable[Frame]) -> None:
+    def _remove(self, frames: Iterable[FrameRecord]) -> None:
         self._store.remove([each.signed.frame_id for each in frames])
 
 

@@ -12,7 +12,7 @@ from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.core.telemetry.training_events import WarningWithdrawn, WorkerWarned
 
 
-class FullLog:
+class FullDiskTolerance:
     """Takes the errors of `events`, and passes those on to `fail` that the node cannot wait out."""
 
     def __init__(self, events: EventLog, state: CoreState, fail: Callable[[OSError], None]) -> None:

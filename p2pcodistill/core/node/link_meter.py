@@ -1,7 +1,7 @@
 """What the links to the neighbours can carry, in both directions, and what this means for this site's own frames.
 
 Downloads are measured by gossip's windows, uploads by the transport's receipts. Frames are made for the best rate within the
-last seconds of traffic, because an idle link has not become slower. Configured caps are treated like links. `Measurements`
+last seconds of traffic, because an idle link has not become slower. Configured caps are treated like links. `LinkReporter`
 writes to the event log what transfers have really achieved.
 """
 
@@ -223,7 +223,7 @@ def _mbit(rate_bytes_per_s: float | None) -> float | None:
     return None if rate_bytes_per_s is None else round(rate_bytes_per_s / BYTES_PER_MBIT, 3)
 
 
-class Measurements:
+class LinkReporter:
     """Writes how much has moved and what the links carry, whenever there is something new."""
 
     def __init__(self, world: World, links: LinkMeter) -> None:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 
-from p2pcodistill.core.checkpoint.ages import AgeClock
 from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES, cheapest_path
-from p2pcodistill.core.checkpoint.manifest import Part, SignedManifest, Version
-from p2pcodistill.core.checkpoint.offer import Offer
-from p2pcodistill.core.checkpoint.store.backend import Frame
+from p2pcodistill.core.checkpoint.manifest import FramePart, SignedManifest, Version
+from p2pcodistill.core.checkpoint.offer import CheckpointOffer
+from p2pcodistill.core.checkpoint.store.backend import FrameRecord
 from p2pcodistill.core.checkpoint.store.store import AnyStore
+from p2pcodistill.core.checkpoint.version_ages import VersionAges
 from p2pcodistill.core.group.link_messages import ChainBroken, VersionKnown
 
 _NUM_OFFERS_KEPT = 2
@@ -20,7 +20,7 @@ _MAX_VERSIONS_KNOWN = 32
 """The versions kept of each teacher: all of them go into one message."""
 
 
-class Offers:
+class TeacherOffers:
     """Begins with what `store` has of `teachers`. Other origins, whose frames are only relayed, are ignored.
 
     For a global model, the site itself is among the `teachers`: its ranks read what they have published. Only they are told
@@ -34,17 +34,17 @@ class Offers:
         clock: Callable[[], float],
         *,
         steps_of_frames: bool,
-        needed: Callable[[str, tuple[Frame, ...]], tuple[Frame, ...]],
+        needed: Callable[[str, tuple[FrameRecord, ...]], tuple[FrameRecord, ...]],
     ) -> None:
         self._needed = needed
         self._store, self._steps_of_frames = store, steps_of_frames
-        self._offered: dict[str, list[tuple[Frame, ...]]] = {teacher: [] for teacher in teachers}
-        self._ages = AgeClock(clock, max_versions=_MAX_VERSIONS_KNOWN)
+        self._offered: dict[str, list[tuple[FrameRecord, ...]]] = {teacher: [] for teacher in teachers}
+        self._ages = VersionAges(clock, max_versions=_MAX_VERSIONS_KNOWN)
         for teacher in teachers:
             if offer := self.extend(teacher):
                 self._ages.hear({teacher: offer.version})
 
-    def extend(self, teacher: str) -> Offer | None:
+    def extend(self, teacher: str) -> CheckpointOffer | None:
         """Put the stored chain of `teacher` on offer; None if there is none, or if it only has initial weights."""
         chain = self._store.chain(teacher)
         if not chain or chain[-1].signed.manifest.start_footer_bytes:
@@ -52,13 +52,13 @@ class Offers:
         if chain[-1].log_length:
             chain = self._needed(teacher, chain)
         offer = self._describe(chain)
-        if len(chain) > MAX_CHAIN_FRAMES and chain[-1].part is Part.WHOLE and not self._steps_of_frames:
+        if len(chain) > MAX_CHAIN_FRAMES and chain[-1].part is FramePart.WHOLE and not self._steps_of_frames:
             return None  # the ranks would pass all of it on to each other
         self._offered[teacher] = [*self._offered.get(teacher, ()), chain][-_NUM_OFFERS_KEPT:]
         self._ages.forget(teacher, offer.version)
         return offer
 
-    def up_to(self, fragment: SignedManifest) -> Offer | None:
+    def up_to(self, fragment: SignedManifest) -> CheckpointOffer | None:
         """The stored chain that ends with this `fragment` of a teacher, if the ranks may decode it before its record.
 
         A copy is left out: the ranks write it from the version that it repeats, which they have to keep until then."""
@@ -68,7 +68,7 @@ class Offers:
         chain = cheapest_path(self._store.frames(origin), None, fragment.version)
         return self._describe(chain) if chain else None
 
-    def renew_logs(self) -> list[Offer]:
+    def renew_logs(self) -> list[CheckpointOffer]:
         """Another part of each log is needed. Returns the offers that begin earlier than before."""
         renewed = []
         for origin, chains in self._offered.items():
@@ -77,7 +77,7 @@ class Offers:
                 renewed.append(offer)
         return renewed
 
-    def _describe(self, chain: Sequence[Frame]) -> Offer:
+    def _describe(self, chain: Sequence[FrameRecord]) -> CheckpointOffer:
         offer = self._store.medium.describe(chain)
         if chain[-1].log_length:
             return replace(offer, is_log=True)
@@ -91,15 +91,15 @@ class Offers:
         if origin in self._offered:
             self._offered[origin].clear()
 
-    def hear(self, origin: str, version: Version, stride: int, part: Part) -> VersionKnown | None:
+    def hear(self, origin: str, version: Version, stride: int, part: FramePart) -> VersionKnown | None:
         """Note that `origin` has announced a frame. Returns what the ranks are told of it, if anything."""
-        if origin not in self._offered or (part is Part.FRAGMENT and not self._steps_of_frames):
+        if origin not in self._offered or (part is FramePart.FRAGMENT and not self._steps_of_frames):
             return None
         told = Version(version.incarnation, self._told_step(version.step, stride))
         self._ages.hear({origin: told})
         return VersionKnown(origin, *told)
 
-    def newest(self) -> tuple[Offer, ...]:
+    def newest(self) -> tuple[CheckpointOffer, ...]:
         """The newest checkpoint of each teacher, to offer to ranks that have just joined."""
         return tuple(self._describe(chains[-1]) for chains in self._offered.values() if chains)
 

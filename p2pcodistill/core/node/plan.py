@@ -10,7 +10,7 @@ from typing import Any
 
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.config.proxy import choose_proxy
-from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.config.roster import MemberStatus
 from p2pcodistill.core.config.site import (
     CoreConfig,
     CoreSpec,
@@ -39,7 +39,7 @@ from p2pcodistill.core.topology.named import plain_names
 from p2pcodistill.core.transport.base import check_address, is_loopback, split_address
 from p2pcodistill.core.transport.dialling import PeerEndpoint
 from p2pcodistill.core.transport.shaper import BYTES_PER_MBIT, UploadCaps
-from p2pcodistill.core.transport.zeromq import Detours
+from p2pcodistill.core.transport.zeromq import RelayRoutes
 from p2pcodistill.errors import ConfigError, TopologyError
 
 UNKNOWN_MODEL = bytes(MODEL_DIGEST_BYTES)
@@ -116,7 +116,7 @@ class CorePlan[ConfigT: CoreConfig]:
         self.revocable_students = self.training_members if config.may_gain_members else self.students
         """All members keep this site's frames from those of these that it revokes. A new member can make any member that
         trains a student, and other sites may hear of the new member first."""
-        gone = roster.having(Status.REVOKED, Status.RETIRED)
+        gone = roster.having(MemberStatus.REVOKED, MemberStatus.RETIRED)
         self.neighbours = self.topology.neighbours_past(config.name, gone) if trains else roster.placed
         self.relays = (
             () if config.only_relays else tuple(dict.fromkeys((*config.relays, *config.relay_members)))
@@ -124,7 +124,7 @@ class CorePlan[ConfigT: CoreConfig]:
         partners = (*self.neighbours, *(() if config.only_tests else config.testing_members))
         # Any member may connect to this site to use it as a relay, but it only dials its partners and its own relays.
         self.dialled = tuple(dict.fromkeys((*partners, *self.relays)))
-        self.detours = Detours() if config.only_relays else Detours(config.relay_members, partners)
+        self.detours = RelayRoutes() if config.only_relays else RelayRoutes(config.relay_members, partners)
         password_file = config.proxy_password_file and (base_folder / config.proxy_password_file).absolute()
         self.proxy = choose_proxy(config.proxy, password_file, config.no_proxy, os.environ)
         self.endpoints = {

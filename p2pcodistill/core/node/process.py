@@ -1,9 +1,9 @@
-"""A real node: one asyncio process, which runs a `Site` on this machine's clock, sockets and disk.
+"""A real node: one asyncio process, which runs a `SiteRuntime` on this machine's clock, sockets and disk.
 
 It opens them, calls the site whenever something has arrived or is due, runs the workers, and has one TaskGroup and one
 shutdown path: when the workers have finished, it lingers and leaves.
 
-The node knows no feature by name. It is given `Features`, most of which are services (`service.py`).
+The node knows no feature by name. It is given `NodeFeatures`, most of which are services (`service.py`).
 
 If the members change, the node ends in the same orderly way, and its `successor` takes over in the same process.
 So whatever follows from the members is worked out in one place, at the start.
@@ -25,9 +25,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, TypeAlias
 
-from p2pcodistill.core.checkpoint.store import room
+from p2pcodistill.core.checkpoint.store import quota
 from p2pcodistill.core.checkpoint.store.store import FrameStore
-from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.config.roster import MemberStatus
 from p2pcodistill.core.config.site import CoreConfig
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip.finished_run import leaves_weights
@@ -42,13 +42,13 @@ from p2pcodistill.core.group.link_messages import (
     ReferenceReady,
     Welcome,
 )
-from p2pcodistill.core.node.full_log import FullLog
+from p2pcodistill.core.node.full_log import FullDiskTolerance
 from p2pcodistill.core.node.linger import linger, wait_until, wait_until_delivered
 from p2pcodistill.core.node.membership.former_keys import FormerKeys
 from p2pcodistill.core.node.membership.trust import Trust
 from p2pcodistill.core.node.plan import CorePlan
 from p2pcodistill.core.node.service import Service, ServiceFactory
-from p2pcodistill.core.node.site import TICK_S, Site
+from p2pcodistill.core.node.site import TICK_S, SiteRuntime
 from p2pcodistill.core.node.workers.absent import NoWorkers
 from p2pcodistill.core.node.workers.base import NodeHooks, RankNews, Workers
 from p2pcodistill.core.node.workers.launched import LaunchedWorkers
@@ -99,8 +99,8 @@ RESTARTING = Outcome("restarting", 1)
 
 
 @dataclass(frozen=True)
-class Features[ConfigT: CoreConfig, StateT: CoreState]:
-    """What a node is given of the features. `Features(CorePlan, CoreState)` is the core alone."""
+class NodeFeatures[ConfigT: CoreConfig, StateT: CoreState]:
+    """What a node is given of the features. `NodeFeatures(CorePlan, CoreState)` is the core alone."""
 
     plan_type: type[CorePlan[ConfigT]]
     state_type: type[StateT]
@@ -116,7 +116,7 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
         config: ConfigT,
         *,
         base_folder: Path,
-        features: Features[ConfigT, StateT],
+        features: NodeFeatures[ConfigT, StateT],
         subscriber: Callable[[Record], None] | None = None,
         reload: Callable[[], ConfigT] | None = None,
         has_trained: bool = False,
@@ -153,7 +153,7 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
             self._folder.store,
             site=config.name,
             keys=plan.keys,
-            max_bytes=room.cap_bytes(config.max_frame_bytes, len(plan.teachers)),
+            max_bytes=quota.cap_bytes(config.max_frame_bytes, len(plan.teachers)),
             former_keys=plan.roster.former_keys,
         )
         self.state = read_state_of(self._folder.events, features.state_type)
@@ -164,7 +164,7 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
             *([subscriber] if subscriber else []),
             recap=lambda: saved(self.state),
         )
-        self._full_log, self._runs_workers = FullLog(self._events, self.state, self._fail), False
+        self._full_log, self._runs_workers = FullDiskTolerance(self._events, self.state, self._fail), False
         self._stop = stop or StopSwitch(self._events)
         self._stop.serve(self._events)
         hooks = NodeHooks(
@@ -196,7 +196,7 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
             self._events.write,
             verify=keys.verify,
         )
-        self._site = Site(role, world, self._services, StatementStore(self._folder.store))
+        self._site = SiteRuntime(role, world, self._services, StatementStore(self._folder.store))
         if config.only_relays:
             self._transport.serve_as_relay(role.caps, self._site.uploads.is_asked)
         self.trust = Trust(
@@ -483,7 +483,7 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
 
     def _is_needed_as_relay(self) -> bool:
         """A relay is needed until all sites have finished and left, also before a restart of this node."""
-        gone = self.trust.roster.having(Status.REVOKED, Status.RETIRED)
+        gone = self.trust.roster.having(MemberStatus.REVOKED, MemberStatus.RETIRED)
         return not self.state.peers.finished.union(gone).issuperset(self._plan.neighbours)
 
     async def _begin_launch(self) -> None:
@@ -492,7 +492,7 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
             leftover.unlink()
 
     def _welcome(self) -> Welcome:
-        void = self.trust.roster.having(Status.KEYLESS, Status.REVOKED)
+        void = self.trust.roster.having(MemberStatus.KEYLESS, MemberStatus.REVOKED)
         offers = self._site.offers
         known = (*offers.known(), *offers.loose(self._site.role.name))
         finished = self._site.run_finished(self.state.refused_step)

@@ -14,13 +14,13 @@ from p2pcodistill.core.config.site import CoreConfig
 from p2pcodistill.core.telemetry.state.site import CoreState
 
 if TYPE_CHECKING:
-    from p2pcodistill.core.config.roster import Status
+    from p2pcodistill.core.config.roster import MemberStatus
     from p2pcodistill.core.gossip import events as gossip
     from p2pcodistill.core.gossip.messages import ServiceMessage, ServicePiece
     from p2pcodistill.core.gossip.statements import Topic
     from p2pcodistill.core.group.link_messages import RankMessage
     from p2pcodistill.core.node.process import Node
-    from p2pcodistill.core.node.site import Site
+    from p2pcodistill.core.node.site import SiteRuntime
     from p2pcodistill.core.telemetry.event import Event
     from p2pcodistill.core.transport.base import Rejected
 
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 class Service[ConfigT: CoreConfig, StateT: CoreState]:
     """One feature's part of a node. Every hook does nothing unless a service overrides it."""
 
-    site: Site
+    site: SiteRuntime
 
     @property
     def topics(self) -> Mapping[str, Topic]:
@@ -36,9 +36,10 @@ class Service[ConfigT: CoreConfig, StateT: CoreState]:
         return {}
 
     # --- called by the site, in real and in virtual time -------------------------------------------------------------
-    # The site holds its lock during these coroutines. So they run one at a time, and call `Site.feed_locked`, not `feed`.
+    # The site holds its lock during these coroutines. So they run one at a time, and call `SiteRuntime.feed_locked`, not
+    # `feed`.
 
-    def attach(self, site: Site) -> None:
+    def attach(self, site: SiteRuntime) -> None:
         """The site has been made. This comes before the other hooks of this group."""
         self.site = site
 
@@ -51,13 +52,15 @@ class Service[ConfigT: CoreConfig, StateT: CoreState]:
     async def observe(self, event: Event) -> None:
         """Gossip has reported `event`, for example that a peer has connected."""
 
-    async def change_status(self, member: str, status: Status) -> None:
+    async def change_status(self, member: str, status: MemberStatus) -> None:
         """`member` has this `status` from now on."""
 
     async def hear_ranks(self, message: RankMessage) -> None:
         """Rank 0 has sent a message that the node itself has no use for."""
 
-    async def hear_peer(self, peer: str, message: ServiceMessage | ServicePiece) -> list[gossip.Event] | None:
+    async def hear_peer(
+        self, peer: str, message: ServiceMessage | ServicePiece
+    ) -> list[gossip.ProtocolEvent] | None:
         """Take a message of `peer`, and return the events that gossip has to hear of; None if this service takes none.
 
         These messages name no service, so they go to the first service of a node that takes them."""

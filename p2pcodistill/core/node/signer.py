@@ -31,8 +31,8 @@ from p2pcodistill.core.checkpoint.manifest import (
     DEFAULT_CHUNK_BYTES,
     MAX_CREDIBLE_INCARNATION,
     MIN_CHUNK_BYTES,
+    FramePart,
     Manifest,
-    Part,
     SignedManifest,
     Version,
     digest_chunks,
@@ -43,8 +43,8 @@ from p2pcodistill.core.checkpoint.manifest import (
 from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES
 from p2pcodistill.core.gossip.role import Role
 from p2pcodistill.core.group.link_messages import GUESS, FrameReady, FrameTaken, ReferenceReady
-from p2pcodistill.core.node.copies import Copies
-from p2pcodistill.core.node.starts import Starts
+from p2pcodistill.core.node.local_init import LocalInitialWeights
+from p2pcodistill.core.node.local_keyframes import LocalKeyframes
 from p2pcodistill.core.node.world import World
 from p2pcodistill.core.runfolder import is_full_disk
 from p2pcodistill.core.telemetry.node_events import FramePublished, Refused
@@ -79,8 +79,8 @@ class Signer:
         gossip_lock: asyncio.Lock,
         announce: Callable[[SignedManifest], Awaitable[None]],
         chunk_bytes: Callable[[int], int],
-        copies: Copies,
-        starts: Starts,
+        copies: LocalKeyframes,
+        starts: LocalInitialWeights,
         keep_checkpoint: Callable[[Manifest, Path | bytes], Awaitable[None]],
     ) -> None:
         self._keep_checkpoint = keep_checkpoint
@@ -210,7 +210,7 @@ class Signer:
             chunk_bytes = min(chunk_bytes, max(MIN_CHUNK_BYTES, num_bytes // _MAX_SMALL_CHUNKS))
         if ready.codec.startswith(CHECKPOINT):
             chunk_bytes = PIECE_BYTES
-        elif Part.FRAGMENT in ready.codec.split(" "):  # the manifests of a long chain have a cap
+        elif FramePart.FRAGMENT in ready.codec.split(" "):  # the manifests of a long chain have a cap
             chunk_bytes = max(chunk_bytes, min(DEFAULT_CHUNK_BYTES, num_bytes // _MAX_SMALL_CHUNKS))
         syncing = aside(medium.sync_source, source)
         try:
@@ -240,7 +240,7 @@ class Signer:
         self._is_chain_doubted &= base is not None
         manifest = signed.manifest
         step, sizes = version.step // manifest.stride, (manifest.num_bytes, manifest.num_fp16_bytes)
-        is_fragment, is_start = signed.part is Part.FRAGMENT, bool(manifest.start_footer_bytes)
+        is_fragment, is_start = signed.part is FramePart.FRAGMENT, bool(manifest.start_footer_bytes)
         self._world.report(
             FramePublished(version.incarnation, step, manifest.kind, *sizes, is_fragment, is_start)
         )

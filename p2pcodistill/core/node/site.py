@@ -24,15 +24,15 @@ from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED
 from p2pcodistill.core.checkpoint.manifest import (
     DEFAULT_CHUNK_BYTES,
     MIN_CHUNK_BYTES,
+    FramePart,
     Manifest,
-    Part,
     SignedManifest,
     Version,
     digest_chunk,
 )
 from p2pcodistill.core.checkpoint.run_finished import RunFinished
-from p2pcodistill.core.checkpoint.store import room
-from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.checkpoint.store import quota
+from p2pcodistill.core.config.roster import MemberStatus
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip import withholding
 from p2pcodistill.core.gossip.protocol import Gossip
@@ -51,19 +51,19 @@ from p2pcodistill.core.group.link_messages import (
     TeachersFinished,
 )
 from p2pcodistill.core.node.compaction import Compaction, in_checkpoint
-from p2pcodistill.core.node.copies import Copies
-from p2pcodistill.core.node.link_meter import LinkMeter, Measurements
-from p2pcodistill.core.node.offers import Offers
+from p2pcodistill.core.node.link_meter import LinkMeter, LinkReporter
+from p2pcodistill.core.node.local_init import LocalInitialWeights
+from p2pcodistill.core.node.local_keyframes import LocalKeyframes
+from p2pcodistill.core.node.offers import TeacherOffers
 from p2pcodistill.core.node.service import Service
 from p2pcodistill.core.node.signer import Signer
-from p2pcodistill.core.node.starts import Starts
 from p2pcodistill.core.node.uploads import Uploads
-from p2pcodistill.core.node.world import Work, World
+from p2pcodistill.core.node.world import PendingResult, World
 from p2pcodistill.core.runfolder import FULL_DISK, is_full_disk
 from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import PeerConnected, PeerDisconnected, Refused, VersionAnnounced
-from p2pcodistill.core.transport.base import Cause, Closed, Opened, Received, Rejected, TransportEvent
+from p2pcodistill.core.transport.base import Closed, Opened, Received, RefusalCause, Rejected, TransportEvent
 from p2pcodistill.core.transport.refusals import RefusalLog
 from p2pcodistill.core.words import next_run_name, run_named
 from p2pcodistill.errors import (
@@ -85,7 +85,7 @@ _FLUSH_BYTES = 32 << 20
 """Flush chunks to disk after this many bytes: for fewer, the flush would cost more than writing them."""
 
 
-class Site:
+class SiteRuntime:
     """A site from one start of its node to the stop. It continues from what the world's store holds.
 
     Its node has to pass on what arrives (`receive`), call `tick` every TICK_S and `upload` when that is due, and give the
@@ -133,7 +133,7 @@ class Site:
         offered = [*role.teachers, CHECKPOINT, FETCHED]
         if self._reads_own or any(each.log_length for each in store.chain(role.name)):  # also at a lone site
             offered.append(role.name)
-        self.offers = Offers(
+        self.offers = TeacherOffers(
             offered, store, world.clock, steps_of_frames=self._reads_own, needed=self.compaction.uncovered
         )
         self._through: dict[str, str] = {}  # the relay of each peer whose last session had one
@@ -148,9 +148,9 @@ class Site:
             self._through,
             self.uploads.served_bytes_per_s,
         )
-        self.measurements = Measurements(world, self._links)
-        self._copies = Copies(world, self.feed)
-        self._starts = Starts(world, self.feed)
+        self.measurements = LinkReporter(world, self._links)
+        self._copies = LocalKeyframes(world, self.feed)
+        self._starts = LocalInitialWeights(world, self.feed)
         self.signer = Signer(
             role,
             world,
@@ -169,7 +169,7 @@ class Site:
         self._fitting: set[str] = set()  # those of these origins for which the store has room
         self._pruned_s = -math.inf
         self._num_unflushed_bytes = 0
-        self._flushing: Work[None] | None = None
+        self._flushing: PendingResult[None] | None = None
         for service in services:
             service.attach(self)
 
@@ -195,7 +195,7 @@ class Site:
 
     # --- what happens to it ------------------------------------------------------------------------------------------
 
-    async def feed(self, event: gossip.Event) -> None:
+    async def feed(self, event: gossip.ProtocolEvent) -> None:
         """Pass one event to gossip and carry out what it decides, including everything that follows from it."""
         async with self._lock:
             await self.feed_locked(event)
@@ -269,15 +269,15 @@ class Site:
             # The last ranks may have been asked for a keyframe, and have ended without it.
             await self.feed_locked(gossip.KeyframeUnavailable())
 
-    async def change_status(self, member: str, status: Status, why: str | None = None) -> None:
+    async def change_status(self, member: str, status: MemberStatus, why: str | None = None) -> None:
         """`member` has this `status` from now on. `why` tells the user more than the status alone would."""
         async with self._lock:
             for service in self._services:
                 await service.change_status(member, status)
-            if status is Status.ACTIVE:
+            if status is MemberStatus.ACTIVE:
                 await self.feed_locked(gossip.MemberRestored(member))
             else:
-                is_retired = status is Status.RETIRED
+                is_retired = status is MemberStatus.RETIRED
                 await self.feed_locked(gossip.MemberRevoked(member, why or status.in_words, is_retired))
 
     async def break_chain(self, broken: ChainBroken) -> None:
@@ -289,7 +289,7 @@ class Site:
                 await self.perform(gossip.DropChain(broken.origin))
                 await self.offer_checkpoint(broken.origin)
             else:
-                await self.feed_locked(gossip.ChainBroken(broken.origin))
+                await self.feed_locked(gossip.ChainDecodeFailed(broken.origin))
 
     async def pass_to_services(self, message: RankMessage) -> None:
         """Give the services a message of rank 0, or gossip its pace. If nobody takes it, nothing of it leaves the site."""
@@ -307,7 +307,7 @@ class Site:
 
     # --- what it does ------------------------------------------------------------------------------------------------
 
-    async def feed_locked(self, event: gossip.Event) -> None:
+    async def feed_locked(self, event: gossip.ProtocolEvent) -> None:
         """`feed`, for a caller that holds the lock."""
         events, world = [event], self.world
         while events:
@@ -330,8 +330,8 @@ class Site:
         """A frame of this site's ranks is in the store."""
         if self._store.record.finished_with:  # the run goes on
             await self.world.aside(self._store.record.save_finish)
-        await self.feed_locked(gossip.FramePublished(signed))
-        is_checkpoint = signed.part is not Part.FRAGMENT
+        await self.feed_locked(gossip.OwnFrameStored(signed))
+        is_checkpoint = signed.part is not FramePart.FRAGMENT
         if (
             (self._reads_own or signed.log_length)
             and is_checkpoint
@@ -351,7 +351,7 @@ class Site:
         except RefusedError:
             self.compaction.discard(self._checkpoint_number)  # or it would take the room of the steps
             raise
-        if signed.part is Part.RECORD:
+        if signed.part is FramePart.RECORD:
             await self.perform(gossip.DropChain(FETCHED))
             self.compaction.offers_all = False
             self.compaction.prune_logs()
@@ -365,7 +365,7 @@ class Site:
             if offer is not None:
                 await self.world.ranks.send(FrameOffered(offer))
 
-    async def perform(self, action: gossip.Action) -> Sequence[gossip.Event]:
+    async def perform(self, action: gossip.Action) -> Sequence[gossip.ProtocolEvent]:
         """Carry out `action`, and return the events that gossip has to hear of."""
         store, world = self._store, self.world
         match action:
@@ -384,7 +384,7 @@ class Site:
                 self.uploads.serve(action.peer, action.frame_id, action.index)
             case gossip.StoreChunk() | gossip.BeginFetch() | gossip.CompleteFrame():
                 return await self._fetch(action)
-            case gossip.OfferFrame(signed) if signed.part is Part.FRAGMENT:
+            case gossip.OfferFrame(signed) if signed.part is FramePart.FRAGMENT:
                 if world.ranks.is_heard and (offer := self.offers.up_to(signed)):
                     await world.ranks.send(FragmentArrived(offer))
             case gossip.OfferFrame(signed):
@@ -397,7 +397,7 @@ class Site:
                 await world.aside(store.record.pin_schema, origin, schema_hash)
             case gossip.RaiseIncarnation(incarnation):
                 await world.aside(store.record.save_incarnation, incarnation)
-                return [gossip.FramePublished(signed) for signed in await self.signer.renew(incarnation)]
+                return [gossip.OwnFrameStored(signed) for signed in await self.signer.renew(incarnation)]
             case gossip.RequestKeyframe():
                 if not (world.ranks.is_heard and self.signer.has_chain):
                     return [gossip.KeyframeUnavailable()]
@@ -437,7 +437,7 @@ class Site:
 
     async def _fetch(
         self, action: gossip.BeginFetch | gossip.StoreChunk | gossip.CompleteFrame
-    ) -> Sequence[gossip.Event]:
+    ) -> Sequence[gossip.ProtocolEvent]:
         """Put a fetched frame into the store. A full disk only costs this frame: training continues with what it has."""
         store, aside = self._store, self.world.aside
         frame_id = action.signed.frame_id if isinstance(action, gossip.BeginFetch) else action.frame_id
@@ -472,13 +472,13 @@ class Site:
         """Raise OversizedError if `origin` is only relayed, and the store would fill up once its chain of series has grown.
         A record tells the size, and is announced long before its fragments have arrived. `join` checks the teachers."""
         newest, teachers = self.gossip.newest_of(origin), self.role.teachers
-        if newest is not None and newest.part is Part.RECORD:
+        if newest is not None and newest.part is FramePart.RECORD:
             self._series_bytes[origin] = newest.manifest.num_fp16_bytes
         if origin not in self._series_bytes:
             return
         held = {origin, *self._fitting.intersection((*teachers, *self.gossip.relayed_origins))}
         num_fp16_bytes = sum(self._series_bytes[name] for name in held)
-        why = room.why_too_small(self._store.room_bytes, num_fp16_bytes, len(teachers))
+        why = quota.why_too_small(self._store.room_bytes, num_fp16_bytes, len(teachers))
         self._fitting = held if why is None else held - {origin}
         if why is not None and origin not in teachers:
             raise OversizedError(f"this site cannot also pass on the checkpoints of {origin}: {why}")
@@ -501,7 +501,7 @@ class Site:
         for frame_id in store.prune(keep_frame_ids=kept, relayed_origins=relayed):
             await self.feed_locked(gossip.FrameLost(frame_id))
 
-    async def report(self, event: Event, cause: Cause | None = None) -> None:
+    async def report(self, event: Event, cause: RefusalCause | None = None) -> None:
         """Log `event`, and act on what it says of peers. Refusals are logged at a bounded rate."""
         if isinstance(event, Refused):
             self._refusals.note(event.peer, event.reason, event.why, self.world.clock(), cause)
@@ -510,7 +510,7 @@ class Site:
             event = PeerConnected(event.peer, self._through.get(event.peer))
         if isinstance(event, VersionAnnounced):
             newest = self.gossip.newest_of(event.origin)
-            stride, part = (1, Part.WHOLE) if newest is None else (newest.manifest.stride, newest.part)
+            stride, part = (1, FramePart.WHOLE) if newest is None else (newest.manifest.stride, newest.part)
             self.world.report(event if stride == 1 else replace(event, step=event.step // stride))
             if newest is not None and newest.manifest.start_footer_bytes:
                 return  # the ranks will not be offered it

@@ -23,7 +23,7 @@ from p2pcodistill.core.transport.base import Sender
 MEASURE_INTERVAL_S = 5.0
 
 
-class Work[T](Protocol):
+class PendingResult[T](Protocol):
     """Something slow that has been started. Await it for its result."""
 
     def __await__(self) -> Generator[Any, None, T]: ...
@@ -35,7 +35,9 @@ class Work[T](Protocol):
 class Executor(Protocol):
     """Starts what waits for the disk or hashes whole frames, so that it holds up nothing else."""
 
-    def __call__[**P, T](self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> Work[T]: ...
+    def __call__[**P, T](
+        self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
+    ) -> PendingResult[T]: ...
 
 
 class RankZero(Protocol):

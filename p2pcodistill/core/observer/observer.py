@@ -36,8 +36,8 @@ from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.models.updates import checksums
 from p2pcodistill.core.observer import lookahead
 from p2pcodistill.core.observer.optimizer_hooks import step_listeners
-from p2pcodistill.core.observer.sampling import HostCopy, Sample, Values, WeightSampler
-from p2pcodistill.core.observer.timeline import Cause, Observation, Timeline
+from p2pcodistill.core.observer.sampling import HostCopy, Values, WeightSample, WeightSampler
+from p2pcodistill.core.observer.timeline import Observation, Timeline, WeightChangeCause
 from p2pcodistill.errors import ConfigError
 
 _TRANSFER_STEPS = 8
@@ -53,9 +53,9 @@ _MAX_OPTIMIZERS = 4
 class _Sampled(NamedTuple):
     """An `Observation` whose numbers are still on their device."""
 
-    cause: Cause
+    cause: WeightChangeCause
     num_steps: int
-    sample: Sample
+    sample: WeightSample
     gradient: tuple[slice, Tensor] | None = None
 
     def tensors(self) -> list[Tensor]:
@@ -141,7 +141,7 @@ class UpdateObserver:
         self.before_load: Callable[[], None] = lambda: None
         """Called on every rank before the script loads a state into the model, if writes are judged."""
         self._find_weights()
-        self._sample(Cause.WRITE)
+        self._sample(WeightChangeCause.WRITE)
         self.rest()
         if self._sampler is not None:
             step_listeners().add(self)
@@ -184,11 +184,14 @@ class UpdateObserver:
         step = self._step
         is_by_hand = not (step.num_optimizers or self._has_optimizer)
         if is_by_hand:
-            self._sample(Cause.HAND_OR_LOAD if self._has_loaded else Cause.HAND, ends_update=True)
+            self._sample(
+                WeightChangeCause.HAND_OR_LOAD if self._has_loaded else WeightChangeCause.HAND,
+                ends_update=True,
+            )
         elif not step.num_optimizers:
             self._sample_writes(ends_update=True)
         elif step.num_optimizers > _MAX_OPTIMIZERS or not self._judges_writes:
-            self._sample(Cause.OPTIMIZER, ends_update=True)
+            self._sample(WeightChangeCause.OPTIMIZER, ends_update=True)
         self._num_steps += 1
         self._step, self._num_skipped = _Step(), 0 if step.num_optimizers else self._num_skipped + 1
         if (sampler := self._sampler) is None:
@@ -204,7 +207,7 @@ class UpdateObserver:
             raise ConfigError(lookahead.REFUSAL)
 
     @contextlib.contextmanager
-    def writing(self, cause: Cause = Cause.SITE) -> Iterator[None]:
+    def writing(self, cause: WeightChangeCause = WeightChangeCause.SITE) -> Iterator[None]:
         """Within this context, it is not the script that changes the weights."""
         self._sample_writes()
         yield
@@ -302,7 +305,7 @@ class UpdateObserver:
         is_sampled = self._judges_writes and step.num_optimizers <= _MAX_OPTIMIZERS
         if is_done:
             if is_sampled:
-                self._sample(Cause.OPTIMIZER, ends_update=True)
+                self._sample(WeightChangeCause.OPTIMIZER, ends_update=True)
                 if self._num_steps < lookahead.WATCHED_STEPS and lookahead.has_slow_weights(optimizer):
                     self._timeline.has_lookahead = True
             step.awaits_closure = False
@@ -389,16 +392,18 @@ class UpdateObserver:
             self._sample_writes()
 
     def _sample_writes(self, *, ends_update: bool = False) -> None:
-        self._sample(Cause.LOAD if self._has_loaded else Cause.WRITE, ends_update=ends_update)
+        self._sample(
+            WeightChangeCause.LOAD if self._has_loaded else WeightChangeCause.WRITE, ends_update=ends_update
+        )
 
-    def _take(self) -> Sample | None:
+    def _take(self) -> WeightSample | None:
         if self._sampler is None or self._part is None:
             return None
         if self._has_loaded and not self._part.is_sharded:
             self._find_weights()  # loading may have assigned new parameters
         return self._sampler.take()
 
-    def _sample(self, cause: Cause, *, ends_update: bool = False) -> None:
+    def _sample(self, cause: WeightChangeCause, *, ends_update: bool = False) -> None:
         step = self._step
         if (sample := self._take()) is None:
             return
@@ -421,7 +426,7 @@ class UpdateObserver:
         copy = HostCopy(sample.parts)
         self._judge_all()
         copy.wait()
-        cause = Cause.LOAD if self._has_loaded else Cause.WRITE
+        cause = WeightChangeCause.LOAD if self._has_loaded else WeightChangeCause.WRITE
         return _Sampled(cause, self._num_steps, sample).read(iter(copy.read()))
 
     def _send(self) -> None:

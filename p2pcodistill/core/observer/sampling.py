@@ -15,7 +15,7 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.stacks import without_autocast
-from p2pcodistill.core.distributed.devices import mark
+from p2pcodistill.core.distributed.devices import record_event
 
 type Values = NDArray[np.float32]
 type Mask = NDArray[np.bool_]
@@ -40,7 +40,7 @@ class SampleLayout:
         return np.add.reduceat(values_S, self._starts_T, dtype=dtype)
 
 
-class Sample(NamedTuple):
+class WeightSample(NamedTuple):
     """The `parts` are in float32, one for each device and dtype of the weights. `rounding` is the largest relative rounding
     error of these dtypes."""
 
@@ -84,13 +84,13 @@ class WeightSampler:
         """Until the next sample, hold none of the weights' memory: the script may move or cast them."""
         self._groups, self._addresses = [], []
 
-    def take(self) -> Sample:
+    def take(self) -> WeightSample:
         """Sample the weights as they are now. The numbers stay on their devices."""
         if self._present_addresses() != self._addresses:
             self.watch(self.weights)
         with without_autocast():
             parts = [torch.cat(views).float() for views in self._groups]
-        return Sample(self.layout, parts, self._order_S, self._rounding)
+        return WeightSample(self.layout, parts, self._order_S, self._rounding)
 
     def take_like(self, name: str, gradient: Tensor) -> Tensor | None:
         """The numbers of a `gradient` at the places that are sampled of its weight; None if the two differ in layout."""
@@ -145,7 +145,7 @@ class HostCopy:
         for device, indices in on_devices.items():
             is_gpu = device.type == "cuda"
             joined = torch.cat([tensors[index] for index in indices]).to("cpu", non_blocking=is_gpu)
-            self._events += [mark(torch.cuda.current_stream(device))] if is_gpu else []
+            self._events += [record_event(torch.cuda.current_stream(device))] if is_gpu else []
             parts = joined.split_with_sizes([len(tensors[index]) for index in indices])
             for index, part in zip(indices, parts, strict=True):
                 self._tensors[index] = part

@@ -12,7 +12,7 @@ from p2pcodistill.core.observer.lookahead import LookaheadDetector
 from p2pcodistill.core.observer.sampling import SampleLayout, Values
 
 
-class Cause(Enum):
+class WeightChangeCause(Enum):
     """What has changed the weights since the sample before."""
 
     OPTIMIZER = auto()
@@ -34,7 +34,7 @@ class Cause(Enum):
 class Observation(NamedTuple):
     """A sample after `num_steps` updates, the present one included if it is an update's."""
 
-    cause: Cause
+    cause: WeightChangeCause
     num_steps: int
     layout: SampleLayout
     values_S: Values
@@ -42,7 +42,7 @@ class Observation(NamedTuple):
     gradient: tuple[slice, Values] | None = None
 
 
-class Rollback(NamedTuple):
+class DetectedRollback(NamedTuple):
     """The observation with this `number`, from 1, has shown the weights near where they were after `num_steps`."""
 
     number: int
@@ -60,7 +60,7 @@ class Timeline:
         self._num_added = 0
         self._changed_step = self._undone_step = self._received_step = 0
         self.count = UpdateCount()
-        self.rollbacks: dict[str, Rollback] = {}
+        self.rollbacks: dict[str, DetectedRollback] = {}
         """By the name of each tensor that is rolled back."""
         self.has_lookahead = False
         self.has_own_optimizer = False
@@ -69,18 +69,22 @@ class Timeline:
     def add(self, seen: Observation) -> None:
         """Judge the change since the last observation."""
         last, self._last, cause = self._last, seen, seen.cause
-        if cause is Cause.REPLACEMENT:
+        if cause is WeightChangeCause.REPLACEMENT:
             self.rollbacks = {}
         self._num_added += 1
         if last is None or last.layout is not seen.layout:
             self._begin(seen)
             return
         changed_S = differ(seen.values_S, last.values_S)
-        is_of_site = cause in (Cause.SITE, Cause.REPLACEMENT)
+        is_of_site = cause in (WeightChangeCause.SITE, WeightChangeCause.REPLACEMENT)
         # Once the site has trained, even a write that changes nothing makes that training the other sites', too.
         if not (changed_S.any() or (is_of_site and self._changed_step)):
             return
-        is_update = cause in (Cause.OPTIMIZER, Cause.HAND, Cause.HAND_OR_LOAD)
+        is_update = cause in (
+            WeightChangeCause.OPTIMIZER,
+            WeightChangeCause.HAND,
+            WeightChangeCause.HAND_OR_LOAD,
+        )
         self._received_step = seen.num_steps if is_of_site else self._received_step
         # Many updates may lead to the site's optimum again, and have not been undone for that.
         is_long = is_update and self.count.after(self._received_step) >= MIN_INTERVAL_STEPS
@@ -103,28 +107,36 @@ class Timeline:
 
     def _judge(self, history: WeightHistory, seen: Observation, *, is_of_site: bool) -> None:
         values_S, num_steps, rolled_back = seen.values_S, seen.num_steps, list[str]()
-        is_write = seen.cause in (Cause.WRITE, Cause.LOAD, Cause.HAND_OR_LOAD)
-        if not is_of_site and (seen.cause is not Cause.OPTIMIZER or self.has_own_optimizer):
+        is_write = seen.cause in (
+            WeightChangeCause.WRITE,
+            WeightChangeCause.LOAD,
+            WeightChangeCause.HAND_OR_LOAD,
+        )
+        if not is_of_site and (seen.cause is not WeightChangeCause.OPTIMIZER or self.has_own_optimizer):
             self.has_lookahead |= self._lookahead.is_early_slow_step(
                 history.samples,
                 values_S,
                 num_steps,
                 seen.rounding,
-                has_update=seen.cause not in (Cause.WRITE, Cause.LOAD),
+                has_update=seen.cause not in (WeightChangeCause.WRITE, WeightChangeCause.LOAD),
                 gradient=seen.gradient,
             )
         if is_write:
-            rolled_back = history.rolled_back_by_write(values_S, num_steps, is_load=seen.cause is Cause.LOAD)
+            rolled_back = history.rolled_back_by_write(
+                values_S, num_steps, is_load=seen.cause is WeightChangeCause.LOAD
+            )
             if written := history.newly_written(values_S, num_steps):
                 goal, is_lookahead = self._lookahead.interpolation(history.samples, values_S, seen.rounding)
                 self.has_lookahead |= is_lookahead
                 rolled_back += written if goal is not None and history.is_old(goal) else []
             history.note_write(values_S, num_steps, is_rollback=bool(rolled_back))
         elif not is_of_site:
-            rolled_back = history.rolled_back_in_update(values_S) if seen.cause is Cause.HAND else []
+            rolled_back = (
+                history.rolled_back_in_update(values_S) if seen.cause is WeightChangeCause.HAND else []
+            )
             history.note_update(values_S)
         if rolled_back:
-            rollback = Rollback(self._num_added, history.nearest(values_S).num_steps)
+            rollback = DetectedRollback(self._num_added, history.nearest(values_S).num_steps)
             self.rollbacks = dict.fromkeys(rolled_back, rollback) | self.rollbacks
         history.add(values_S, num_steps, is_of_site=is_of_site)
 
@@ -148,7 +160,7 @@ class Timeline:
 
     def would_roll_back(self, seen: Observation) -> bool:
         """Whether this write, which is not added, is a rollback."""
-        history, is_load = self._history_for(seen), seen.cause is Cause.LOAD
+        history, is_load = self._history_for(seen), seen.cause is WeightChangeCause.LOAD
         return history is not None and bool(
             history.rolled_back_by_write(seen.values_S, seen.num_steps, is_load=is_load)
         )

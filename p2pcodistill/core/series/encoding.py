@@ -1,5 +1,5 @@
-"""Makes the frames of a site's chain. The owners have the `Encoders` of the fragments, and at rank 0, a `SeriesEncoder`
-links what they make."""
+"""Makes the frames of a site's chain. The owners have the `FragmentEncoders` of the fragments, and at rank 0, a
+`SeriesEncoder` links what they make."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.chain import MAX_SERIES_CHAIN_FRAMES
 from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.manifest import Part, codec_words
+from p2pcodistill.core.checkpoint.initial_keyframe import InitialKeyframe
+from p2pcodistill.core.checkpoint.manifest import FramePart, codec_words
 from p2pcodistill.core.checkpoint.snapshot import Schema, Snapshot
-from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.calls import remote
-from p2pcodistill.core.series.following import Decoded, EarlierChain
-from p2pcodistill.core.series.owners import Owners, Wave
+from p2pcodistill.core.series.decoding import EarlierChain, FragmentDecoders
+from p2pcodistill.core.series.owners import ConcurrentCalls, FragmentOwners
 from p2pcodistill.core.series.records import record_of
 from p2pcodistill.errors import NonFiniteError
 
@@ -67,7 +67,7 @@ class ChainEncoder[C](ABC):
 
     stride = 1
     """See `Manifest.stride`."""
-    start: StartFrame | None = None
+    start: InitialKeyframe | None = None
     """What a teacher's chain begins with, if the next series is its first."""
 
     def last_step(self, number: int) -> int:
@@ -107,10 +107,10 @@ def stride_of(num_fragments: int) -> int:
     return 1 if num_fragments == 1 else 2 * (num_fragments + 1)
 
 
-class Encoders[C](ABC):
+class FragmentEncoders[C](ABC):
     """At one of the `owners`: an encoder for each of its fragments. A subclass finds these in the content of a series."""
 
-    def __init__(self, owners: Owners) -> None:
+    def __init__(self, owners: FragmentOwners) -> None:
         self.owners = owners
         self._encoders: dict[int, FrameEncoder] = {}
         self._largest: Mapping[str, float] = {}  # see `FrameEncoder.encode`
@@ -134,7 +134,7 @@ class Encoders[C](ABC):
         """Begin a new chain."""
         self._encoders = {index: FrameEncoder(config, self.owners.lane) for index in self.owners.own}
 
-    def resume(self, decoded: Decoded, but: Collection[int]) -> None:
+    def resume(self, decoded: FragmentDecoders, but: Collection[int]) -> None:
         """After `restart`: go on from what this site's frames have `decoded` to, `but` for these fragments."""
         for index in self._encoders.keys() - but:
             self._encoders[index].resume(decoded.references[index])
@@ -149,9 +149,9 @@ class Encoders[C](ABC):
     def _share_of(self, index: int, num_bytes: int) -> int:
         return math.ceil(num_bytes * self.owners.sizes[index] / self.owners.num_weights)
 
-    def encode_start(self, content: C, index: int, start: StartFrame | bytes) -> Encoded:
-        """Before that: the keyframe of a fragment's `start`. Other ranks than 0 get a `StartFrame.part`."""
-        start = StartFrame(start) if isinstance(start, bytes) else start
+    def encode_start(self, content: C, index: int, start: InitialKeyframe | bytes) -> Encoded:
+        """Before that: the keyframe of a fragment's `start`. Other ranks than 0 get a `InitialKeyframe.part`."""
+        start = InitialKeyframe(start) if isinstance(start, bytes) else start
         first = self._snapshot(content, index, index)
         return _into_bytes(functools.partial(self._encoders[index].encode_start, first, index, start))
 
@@ -177,7 +177,7 @@ class SeriesEncoder[C](ChainEncoder[C]):
 
     def __init__(
         self,
-        encoders: Encoders[C],
+        encoders: FragmentEncoders[C],
         schema: Schema,
         fragments: Sequence[Sequence[str]],
         *,
@@ -232,13 +232,13 @@ class SeriesEncoder[C](ChainEncoder[C]):
         encoded = _into_bytes(functools.partial(self._record.encode, record))
         owners.each(encoders.drop, content)
         self.sent_number = series.number
-        yield self._linked(encoded, Part.RECORD, self._num_fp16_bytes)
+        yield self._linked(encoded, FramePart.RECORD, self._num_fp16_bytes)
 
     def _begin_chain(self, config: FramesConfig) -> None:
         self._owners.each(self._encoders.restart, config)
         self._record, self._last_step = FrameEncoder(config), None
 
-    def _encode_start(self, start: StartFrame, first: Series[C]) -> Iterator[Encoded]:
+    def _encode_start(self, start: InitialKeyframe, first: Series[C]) -> Iterator[Encoded]:
         """The version with the number 0. Rank 0 hands out one fragment at a time."""
         owners, encoders = self._owners, self._encoders
         for i, names in enumerate(self._fragments):
@@ -249,7 +249,7 @@ class SeriesEncoder[C](ChainEncoder[C]):
         tensors = {name: start.before(name, tensor)[0] for name, tensor in first.record.items()}
         record = record_of(self.last_step(0), tensors, owners.each(encoders.checksums))
         encoded = _into_bytes(functools.partial(self._record.encode_start, record, record.step, start))
-        yield self._linked(encoded, Part.RECORD, self._num_fp16_bytes)
+        yield self._linked(encoded, FramePart.RECORD, self._num_fp16_bytes)
 
     def restart(self) -> None:
         """See `ChainEncoder`."""
@@ -301,7 +301,7 @@ class SeriesEncoder[C](ChainEncoder[C]):
             copies = {i: functools.partial(self._encoders.copy, i, first_step + i) for i in indices}
             yield from self._of_fragments(copies, copied_step)
             encoded = _copy_of(self._record, first_step + len(indices))
-            yield self._linked(encoded, Part.RECORD, num_fp16_bytes, copied_step)
+            yield self._linked(encoded, FramePart.RECORD, num_fp16_bytes, copied_step)
         finally:
             self.is_copying = False
 
@@ -309,13 +309,15 @@ class SeriesEncoder[C](ChainEncoder[C]):
         self, calls: Mapping[int, Callable[[], Encoded]], copied_step: int | None = None
     ) -> Iterator[Encoded]:
         """Make each fragment's call at its owner, as many at a time as have different owners."""
-        wave = Wave[Encoded](self._owners)
+        wave = ConcurrentCalls[Encoded](self._owners)
         for index, call in calls.items():
-            yield from (self._linked(each, Part.FRAGMENT, 0, copied_step) for each in wave.add(index, call))
-        yield from (self._linked(each, Part.FRAGMENT, 0, copied_step) for each in wave.run())
+            yield from (
+                self._linked(each, FramePart.FRAGMENT, 0, copied_step) for each in wave.add(index, call)
+            )
+        yield from (self._linked(each, FramePart.FRAGMENT, 0, copied_step) for each in wave.run())
 
     def _linked(
-        self, encoded: Encoded, part: Part, num_fp16_bytes: int, copied_step: int | None = None
+        self, encoded: Encoded, part: FramePart, num_fp16_bytes: int, copied_step: int | None = None
     ) -> Encoded:
         """A frame follows the frame before it, whichever fragment that had. Views compare what a version has cost with the
         `num_fp16_bytes` that its record adds."""

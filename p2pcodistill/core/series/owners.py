@@ -7,14 +7,14 @@ from collections.abc import Callable, Sequence
 import torch
 
 from p2pcodistill.core.checkpoint.fragments import owners_of
-from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.core.distributed.rpc import RankRpc
 
 _MAX_AT_ONCE = 8
 """So many owners work on frames at the same time at most, since rank 0 holds all of these."""
 
 
-class Owners:
+class FragmentOwners:
     """Of the fragments with these `sizes`, as `rank` sees them, which works on its `gpu` if it has one. They are the ranks
     of `rpc`, which make theirs at the same point; or rank 0 alone.
 
@@ -39,15 +39,15 @@ class Owners:
         self.own = [index for index, owner in enumerate(self.rank_of) if owner == rank]
         self.num_weights, self.size = sum(sizes), sum(sizes[index] for index in self.own)
         """Of all fragments, and of this rank's own."""
-        self.lane = Lane(gpu, self.size)
+        self.lane = CopyStream(gpu, self.size)
         """For all work on these. Its stream never waits for training."""
         rpc.pair(self)
 
 
-class Wave[T]:
+class ConcurrentCalls[T]:
     """At rank 0: calls for fragments with different `owners`, which are made at the same time."""
 
-    def __init__(self, owners: Owners) -> None:
+    def __init__(self, owners: FragmentOwners) -> None:
         self._owners = owners
         self._calls: dict[int, Callable[[], T]] = {}
 

@@ -24,16 +24,16 @@ from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder, encode_refe
 from p2pcodistill.core.checkpoint.codec.frames import FrameHeader, read_header
 from p2pcodistill.core.checkpoint.codec.measure import require_finite
 from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
-from p2pcodistill.core.checkpoint.fragments import cut_teacher, is_always_cut
+from p2pcodistill.core.checkpoint.fragments import is_always_fragmented, split_teacher
 from p2pcodistill.core.checkpoint.slabs import HOST
 from p2pcodistill.core.checkpoint.snapshot import METADATA, Schema, Snapshot, dtype_name
-from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.distributed.rpc import RankRpc
-from p2pcodistill.core.series.encoding import Encoders, Series, SeriesEncoder
-from p2pcodistill.core.series.following import Decoded, Follower
-from p2pcodistill.core.series.owners import Owners
+from p2pcodistill.core.series.decoding import ChainDecoder, FragmentDecoders
+from p2pcodistill.core.series.encoding import FragmentEncoders, Series, SeriesEncoder
+from p2pcodistill.core.series.owners import FragmentOwners
 from p2pcodistill.core.series.records import CHECKSUMS, RECORD_SLACK_BYTES, as_whole, require_named
 from p2pcodistill.errors import MalformedError
 
@@ -50,18 +50,18 @@ class TeacherLayout:
         self.dtypes: dict[str, torch.dtype] = {
             name: getattr(torch, dtype) for name, (dtype, _) in schema.tensors.items()
         }
-        self.fragments = cut_teacher(numbers, {name: dtype.itemsize for name, dtype in self.dtypes.items()})
+        self.fragments = split_teacher(numbers, {name: dtype.itemsize for name, dtype in self.dtypes.items()})
         self.sizes = [sum(numbers[name] for name in names) for names in self.fragments]
 
     @property
     def is_cut(self) -> bool:
         """Whether the model's checkpoints always travel as series."""
-        return self.may_be_cut and is_always_cut(sum(self.sizes))
+        return self.may_be_cut and is_always_fragmented(sum(self.sizes))
 
     @property
     def may_be_cut(self) -> bool:
         """Whether they do so at least in some precisions. Unless the model `is_cut`, its origin decides: see
-        `SnapshotCutter`."""
+        `SnapshotFragmenter`."""
         return len(self.fragments) > 1
 
     def by_tensor(self, rank_of: Sequence[int]) -> dict[str, int]:
@@ -78,7 +78,7 @@ class TeacherLayout:
 
 
 @remote
-class OwnFragments(Encoders[int]):
+class OwnFragments(FragmentEncoders[int]):
     """At one rank of `rpc`: its part of the site's snapshots, whose step is the content of a series. All ranks create theirs
     at the same point.
 
@@ -96,7 +96,7 @@ class OwnFragments(Encoders[int]):
         *,
         on_device: bool = False,
     ) -> None:
-        super().__init__(Owners(layout.sizes, rpc, gpu=gpu))
+        super().__init__(FragmentOwners(layout.sizes, rpc, gpu=gpu))
         self._layout, self._buffers, self._limit_error = layout, buffers, limit_error
         self.rank_of = layout.by_tensor(self.owners.rank_of)
         self._device = gpu if gpu and on_device else HOST
@@ -135,7 +135,7 @@ class OwnFragments(Encoders[int]):
         self._snapshots.pop(content, None)
 
     def prepare(self, content: int) -> None:
-        """See `Encoders`. Frees earlier snapshots."""
+        """See `FragmentEncoders`. Frees earlier snapshots."""
         for earlier in [step for step in [*self._snapshots] if step < content]:
             self.drop(earlier)
         if self.owners.own:
@@ -144,7 +144,7 @@ class OwnFragments(Encoders[int]):
             self._largest = require_finite(snapshot.tensors, self.owners.lane)
 
     def restart(self, config: FramesConfig) -> None:
-        """See `Encoders`. The fragments share the budget of a delta frame."""
+        """See `FragmentEncoders`. The fragments share the budget of a delta frame."""
         for index in self.owners.own:
             share_bytes = config.delta_budget_bytes and self._share_of(index, config.delta_budget_bytes)
             own_config = config.model_copy(update={"delta_budget_bytes": share_bytes})
@@ -158,7 +158,7 @@ class OwnFragments(Encoders[int]):
         return replace(snapshot, step=step, tolerances=limited.tolerances, is_draft=limited.is_draft)
 
 
-class SnapshotCutter:
+class SnapshotFragmenter:
     """At rank 0: makes series of the whole snapshots of a model like the `first`, which `may_be_cut`. The model is small
     enough for this rank to encode all fragments."""
 
@@ -180,7 +180,7 @@ class SnapshotCutter:
 
 
 @dataclass(slots=True)
-class SpreadTeacher(Reference):
+class ShardedTeacher(Reference):
     """A teacher's checkpoint at one of several ranks. Tensors that other ranks own are on the meta device."""
 
     owners: Mapping[str, int] = field(kw_only=True)
@@ -203,8 +203,8 @@ class TeacherFragments:
         self, layouts: Mapping[str, TeacherLayout], rpc: RankRpc, gpu: torch.device | None = None
     ) -> None:
         self.layouts, self.rpc = layouts, rpc
-        self.owners = {teacher: Owners(layouts[teacher].sizes, rpc) for teacher in sorted(layouts)}
-        lane = Lane(gpu, max((owners.size for owners in self.owners.values()), default=0))
+        self.owners = {teacher: FragmentOwners(layouts[teacher].sizes, rpc) for teacher in sorted(layouts)}
+        lane = CopyStream(gpu, max((owners.size for owners in self.owners.values()), default=0))
         for owners in self.owners.values():
             owners.lane = lane  # PyTorch keeps memory for each stream
         self._lock = threading.Lock()
@@ -216,7 +216,7 @@ class TeacherFragments:
         """At the other ranks: what rank 0 will `tell` of the teacher's present offer, or has told already."""
         return self._next_future(teacher, self._num_expected)
 
-    def tell(self, teacher: str, follower: TeacherFollower | None) -> None:
+    def tell(self, teacher: str, follower: TeacherDecoder | None) -> None:
         """At rank 0, once for each offer: give the other ranks the `follower`'s reference, or tell them of a failure."""
         if self.rpc.world_size > 1:
             call = functools.partial(self.settle, teacher, None if follower is None else follower.assembly())
@@ -241,7 +241,7 @@ class TeacherFragments:
             return self._futures.setdefault(key, Future())
 
     def assemble(
-        self, teacher: str, decoded: Decoded, record_frame: bytes, wire_dtypes: Mapping[str, str]
+        self, teacher: str, decoded: FragmentDecoders, record_frame: bytes, wire_dtypes: Mapping[str, str]
     ) -> Reference:
         """At any rank: the checkpoint with this record, whose other tensors have travelled in these dtypes."""
         layout, owners = self.layouts[teacher], self.owners[teacher]
@@ -257,10 +257,10 @@ class TeacherFragments:
             tensors |= reference.tensors
         dtypes = record.dtypes | {name: layout.dtypes[name] for name in tensors}
         fields = record.step, record.tensors | tensors, dtypes, dict(layout.schema.aliases), record.checksum
-        return SpreadTeacher(*fields, owners=rank_of) if owners.is_spread else Reference(*fields)
+        return ShardedTeacher(*fields, owners=rank_of) if owners.is_spread else Reference(*fields)
 
 
-class TeacherFollower(Follower):
+class TeacherDecoder(ChainDecoder):
     """At rank 0: that of one of the `teachers`. Whether the record's digests fit is for the bank to check."""
 
     def __init__(self, teachers: TeacherFragments, teacher: str, *, max_bytes: int) -> None:
@@ -270,7 +270,9 @@ class TeacherFollower(Follower):
         self._assemble, self._teacher = teachers.assemble, teacher
         self._wire_dtypes: dict[str, str] = {}
 
-    def _take(self, decoded: Decoded, header: FrameHeader, frame: bytes | memoryview) -> Reference | None:
+    def _take(
+        self, decoded: FragmentDecoders, header: FrameHeader, frame: bytes | memoryview
+    ) -> Reference | None:
         if all(entry.name != CHECKSUMS for entry in header.entries):
             self._wire_dtypes |= {entry.name: dtype_name(entry.wire_dtype) for entry in header.entries}
         elif sum(entry.num_elements > 0 for entry in header.entries if entry.name != METADATA) > 2:
@@ -281,7 +283,7 @@ class TeacherFollower(Follower):
 
     @property
     def reference(self) -> Reference:
-        """See `Follower`."""
+        """See `ChainDecoder`."""
         self.fragments()
         return self.assembly()()
 

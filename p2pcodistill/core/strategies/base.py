@@ -23,10 +23,10 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeAlias
 from torch import Tensor, nn
 
 from p2pcodistill.core import diagnostics
-from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.initial_keyframe import InitialKeyframe
+from p2pcodistill.core.checkpoint.initial_weights import InitFingerprint
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
-from p2pcodistill.core.checkpoint.start_frame import StartFrame
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.batch import Batch as Batch
@@ -37,12 +37,12 @@ from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.teachers.generation import Write
-from p2pcodistill.core.teachers.rollbacks import Rollbacks
+from p2pcodistill.core.teachers.rollbacks import RollbackMarks
 from p2pcodistill.core.teachers.run_clock import RunClock
-from p2pcodistill.core.teachers.staleness import Limits
+from p2pcodistill.core.teachers.staleness import StalenessLimits
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.validation.fit import TeacherFit
-from p2pcodistill.core.validation.judge import Judge
+from p2pcodistill.core.validation.fit import TeacherWeightFit
+from p2pcodistill.core.validation.validator import Validator
 
 if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import Exchange
@@ -57,15 +57,15 @@ def unmeasured() -> float:
     return math.nan
 
 
-class Link(Protocol):
+class StrategyLink(Protocol):
     """A student's side of the exchange with its neighbours."""
 
     @property
-    def start(self) -> Start:
+    def start(self) -> InitFingerprint:
         """The weights that the student began with."""
 
     @property
-    def start_frame(self) -> StartFrame | None:
+    def start_frame(self) -> InitialKeyframe | None:
         """On rank 0: all of those weights, if the site has kept them."""
 
     @property
@@ -73,7 +73,7 @@ class Link(Protocol):
         """The progress of the site and of its teachers."""
 
     @property
-    def rollbacks(self) -> Rollbacks:
+    def rollbacks(self) -> RollbackMarks:
         """Whose weights lack the other sites' training."""
 
     @property
@@ -153,12 +153,12 @@ class Context:
     teachers: TeacherBank
     """The neighbours' models, of which there may be none. Its `student` is the part of the model that travels."""
     gate: Gate
-    judge: Judge
+    judge: Validator
     """Asks the site's validation about the student's present weights."""
-    limits: Limits
+    limits: StalenessLimits
     ranks: Ranks
     """The site's ranks, and the collectives by which they agree."""
-    link: Link | None
+    link: StrategyLink | None
     """None for a student on its own."""
     clock: Callable[[], float]
     """Monotonic seconds, which are virtual in simulations. Ranks read different times."""
@@ -170,7 +170,7 @@ class Context:
     """The connection to the node, if a strategy has replaced the exchange with teachers; otherwise None."""
     observer: UpdateObserver
     """Knows the updates and the script's writes. A strategy changes the weights within its `writing`."""
-    fit: TeacherFit | None = None
+    fit: TeacherWeightFit | None = None
     """For training loops: what fits the teachers' weights. None if they are fixed, and in what strategies are given."""
     write: Write | None = None
     """The script's own sampler of text."""
@@ -205,7 +205,7 @@ class Context:
         )
 
 
-class StandIn(NamedTuple):
+class WeightSubstitute(NamedTuple):
     """A `part` that travels in place of the weights of a `student`. Teachers are then copies of that part."""
 
     student: nn.Module
@@ -222,7 +222,7 @@ class Strategy:
     tries_weights = False
     """Whether it mixes the teachers' parameters into the student's. Frames are then more exact and tell the student's start,
     and there is a spare model for the gate to try weights in."""
-    stand_in: StandIn | None = None
+    stand_in: WeightSubstitute | None = None
     """What travels, if not the student's weights."""
     is_tied_to_run = False
     """Whether its state is about the versions of other sites, and so is not loaded in a run of another name."""
@@ -384,10 +384,10 @@ class TeacherLoss(Strategy):
         raise NotImplementedError
 
 
-class Teaching(Strategy):
+class TeachingStrategy(Strategy):
     """A strategy that runs teachers in the updates. The codistiller shows what the first of these does."""
 
-    fit: TeacherFit | None = None
+    fit: TeacherWeightFit | None = None
     """What fits the teachers' weights; None if they are fixed."""
     last_loss: Tensor | None = None
     """The distillation loss of the last batch, unweighted and detached; None if nobody taught."""

@@ -18,19 +18,19 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.core.config.losses import LOSSES
-from p2pcodistill.core.losses.balance import Balance, Meeting
-from p2pcodistill.core.losses.batch_checks import keep_sound
-from p2pcodistill.core.losses.head_logits import computed, gather_like
+from p2pcodistill.core.losses.balance import GradientBalancer, GradientJunction
+from p2pcodistill.core.losses.batch_checks import mask_invalid_teachers
+from p2pcodistill.core.losses.head_logits import gather_like, materialize
 from p2pcodistill.core.losses.masks import without_padding
 from p2pcodistill.core.models.forward import State, map_tensors
-from p2pcodistill.core.models.subclasses import plain
-from p2pcodistill.core.strategies.base import Batch, Context, TeacherLoss, Teaching
-from p2pcodistill.core.strategies.offers import takes_share
-from p2pcodistill.core.teachers.loop_change import Change, LoopChange
-from p2pcodistill.core.teachers.schedule import distillation_weight, in_turn, teachers_due
+from p2pcodistill.core.models.subclasses import strip_metadata
+from p2pcodistill.core.strategies.base import Batch, Context, TeacherLoss, TeachingStrategy
+from p2pcodistill.core.strategies.model_protocols import is_sliceable
+from p2pcodistill.core.teachers.logit_postprocessing import BatchPostprocessing, PostprocessingTracker
+from p2pcodistill.core.teachers.schedule import distillation_weight, round_robin_teacher, teachers_due
 from p2pcodistill.core.teachers.staleness import weigh_by_age
 from p2pcodistill.core.telemetry.training_events import BurnInPlanned, TeachersUnmeasured, TeachersWeighed
-from p2pcodistill.core.validation.fit import TeacherFit
+from p2pcodistill.core.validation.fit import TeacherWeightFit
 from p2pcodistill.errors import ConfigError
 
 
@@ -73,7 +73,7 @@ def distil_from(teacher: nn.Module, context: Context, batch: Batch, state: State
     return outputs.distillation_loss(logits, [theirs], [1.0], context.config, mask=mask), state
 
 
-class Rows(NamedTuple):
+class TeacherBatch(NamedTuple):
     """The rows of a batch on which teachers run. If its `logits` are just the first rows of others, these are `uncut`.
 
     The `mask` has the axes of the logits.
@@ -86,12 +86,12 @@ class Rows(NamedTuple):
     uncut: Tensor | None
 
     @classmethod
-    def of(cls, logits: Tensor, inputs: Any, targets: Any, mask: Tensor | None, share: float) -> Rows:
+    def of(cls, logits: Tensor, inputs: Any, targets: Any, mask: Tensor | None, share: float) -> TeacherBatch:
         """The first `share` of a batch, always the same number of rows: teachers may carry a state for each."""
         uncut = None
         if share < 1:
             num_rows = len(logits)
-            if takes_share(inputs):
+            if is_sliceable(inputs):
                 inputs, num_taken = inputs.take_share(share)
             else:
                 num_taken = max(1, round(num_rows * share))
@@ -105,7 +105,7 @@ class Rows(NamedTuple):
         return cls(logits, inputs, targets, mask, uncut)
 
 
-class Distillation(Teaching):
+class Distillation(TeachingStrategy):
     """The student learns from its teachers' predictions on its own batches. This also runs weights that are on trial."""
 
     name = "distillation"
@@ -115,7 +115,7 @@ class Distillation(Teaching):
 
     def __init__(self, *, fits_weights: bool = False) -> None:
         self._fits_weights = fits_weights
-        self.change = Change()
+        self.change = BatchPostprocessing()
         """What the loop has done to the student's outputs in this batch, as far as a check has told."""
 
     def setup(self, context: Context) -> None:
@@ -123,13 +123,13 @@ class Distillation(Teaching):
         self._bank, self._gate, self._limits = context.teachers, context.gate, context.limits
         self._report = context.report
         if self._fits_weights and self._bank.teachers and context.link is not None:
-            self.fit = TeacherFit(
+            self.fit = TeacherWeightFit(
                 context.judge, context.config, context.schedule, context.limits, context.link.run_clock
             )
         self._unmeasured: list[str] = []
         self._planned_burn_in, self._told_burn_in = context.burn_in_steps, context.config.burn_in_steps
-        self._balance = Balance(compares_probabilities=LOSSES[context.config.loss].needs_classes)
-        self.loop = LoopChange(context.model, context.forward)
+        self._balance = GradientBalancer(compares_probabilities=LOSSES[context.config.loss].needs_classes)
+        self.loop = PostprocessingTracker(context.model, context.forward)
         """A check uses it to tell the `change`."""
 
     def _burn_in_steps(self, step: int) -> int:
@@ -158,7 +158,7 @@ class Distillation(Teaching):
         eligible = self._eligible(step)
         awake = {*(eligible if self._gate.judges_all else self._fitted(eligible))}
         if awake and self._takes_turns:
-            awake &= {*in_turn(self._weigh(eligible)[0], step), *self._gate.probed}
+            awake &= {*round_robin_teacher(self._weigh(eligible)[0], step), *self._gate.probed}
         return {*(awake - (self._gate.gated - self._gate.probed)), *probed, *self._gate.on_trial}
 
     @property
@@ -228,26 +228,26 @@ class Distillation(Teaching):
         if not (self._bank.teachers and (weight > 0 or self._gate.on_trial)):
             return None
         shares, factor = self._weigh(self._eligible(step)) if weight > 0 and running else ({}, 1.0)
-        shares = in_turn(shares, step) if self._takes_turns else shares
+        shares = round_robin_teacher(shares, step) if self._takes_turns else shares
         meeting = None
         if running:  # if nothing is compared, nothing is gathered
             batch = batch._replace(logits=self._gate.comparable(batch.logits))
             meeting = self._meeting(batch) if shares else None
         if meeting is not None:
             batch = batch._replace(logits=meeting.apart(batch.logits))
-        rows = self._rows(batch) if running else Rows(*batch[:3], None, None)
+        rows = self._rows(batch) if running else TeacherBatch(*batch[:3], None, None)
         if (psi := self._distil(rows, running, shares, step)) is None:
             return None
         self.last_loss = psi.detach()
         return weight * factor * psi if meeting is None else meeting.watch(weight * factor * psi)
 
-    def _meeting(self, batch: Batch) -> Meeting | None:
+    def _meeting(self, batch: Batch) -> GradientJunction | None:
         """None for a term that keeps its formula."""
         if self.fit is None or self.own_loss is not None:
             return None
         return self._balance.meeting(self._gate.outputs, batch.logits, self._labels(batch))
 
-    def _note_training_loss(self, fit: TeacherFit, batch: Batch, step: int) -> None:
+    def _note_training_loss(self, fit: TeacherWeightFit, batch: Batch, step: int) -> None:
         if self.wants_batch(step):  # all ranks gather, also one whose batch has no targets
             with torch.no_grad():
                 batch = batch._replace(logits=self._gate.comparable(batch.logits))
@@ -258,14 +258,14 @@ class Distillation(Teaching):
         """Those of the default loss; None if the targets are of another kind."""
         outputs = self._gate.outputs
         try:
-            labels = outputs.labels(plain(batch.targets), batch.logits, batch.mask)
+            labels = outputs.labels(strip_metadata(batch.targets), batch.logits, batch.mask)
         except ValueError:
             return None
         if outputs.kind is None and outputs.are_numbers(self._config.loss) and labels.is_floating_point():
             return None  # they need not be distributions
         return labels.to(batch.logits.device, non_blocking=labels.is_cpu)
 
-    def trial_rows(self, batch: Batch) -> Rows:
+    def trial_rows(self, batch: Batch) -> TeacherBatch:
         """Those on which teachers would run if `loss` were called with this `batch` next."""
         return self._rows(self._with_spread_mask(batch))
 
@@ -274,10 +274,10 @@ class Distillation(Teaching):
             return batch
         return batch._replace(mask=self._gate.outputs.spread(batch.mask, batch.logits))
 
-    def _rows(self, batch: Batch) -> Rows:
+    def _rows(self, batch: Batch) -> TeacherBatch:
         # What is not compared may be anything, such as the loss of the whole batch.
         share = 1.0 if self._gate.outputs.kind == "none" else self._config.teacher_batch_share
-        return Rows.of(self._gate.comparable(batch.logits), *batch[1:], share)
+        return TeacherBatch.of(self._gate.comparable(batch.logits), *batch[1:], share)
 
     def is_due(self, step: int) -> bool:
         """Whether anybody is to teach in the update after this step."""
@@ -320,12 +320,12 @@ class Distillation(Teaching):
         else:
             self._report(TeachersWeighed(0, {}, ""))
 
-    def _like_student(self, name: str, theirs: Tensor, batch: Rows) -> Any:
+    def _like_student(self, name: str, theirs: Tensor, batch: TeacherBatch) -> Any:
         is_copy = name not in self._bank.teachers or self._bank.is_like_student(name)
         return self.change.of(theirs, batch.logits, is_copy=is_copy)
 
     def _distil(
-        self, batch: Rows, running: Collection[str], weights: Mapping[str, float], step: int
+        self, batch: TeacherBatch, running: Collection[str], weights: Mapping[str, float], step: int
     ) -> Tensor | None:
         """The psi of this batch; None if nobody teaches. Of the `running` teachers, those without `weights` are probed."""
         predicted = self._bank.predict(batch.inputs, running)
@@ -338,18 +338,18 @@ class Distillation(Teaching):
         if not weights:
             return None
         teachers = [watched[name] for name in weights]
-        sound_weights, is_any_sound = keep_sound(
+        sound_weights, is_any_sound = mask_invalid_teachers(
             list(weights.values()), [teacher.is_sound for teacher in teachers]
         )
         if self.own_loss is not None:
-            whole = Batch(computed(batch.logits), *batch[1:4])
+            whole = Batch(materialize(batch.logits), *batch[1:4])
             return (
-                self.own_loss.distil(whole, [computed(each.logits) for each in teachers], sound_weights)
+                self.own_loss.distil(whole, [materialize(each.logits) for each in teachers], sound_weights)
                 * is_any_sound
             )
         mask = batch.mask
         if mask is None and self.fit is not None:
-            mask = without_padding(self._gate.outputs, batch.logits, plain(batch.targets))
+            mask = without_padding(self._gate.outputs, batch.logits, strip_metadata(batch.targets))
         tops = [teacher.tops for teacher in teachers if teacher.tops is not None]
         have_tops = len(tops) == len(teachers)
         psi = self._gate.outputs.distillation_loss(

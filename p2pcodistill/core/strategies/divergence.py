@@ -5,9 +5,9 @@ from __future__ import annotations
 from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _NormBase
 
-from p2pcodistill.core.checkpoint.stacks import alike, stack
+from p2pcodistill.core.checkpoint.stacks import stack, stackable_groups
+from p2pcodistill.core.distributed.full_tensors import is_finite
 from p2pcodistill.core.distributed.shards import to_local
-from p2pcodistill.core.distributed.whole import is_finite
 from p2pcodistill.core.models.sharding import reshard
 from p2pcodistill.core.strategies.base import Context
 
@@ -25,7 +25,9 @@ def has_diverged(context: Context) -> bool:
     reshard(model)
     tensors = [*(weight for weight in model.parameters() if weight.requires_grad), *norm_statistics(model)]
     own = dict(enumerate(to_local(tensor.detach()) for tensor in tensors))
-    is_sound = all(is_finite(stack(own, group) if len(group) > 1 else own[group[0]]) for group in alike(own))
+    is_sound = all(
+        is_finite(stack(own, group) if len(group) > 1 else own[group[0]]) for group in stackable_groups(own)
+    )
     return not context.ranks.min_max(int(is_sound))[0]
 
 

@@ -26,8 +26,8 @@ from torch.nn.parallel import DistributedDataParallel
 from p2pcodistill.core.losses.batch_checks import are_finite_classes
 from p2pcodistill.core.losses.head_logits import HeadLogits, gather_like, gather_logits
 from p2pcodistill.core.models.sharding import has_shards, replicated_by_ddp, sharded_root, with_own_backward
-from p2pcodistill.core.models.trial_runs import functions_behind, may_pass
-from p2pcodistill.core.strategies.base import Batch, Context, Teaching
+from p2pcodistill.core.models.trial_runs import autograd_nodes_between, is_transient_error
+from p2pcodistill.core.strategies.base import Batch, Context, TeachingStrategy
 from p2pcodistill.core.teachers.generation import TextRunner, tokens_in
 from p2pcodistill.core.teachers.schedule import distillation_weight, teachers_due
 from p2pcodistill.core.telemetry.training_events import TeacherWrites
@@ -56,7 +56,7 @@ class _Verdict(NamedTuple):
     knows_text: Tensor
 
 
-class WrittenText(Teaching):
+class WrittenText(TeachingStrategy):
     """What `written_text_weight` selects."""
 
     name = "written_text"
@@ -270,7 +270,7 @@ def _refusing(what: str, advice: str) -> Iterator[None]:
     except ConfigError:
         raise
     except Exception as error:
-        if may_pass(error):
+        if is_transient_error(error):
             error.add_note("This happened while codistillation.written_text_weight was tried.")
             raise
         why = " ".join(str(error).split())[:200]
@@ -286,7 +286,7 @@ def _output_in(batch: Batch) -> Tensor:
 
 def _ddp_that_finds_unused(output: Tensor) -> DistributedDataParallel | None:
     """The wrapper with `find_unused_parameters` that has returned `output`. All its outputs pass one function."""
-    for function in functions_behind(output, []):
+    for function in autograd_nodes_between(output, []):
         if hasattr(function, "ddp_weakref") and not function.ddp_weakref().static_graph:
             wrapper: DistributedDataParallel = function.ddp_weakref()
             return wrapper
@@ -294,7 +294,9 @@ def _ddp_that_finds_unused(output: Tensor) -> DistributedDataParallel | None:
 
 
 def _refuse_reentrant_ddp(loss: Tensor, model: nn.Module) -> None:
-    is_reentrant = any(each.name() == "CheckpointFunctionBackward" for each in functions_behind(loss, []))
+    is_reentrant = any(
+        each.name() == "CheckpointFunctionBackward" for each in autograd_nodes_between(loss, [])
+    )
     if is_reentrant and replicated_by_ddp(dict(model.named_parameters())):
         raise ConfigError(
             "codistillation.written_text_weight runs the model twice in a step, which DistributedDataParallel does not "

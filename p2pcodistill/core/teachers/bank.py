@@ -24,25 +24,25 @@ from torch.nn.modules.loss import _Loss
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import START, Schema
-from p2pcodistill.core.checkpoint.staging import Lane
-from p2pcodistill.core.distributed.devices import gpu_of, mark
-from p2pcodistill.core.distributed.meeting import have_all_met
+from p2pcodistill.core.checkpoint.staging import CopyStream
+from p2pcodistill.core.distributed.barriers import try_barrier
+from p2pcodistill.core.distributed.devices import gpu_of, record_event
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import full_tensor
-from p2pcodistill.core.distributed.transfers import Transfers
+from p2pcodistill.core.distributed.transfers import RankTransfers
 from p2pcodistill.core.models.changed_tensors import describe_change
 from p2pcodistill.core.models.compilation import CompiledCalls, allow_more_graphs, compile_parts_like
 from p2pcodistill.core.models.copying import buffers_of, device_of, in_training_mode, same_random_numbers
-from p2pcodistill.core.models.device_memory import HalvedRoom, has_room, teacher_bytes
+from p2pcodistill.core.models.device_memory import HalfPrecisionBudget, has_free_memory, teacher_bytes
 from p2pcodistill.core.models.forward import Forward, State, map_tensors, own_containers
-from p2pcodistill.core.models.halving import Autocast, Halves, autocast_of
-from p2pcodistill.core.models.hollow import HollowCopy
-from p2pcodistill.core.models.local import LentTensors
+from p2pcodistill.core.models.half_precision import Autocast, HalfPrecisionWeights, autocast_of
+from p2pcodistill.core.models.local import SharedLocalTensors
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.models.precision import PackedTensor, Precision, copy_packed, load_packed
-from p2pcodistill.core.series.teachers import SpreadTeacher
-from p2pcodistill.core.teachers.gate import MEAN, Verdict
-from p2pcodistill.core.teachers.held import HeldCheckpoint
+from p2pcodistill.core.models.unallocated import UnallocatedCopy
+from p2pcodistill.core.series.teachers import ShardedTeacher
+from p2pcodistill.core.teachers.gate import MEAN, GateDecision
+from p2pcodistill.core.teachers.host_checkpoint import HostCheckpoint
 from p2pcodistill.core.telemetry.training_events import TeacherGated, TeacherReadmitted
 from p2pcodistill.errors import ConfigError, MalformedError
 
@@ -52,7 +52,7 @@ _PACKING_COPIES = 6
 
 
 @dataclass(frozen=True)
-class Kind:
+class TeacherArchitecture:
     """What the models of teachers have in common that share a definition: that of the student, or one of their own."""
 
     schema: Schema
@@ -61,7 +61,7 @@ class Kind:
     Counters are not among them, because they begin at zero."""
 
     @classmethod
-    def of(cls, part: ModelPart) -> Kind:
+    def of(cls, part: ModelPart) -> TeacherArchitecture:
         """The kind of model that `part` belongs to."""
         indices = {
             name: tensor.to("cpu", torch.int64, copy=True)  # most unsigned ones cannot be compared
@@ -79,7 +79,7 @@ class Teacher:
     """
 
     _part: ModelPart
-    kind: Kind = field(repr=False)
+    kind: TeacherArchitecture = field(repr=False)
     packed: Mapping[str, PackedTensor] = field(repr=False)
     version: Version | None = None
     start: Tensor | None = field(default=None, repr=False)
@@ -88,14 +88,14 @@ class Teacher:
     """Whether the student may average its weights with these."""
     teaches: bool = True
     """False while it is neither run nor fitted; the same on every rank."""
-    hollow: HollowCopy | None = field(default=None, repr=False)
+    hollow: UnallocatedCopy | None = field(default=None, repr=False)
     """If the part only has memory while it is needed."""
     is_on_host: bool = False
     """Whether its checkpoints are `held` there; the same on every rank. A rank may have a model of them as well."""
-    held: HeldCheckpoint | None = field(default=None, repr=False)
+    held: HostCheckpoint | None = field(default=None, repr=False)
     is_shown: bool = False
     """Whether the script has been given the model, which then has to stay."""
-    _halves: Halves = field(default_factory=Halves, repr=False)
+    _halves: HalfPrecisionWeights = field(default_factory=HalfPrecisionWeights, repr=False)
     arrival: tuple[torch.device, torch.cuda.Event] | None = field(default=None, repr=False)
     """Ends the copying of its checkpoint to a GPU, which goes on beside training."""
 
@@ -106,7 +106,7 @@ class Teacher:
         return self._part
 
     @property
-    def halves(self) -> Halves:
+    def halves(self) -> HalfPrecisionWeights:
         """The matrices that rest in two bytes. The `part` has them as they are at present, and the `module` widened."""
         self.await_arrival()
         return self._halves
@@ -122,7 +122,7 @@ class Teacher:
         load_packed(self.part, self.packed, tensors)
 
     @contextlib.contextmanager
-    def arriving(self, reference: Reference, lane: Lane) -> Iterator[None]:
+    def arriving(self, reference: Reference, lane: CopyStream) -> Iterator[None]:
         """The context to `fill` it from this `reference` on a side stream, if it has a GPU with room. Training only waits
         for that when it needs the teacher, or after its next update."""
         largest_bytes = max((each.nbytes for each in reference.tensors.values()), default=0)
@@ -135,7 +135,7 @@ class Teacher:
             try:
                 yield
             finally:
-                self.arrival = lane.gpu, mark(lane.stream)
+                self.arrival = lane.gpu, record_event(lane.stream)
 
     def await_arrival(self) -> None:
         """Let the current stream wait for the checkpoint. The host goes on."""
@@ -168,7 +168,7 @@ class TeacherBank:
     `precision` is how teachers' weights are stored; `float32` means in the student's own dtypes. Those in `models` have a
     definition of their own, of which this is an instance. The others begin `on_host` if that is set. With `tries_means`,
     there is one more hollow copy of the student, for a mean of weights on trial. If `halves`, they are halved (see
-    `are_worth_halving`). All `ranks` create their banks at the same point.
+    `should_use_half_precision`). All `ranks` create their banks at the same point.
     """
 
     def __init__(
@@ -187,19 +187,19 @@ class TeacherBank:
         self._forward, self._ranks = forward, ranks or Ranks()
         self.owners: Mapping[str, int] = {}
         """The weights of a checkpoint on the host that only one rank reads, and that rank."""
-        self._transfers: dict[int, Transfers] = {}
+        self._transfers: dict[int, RankTransfers] = {}
         self.carries_state = False
         """Whether any model has returned a state in its `dry_run`."""
         self.student = student = ModelPart.of(student)
         self.device = device_of(student.module)
         """The device of the teachers: that of the student when the bank was created."""
-        self._lane = Lane(gpu_of(student.module))
-        self._kind = Kind.of(student) if names else None
+        self._lane = CopyStream(gpu_of(student.module))
+        self._kind = TeacherArchitecture.of(student) if names else None
         self._compiled = CompiledCalls()
         self._autocasts: dict[int, Autocast] = {}
         """By the id of a kind: under which its halves have been tried."""
         may_halve = halves and bool(names) and precision == "float32" and not tries_means
-        self._room = HalvedRoom(student, self._ranks, halves=may_halve)
+        self._room = HalfPrecisionBudget(student, self._ranks, halves=may_halve)
         self.teachers: dict[str, Teacher] = {}
         for name in names:
             if on_host and name not in models:
@@ -208,9 +208,9 @@ class TeacherBank:
             part, packed = copy_packed(
                 models.get(name, student), precision, self.device if name in models else None
             )
-            kind = Kind.of(models[name]) if name in models else self._kind
+            kind = TeacherArchitecture.of(models[name]) if name in models else self._kind
             assert kind is not None, "there is a teacher"
-            halved = self._room.halve(name, part) if may_halve else Halves()
+            halved = self._room.halve(name, part) if may_halve else HalfPrecisionWeights()
             self.teachers[name] = Teacher(part, kind, packed, _halves=halved)
             compile_parts_like(models.get(name, student).module, part.module)
         self._slots = dict(self.teachers)
@@ -218,14 +218,14 @@ class TeacherBank:
             self._slots[MEAN] = self._hollow_slot()
         self._copy_bytes = teacher_bytes(student, "float32") if names else 0
         self._lent = [
-            LentTensors(student.module, slot.part.module, student.local & slot.part.local)
+            SharedLocalTensors(student.module, slot.part.module, student.local & slot.part.local)
             for slot in self._slots.values()
             if student.local
         ]
 
     def _hollow_slot(self) -> Teacher:
         assert self._kind is not None, "there is a teacher"
-        hollow = HollowCopy(self.student)
+        hollow = UnallocatedCopy(self.student)
         compile_parts_like(self.student.module, hollow.part.module)
         return Teacher(hollow.part, self._kind, {}, hollow=hollow)
 
@@ -282,7 +282,7 @@ class TeacherBank:
         self._require_indices(kind, reference)
         self._room.claim(name, reference.tensors)
 
-    def _require_indices(self, kind: Kind, reference: Reference) -> None:
+    def _require_indices(self, kind: TeacherArchitecture, reference: Reference) -> None:
         state = self.student.integers() if kind.indices and kind is self._kind else kind.indices
         for name, before in kind.indices.items():
             theirs = reference.tensors.get(name, before).long()  # tied ones travel once
@@ -318,7 +318,7 @@ class TeacherBank:
         teacher, start = self.teachers[name], reference.tensors.get(START)
         teacher.halves.admit(reference.tensors)
         self._room.release(name)
-        owners = reference.owners if isinstance(reference, SpreadTeacher) else {}
+        owners = reference.owners if isinstance(reference, ShardedTeacher) else {}
         if teacher.hollow is not None and not (
             teacher.teaches or teacher.is_on_host or self._is_shown(teacher)
         ):
@@ -335,7 +335,7 @@ class TeacherBank:
             parts = self._distribute(teacher, reference.tensors, owners, into=teacher.part)
         if teacher.is_on_host:
             teacher.held = None  # its memory serves the next one
-            teacher.held = HeldCheckpoint(parts, spread)
+            teacher.held = HostCheckpoint(parts, spread)
             parts = iter(teacher.held.tensors.items())
         if teacher.is_allocated and not (teacher.is_on_host and spread):
             # Collectives belong on training's stream, and so does a model that the script may run or that may be freed.
@@ -357,7 +357,7 @@ class TeacherBank:
     ) -> Iterator[tuple[str, Tensor]]:
         if (key := id(teacher.kind)) not in self._transfers:
             like = self.student if teacher.kind is self._kind else teacher.part
-            self._transfers[key] = Transfers(like, teacher.kind.schema.tensors, self._ranks)
+            self._transfers[key] = RankTransfers(like, teacher.kind.schema.tensors, self._ranks)
         return self._transfers[key].distribute(tensors, owners, into=into)
 
     def gather(self, name: str, *, but: Mapping[str, int]) -> None:
@@ -387,7 +387,11 @@ class TeacherBank:
         return True
 
     def _allocate(self, slot: Teacher) -> bool:
-        if slot.hollow is not None and not slot.is_allocated and has_room(self.student, self._copy_bytes):
+        if (
+            slot.hollow is not None
+            and not slot.is_allocated
+            and has_free_memory(self.student, self._copy_bytes)
+        ):
             try:
                 with torch.inference_mode(False):
                     slot.hollow.allocate()
@@ -421,7 +425,7 @@ class TeacherBank:
             teacher.is_shown, held = True, teacher.held
             teacher.halves.keep_only(())
             if held is not None and held.spread:
-                if not have_all_met(self._ranks, self.device):
+                if not try_barrier(self._ranks, self.device):
                     raise ConfigError(
                         f"the weights of {name} are spread over this site's ranks: ask for its model on every rank, or set "
                         'codistillation.weight = "fitted"'
@@ -505,7 +509,7 @@ class TeacherBank:
 
     def dry_run(self, inputs: Any, name: str, *, follows: bool = True) -> Tensor:
         """The logits of a teacher, whatever its weights are, starting without a state. Its own carried state stays.
-        `follows` is for `HollowCopy.runnable`."""
+        `follows` is for `UnallocatedCopy.runnable`."""
         teacher = self.teachers[name]
         module = self._runnable(teacher)
         return teacher.halves.run(lambda: self._from_no_state(teacher, module, inputs, follows=follows))[0]
@@ -547,7 +551,7 @@ class TeacherBank:
         logits, teacher.state = teacher.halves.run(lambda: self._compiled.run(module, run))
         return full_tensor(logits)
 
-    def event_of(self, verdict: Verdict, step: int) -> TeacherGated | TeacherReadmitted:
+    def event_of(self, verdict: GateDecision, step: int) -> TeacherGated | TeacherReadmitted:
         """What reports a verdict on the version of a teacher that is in use after `step` updates."""
         name, losses = verdict.teacher, (verdict.loss, verdict.student_loss)
         version = self.versions.get(name, Version(0, 0))

@@ -15,7 +15,7 @@ is *trusted*, and only measured on a sample of the batches: on the others, its g
 labels. That of a squared error has no such limit, so there all batches are measured.
 
 *Trials.* Before the student's weights move towards a teacher's, the gate looks at what they would become (see
-`averaging.trials`). Weights that are taken cannot be given back, so it is stricter: the loss of that mean may exceed the
+`averaging.steps`). Weights that are taken cannot be given back, so it is stricter: the loss of that mean may exceed the
 student's by half the margin, and not by more than a quarter of what the student is better than guessing.
 
 *Outdated teachers*, which have made far fewer steps than the student (see `staleness.is_outdated`), hold it back long before
@@ -26,7 +26,7 @@ A gated teacher does not run, except for probes: a round's steps in which it run
 probed when a newer version arrives, and every few rounds. As soon as a probe is within the margin, it teaches again.
 
 Without targets, losses are unknown, and only predictions that are not finite count. The default losses of labels
-and numbers are relative to that of guessing (see `outputs.Baseline`).
+and numbers are relative to that of guessing (see `outputs.ConstantBaseline`).
 """
 
 from __future__ import annotations
@@ -40,12 +40,23 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.config.losses import DistillationLoss
-from p2pcodistill.core.losses.batch_checks import STEP_MARGINS, Watched, are_finite_tops, compare_losses
+from p2pcodistill.core.losses.batch_checks import (
+    STEP_MARGINS,
+    GatedPrediction,
+    are_finite_maxima,
+    compare_losses,
+)
 from p2pcodistill.core.losses.criterion import Criterion
 from p2pcodistill.core.losses.head_logits import gather_logits
-from p2pcodistill.core.losses.outputs import Baseline, Outputs
-from p2pcodistill.core.models.routes import Step
-from p2pcodistill.core.teachers.gate_stats import NUM_COLUMNS, Counts, Tally, count_as_earlier, read_counts
+from p2pcodistill.core.losses.outputs import ConstantBaseline, OutputSpec
+from p2pcodistill.core.models.logit_transforms import ElementwiseOp
+from p2pcodistill.core.teachers.gate_stats import (
+    NUM_COLUMNS,
+    GateAccumulator,
+    GateCounts,
+    count_as_earlier,
+    read_counts,
+)
 
 MIN_PREDICTIONS = 256
 """Mean losses over fewer predictions are not compared."""
@@ -63,7 +74,7 @@ PROBE_INTERVAL_ROUNDS = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class GateDecision:
     """A change that a round has brought. Losses are means, and None if they were not measured. `why` is set for gated
     teachers."""
 
@@ -94,14 +105,14 @@ class Gate:
         is_strict: bool = False,
     ) -> None:
         self._is_strict = is_strict
-        self.outputs = Outputs()
+        self.outputs = OutputSpec()
         """What the model's outputs mean. Like the `criterion`, it may be replaced until the first batch is watched."""
         self.criterion = criterion
         """The script's own; None for the default one of the `outputs`."""
-        self.loop_steps: tuple[Step, ...] | None = None
+        self.loop_steps: tuple[ElementwiseOp, ...] | None = None
         """What the training loop does to the outputs of any batch; None if teachers do not get its changes."""
         self._distillation_loss = loss
-        self._baseline = Baseline()
+        self._baseline = ConstantBaseline()
         self._teachers = tuple(teachers)
         self._rows = {name: row for row, name in enumerate((*teachers, *((MEAN,) if tries_means else ())))}
         self._margin = margin
@@ -120,7 +131,7 @@ class Gate:
         self._num_batches = 0
         self.has_batches = False
         """Whether the training loop shows its batches. One that compares no outputs need not: then no mean is refused."""
-        self._tally = Tally(len(self._rows), device)
+        self._tally = GateAccumulator(len(self._rows), device)
         self.on_trial: frozenset[str] = frozenset()
         """`MEAN`, while a mean of weights is on trial; the same on every rank."""
         self._guessing_loss: float | None = None
@@ -193,7 +204,7 @@ class Gate:
         teacher_logits: dict[str, Tensor],
         targets: Any,
         mask: Tensor | None = None,
-    ) -> dict[str, Watched]:
+    ) -> dict[str, GatedPrediction]:
         """Check one batch, given the student's logits and those of each teacher that ran. Waits for nothing.
 
         Empties `teacher_logits`, so that the memory of each tensor can be freed as soon as there is a finite copy.
@@ -207,13 +218,13 @@ class Gate:
         for teacher in list(teacher_logits):
             theirs = teacher_logits.pop(teacher)
             if (tops := self.outputs.tops(theirs, logits, self._distillation_loss)) is not None:
-                is_finite = are_finite_tops(tops).all()
+                is_finite = are_finite_maxima(tops).all()
             else:
                 is_finite = self.outputs.are_finite(theirs, logits, self._distillation_loss)
             is_known_finite = is_finite.is_cpu and bool(is_finite)  # looking at a GPU's would wait for it
             if tops is None and not is_known_finite:
                 theirs = theirs.where(is_finite, 0.0)
-            watched[teacher] = Watched(theirs, is_finite, tops)
+            watched[teacher] = GatedPrediction(theirs, is_finite, tops)
             if has_targets and (measures_all or teacher in self.outdated or teacher not in self._trusted):
                 measured.append(teacher)
             elif not (has_targets and is_known_finite):
@@ -226,8 +237,8 @@ class Gate:
 
     @torch.no_grad()
     def _compare(
-        self, logits: Tensor, finite: Mapping[str, Watched], targets: Any, mask: Tensor | None
-    ) -> dict[str, Watched]:
+        self, logits: Tensor, finite: Mapping[str, GatedPrediction], targets: Any, mask: Tensor | None
+    ) -> dict[str, GatedPrediction]:
         """Judge by their losses, too, the teachers of which it is known whether they are `finite`."""
         outputs = self.outputs
         mask = None if mask is None else outputs.spread(mask, logits)
@@ -296,7 +307,7 @@ class Gate:
         """
         return self._tally.take()
 
-    def judge(self, tally: Tensor) -> list[Verdict]:
+    def judge(self, tally: Tensor) -> list[GateDecision]:
         """Judge the teachers by the sum of all ranks' tallies. Returns what has changed, the same on every rank."""
         self._evidence += tally
         verdicts = (self._judge(teacher) for teacher in self._teachers)
@@ -311,15 +322,15 @@ class Gate:
         """There is no mean to be measured any more."""
         self.on_trial = frozenset()
 
-    def conclude_trial(self, *, is_last_chance: bool) -> Verdict | None:
+    def conclude_trial(self, *, is_last_chance: bool) -> GateDecision | None:
         """The result of the present trial. None if nothing has been measured or, except at the last chance, too little."""
         if self.outputs.kind == "none" and not self.has_batches:
-            return Verdict(MEAN, False, None, None)
+            return GateDecision(MEAN, False, None, None)
         counts, _ = read_counts(self._evidence[self._rows[MEAN]])
         if counts.num_broken:
-            return Verdict(MEAN, True, None, None, "the predictions of their mean are not finite")
+            return GateDecision(MEAN, True, None, None, "the predictions of their mean are not finite")
         if not counts.num_measured:
-            return Verdict(MEAN, False, None, None) if counts.num_run else None
+            return GateDecision(MEAN, False, None, None) if counts.num_run else None
         loss, student_loss = counts.loss, counts.student_loss
         is_good = loss <= student_loss + self._trial_margin(student_loss)
         if (
@@ -328,7 +339,7 @@ class Gate:
         ):
             return None
         why = f"the loss of their mean on local batches is {loss:.3f}, the student's {student_loss:.3f}"
-        return Verdict(MEAN, not is_good, loss, student_loss, "" if is_good else why)
+        return GateDecision(MEAN, not is_good, loss, student_loss, "" if is_good else why)
 
     def _trial_margin(self, student_loss: float) -> float:
         half = self._margin / 2
@@ -336,7 +347,7 @@ class Gate:
             return half
         return min(half, max((self._guessing_loss - student_loss) / 4, MIN_TRIAL_MARGINS * self._margin))
 
-    def _judge(self, teacher: str) -> Verdict | None:
+    def _judge(self, teacher: str) -> GateDecision | None:
         is_gated = teacher in self._gated
         if self._gated.get(teacher):
             self._gated[teacher] -= 1
@@ -361,13 +372,13 @@ class Gate:
             self._gated[teacher] = PROBE_INTERVAL_ROUNDS
             self._trusted.discard(teacher)
             self._forget(teacher)
-            return None if is_gated else Verdict(teacher, True, loss, student_loss, why, is_outdated)
+            return None if is_gated else GateDecision(teacher, True, loss, student_loss, why, is_outdated)
         if own.num_predictions >= MIN_PREDICTIONS:
             self._trusted.add(teacher)
         if not is_gated:
             return None
         del self._gated[teacher]
-        return Verdict(teacher, False, loss, student_loss)
+        return GateDecision(teacher, False, loss, student_loss)
 
     def renew(self, teacher: str) -> None:
         """A newer version has replaced the last one.
@@ -400,7 +411,7 @@ class Gate:
         self._trusted.clear()
 
 
-def _are_enough(counts: Counts) -> bool:
+def _are_enough(counts: GateCounts) -> bool:
     """Whether a teacher can be judged by these counts."""
     if counts.num_broken:
         return True

@@ -1,6 +1,7 @@
 """What the gate counts about each teacher: summed on the device, and brought to the host without waiting for it.
 
-A tally has a row for each teacher: the `Counts` of the version in use, then those of earlier ones that were never judged.
+A tally has a row for each teacher: the `GateCounts` of the version in use, then those of earlier ones that were never
+judged.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import torch
 from torch import Tensor
 
 
-class Counts(NamedTuple):
+class GateCounts(NamedTuple):
     """What is known about a teacher from some batches."""
 
     num_run: float
@@ -37,20 +38,21 @@ class Counts(NamedTuple):
         return self.sum_student_loss / self.num_measured
 
 
-_NUM_COUNTS = len(Counts._fields)
+_NUM_COUNTS = len(GateCounts._fields)
 NUM_COLUMNS = 2 * _NUM_COUNTS
 _UNITS = 1 << 20
 """Sums travel as whole numbers of these units, so that the result does not depend on the order in which the ranks' are
 added."""
 
 
-def read_counts(row: Tensor) -> tuple[Counts, Counts]:
-    """The counts in a row of what `Tally.take` returns: of the version in use, and of it and the earlier ones together."""
+def read_counts(row: Tensor) -> tuple[GateCounts, GateCounts]:
+    """The counts in a row of what `GateAccumulator.take` returns: of the version in use, and of it and the earlier ones
+    together."""
     numbers = row.tolist()
     own, earlier = numbers[:_NUM_COUNTS], numbers[_NUM_COUNTS:]
     return (
-        Counts(*(number / _UNITS for number in own)),
-        Counts(*((number + before) / _UNITS for number, before in zip(own, earlier, strict=True))),
+        GateCounts(*(number / _UNITS for number in own)),
+        GateCounts(*((number + before) / _UNITS for number, before in zip(own, earlier, strict=True))),
     )
 
 
@@ -61,7 +63,7 @@ def count_as_earlier(tally: Tensor, rows: Iterable[int]) -> None:
         tally[row, :_NUM_COUNTS] = 0
 
 
-class Tally:
+class GateAccumulator:
     """This rank's counts since they were last taken."""
 
     def __init__(self, num_rows: int, device: torch.device) -> None:
@@ -82,7 +84,7 @@ class Tally:
         self._renewed: set[int] = set()
 
     def add(self, row: int, counts: Sequence[Tensor]) -> None:
-        """Count a batch, given as a scalar for each field of `Counts`."""
+        """Count a batch, given as a scalar for each field of `GateCounts`."""
         self._own[row].add_(torch.stack(list(counts)).to(self._sums.device))
 
     def add_unmeasured(self, row: int, is_finite: Tensor, *, has_targets: bool) -> None:

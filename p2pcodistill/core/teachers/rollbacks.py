@@ -17,7 +17,7 @@ WARNING = (
 )
 
 
-class Rollbacks:
+class RollbackMarks:
     """The same on every rank. A *mark* is the fraction of the run to which a site has gone back, in thousandths."""
 
     def __init__(self) -> None:
@@ -30,7 +30,7 @@ class Rollbacks:
         """That of the site's checkpoints; None unless it is behind."""
         return self._mark if self._missing > MAX_MISSING else None
 
-    def after(self, progress: float | None) -> Rollbacks:
+    def after(self, progress: float | None) -> RollbackMarks:
         """A copy in which the site has also gone back to this `progress`, if there is one."""
         changed = copy.copy(self)
         changed.note_rollback(progress)

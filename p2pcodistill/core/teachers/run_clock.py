@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from p2pcodistill.core.checkpoint.position import Pace, Position
+from p2pcodistill.core.checkpoint.position import ProgressReport, RunPosition
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.teachers.schedule import exchange_is_due
 
@@ -42,13 +42,13 @@ class RunClock:
         self._published_s = now_s()
         self.furthest: dict[str, float] = {}
         """The highest progress that each teacher has told, or else its highest step."""
-        self.told: dict[str, Position] = {}
+        self.told: dict[str, RunPosition] = {}
         """What the loaded checkpoint of each teacher tells, if anything."""
         self.published: float | None = None
         """The site's progress at its last exchange; None before the first of this launch."""
         self.owes_exchange = False
         """Whether a site that waits publishes after the next update in any case."""
-        self.paces: dict[str, Pace] = {}
+        self.paces: dict[str, ProgressReport] = {}
         """What the teachers that are connected now have told ahead of their checkpoints."""
         self.is_put_off = False
         """Whether an exchange is due, but the last one is not complete."""
@@ -232,20 +232,22 @@ class RunClock:
         """So much time does not count for that."""
         self._published_s = min(self._published_s + delay_s, self._now_s())
 
-    def position(self, step: int, *, is_last: bool) -> Position | None:
+    def position(self, step: int, *, is_last: bool) -> RunPosition | None:
         """What the checkpoint of `step` tells. Only a site whose file lets it wait has agreed to tell that."""
         return (
-            Position(self.progress(step), self.usual_interval(step), is_last) if self._config.wait_s else None
+            RunPosition(self.progress(step), self.usual_interval(step), is_last)
+            if self._config.wait_s
+            else None
         )
 
-    def pace(self, step: int, *, is_last: bool) -> Pace:
+    def pace(self, step: int, *, is_last: bool) -> ProgressReport:
         """What such a site tells between its checkpoints."""
         intervals = self.real_interval(step), self._shortest_interval(step, self.usual_interval(step))
-        return Pace(self.progress(step), self.published or 0.0, *intervals, is_last)
+        return ProgressReport(self.progress(step), self.published or 0.0, *intervals, is_last)
 
     # --- the teachers ----------------------------------------------------------------------------------------------------
 
-    def note_loaded(self, teacher: str, their_step: int, told: Position | None) -> None:
+    def note_loaded(self, teacher: str, their_step: int, told: RunPosition | None) -> None:
         """A checkpoint of `teacher` has been loaded, which has `told` this."""
         self.told.pop(teacher, None)
         if told is not None:
@@ -253,7 +255,7 @@ class RunClock:
         reached = their_step if told is None else told.progress
         self.furthest[teacher] = max(reached, self.furthest.get(teacher, reached))
 
-    def note_paces(self, paces: dict[str, Pace]) -> None:
+    def note_paces(self, paces: dict[str, ProgressReport]) -> None:
         """The progress of a teacher only counts once it has a checkpoint here: its frames may be refused."""
         self.paces = paces
         for name, pace in paces.items():

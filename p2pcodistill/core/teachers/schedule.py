@@ -28,7 +28,7 @@ def teachers_due(
     return teachers[num_steps // config.exchange_interval_steps % len(teachers)] if teachers else {}
 
 
-def in_turn(shares: Mapping[str, float], num_steps: int) -> dict[str, float]:
+def round_robin_teacher(shares: Mapping[str, float], num_steps: int) -> dict[str, float]:
     """The one teacher that stands for all in the update after `num_steps`. Each does so in its share of the updates, which
     the golden ratio spreads evenly."""
     position = num_steps * (5**0.5 - 1) / 2 % 1

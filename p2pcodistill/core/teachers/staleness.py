@@ -48,7 +48,7 @@ def weigh_by_age(
     return {name: weight / total for name, weight in weighed.items()}
 
 
-class Limits:
+class StalenessLimits:
     """How fresh the teachers are, and which of their versions exceed a limit; the same on every rank."""
 
     def __init__(self, config: CodistillationConfig) -> None:

@@ -22,7 +22,7 @@ from matplotlib.path import Path as Curve
 from matplotlib.transforms import IdentityTransform
 
 from p2pcodistill.core.topology.graph import LinkAttributes, Topology
-from p2pcodistill.core.topology.layout import Layout, Point
+from p2pcodistill.core.topology.layout import GraphLayout, Point
 from p2pcodistill.core.topology.statistics import hub_of
 
 MAX_PANELS = 6
@@ -79,7 +79,7 @@ def draw_topology(
 
     `colours` sets the colours of some sites' discs, for example by their state; the others have `SITE_COLOUR`.
     """
-    layout = Layout(topology)
+    layout = GraphLayout(topology)
     places = layout.places
     count = len(topology.members)
     radius = _radius_points(axes, places)
@@ -132,7 +132,7 @@ def _radius_points(axes: Axes, places: Mapping[str, Point]) -> float:
     return max(1.5, min(13.0, 0.3 * nearest * unit_points))
 
 
-def _name_sites(axes: Axes, layout: Layout, radius: float) -> None:
+def _name_sites(axes: Axes, layout: GraphLayout, radius: float) -> None:
     """Write names into the discs if all of them fit, else next to them, facing away from the centre of the picture."""
     size = 9.0
     longest = max(len(member) for member in layout.places)
@@ -164,7 +164,7 @@ def _name_sites(axes: Axes, layout: Layout, radius: float) -> None:
 # --- edges -------------------------------------------------------------------------------------------------------------
 
 
-def _draw_lines(axes: Axes, lines: Sequence[_Line], layout: Layout, radius: float) -> None:
+def _draw_lines(axes: Axes, lines: Sequence[_Line], layout: GraphLayout, radius: float) -> None:
     """All curves are one artist, and all arrowheads another: matplotlib takes a millisecond or more for each artist. The
     curves end under the discs."""
     if not lines:

@@ -15,7 +15,7 @@ import unicodedata
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from p2pcodistill.core.topology.first_lines import is_count, read_first_line
+from p2pcodistill.core.topology.header_detection import is_count, read_first_line
 from p2pcodistill.core.topology.listed import Link, ListedGraph, parse_number, require_within_limits
 from p2pcodistill.core.words import counted
 from p2pcodistill.errors import TopologyError

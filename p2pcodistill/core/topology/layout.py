@@ -17,7 +17,7 @@ _INWARD_BEND = 0.15
 _AROUND_TORUS_BEND = 0.7  # of a grid step
 
 
-class Layout:
+class GraphLayout:
     """The places of all sites, depending on the kind of graph. The default is a circle in member order."""
 
     def __init__(self, topology: Topology) -> None:

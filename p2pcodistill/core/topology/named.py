@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from p2pcodistill.core.topology.draws import Pair, random_matchings, random_regular, small_world
+from p2pcodistill.core.topology.random_graphs import Pair, random_matchings, random_regular, small_world
 from p2pcodistill.errors import TopologyError
 
 DEFAULT_TOPOLOGY = "full"

@@ -36,7 +36,7 @@ class Range:
 
 
 @dataclass(frozen=True, slots=True)
-class Spread:
+class PropagationTime:
     """How many exchanges knowledge takes from one site to another."""
 
     most: int
@@ -123,7 +123,7 @@ def diameter(topology: Topology) -> int | None:
     return longest
 
 
-def measure_spread(topology: Topology) -> Spread:
+def measure_spread(topology: Topology) -> PropagationTime:
     """Simulate the spread of knowledge along the schedule, with all sites at the same exchange."""
     count = len(topology.members)
     rank = {member: index for index, member in enumerate(topology.members)}
@@ -155,7 +155,7 @@ def measure_spread(topology: Topology) -> Spread:
             if cut_off is None and bits.bit_count() < count:
                 origin = next(other for other in range(count) if not bits >> other & 1)
                 cut_off = topology.members[origin], topology.members[site]
-    return Spread(most, total / num_reached if num_reached else 0.0, cut_off)
+    return PropagationTime(most, total / num_reached if num_reached else 0.0, cut_off)
 
 
 def longest_way_s(topology: Topology, hop_s: Callable[[str, str], float]) -> float:

@@ -58,7 +58,7 @@ class Received:
     payload: tuple[bytes, ...]
 
 
-class Cause(Enum):
+class RefusalCause(Enum):
     """Causes of refusals that code acts on, and that their `reason` is too coarse to tell."""
 
     OWN_KEY_UNKNOWN = auto()
@@ -68,7 +68,7 @@ class Cause(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Stranger:
+class UnknownKey:
     """The cause of a refusal at the door: somebody at `address` came with a key that belongs to no peer."""
 
     address: str
@@ -93,7 +93,7 @@ class Rejected:
     reason: str
     why: str
     num_times: int = 1
-    cause: Cause | Stranger | None = None
+    cause: RefusalCause | UnknownKey | None = None
 
 
 TransportEvent: TypeAlias = Opened | Closed | Received | Rejected

@@ -26,12 +26,12 @@ from p2pcodistill.core.files import limits as open_files
 from p2pcodistill.core.identity import Identity, PublicIdentity
 from p2pcodistill.core.transport import wire
 from p2pcodistill.core.transport.bandwidth import Lane
-from p2pcodistill.core.transport.base import Cause, Rejected, split_address
+from p2pcodistill.core.transport.base import RefusalCause, Rejected, split_address
 from p2pcodistill.core.transport.channels import Channel
 from p2pcodistill.core.transport.lanes import Lanes
 from p2pcodistill.core.transport.rate_limit import TokenBucket
 from p2pcodistill.core.transport.sockets import (
-    Route,
+    ConnectionHandle,
     Timing,
     has_arrivals,
     make_socket,
@@ -101,7 +101,7 @@ class _Dial:
         self.broken = {lane: asyncio.Event() for lane in Lane}
         self.refusal: Rejected | None = None
 
-    def note_refusal(self, why: str, cause: Cause | None = None) -> str:
+    def note_refusal(self, why: str, cause: RefusalCause | None = None) -> str:
         """Record that the connection was turned down, and return `why`."""
         self.refusal = Rejected(self.channel.peer, UnknownPeerError.reason, why, cause=cause)
         return why
@@ -387,7 +387,7 @@ class Dialler:
             dealer = self._make_dealer(resources, context, channel.peer, number, target)
             monitor = monitor_socket(resources, dealer, _ENDS)
             dealer.connect(target)
-            send_now(Route(dealer), [wire.encode_join(wire.Join(number, channel.id))])
+            send_now(ConnectionHandle(dealer), [wire.encode_join(wire.StreamJoin(number, channel.id))])
             try:
                 async with asyncio.TaskGroup() as tasks:
                     reading = tasks.create_task(self._lanes.read_dialled(channel, number, dealer))
@@ -402,14 +402,14 @@ class Dialler:
         while True:
             match parse_monitor_message(await monitor.recv_multipart())["event"]:
                 case zmq.EVENT_HANDSHAKE_SUCCEEDED:
-                    channel.routes[lane] = Route(dial.dealers[lane])
+                    channel.routes[lane] = ConnectionHandle(dial.dealers[lane])
                     self._lanes.greet(channel, lane)
                 case zmq.EVENT_HANDSHAKE_FAILED_AUTH:
                     why = (
                         f"{peer} at {dial.address} does not know our key: compare the public identity listed there "
                         f"with this site's, {self._identity.public.abridged}"
                     )
-                    self._lanes.lose(channel, dial.note_refusal(why, Cause.OWN_KEY_UNKNOWN))
+                    self._lanes.lose(channel, dial.note_refusal(why, RefusalCause.OWN_KEY_UNKNOWN))
                 case zmq.EVENT_HANDSHAKE_FAILED_NO_DETAIL:
                     others = (
                         ", and so does a proxy that only lets TLS pass"

@@ -12,7 +12,7 @@ EVENT_OVERHEAD_BYTES = 256
 """What an event counts for on top of its payload, so that many small ones are bounded too."""
 
 
-class Inbox:
+class ReceiveQueue:
     """A queue of events between a transport and the one task that calls its `receive`."""
 
     def __init__(self, max_bytes: int) -> None:

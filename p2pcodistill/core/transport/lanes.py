@@ -23,24 +23,24 @@ from p2pcodistill.core.identity import Identity, PublicIdentity
 from p2pcodistill.core.transport import tcp, wire
 from p2pcodistill.core.transport.bandwidth import Lane, LinkEstimate
 from p2pcodistill.core.transport.base import (
-    Cause,
     Closed,
     Opened,
     Received,
+    RefusalCause,
     Rejected,
-    Stranger,
     Traffic,
+    UnknownKey,
     check_payload,
 )
 from p2pcodistill.core.transport.bottleneck import LONG_ROUND_TRIP_S
 from p2pcodistill.core.transport.channels import Channel, Drop, PeerChannels, Pick, Step
-from p2pcodistill.core.transport.inbox import Inbox
+from p2pcodistill.core.transport.inbox import ReceiveQueue
 from p2pcodistill.core.transport.rate_limit import TokenBucket
 from p2pcodistill.core.transport.receipts import RECEIPT_INTERVAL_S
 from p2pcodistill.core.transport.refusals import RefusalLog
 from p2pcodistill.core.transport.sockets import (
     MAX_QUEUED_SENDS,
-    Route,
+    ConnectionHandle,
     cut_connection,
     descriptor_of,
     send_now,
@@ -82,7 +82,7 @@ class Lanes:
         self,
         identity: Identity,
         peers: Mapping[str, PublicIdentity],
-        inbox: Inbox,
+        inbox: ReceiveQueue,
         refusals: RefusalLog,
         *,
         denied: Collection[str],
@@ -144,7 +144,9 @@ class Lanes:
     def _is_check(self, session: bytes | None) -> bool:
         return session is not None and session.startswith(self._check_tag)
 
-    def refuse(self, peer: str | None, reason: str, why: str, cause: Cause | Stranger | None = None) -> None:
+    def refuse(
+        self, peer: str | None, reason: str, why: str, cause: RefusalCause | UnknownKey | None = None
+    ) -> None:
         """Report something that was refused."""
         self._refusals.note(peer, reason, why, self._now_s(), cause)
 
@@ -160,7 +162,9 @@ class Lanes:
     async def read_dialled(self, channel: Channel, number: int, dealer: zmq.asyncio.Socket) -> None:
         """Take what arrives on a connection that this side has made, until cancelled."""
         await _keep_reading(
-            dealer, self._inbox, functools.partial(self._hear_dialled, channel, number, Route(dealer))
+            dealer,
+            self._inbox,
+            functools.partial(self._hear_dialled, channel, number, ConnectionHandle(dealer)),
         )
 
     async def read_accepted(self, router: zmq.asyncio.Socket) -> None:
@@ -168,20 +172,22 @@ class Lanes:
         await _keep_reading(
             router,
             self._inbox,
-            lambda frames: self._hear_accepted(Route(router, (frames[0].bytes,)), frames[1:]),
+            lambda frames: self._hear_accepted(ConnectionHandle(router, (frames[0].bytes,)), frames[1:]),
         )
 
-    def _hear_dialled(self, channel: Channel, number: int, route: Route, frames: list[zmq.Frame]) -> None:
+    def _hear_dialled(
+        self, channel: Channel, number: int, route: ConnectionHandle, frames: list[zmq.Frame]
+    ) -> None:
         if not self._is_check(channel.session):
             self._num_received[channel.peer] += _size_bytes(frames) + FRAME_ENVELOPE_BYTES * len(frames)
         if number <= Lane.BULK or number in channel.routes:
             self._on_message(channel, number, frames)
-        elif self._decode_header(channel.peer, frames) == wire.Join(number, channel.id):
+        elif self._decode_header(channel.peer, frames) == wire.StreamJoin(number, channel.id):
             self._add_stream(channel, number, route, frames[0])
         else:
             self._count_header(channel.peer)
 
-    def _hear_accepted(self, route: Route, frames: list[zmq.Frame]) -> None:
+    def _hear_accepted(self, route: ConnectionHandle, frames: list[zmq.Frame]) -> None:
         # The key that was admitted identifies the peer, whatever the routing id and the message say.
         user_id = cast(str, frames[0].get("User-Id"))
         peer = self._names.get(user_id.encode())
@@ -210,7 +216,7 @@ class Lanes:
         if isinstance(header, wire.Greeting):
             self._turned_away_s.pop(user_id, None)
             self._on_new_lane(peer, route, header, frames[0])
-        elif isinstance(header, wire.Join):
+        elif isinstance(header, wire.StreamJoin):
             self._on_join(peer, route, header, frames[0])
         elif routing_id in self._former_routes:
             send_now(route, [wire.BYE])
@@ -221,7 +227,7 @@ class Lanes:
             send_now(route, [wire.encode_greeting(wire.Greeting(Lane.CONTROL, self._session, self._session))])
             send_now(route, [wire.BYE])
 
-    def _turn_away(self, user_id: str, route: Route, frame: zmq.Frame) -> None:
+    def _turn_away(self, user_id: str, route: ConnectionHandle, frame: zmq.Frame) -> None:
         """A message came on a connection that was admitted before its key was denied."""
         now_s = self._now_s()
         if now_s - self._turned_away_s.setdefault(user_id, now_s) < LEAVE_WITHIN_S:
@@ -229,7 +235,9 @@ class Lanes:
         else:
             cut_connection(frame)
 
-    def _on_new_lane(self, peer: str, route: Route, greeting: wire.Greeting, frame: zmq.Frame) -> None:
+    def _on_new_lane(
+        self, peer: str, route: ConnectionHandle, greeting: wire.Greeting, frame: zmq.Frame
+    ) -> None:
         """A connection's greeting: it becomes a lane of a new channel, or of the channel that its other lane has begun."""
         channels = self.peers[peer]
         same_dial = (c for c in channels.channels if not c.dialled and c.id == greeting.channel_id)
@@ -248,7 +256,7 @@ class Lanes:
             self.greet(channel, greeting.lane)  # before the steps: they may pick this channel
         self.take(steps)
 
-    def _on_join(self, peer: str, route: Route, join: wire.Join, frame: zmq.Frame) -> None:
+    def _on_join(self, peer: str, route: ConnectionHandle, join: wire.StreamJoin, frame: zmq.Frame) -> None:
         """A connection's first message: it is a further stream of the channel in use."""
         channel = self.peers[peer].in_use
         if channel is None or channel.dialled or channel.id != join.channel_id:
@@ -260,7 +268,7 @@ class Lanes:
             self._add_stream(channel, join.stream, route, frame)
             self.put(channel, join.stream, [wire.encode_join(join)])
 
-    def _add_stream(self, channel: Channel, number: int, route: Route, frame: zmq.Frame) -> None:
+    def _add_stream(self, channel: Channel, number: int, route: ConnectionHandle, frame: zmq.Frame) -> None:
         channel.routes[number] = route
         channel.streams.add(number)
         _note_connection(channel, number, frame)
@@ -270,30 +278,34 @@ class Lanes:
         channels = self.peers[channel.peer]
         channel.heard_s = self._now_s()
         header = self._decode_header(channel.peer, frames)
-        if header not in (None, wire.Kind.DATA, wire.Kind.CELL) and not isinstance(header, wire.Receipt):
+        if header not in (None, wire.HeaderKind.DATA, wire.HeaderKind.CELL) and not isinstance(
+            header, wire.StreamReceipt
+        ):
             self._count_header(channel.peer)
-        channel.has_heard_goodbye |= header is wire.Kind.BYE
-        channel.was_turned_away |= header is wire.Kind.BYE and not channel.greeted
+        channel.has_heard_goodbye |= header is wire.HeaderKind.BYE
+        channel.was_turned_away |= header is wire.HeaderKind.BYE and not channel.greeted
         match header:
-            case wire.Kind.DATA:
+            case wire.HeaderKind.DATA:
                 if lane is Lane.BULK:
                     channel.streams.by_number[number].receipts.receive(_size_bytes(frames[1:]))
                     self._send_receipt(channel, number)
                 self._on_payload(channel, lane, frames[1:])
-            case wire.Kind.CELL:
+            case wire.HeaderKind.CELL:
                 self._on_cell(channel, lane, frames[1:])
-            case wire.Kind.KEEP if len(frames) == len(wire.OFFER) and frames[1].buffer == wire.OFFER[1]:
+            case wire.HeaderKind.KEEP if len(frames) == len(wire.OFFER) and frames[1].buffer == wire.OFFER[1]:
                 if self.cell_handler is not None and channel is channels.in_use:
                     self.cell_handler.hear_offer(channel.peer)
-            case wire.Kind.KEEP if len(frames) == 2 and (counts := wire.decode_streams(frames[1].buffer)):
+            case wire.HeaderKind.KEEP if len(frames) == 2 and (
+                counts := wire.decode_streams(frames[1].buffer)
+            ):
                 self._on_streams(channel, *counts)
-            case wire.Receipt():
+            case wire.StreamReceipt():
                 self._on_receipt(channel, header)
-            case wire.Kind.PICK:
+            case wire.HeaderKind.PICK:
                 self.take(channels.follow(channel))
-            case wire.Kind.BYE if lane is Lane.CONTROL:
+            case wire.HeaderKind.BYE if lane is Lane.CONTROL:
                 self.lose(channel, f"{channel.peer} closed the connection")
-            case wire.Kind.BYE:  # it may have overtaken last words on the control lane
+            case wire.HeaderKind.BYE:  # it may have overtaken last words on the control lane
                 channel.broken = channel.broken or f"{channel.peer} closed the connection"
             case wire.Greeting() if channel.dialled and (header.lane, header.channel_id) == (
                 number,
@@ -304,7 +316,7 @@ class Lanes:
                     channel.streams.greeting_round_trip_s = channel.heard_s - channel.greeted_s
                     self._tell_streams(channel)
                 self.take(channels.greet(channel, lane, header.session))
-            case wire.Greeting() | wire.Join():
+            case wire.Greeting() | wire.StreamJoin():
                 self.refuse(channel.peer, MalformedError.reason, f"{channel.peer} greeted out of place")
             case _:
                 pass  # a sign of life, or refused already
@@ -345,7 +357,7 @@ class Lanes:
         streams.want(num_wanted)
         self.wants_streams[channel.peer].set()
 
-    def _on_receipt(self, channel: Channel, receipt: wire.Receipt) -> None:
+    def _on_receipt(self, channel: Channel, receipt: wire.StreamReceipt) -> None:
         try:
             if channel.streams.acknowledge(receipt.stream, receipt.num_bytes, self._now_s()):
                 self._observe_streams(channel)
@@ -488,7 +500,7 @@ class Lanes:
             return
         wait_s = stream.receipts.wait_s(self._now_s())
         if wait_s == 0.0:
-            receipt = wire.encode_receipt(wire.Receipt(stream.receipts.num_bytes, number))
+            receipt = wire.encode_receipt(wire.StreamReceipt(stream.receipts.num_bytes, number))
             if self.put(channel, Lane.CONTROL, [receipt]):
                 stream.receipts.tell(self._now_s())
                 return
@@ -527,7 +539,7 @@ def _note_connection(channel: Channel, number: int, frame: zmq.Frame) -> None:
 
 
 async def _keep_reading(
-    source: zmq.asyncio.Socket, inbox: Inbox, hear: Callable[[list[zmq.Frame]], None]
+    source: zmq.asyncio.Socket, inbox: ReceiveQueue, hear: Callable[[list[zmq.Frame]], None]
 ) -> None:
     """Wait for a message, and take those with it that have arrived by then, while the inbox has room."""
     while True:

@@ -34,7 +34,7 @@ class _Sent:
     received_s: float
 
 
-class Deliveries:
+class InFlightPayloads:
     """Bulk payloads sent on one stream, or on all of a channel. What their receipts show goes into `link`."""
 
     def __init__(self, link: LinkEstimate) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from p2pcodistill.core.transport.base import Cause, Rejected, Stranger
+from p2pcodistill.core.transport.base import RefusalCause, Rejected, UnknownKey
 
 MAX_INTERVAL_S = 60.0
 _FLOOD = 20.0
@@ -18,7 +18,7 @@ class _Tally:
     interval_s: float
     num_unreported: int = 0
     why: str = ""
-    cause: Cause | Stranger | None = None
+    cause: RefusalCause | UnknownKey | None = None
     was_flood: bool = False
 
 
@@ -36,7 +36,12 @@ class RefusalLog:
         self._tallies: dict[tuple[str | None, str], _Tally] = {}
 
     def note(
-        self, peer: str | None, reason: str, why: str, now_s: float, cause: Cause | Stranger | None = None
+        self,
+        peer: str | None,
+        reason: str,
+        why: str,
+        now_s: float,
+        cause: RefusalCause | UnknownKey | None = None,
     ) -> None:
         """Something was refused."""
         tally = self._tallies.get((peer, reason))

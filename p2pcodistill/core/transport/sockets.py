@@ -54,7 +54,7 @@ class Timing:
     """How often to look whether a neighbour has to be called through a relay. Direct dials have this head start."""
 
 
-class Route(NamedTuple):
+class ConnectionHandle(NamedTuple):
     """How to reach one connection: a socket, and on a ROUTER the routing id that messages start with."""
 
     socket: zmq.asyncio.Socket
@@ -122,7 +122,7 @@ async def answer_zap(zap: zmq.asyncio.Socket, request_id: bytes, user_id: bytes 
     await zap.send_multipart([b"1.0", request_id, *verdict, b""])
 
 
-def send_now(route: Route, frames: Sequence[bytes | zmq.Frame]) -> int | None:
+def send_now(route: ConnectionHandle, frames: Sequence[bytes | zmq.Frame]) -> int | None:
     """Queue one message without waiting. Returns None, or EAGAIN (queue full) or EHOSTUNREACH (connection gone)."""
     try:
         # With DONTWAIT, pyzmq returns a future that is already done.

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 
 from p2pcodistill.core.transport.bandwidth import Lane, LinkEstimate
 from p2pcodistill.core.transport.bottleneck import LONG_ROUND_TRIP_S, Bottleneck, BottleneckFinder
-from p2pcodistill.core.transport.receipts import RECEIPT_INTERVAL_S, Deliveries, Receipts
+from p2pcodistill.core.transport.receipts import RECEIPT_INTERVAL_S, InFlightPayloads, Receipts
 from p2pcodistill.core.transport.tcp import TcpState
 from p2pcodistill.errors import MalformedError
 
@@ -40,7 +40,7 @@ class Stream:
     """One connection. While `receipt_is_due`, a timer runs for its next receipt."""
 
     descriptor: int | None = None
-    deliveries: Deliveries = field(default_factory=lambda: Deliveries(LinkEstimate()))
+    deliveries: InFlightPayloads = field(default_factory=lambda: InFlightPayloads(LinkEstimate()))
     receipts: Receipts = field(default_factory=Receipts)
     receipt_is_due: bool = False
     offsets_bytes: deque[int] = field(default_factory=deque)
@@ -54,7 +54,7 @@ class Streams:
 
     def __init__(self, link: LinkEstimate) -> None:
         self.by_number: dict[int, Stream] = {Lane.BULK: Stream()}
-        self.deliveries = Deliveries(link)
+        self.deliveries = InFlightPayloads(link)
         """Of all streams together."""
         self.max_streams: int | None = None
         """What both sides allow; None until the peer has said so."""
@@ -129,7 +129,7 @@ class Streams:
         self.deliveries.send(num_bytes, now_s)
 
     def acknowledge(self, number: int, num_received_bytes: int, now_s: float) -> bool:
-        """See `Deliveries.acknowledge`, for one stream."""
+        """See `InFlightPayloads.acknowledge`, for one stream."""
         stream = self.by_number.get(number)
         if stream is None:
             raise MalformedError(f"a receipt for stream {number}, which is not connected")

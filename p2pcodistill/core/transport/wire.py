@@ -33,7 +33,7 @@ _STREAMS = b"streams"
 _GREETING = struct.Struct(f">BBB{ID_BYTES}s{ID_BYTES}s")
 
 
-class Kind(IntEnum):
+class HeaderKind(IntEnum):
     """The first byte of a header."""
 
     GREET = 1
@@ -46,7 +46,7 @@ class Kind(IntEnum):
     JOIN = 8
 
 
-_BARE_KINDS = (Kind.PICK, Kind.KEEP, Kind.BYE, Kind.DATA, Kind.CELL)
+_BARE_KINDS = (HeaderKind.PICK, HeaderKind.KEEP, HeaderKind.BYE, HeaderKind.DATA, HeaderKind.CELL)
 PICK, KEEP, BYE, DATA, CELL = (bytes([kind]) for kind in _BARE_KINDS)
 OFFER = (KEEP, b"cells 1")
 MAX_HEADER_BYTES = _GREETING.size
@@ -62,7 +62,7 @@ class Greeting:
 
 
 @dataclass(frozen=True, slots=True)
-class Receipt:
+class StreamReceipt:
     """The sender has received this many bytes of bulk payloads on this `stream` of the channel."""
 
     num_bytes: int
@@ -70,27 +70,27 @@ class Receipt:
 
 
 @dataclass(frozen=True, slots=True)
-class Join:
+class StreamJoin:
     """This connection is a further `stream` of the channel `channel_id`."""
 
     stream: int
     channel_id: bytes
 
 
-Header: TypeAlias = Kind | Greeting | Receipt | Join
+Header: TypeAlias = HeaderKind | Greeting | StreamReceipt | StreamJoin
 
 
-def encode_receipt(receipt: Receipt) -> bytes:
+def encode_receipt(receipt: StreamReceipt) -> bytes:
     """The header of a receipt. Raises struct.error if the number does not fit into 8 bytes."""
-    header = _RECEIPT.pack(Kind.RECEIPT, receipt.num_bytes)
+    header = _RECEIPT.pack(HeaderKind.RECEIPT, receipt.num_bytes)
     if receipt.stream == Lane.BULK:
         return header
     return header + bytes([receipt.stream])
 
 
-def encode_join(join: Join) -> bytes:
+def encode_join(join: StreamJoin) -> bytes:
     """The header with which a further stream begins."""
-    return _JOIN.pack(Kind.JOIN, join.stream, join.channel_id)
+    return _JOIN.pack(HeaderKind.JOIN, join.stream, join.channel_id)
 
 
 def encode_streams(max_streams: int, num_wanted: int) -> list[bytes]:
@@ -107,7 +107,9 @@ def decode_streams(part: bytes | memoryview) -> tuple[int, int] | None:
 
 def encode_greeting(greeting: Greeting) -> bytes:
     """The header of a greeting."""
-    return _GREETING.pack(Kind.GREET, WIRE_VERSION, greeting.lane, greeting.session, greeting.channel_id)
+    return _GREETING.pack(
+        HeaderKind.GREET, WIRE_VERSION, greeting.lane, greeting.session, greeting.channel_id
+    )
 
 
 def decode_header(header: bytes) -> Header:
@@ -115,16 +117,20 @@ def decode_header(header: bytes) -> Header:
 
     Raises MalformedError, and HelloMismatchError for a greeting of another version.
     """
-    if header[:1] == bytes([Kind.RECEIPT]) and len(header) == _RECEIPT.size:
-        return Receipt(_RECEIPT.unpack(header)[1])
-    if header[:1] == bytes([Kind.RECEIPT]) and len(header) == _RECEIPT.size + 1 and header[-1] > Lane.BULK:
-        return Receipt(_RECEIPT.unpack_from(header)[1], header[-1])
-    if header[:1] == bytes([Kind.JOIN]) and len(header) == _JOIN.size:
-        return Join(*_JOIN.unpack(header)[1:])
-    if header[:1] != bytes([Kind.GREET]):
+    if header[:1] == bytes([HeaderKind.RECEIPT]) and len(header) == _RECEIPT.size:
+        return StreamReceipt(_RECEIPT.unpack(header)[1])
+    if (
+        header[:1] == bytes([HeaderKind.RECEIPT])
+        and len(header) == _RECEIPT.size + 1
+        and header[-1] > Lane.BULK
+    ):
+        return StreamReceipt(_RECEIPT.unpack_from(header)[1], header[-1])
+    if header[:1] == bytes([HeaderKind.JOIN]) and len(header) == _JOIN.size:
+        return StreamJoin(*_JOIN.unpack(header)[1:])
+    if header[:1] != bytes([HeaderKind.GREET]):
         if len(header) != 1 or header[0] not in _BARE_KINDS:
             raise MalformedError("a message of no known kind")
-        return Kind(header[0])
+        return HeaderKind(header[0])
     if header[1:2] != bytes([WIRE_VERSION]) and len(header) > 1:
         raise HelloMismatchError(
             f"a greeting in version {header[1]} of the transport, not {WIRE_VERSION}: "

@@ -32,9 +32,15 @@ from p2pcodistill.core.config.proxy import Proxy
 from p2pcodistill.core.files import limits as open_files
 from p2pcodistill.core.identity import Identity, PublicIdentity
 from p2pcodistill.core.transport.bandwidth import Lane
-from p2pcodistill.core.transport.base import Stranger, Traffic, TransportEvent, check_address, check_sendable
+from p2pcodistill.core.transport.base import (
+    Traffic,
+    TransportEvent,
+    UnknownKey,
+    check_address,
+    check_sendable,
+)
 from p2pcodistill.core.transport.dialling import Dialler, PeerEndpoint
-from p2pcodistill.core.transport.inbox import Inbox
+from p2pcodistill.core.transport.inbox import ReceiveQueue
 from p2pcodistill.core.transport.lanes import LEAVE_WITHIN_S, Lanes, revoked
 from p2pcodistill.core.transport.rate_limit import TokenBucket
 from p2pcodistill.core.transport.refusals import RefusalLog
@@ -83,7 +89,7 @@ does not close those that stay silent."""
 
 
 @dataclass(frozen=True, slots=True)
-class Detours:
+class RelayRoutes:
     """The `neighbours` are called through these `relays` while there is no direct link. Any peer may call here."""
 
     relays: Collection[str] = ()
@@ -119,7 +125,7 @@ class ZeroMQTransport:
         denied: Collection[str] = (),
         run: str = "",
         proxy: Proxy | None = None,
-        detours: Detours | None = None,
+        detours: RelayRoutes | None = None,
         max_streams: int = MAX_STREAMS,
     ) -> None:
         """`rng` draws how long to wait between dials. `denied` are the peers to `deny` from the start. If `run` is given, a
@@ -129,10 +135,10 @@ class ZeroMQTransport:
         self._identity = identity
         self._endpoints = dict(peers)
         self._timing = timing or Timing()
-        self._inbox = Inbox(MAX_INBOX_BYTES)
+        self._inbox = ReceiveQueue(MAX_INBOX_BYTES)
         self._refusals = RefusalLog(self._inbox.put, self._timing.refusal_interval_s)
         keys = {name: peer.public for name, peer in peers.items()}
-        self._detours = detours = detours or Detours()
+        self._detours = detours = detours or RelayRoutes()
         self._lanes = Lanes(
             identity, keys, self._inbox, self._refusals, denied=denied, run=run, relays=detours.relays
         )
@@ -333,7 +339,7 @@ class ZeroMQTransport:
             name = self._lanes.name_of(user_id)
             is_admitted = False
             if name is None:
-                stranger = Stranger(address.decode(), key)
+                stranger = UnknownKey(address.decode(), key)
                 why = (
                     f"{stranger.in_words()}: if that is a peer, compare the identity listed here with what "
                     "`p2pcodistill keygen NAME` prints there"

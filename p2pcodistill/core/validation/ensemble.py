@@ -19,14 +19,14 @@ from torch.utils import _pytree as pytree
 
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.losses.mixture import MAX_KEPT_BYTES, Change, mix, opposite
-from p2pcodistill.core.losses.outputs import Outputs
+from p2pcodistill.core.losses.outputs import OutputSpec
 from p2pcodistill.core.models.compilation import compiler_stance
-from p2pcodistill.core.models.cuda_graphs import sparing_outputs
+from p2pcodistill.core.models.cuda_graphs import preserving_graph_outputs
 from p2pcodistill.core.models.forward import own_containers
-from p2pcodistill.core.models.subclasses import plain, with_metadata_of
+from p2pcodistill.core.models.subclasses import strip_metadata, with_metadata_of
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.teachers.generation import CACHE_KEYS
-from p2pcodistill.core.validation.label_watch import LOSS_FUNCTIONS, LabelWatch
+from p2pcodistill.core.validation.label_loss_probe import LOSS_FUNCTIONS, LabelLossProbe
 from p2pcodistill.core.validation.predictions import count_positions
 
 _NUM_COMPARED = 64
@@ -70,7 +70,7 @@ class Ensemble:
     def __init__(
         self,
         bank: TeacherBank,
-        outputs: Outputs,
+        outputs: OutputSpec,
         num_classes: int | None,
         validate: Callable[[], float | None],
         ranks: Ranks,
@@ -81,7 +81,7 @@ class Ensemble:
         self._outputs = outputs
         self._num_classes = num_classes
         self._functions = LOSS_FUNCTIONS[outputs.kind or "classes"]
-        self._watch: LabelWatch | None = None
+        self._watch: LabelLossProbe | None = None
         self.label_loss = math.nan
         """The student's default loss, if `student_loss` was to find it and could."""
         self.temperatures: Sequence[float] = ()
@@ -107,7 +107,7 @@ class Ensemble:
         """That of the student alone. Raises UnusableError, also if it is not as `expected`."""
         if self._bank.carries_state:
             raise UnusableError("the model carries a state from batch to batch")
-        watch = LabelWatch(self._outputs, self._num_classes, tempers=tempers)
+        watch = LabelLossProbe(self._outputs, self._num_classes, tempers=tempers)
         self._watch = watch if finds_label_loss or tempers else None
         try:
             loss = self.loss({})
@@ -164,7 +164,7 @@ class Ensemble:
         """Within a call, the student is as ever: what it compiles stays fused, and what it replicates is its own."""
         self._patches.close()
         try:
-            with compiler_stance("default"), sparing_outputs(self._bank.device):
+            with compiler_stance("default"), preserving_graph_outputs(self._bank.device):
                 return self._answer(path, forward, args, kwargs)
         finally:
             self._patch()
@@ -219,7 +219,7 @@ class Ensemble:
 
         def mix_scored(logits: Tensor) -> Tensor:
             self._computes_loss = True
-            outputs = Outputs(self._outputs.kind, min(1, logits.ndim - 1))
+            outputs = OutputSpec(self._outputs.kind, min(1, logits.ndim - 1))
             self._num_positions["scored"] += count_positions(outputs, logits) if logits.ndim else 1
             return self._mix(outputs, logits, [(next(scored, None), odds) for scored, odds in waiting])
 
@@ -244,7 +244,7 @@ class Ensemble:
             return _BeforeLoss(self._functions, change)
         return contextlib.nullcontext() if self._watch is None else self._watch.paused()
 
-    def _mix(self, outputs: Outputs, own: Tensor, theirs: list[tuple[Any, float]]) -> Tensor:
+    def _mix(self, outputs: OutputSpec, own: Tensor, theirs: list[tuple[Any, float]]) -> Tensor:
         if any(logits is None or logits.shape != own.shape for logits, _ in theirs):
             self._has_mismatch = True  # to raise here would leave sharded ranks in the middle of a pass
             return own
@@ -275,14 +275,14 @@ class Ensemble:
 
 
 @torch.no_grad()
-def changes_outputs(bank: TeacherBank, name: str, inputs: Any, outputs: Outputs) -> bool:
+def changes_outputs(bank: TeacherBank, name: str, inputs: Any, outputs: OutputSpec) -> bool:
     """Whether the script's `forward` does more than to pick positions from what this teacher returns."""
     returned: list[Any] = []
     with bank.teachers[name].part.module.register_forward_hook(lambda _, __, output: returned.append(output)):
         logits = bank.dry_run(inputs, name)
     leaves = [
         each
-        for each in map(plain, pytree.tree_leaves(returned))
+        for each in map(strip_metadata, pytree.tree_leaves(returned))
         if type(each) is Tensor and each.is_floating_point()
     ]
     if type(logits) is not Tensor or not (logits.ndim and logits.numel() and leaves):
@@ -302,7 +302,7 @@ def changes_outputs(bank: TeacherBank, name: str, inputs: Any, outputs: Outputs)
 
 def _own_copy(logits: Tensor | None) -> Tensor | None:
     """The next call of a module that is compiled with CUDA graphs overwrites the outputs of the last."""
-    return None if logits is None else with_metadata_of(logits, plain(logits).clone())
+    return None if logits is None else with_metadata_of(logits, strip_metadata(logits).clone())
 
 
 def _without_copy(scored: Tensor, logits: Tensor | None) -> Tensor:
@@ -329,7 +329,7 @@ def _entrances(model: nn.Module) -> Iterator[tuple[str, nn.Module]]:
 def _fingerprint(inputs: Any) -> Hashable:
     """Equal for equal inputs; None if they hold objects that cannot be compared. This waits for the device."""
     parts: list[Hashable] = []
-    for leaf in map(plain, pytree.tree_leaves(inputs)):
+    for leaf in map(strip_metadata, pytree.tree_leaves(inputs)):
         if isinstance(leaf, Tensor) and leaf.layout == torch.strided and not leaf.is_complex():
             factors = torch.arange(leaf.numel(), dtype=torch.float32, device=leaf.device).cos_()
             parts.append((leaf.shape, float((leaf.flatten() * factors).nansum())))

@@ -20,28 +20,28 @@ from torch import Tensor
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.losses.mixture import MixtureLoss
 from p2pcodistill.core.models.batch import Batch
-from p2pcodistill.core.models.copying import has_dropout, leaving_no_trace
+from p2pcodistill.core.models.copying import has_dropout, isolated_eval
 from p2pcodistill.core.models.forward import own_containers
-from p2pcodistill.core.teachers.loop_change import Change
+from p2pcodistill.core.teachers.logit_postprocessing import BatchPostprocessing
 from p2pcodistill.core.teachers.run_clock import RunClock
-from p2pcodistill.core.teachers.staleness import Limits
+from p2pcodistill.core.teachers.staleness import StalenessLimits
 from p2pcodistill.core.telemetry.training_events import TeachersWeighed
+from p2pcodistill.core.validation.deferral import DistillationDeferral
 from p2pcodistill.core.validation.ensemble import UnusableError
 from p2pcodistill.core.validation.fit_schedule import GROWTH, INTERVAL_STEPS, MAX_REST_STEPS, FitSchedule
-from p2pcodistill.core.validation.judge import Judge, Mixtures
-from p2pcodistill.core.validation.need import Need
-from p2pcodistill.core.validation.predictions import Predictions, mean_of_ranks
-from p2pcodistill.core.validation.repeats import Repeats
-from p2pcodistill.core.validation.temperature import SHARP, best_temperature
-from p2pcodistill.core.validation.waiting_student import WaitingStudent
-from p2pcodistill.core.validation.weighing import (
+from p2pcodistill.core.validation.predictions import CachedPredictions, mean_of_ranks
+from p2pcodistill.core.validation.repeats import RepeatDetector
+from p2pcodistill.core.validation.teacher_weights import (
     MAX_AVERAGING_WEIGHT,
     MAX_UNDERCONFIDENT_WEIGHT,
     capped,
     max_weight_for,
-    weigh,
+    select_teacher_weights,
     with_generalisation_gap,
 )
+from p2pcodistill.core.validation.temperature import SHARP, best_temperature
+from p2pcodistill.core.validation.trigger import DistillationTrigger
+from p2pcodistill.core.validation.validator import MixtureLosses, Validator
 
 MIN_LABELS = 256
 """A fit on a sample should have so many."""
@@ -51,15 +51,15 @@ _WAITING_GROWTH = 2.0
 """A teacher that waits is measured again once it has made so many times the steps."""
 
 
-class TeacherFit:
+class TeacherWeightFit:
     """One rank's part in fitting the weights of the teachers in `tables`, which take turns."""
 
     def __init__(
         self,
-        judge: Judge,
+        judge: Validator,
         config: CodistillationConfig,
         tables: Sequence[Collection[str]],
-        limits: Limits,
+        limits: StalenessLimits,
         clock: RunClock,
     ) -> None:
         self._judge, self._config, self._tables, self._limits = judge, config, tables, limits
@@ -67,9 +67,9 @@ class TeacherFit:
         self._clock = clock
         self.weights: dict[str, float] = {}
         """Of the teachers that have been measured; the same on every rank."""
-        self.need = Need(clock, self._ranks, applies=config.teachers_wait_steps > 0)
-        self.student = WaitingStudent(judge, self.need, clock)
-        self.repeats = Repeats(self._ranks)
+        self.need = DistillationTrigger(clock, self._ranks, applies=config.teachers_wait_steps > 0)
+        self.student = DistillationDeferral(judge, self.need, clock)
+        self.repeats = RepeatDetector(self._ranks)
         self._num_classes: int | None = None
         self._logged_loss: float | None = None
         self._probe_failure = ""
@@ -77,7 +77,7 @@ class TeacherFit:
         self._schedule = FitSchedule()
         self._told_waiting: tuple[set[str], bool] = set(), False
         self._passed_over: set[str] = set()  # whose weight is only 0 because they had to wait
-        self._probe: tuple[int, dict[str, int], Predictions] | None = None  # since when, and of whom
+        self._probe: tuple[int, dict[str, int], CachedPredictions] | None = None  # since when, and of whom
         self._broken: set[str] = set()  # not finite, which the gate has to see and report
         self._has_repeated = self._is_from_validation = self._is_from_function = self._has_tried = False
 
@@ -198,7 +198,7 @@ class TeacherFit:
             and self._has_time(step, teachers, is_outdated=True)
         )
 
-    def _mixtures(self, teachers: Collection[str], *, is_trial: bool = False) -> Mixtures:
+    def _mixtures(self, teachers: Collection[str], *, is_trial: bool = False) -> MixtureLosses:
         return self._judge.mixtures(
             teachers, self._num_classes, is_trial=is_trial, finds_label_loss=not self.need.is_for_all
         )
@@ -240,7 +240,9 @@ class TeacherFit:
 
     # --- on training batches ---------------------------------------------------------------------------------------------
 
-    def probe(self, batch: Batch, predicted: Mapping[str, Tensor], step: int, change: Change) -> None:
+    def probe(
+        self, batch: Batch, predicted: Mapping[str, Tensor], step: int, change: BatchPostprocessing
+    ) -> None:
         """Measure a training batch, if teachers are `probed`. Its mask has the axes of the logits."""
         # A teacher that has rested lacks its carried state in the first batch.
         if self._probe is None or (self._bank.carries_state and step == self._probe[0]):
@@ -257,12 +259,12 @@ class TeacherFit:
         except ValueError as error:  # single batches may lack labels
             self._probe_failure = str(error)
 
-    def _without_dropout(self, batch: Batch, change: Change) -> Tensor:
+    def _without_dropout(self, batch: Batch, change: BatchPostprocessing) -> Tensor:
         """The student's logits as a teacher would give them: dropout would make any teacher look better than it is."""
         model = self._bank.student.module
         if has_dropout(model) and self._bank.student.can_run_before_backward and not self._bank.carries_state:
             # The script's `forward` need only work on teachers.
-            with contextlib.suppress(Exception), leaving_no_trace(model, keeps_hooks=False):
+            with contextlib.suppress(Exception), isolated_eval(model, keeps_hooks=False):
                 predicted, _ = self._judge.forward(model, own_containers(batch.inputs), None)
                 logits: Tensor = change.of(predicted, batch.logits)
                 if logits.shape == batch.logits.shape:
@@ -293,7 +295,7 @@ class TeacherFit:
             self._schedule.note_fit(step, teachers, rest_steps=rest_steps)
 
     def _fit_on_training(
-        self, predictions: Predictions, step: int, teachers: Collection[str], max_weight: float
+        self, predictions: CachedPredictions, step: int, teachers: Collection[str], max_weight: float
     ) -> None:
         if math.isnan(own_loss := predictions.loss({})):
             if self._probe_failure:
@@ -320,7 +322,7 @@ class TeacherFit:
                 topic="advice",
             )
 
-    def _guessing(self, predictions: Predictions, teachers: Collection[str]) -> set[str]:
+    def _guessing(self, predictions: CachedPredictions, teachers: Collection[str]) -> set[str]:
         """The teachers that are no better than that, and would only win because the student's loss cannot be trusted."""
         num_classes = self._ranks.min_max(self._num_classes or 0)[1]
         if not num_classes or not predictions.has_default_loss():
@@ -358,7 +360,7 @@ class TeacherFit:
         turn = step // self._config.exchange_interval_steps % len(groups)
         weights = dict.fromkeys(sorted(self._passed_over), 0.0)
         weights |= dict.fromkeys(sorted(self._passed_over & self.need.unsound), math.nan)
-        weights |= weigh(loss_of, groups[turn:] + groups[:turn], max_weight=max_weight)
+        weights |= select_teacher_weights(loss_of, groups[turn:] + groups[:turn], max_weight=max_weight)
         self._are_fresh()  # once the data repeat, they need not be counted
         weights |= capped(
             {

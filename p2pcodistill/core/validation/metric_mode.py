@@ -14,11 +14,11 @@ from typing import TYPE_CHECKING, Any
 
 from torch import Tensor
 
-from p2pcodistill.core.models.noise_probe import guessing
+from p2pcodistill.core.models.noise_probe import injecting_noise
 from p2pcodistill.core.validation.trend import MAX_SCORE, falls
 
 if TYPE_CHECKING:
-    from p2pcodistill.core.validation.judge import Judge
+    from p2pcodistill.core.validation.validator import Validator
 
 SAME_FIGURE = 1e-4
 """Two validations of one model on the same rows differ by less than this share."""
@@ -29,7 +29,7 @@ _FIRST_CHECK_STEP = 10
 _SCORE_ADVICE = "a loss, such as 1 minus the score"
 
 
-class Direction:
+class MetricMode:
     """What is known of one function. Bounded figures can mislead before the model has learnt, so it may be revised."""
 
     def __init__(self, *, is_certain: bool = False) -> None:
@@ -69,13 +69,13 @@ class Direction:
         return any(math.isclose(figure, each, rel_tol=SAME_FIGURE) for each in self._given)
 
 
-class Directions:
+class MetricModes:
     """What is known of all figures at the site of `judge`: those of its function, of `evaluate`, and of its log."""
 
-    def __init__(self, judge: Judge) -> None:
+    def __init__(self, judge: Validator) -> None:
         self._judge = judge
-        self.of_function, self._evaluation = Direction(), Direction()
-        self._of_trainer: Direction | None = None  # of what a trainer logs and evaluates
+        self.of_function, self._evaluation = MetricMode(), MetricMode()
+        self._of_trainer: MetricMode | None = None  # of what a trainer logs and evaluates
         self._step, self._check_step = 0, _FIRST_CHECK_STEP
         self._first_step: int | None = None
         self.mixed_step = -1
@@ -86,7 +86,7 @@ class Directions:
 
     def serve(self, *, is_loss: bool) -> None:
         """A trainer validates and logs. `is_loss` is False if it does not know what."""
-        self._of_trainer = Direction(is_certain=is_loss)
+        self._of_trainer = MetricMode(is_certain=is_loss)
         if not self._judge.is_scripts:
             self.of_function = self._of_trainer
 
@@ -160,11 +160,11 @@ class Directions:
         failure at one rank would end the job."""
         if self._judge.bank.student.is_sharded:
             return math.nan
-        with guessing(self._judge.bank.student.module, 1, self._judge.check_precision):
+        with injecting_noise(self._judge.bank.student.module, 1, self._judge.check_precision):
             first = measure()
         if first is None or not first <= MAX_SCORE:
             return first
-        with guessing(self._judge.bank.student.module, -1, self._judge.check_precision):
+        with injecting_noise(self._judge.bank.student.module, -1, self._judge.check_precision):
             return max(first, measure() or first)
 
     def _tell_score(self, name: str, own: float, guessed: float) -> None:
@@ -203,7 +203,7 @@ class Directions:
         return (self._logs_plain_loss or None) if self._of_trainer is None else self._of_trainer.is_loss
 
 
-def _noted(direction: Direction, figure: Any) -> Any:
+def _noted(direction: MetricMode, figure: Any) -> Any:
     """Ranks other than 0 may return anything."""
     if isinstance(figure, float | Tensor):
         direction.note(float(figure.detach() if isinstance(figure, Tensor) else figure))

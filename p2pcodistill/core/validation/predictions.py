@@ -15,9 +15,9 @@ from torch import Tensor
 
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.losses.criterion import Criterion, have_labels, label_losses
-from p2pcodistill.core.losses.head_logits import computed, gather_like
+from p2pcodistill.core.losses.head_logits import gather_like, materialize
 from p2pcodistill.core.losses.mixture import MAX_KEPT_BYTES, mix
-from p2pcodistill.core.losses.outputs import Outputs
+from p2pcodistill.core.losses.outputs import OutputSpec
 from p2pcodistill.core.models.batch import Batch
 from p2pcodistill.core.models.forward import map_tensors
 from p2pcodistill.core.validation.temperature import TEMPERATURES, TemperatureSearch, tempered_losses
@@ -26,7 +26,7 @@ ROUNDING = 1e-3
 """Losses that differ by a larger share are of different kinds. Class weights may change a loss by very little."""
 
 
-def count_positions(outputs: Outputs, logits: Tensor) -> int:
+def count_positions(outputs: OutputSpec, logits: Tensor) -> int:
     """The rows of a batch, or their tokens or pixels."""
     return max(len(logits), outputs.positions(logits).numel())
 
@@ -46,7 +46,7 @@ class LabelLoss:
 
     @staticmethod
     @torch.no_grad()
-    def sums(outputs: Outputs, logits: Tensor, labels: Tensor) -> Tensor:
+    def sums(outputs: OutputSpec, logits: Tensor, labels: Tensor) -> Tensor:
         """The sum of a batch's losses and their number, without waiting for the device. What mixed or smoothed classes add
         to the loss of any model is left out."""
         count = outputs.count(logits, labels) if outputs.are_classes else (~labels.isnan()).sum().float()
@@ -55,7 +55,7 @@ class LabelLoss:
             total = total - torch.special.entr(labels).sum()
         return torch.stack([total, count])
 
-    def add(self, outputs: Outputs, logits: Tensor, labels: Tensor) -> None:
+    def add(self, outputs: OutputSpec, logits: Tensor, labels: Tensor) -> None:
         """Count a batch."""
         self._batches.append(self.sums(outputs, logits, labels))
 
@@ -76,11 +76,11 @@ class _Predicted(NamedTuple):
     num_positions: int
 
 
-class Predictions:
+class CachedPredictions:
     """One rank's batches, up to `MAX_KEPT_BYTES`. Without a `criterion`, the default loss of the `outputs` counts."""
 
     def __init__(
-        self, outputs: Outputs, criterion: Criterion | None, ranks: Ranks, shift_C: Tensor | None = None
+        self, outputs: OutputSpec, criterion: Criterion | None, ranks: Ranks, shift_C: Tensor | None = None
     ) -> None:
         self._outputs, self._criterion, self._ranks = outputs, criterion, ranks
         self._batches: list[_Predicted] = []
@@ -127,10 +127,10 @@ class Predictions:
 
         def keep(logits: Tensor) -> Tensor:
             if is_log_loss:  # a large vocabulary would leave no room for whole logits
-                logits = logits if shift_C is None else computed(logits) + shift_C
+                logits = logits if shift_C is None else materialize(logits) + shift_C
                 return label_losses(outputs.classes_last(logits), labels)[:, None]
-            logits = computed(logits)
-            logits = logits if batch.mask is None else logits.where(batch.mask, computed(own))
+            logits = materialize(logits)
+            logits = logits if batch.mask is None else logits.where(batch.mask, materialize(own))
             return logits.to("cpu" if labels is None else own.device, copy=True)
 
         if labels is None:
@@ -220,11 +220,11 @@ class Predictions:
         return float(sum(each.num_labels for each in self._labelled))
 
 
-def _tempered_losses(outputs: Outputs, logits: Tensor, labels: Tensor, shift_C: Tensor | None) -> Tensor:
+def _tempered_losses(outputs: OutputSpec, logits: Tensor, labels: Tensor, shift_C: Tensor | None) -> Tensor:
     """The shift is one of calibrated logits, so it is not tempered."""
     if shift_C is None:
         return tempered_losses(outputs, logits, labels)
-    logits = computed(logits).float()
+    logits = materialize(logits).float()
     return torch.stack([label_losses(logits / each + shift_C, labels) for each in TEMPERATURES], 1)
 
 
@@ -240,7 +240,7 @@ def _log_loss(
 
 @torch.no_grad()
 def _loss(
-    outputs: Outputs,
+    outputs: OutputSpec,
     criterion: Any,
     targets: Any,
     device: torch.device,

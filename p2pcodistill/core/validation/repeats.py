@@ -9,7 +9,7 @@ from torch import Tensor
 
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.forward import all_tensors
-from p2pcodistill.core.models.subclasses import plain
+from p2pcodistill.core.models.subclasses import strip_metadata
 
 _NUM_MARKED = 64
 _WINDOW_TOKENS = 16
@@ -21,10 +21,10 @@ _BULK_NUMBERS = 1 << 13
 
 def tensors_in(inputs: Any) -> list[Tensor]:
     """The tensors among a batch's inputs that have rows."""
-    return [plain(tensor) for tensor in all_tensors(inputs) if tensor.ndim and tensor.numel()]
+    return [strip_metadata(tensor) for tensor in all_tensors(inputs) if tensor.ndim and tensor.numel()]
 
 
-class Repeats:
+class RepeatDetector:
     """Keeps fingerprints of a site's first examples, and counts them in later batches without waiting for a device."""
 
     def __init__(self, ranks: Ranks | None = None) -> None:

@@ -14,14 +14,14 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.distributed.shards import full_tensor
-from p2pcodistill.core.models.batch import KeptBatch
+from p2pcodistill.core.models.batch import CachedBatch
 from p2pcodistill.core.models.compilation import eagerly
 from p2pcodistill.core.models.copying import same_random_numbers, sample_of
 from p2pcodistill.core.teachers.bank import TeacherBank
 from p2pcodistill.core.validation.predictions import ROUNDING
 
 
-class Replay(enum.IntEnum):
+class ReplayResult(enum.IntEnum):
     """What a later run gives. Of several findings, the highest counts."""
 
     SAME = 0
@@ -41,18 +41,18 @@ class ReplayCheck:
         self.needs_student = not bank.teachers[self._name].is_allocated
         """Whether it runs on the student's weights."""
         self._weights = self._identify_weights()
-        self.seen: MutableMapping[KeptBatch, tuple[Tensor, Callable[[], None]]] = WeakKeyDictionary()
+        self.seen: MutableMapping[CachedBatch, tuple[Tensor, Callable[[], None]]] = WeakKeyDictionary()
 
-    def note(self, batch: KeptBatch) -> None:
+    def note(self, batch: CachedBatch) -> None:
         """The loop is at this batch."""
         with same_random_numbers(self._bank.device) as rewind:
             self.seen[batch] = self._some_logits(batch, follows=not self.seen), rewind
 
-    def compare(self) -> Replay:
+    def compare(self) -> ReplayResult:
         """Run the batches that are still kept. A last layer of zeros tells nothing."""
         seen = [*self.seen.items()]
         if self._identify_weights() != self._weights:
-            return Replay.UNKNOWN
+            return ReplayResult.UNKNOWN
         differs = tells = False
         for batch, (before, rewind) in seen:
             with same_random_numbers(self._bank.device):
@@ -62,7 +62,7 @@ class ReplayCheck:
             noise = share * float(before.abs().median().clamp_max(1))
             differs |= now.shape != before.shape or not torch.allclose(now, before, share, noise)
             tells |= bool(before.any())
-        return Replay.OTHER if differs else Replay.SAME if tells else Replay.UNKNOWN
+        return ReplayResult.OTHER if differs else ReplayResult.SAME if tells else ReplayResult.UNKNOWN
 
     def close(self) -> None:
         """Nothing more is compared."""
@@ -76,7 +76,7 @@ class ReplayCheck:
         samples = [sample_of(each).float().nan_to_num().sum() for each in teacher.hollow.lent_tensors()]
         return torch.stack([each.to(samples[0].device) for each in samples]).tolist() if samples else []
 
-    def _some_logits(self, batch: KeptBatch, *, follows: bool) -> Tensor:
+    def _some_logits(self, batch: CachedBatch, *, follows: bool) -> Tensor:
         # Compiled code could overwrite the logits that the script has just shown, and rounds otherwise.
         with batch.opened() as (inputs, _, _):
             logits = eagerly(lambda: self._bank.dry_run(inputs, self._name, follows=follows))

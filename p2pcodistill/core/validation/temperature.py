@@ -15,7 +15,7 @@ from torch import Tensor
 
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.losses.criterion import tempered_label_losses
-from p2pcodistill.core.losses.outputs import Outputs
+from p2pcodistill.core.losses.outputs import OutputSpec
 
 SHARP = 0.8
 """A student that validates better at this temperature is underconfident."""
@@ -38,7 +38,7 @@ def best_temperature(
     return best, lowest
 
 
-def tempered_losses(outputs: Outputs, logits: Tensor, labels: Tensor) -> Tensor:
+def tempered_losses(outputs: OutputSpec, logits: Tensor, labels: Tensor) -> Tensor:
     """The default losses, of the shape (P, T). Those of a multi-label batch are summed into one position."""
     if outputs.are_classes:
         return tempered_label_losses(outputs.classes_last(logits), labels, TEMPERATURES)

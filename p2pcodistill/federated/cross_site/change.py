@@ -24,14 +24,14 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
+from p2pcodistill.core.checkpoint.initial_keyframe import InitialKeyframe, write_initial_keyframe
 from p2pcodistill.core.checkpoint.manifest import DIGEST_BYTES, digest_chunks
-from p2pcodistill.core.checkpoint.start_frame import StartFrame, write_start
-from p2pcodistill.core.distributed.whole import Whole
+from p2pcodistill.core.distributed.full_tensors import LazyFullTensor
 from p2pcodistill.core.files.private import private
 from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES
 from p2pcodistill.errors import MalformedError, RefusedError
 from p2pcodistill.results import weights
-from p2pcodistill.results.weights import Header
+from p2pcodistill.results.weights import WeightsHeader
 
 _STEPS_PER_RMS = 16
 """At least. So no weight is rounded by more than 1/32 of the change (rms) of its tensor, and the error (rms) is half of
@@ -44,20 +44,20 @@ _HEADER_BYTES = 16 << 20
 
 
 def save_with_change(
-    tensors: Mapping[str, Tensor | Whole],
-    header: Header,
-    start: StartFrame,
+    tensors: Mapping[str, Tensor | LazyFullTensor],
+    header: WeightsHeader,
+    start: InitialKeyframe,
     trained: Collection[str],
     path: Path,
     change_path: Path,
 ) -> bool:
     """Save `tensors` with the change of the `trained` matrices rounded, and that change. Returns False, and leaves
     no change, if that would spare little. The `tensors` are read three times, piece by piece. Raises OSError."""
-    parts: dict[str, Whole] = {}
+    parts: dict[str, LazyFullTensor] = {}
     with contextlib.suppress(RefusedError):  # such as for a constant that is not finite
         for name, tensor in tensors.items():
             parts |= _parts_of(
-                name, Whole.of(tensor), start, may_round=name in trained and len(tensor.shape) > 1
+                name, LazyFullTensor.of(tensor), start, may_round=name in trained and len(tensor.shape) > 1
             )
         max_bytes = _MAX_SIZE_SHARE * sum(each.nbytes for each in tensors.values())
         if sum(each.nbytes for name, each in parts.items() if name.startswith("whole.")) > max_bytes:
@@ -68,20 +68,22 @@ def save_with_change(
             "digests": b"".join(digest_chunks(path, PIECE_BYTES)),
         }
         for name, data in said.items():
-            parts[name] = Whole.of(torch.frombuffer(bytearray(data), dtype=torch.uint8))
+            parts[name] = LazyFullTensor.of(torch.frombuffer(bytearray(data), dtype=torch.uint8))
         with open(change_path, "wb", opener=private) as file:
-            write_start(parts.items(), file)
+            write_initial_keyframe(parts.items(), file)
         if change_path.stat().st_size <= max_bytes:
             return True
     change_path.unlink(missing_ok=True)
     return False
 
 
-def _parts_of(name: str, whole: Whole, start: StartFrame, *, may_round: bool) -> dict[str, Whole]:
+def _parts_of(
+    name: str, whole: LazyFullTensor, start: InitialKeyframe, *, may_round: bool
+) -> dict[str, LazyFullTensor]:
     if whole.dtype.is_floating_point and whole.dtype.itemsize > 1 and start.has(name, whole):
         before = start.whole(name)
         if all(map(torch.equal, before.pieces(), whole.pieces(), strict=False)):
-            return {f"step.{name}": Whole.of(torch.zeros((), device="cpu"))}
+            return {f"step.{name}": LazyFullTensor.of(torch.zeros((), device="cpu"))}
         if may_round and (step := _step_of(whole, before)):
 
             def read_codes(*span: int) -> Tensor:
@@ -90,13 +92,13 @@ def _parts_of(name: str, whole: Whole, start: StartFrame, *, may_round: bool) ->
                 return (codes << 1) ^ (codes >> 31)
 
             return {
-                f"step.{name}": Whole.of(torch.tensor(step, dtype=torch.float64, device="cpu")),
-                f"codes.{name}": Whole(torch.int32, whole.shape, read_codes),
+                f"step.{name}": LazyFullTensor.of(torch.tensor(step, dtype=torch.float64, device="cpu")),
+                f"codes.{name}": LazyFullTensor(torch.int32, whole.shape, read_codes),
             }
     return {f"whole.{name}": whole}
 
 
-def _step_of(whole: Whole, before: Whole) -> float:
+def _step_of(whole: LazyFullTensor, before: LazyFullTensor) -> float:
     """0 if the tensor is not to be rounded."""
     change = size = 0.0
     for now, then in zip(whole.pieces(), before.pieces(), strict=True):
@@ -107,7 +109,7 @@ def _step_of(whole: Whole, before: Whole) -> float:
     return math.ldexp(1.0, math.floor(math.log2(change / math.sqrt(whole.numel()) / _STEPS_PER_RMS)))
 
 
-def _tensors_of(parts: Mapping[str, Whole], start: StartFrame) -> dict[str, Whole]:
+def _tensors_of(parts: Mapping[str, LazyFullTensor], start: InitialKeyframe) -> dict[str, LazyFullTensor]:
     tensors = {}
     for key, part in parts.items():
         kind, _, name = key.partition(".")
@@ -119,7 +121,7 @@ def _tensors_of(parts: Mapping[str, Whole], start: StartFrame) -> dict[str, Whol
     return tensors
 
 
-def _moved(before: Whole, step: float, codes: Whole) -> Whole:
+def _moved(before: LazyFullTensor, step: float, codes: LazyFullTensor) -> LazyFullTensor:
     """The product is exact, and the sum is rounded as in `consensus.plain_mean`, so all processors agree."""
     if codes.numel() != before.numel():
         raise ValueError("a tensor has another number of codes")
@@ -129,16 +131,16 @@ def _moved(before: Whole, step: float, codes: Whole) -> Whole:
         moved = ((zigzag >> 1) ^ -(zigzag & 1)).double().mul_(step).add_(before.read(*span))
         return moved if before.dtype == torch.float64 else moved.float().to(before.dtype)
 
-    return Whole(before.dtype, before.shape, read)
+    return LazyFullTensor(before.dtype, before.shape, read)
 
 
-def _small(part: Whole) -> Tensor:
+def _small(part: LazyFullTensor) -> Tensor:
     if part.nbytes > _HEADER_BYTES:
         raise ValueError("its description is too long")
     return part.tensor()
 
 
-def rebuild(change_path: Path, start: StartFrame, path: Path) -> list[int]:
+def rebuild(change_path: Path, start: InitialKeyframe, path: Path) -> list[int]:
     """Save a guess at a member's file, and return the pieces that its change calls right. Raises RefusedError and
     OSError."""
     max_bytes = 8 * start.num_weights + _HEADER_BYTES
@@ -146,10 +148,10 @@ def rebuild(change_path: Path, start: StartFrame, path: Path) -> list[int]:
         raise MalformedError("the change is that of a larger model")
     try:
         with change_path.open("rb") as file:
-            frame = StartFrame(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ), max_bytes=max_bytes)
+            frame = InitialKeyframe(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ), max_bytes=max_bytes)
         parts = {name: frame.whole(name) for name in frame.names}
         header, digests = (_small(parts[name]).numpy().tobytes() for name in ("header", "digests"))
-        weights.save(_tensors_of(parts, start), Header.model_validate_json(header), path)
+        weights.save(_tensors_of(parts, start), WeightsHeader.model_validate_json(header), path)
     except (KeyError, ValueError, TypeError, RuntimeError) as error:
         raise MalformedError(f"the change does not fit this model: {error}") from None
     found = enumerate(digest_chunks(path, PIECE_BYTES))

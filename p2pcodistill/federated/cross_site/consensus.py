@@ -15,11 +15,11 @@ import networkx as nx
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.initial_weights import is_same_start
-from p2pcodistill.core.checkpoint.near_starts import NearStarts
-from p2pcodistill.core.distributed.whole import Whole
+from p2pcodistill.core.checkpoint.init_similarity import InitSimilarity
+from p2pcodistill.core.checkpoint.initial_weights import is_same_init
+from p2pcodistill.core.distributed.full_tensors import LazyFullTensor
 from p2pcodistill.errors import MalformedError, NonFiniteError
-from p2pcodistill.results.weights import Header, WeightsFile, save
+from p2pcodistill.results.weights import WeightsFile, WeightsHeader, save
 from p2pcodistill.results.writing import write_result
 
 
@@ -38,7 +38,7 @@ def plain_mean(tensors: Iterable[Tensor]) -> Tensor:
     return total if first.dtype == torch.float64 else total.float().to(first.dtype)
 
 
-def with_common_start(files: Mapping[str, WeightsFile], near: NearStarts) -> list[str]:
+def with_common_start(files: Mapping[str, WeightsFile], near: InitSimilarity) -> list[str]:
     """The most members that have averaged from one start, sorted. A mean of other networks is no model.
 
     Starts count as one if a chain of `near` ones links them, so the answer is the same at each member."""
@@ -51,7 +51,7 @@ def with_common_start(files: Mapping[str, WeightsFile], near: NearStarts) -> lis
     graph.add_edges_from(
         (a, b)
         for a, b in combinations(starts, 2)
-        if is_same_start(starts[a], starts[b]) or near.are_near(starts[a], starts[b])
+        if is_same_init(starts[a], starts[b]) or near.are_near(starts[a], starts[b])
     )
     return max(sorted(map(sorted, nx.connected_components(graph))), key=len, default=[])
 
@@ -71,7 +71,7 @@ def save_consensus(files: Mapping[str, WeightsFile], path: Path) -> WeightsFile:
     headers = {name: files[name].header for name in members}
     steps = {name: header.steps[name] for name, header in headers.items() if name in header.steps}
     run = max(header.run for header in headers.values())
-    header = Header(digest="0", kind="consensus", run=run, steps=steps, members=members)
+    header = WeightsHeader(digest="0", kind="consensus", run=run, steps=steps, members=members)
     try:
         write_result(path, functools.partial(save, mean, header, with_digest=True))
         return WeightsFile(path)
@@ -79,7 +79,7 @@ def save_consensus(files: Mapping[str, WeightsFile], path: Path) -> WeightsFile:
         raise MalformedError(f"the mean of {error}") from None
 
 
-def _mean_of(wholes: Sequence[Whole]) -> Whole:
-    return Whole(
+def _mean_of(wholes: Sequence[LazyFullTensor]) -> LazyFullTensor:
+    return LazyFullTensor(
         wholes[0].dtype, wholes[0].shape, lambda *span: plain_mean(each.read(*span) for each in wholes)
     )

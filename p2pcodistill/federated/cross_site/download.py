@@ -7,8 +7,12 @@ from pathlib import Path
 
 from p2pcodistill.errors import OversizedError
 from p2pcodistill.federated.cross_site.folder import Guess, KeptFile, read_note
-from p2pcodistill.federated.global_model.checkpoints.download import FileDownload, Rebuilt, require_room
-from p2pcodistill.federated.global_model.checkpoints.store import File
+from p2pcodistill.federated.global_model.checkpoints.download import (
+    CopiedPieces,
+    FileDownload,
+    require_disk_space,
+)
+from p2pcodistill.federated.global_model.checkpoints.store import FileDigest
 
 _SPARE_MODELS = 4
 """Room that downloads leave on the disk: for the site's two own files, the consensus, and what its script saves."""
@@ -25,8 +29,8 @@ class KeptDownload(FileDownload):
         self.member, self.kept, self._hash_in_words = member, kept, f"the hash that {member} has signed"
         guessed = path.with_suffix(".guess")
         guess = read_note(path.with_suffix(".json"), Guess) if guessed.exists() else None
-        rebuilt = Rebuilt(guessed, guess.pieces if guess else ())
+        rebuilt = CopiedPieces(guessed, guess.pieces if guess else ())
         super().__init__(
-            "the file", File(kept.num_bytes, kept.hash), path, path.with_suffix(".part"), rebuilt
+            "the file", FileDigest(kept.num_bytes, kept.hash), path, path.with_suffix(".part"), rebuilt
         )
-        require_room(path.parent, _SPARE_MODELS * kept.num_bytes + self.num_left_bytes)
+        require_disk_space(path.parent, _SPARE_MODELS * kept.num_bytes + self.num_left_bytes)

@@ -15,12 +15,12 @@ from pathlib import Path
 
 import torch
 
-from p2pcodistill.core.checkpoint.initial_weights import near_starts_of
-from p2pcodistill.core.checkpoint.near_starts import NearStarts
+from p2pcodistill.core.checkpoint.init_similarity import InitSimilarity
+from p2pcodistill.core.checkpoint.initial_weights import init_similarity_of
 from p2pcodistill.core.checkpoint.snapshot import Schema
-from p2pcodistill.core.codistill.attempt import Attempt
+from p2pcodistill.core.codistill.attempt import TrainingAttempt
 from p2pcodistill.core.codistill.write_retries import WriteRetries
-from p2pcodistill.core.distributed.whole import Whole
+from p2pcodistill.core.distributed.full_tensors import LazyFullTensor
 from p2pcodistill.core.files.atomic import sync
 from p2pcodistill.core.models.copying import copy_into
 from p2pcodistill.core.models.part import ModelPart
@@ -44,7 +44,7 @@ from p2pcodistill.federated.global_model.checkpoints.store import digest_of_file
 from p2pcodistill.results import weights
 from p2pcodistill.results.events import CONSENSUS, GLOBAL, MEMBER
 from p2pcodistill.results.testing import DIVERGED, Tester
-from p2pcodistill.results.weights import Header, WeightsFile
+from p2pcodistill.results.weights import WeightsFile, WeightsHeader
 from p2pcodistill.results.writing import retire
 
 _NOT_ARRIVED = (
@@ -61,7 +61,7 @@ class CrossSite:
         site: str,
         spec: CrossSiteSpec,
         context: Context,
-        attempt: Attempt,
+        attempt: TrainingAttempt,
         tester: Tester,
         retries: WriteRetries,
         unlike: Sequence[ModelPart] = (),
@@ -114,7 +114,7 @@ class CrossSite:
         )
         return True
 
-    def offer(self, header: Header, step: int) -> None:
+    def offer(self, header: WeightsHeader, step: int) -> None:
         """Save the kept model, and have the node send what may travel of it."""
         is_for_nobody = header.is_global and not self._spec.has_testing_members
         if is_for_nobody or self._ranks.broadcast_object(self._offered_digest(step) == header.digest):
@@ -139,8 +139,8 @@ class CrossSite:
                     path.unlink()
 
     def _keep(
-        self, tensors: dict[str, Whole], of_whole: Schema, of_part: Schema, header: Header
-    ) -> tuple[dict[str, Whole], Header]:
+        self, tensors: dict[str, LazyFullTensor], of_whole: Schema, of_part: Schema, header: WeightsHeader
+    ) -> tuple[dict[str, LazyFullTensor], WeightsHeader]:
         """Save the `tensors`. Returns those of that file which may travel, and their header."""
         if not header.has_diverged:
             checked = {*header.averaged} & of_part.tensors.keys()
@@ -151,10 +151,15 @@ class CrossSite:
         self._context.warn(
             "this site's weights are not all finite, so they are not sent, and not in the consensus model"
         )
-        return {}, Header(digest=header.digest, has_diverged=True)
+        return {}, WeightsHeader(digest=header.digest, has_diverged=True)
 
     def _send(
-        self, sent: dict[str, Whole], header: Header, step: int, staged: Path, staged_change: Path
+        self,
+        sent: dict[str, LazyFullTensor],
+        header: WeightsHeader,
+        step: int,
+        staged: Path,
+        staged_change: Path,
     ) -> None:
         start, change = self._context.link and self._context.link.start_frame, None
         # The weights minus their change would give the start away.
@@ -227,7 +232,7 @@ class CrossSite:
             self._score(GLOBAL, "", files.get(of_global[0]), self._part)
             return
         link = self._context.link
-        near = near_starts_of(self._part.read()) if link is None else link.start.near
+        near = init_similarity_of(self._part.read()) if link is None else link.start.near
         like = {name: file for name, file in files.items() if not places[name]}
         consensus = None
         if not self._ranks.rank:
@@ -283,7 +288,12 @@ class CrossSite:
         return files, places, reasons
 
     def _save_consensus(
-        self, files: dict[str, WeightsFile], near: NearStarts, changed: Collection[str], *, is_expected: bool
+        self,
+        files: dict[str, WeightsFile],
+        near: InitSimilarity,
+        changed: Collection[str],
+        *,
+        is_expected: bool,
     ) -> WeightsFile | None:
         members, path = with_common_start(files, near), self._folder.consensus
         try:
@@ -360,11 +370,13 @@ def _place_among(schemas: Sequence[Schema], found: Schema) -> int:
     raise errors[0]
 
 
-def _are_close(one: Whole, other: Whole) -> bool:
+def _are_close(one: LazyFullTensor, other: LazyFullTensor) -> bool:
     return all(torch.allclose(a, b, 1e-3, 1e-6) for a, b in zip(one.pieces(), other.pieces(), strict=True))
 
 
-def _described(schema: Schema, tensors: dict[str, Whole], header: Header) -> tuple[dict[str, Whole], Header]:
+def _described(
+    schema: Schema, tensors: dict[str, LazyFullTensor], header: WeightsHeader
+) -> tuple[dict[str, LazyFullTensor], WeightsHeader]:
     """Those of the `tensors` that belong to `schema`, and `header` with the rest of that."""
     update = {
         "marks": tuple(name for name in schema.tensors if name not in tensors),

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, ClassVar
 
-from p2pcodistill.core.codistill.attempt import Attempt
+from p2pcodistill.core.codistill.attempt import TrainingAttempt
 from p2pcodistill.core.codistill.write_retries import WriteRetries
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.part import ModelPart
@@ -42,7 +42,7 @@ class CrossSiteTesting(Testing):
     has_consensus: ClassVar[bool] = True
 
     def across_sites(
-        self, context: Context, attempt: Attempt, tester: Tester, retries: WriteRetries
+        self, context: Context, attempt: TrainingAttempt, tester: Tester, retries: WriteRetries
     ) -> CrossSite:
         """See `Testing`."""
         return CrossSite(self.site, self.spec, context, attempt, tester, retries, self.unlike)

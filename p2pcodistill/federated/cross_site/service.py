@@ -13,7 +13,7 @@ from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.config.roster import MemberStatus
 from p2pcodistill.core.config.site import run_folder_of
 from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.core.gossip import events as gossip
@@ -23,7 +23,7 @@ from p2pcodistill.core.gossip.protocol import DEFAULT_STALL_TIMEOUT_S
 from p2pcodistill.core.gossip.statements import Topic
 from p2pcodistill.core.node.process import Node
 from p2pcodistill.core.node.service import Service
-from p2pcodistill.core.node.site import Site
+from p2pcodistill.core.node.site import SiteRuntime
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import (
     KeptWeightsServed,
@@ -62,7 +62,7 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
     def __init__(self, config: NodeConfig, folder: CrossSiteFolder) -> None:
         self._config, self._name, self._folder = config, config.name, folder
         self._training, self._testing = config.training_members, config.testing_members
-        self._gone = {*config.roster.having(Status.REVOKED, Status.RETIRED)}
+        self._gone = {*config.roster.having(MemberStatus.REVOKED, MemberStatus.RETIRED)}
         self._heartbeat_s = max(MIN_HEARTBEAT_S, HEARTBEAT_PER_MEMBER_S * len(self._training))
         wait_s = (config.global_model or config.codistillation).wait_s or config.linger_s
         self._patience_s = max(wait_s, MIN_PATIENCE_BEATS * self._heartbeat_s)
@@ -89,7 +89,7 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
         """See `Service`."""
         return {TOPIC_NAME: Topic("list of kept weights", check=lambda each: Standing.decode(each.body))}
 
-    def attach(self, site: Site) -> None:
+    def attach(self, site: SiteRuntime) -> None:
         """Go on from the site's stored statement."""
         super().attach(site)
         self._transfers = FileTransfers[KeptDownload](
@@ -115,9 +115,11 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
         self._standings.begin_launch()
         self._earlier_offer = read_note(self._folder.offer, Offer)
 
-    async def change_status(self, member: str, status: Status) -> None:
+    async def change_status(self, member: str, status: MemberStatus) -> None:
         """See `Service`."""
-        (self._gone.add if status in (Status.REVOKED, Status.RETIRED) else self._gone.discard)(member)
+        (self._gone.add if status in (MemberStatus.REVOKED, MemberStatus.RETIRED) else self._gone.discard)(
+            member
+        )
 
     async def observe(self, event: Event) -> None:
         """Requests end with their session."""
@@ -254,7 +256,7 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
         own = statements.newest(TOPIC_NAME).get(self._name)
         return own is not None and statements.is_held_by(peer, own)
 
-    def _news(self, state: SiteState, now_s: float) -> list[gossip.Event]:
+    def _news(self, state: SiteState, now_s: float) -> list[gossip.ProtocolEvent]:
         """The site's next statement, if anything has changed."""
         self._without |= {*self.site.gossip.finished_teachers} | {
             peer
@@ -275,7 +277,7 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
         self._own = self._own.model_copy(update=update)
         if self._own == self._standings.of.get(self._name):
             return []
-        return [gossip.Declared(TOPIC_NAME, self._own.model_dump_json().encode())]
+        return [gossip.StatementDeclared(TOPIC_NAME, self._own.model_dump_json().encode())]
 
     async def _compare_consensus(self) -> None:
         """A member that the others have given up still gets all weights, and would take its mean for everybody's."""
@@ -311,7 +313,9 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
 
     # --- serving -----------------------------------------------------------------------------------------------------
 
-    async def hear_peer(self, peer: str, message: ServiceMessage | ServicePiece) -> list[gossip.Event] | None:
+    async def hear_peer(
+        self, peer: str, message: ServiceMessage | ServicePiece
+    ) -> list[gossip.ProtocolEvent] | None:
         """Take what has the MARK."""
         if not self._transfers.concerns(message):
             return None

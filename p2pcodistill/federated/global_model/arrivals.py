@@ -10,51 +10,51 @@ from typing import TYPE_CHECKING, Any
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.reference import Reference, raw_bytes
-from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.initial_weights import InitFingerprint
 from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
-from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.checkpoint.offer import CheckpointOffer
 from p2pcodistill.core.checkpoint.snapshot import START
 from p2pcodistill.errors import MalformedError, NonFiniteError, RefusedError, SchemaMismatchError
 from p2pcodistill.federated.global_model.contribution import (
     Contribution,
-    Layout,
-    Metadata,
+    ContributionMetadata,
+    FlatLayout,
     are_finite,
 )
-from p2pcodistill.federated.global_model.sparse.logs import Logged, LogReader
-from p2pcodistill.federated.global_model.vectors import Amounts, Joined, is_large
+from p2pcodistill.federated.global_model.sparse.logs import LoggedContribution, LogReader
+from p2pcodistill.federated.global_model.vectors import ConcatenatedVector, WeightDeltas, is_large
 
 if TYPE_CHECKING:
-    from p2pcodistill.core.codistill.exchange import Inbox, MemberExchange
+    from p2pcodistill.core.codistill.exchange import ExchangeInbox, MemberExchange
 
 RETRY_S = 1.0
 """How soon frames that could not be read are tried again."""
 MAX_FAILURES = 30
 
 
-class OtherStartError(SchemaMismatchError):
+class InitMismatchError(SchemaMismatchError):
     """A contribution, which has this `metadata`, is to another start than this site's."""
 
-    def __init__(self, why: str, metadata: Metadata) -> None:
+    def __init__(self, why: str, metadata: ContributionMetadata) -> None:
         super().__init__(why)
         self.metadata = metadata
 
 
-class OtherKindError(OtherStartError):
+class StepKindMismatchError(InitMismatchError):
     """A member's steps are dense and this site's are sparse, or the other way round."""
 
 
 def of_kind(arrived: Contribution | RefusedError, *, is_sparse: bool) -> Contribution | RefusedError:
     """`arrived`, or why a site cannot add it to its own kind of steps."""
-    if isinstance(arrived, RefusedError) or isinstance(arrived, Logged) == is_sparse:
+    if isinstance(arrived, RefusedError) or isinstance(arrived, LoggedContribution) == is_sparse:
         return arrived
     why = "its steps are sparse, and this site's are not"
     if is_sparse:
         why = "its steps are dense, and this site's are not"
-    return OtherKindError(f"{why}: give all sites the same global_model.density", arrived.metadata)
+    return StepKindMismatchError(f"{why}: give all sites the same global_model.density", arrived.metadata)
 
 
-class Arrivals:
+class ContributionReceiver:
     """The newest frames of `members`, this site included: the node offers its own, too. For rank 0.
 
     Newer frames may yet be refused, so they are decoded beside the version that counts. With one large fragment, that is a
@@ -62,16 +62,16 @@ class Arrivals:
     """
 
     def __init__(
-        self, exchange: MemberExchange, members: Collection[str], layout: Layout, start: Start
+        self, exchange: MemberExchange, members: Collection[str], layout: FlatLayout, start: InitFingerprint
     ) -> None:
         self._exchange, self._members, self._layout, self._start = exchange, [*members], layout, start
-        self._decoding: dict[str, tuple[Offer, Future[Reference] | Future[None]]] = {}
+        self._decoding: dict[str, tuple[CheckpointOffer, Future[Reference] | Future[None]]] = {}
         self._logs: dict[str, LogReader] = {}
-        self._settled: dict[str, Offer] = {}
+        self._settled: dict[str, CheckpointOffer] = {}
         self._fitting: dict[str, object] = {}
         self._num_failures: dict[str, int] = {}
         self._retry_s: dict[str, float] = {}
-        self._offers: Mapping[str, Offer] = {}
+        self._offers: Mapping[str, CheckpointOffer] = {}
         self.newest: Mapping[str, Version] = {}
         """The newest version that each member has announced."""
         self._has_queue = len(layout.fragments) == 1 and is_large(layout.num_weights)
@@ -92,7 +92,7 @@ class Arrivals:
         taken = self._settled.get(member)
         return member in self.newest and (taken is None or taken.version < self.newest[member])
 
-    def remember(self, inbox: Inbox) -> None:
+    def remember(self, inbox: ExchangeInbox) -> None:
         """Remember what the node has for `take`."""
         self._offers, self.newest = inbox.offers, inbox.newest
         self.shut_out = {
@@ -130,7 +130,7 @@ class Arrivals:
             self._settled.pop(name, None)
             self._retry_s[name] = at_s
 
-    def take(self, now_s: float) -> Iterator[tuple[Offer, Contribution | RefusedError]]:
+    def take(self, now_s: float) -> Iterator[tuple[CheckpointOffer, Contribution | RefusedError]]:
         """What has been decoded since the last call, or why it is refused. Never waits."""
         if self._copied not in self._decoding:
             self._copied = None
@@ -161,7 +161,7 @@ class Arrivals:
         offer = self._offers.get(name)
         return offer not in (None, self._settled.get(name)) and now_s >= self._retry_s.get(name, -math.inf)
 
-    def _decode(self, offer: Offer) -> None:
+    def _decode(self, offer: CheckpointOffer) -> None:
         name = offer.teacher
         if offer.is_log:
             self._decoding[name] = (
@@ -195,18 +195,18 @@ class Arrivals:
         self._fitting[member] = outline
         return contribution
 
-    def _read_log(self, offer: Offer) -> Logged:
+    def _read_log(self, offer: CheckpointOffer) -> LoggedContribution:
         entries = self._logs[offer.teacher].entries(offer)
         metadata = entries[-1].metadata
         outline = next((entry.outline for entry in reversed(entries) if entry.outline is not None), None)
         if outline is not None and outline is not self._fitting.get(offer.teacher):
             self._require_start(outline.check(self._layout.schema), metadata)
             self._fitting[offer.teacher] = outline
-        return Logged(metadata, Amounts(), Joined(), {}, entries)
+        return LoggedContribution(metadata, WeightDeltas(), ConcatenatedVector(), {}, entries)
 
-    def _require_start(self, start: Tensor | None, metadata: Metadata) -> None:
+    def _require_start(self, start: Tensor | None, metadata: ContributionMetadata) -> None:
         if not self._start.is_same(start):
-            raise OtherStartError(
+            raise InitMismatchError(
                 "it began with other weights than this site: give all sites the same training.seed (in a script, "
                 "torch.manual_seed before the model is built) and frozen weights, and build local layers last. If that "
                 "does not help, set global_model.initial_weights_from",

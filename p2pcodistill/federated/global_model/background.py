@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import MemberExchange
 
 
-class Background:
+class BackgroundWorker:
     """Does one job at a time. What a job works on is its own, until it has been collected."""
 
     def __init__(self) -> None:
@@ -50,7 +50,7 @@ class Background:
 
 def background_for(
     num_weights: int, config: GlobalModelConfig, exchange: MemberExchange
-) -> Background | None:
+) -> BackgroundWorker | None:
     """None if the training thread does the work itself: for a small model, in lockstep, and in virtual time."""
     is_worth_it = is_large(num_weights) and config.max_lead_intervals > 0 and exchange.folder is not None
-    return Background() if is_worth_it else None
+    return BackgroundWorker() if is_worth_it else None

@@ -16,31 +16,31 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from p2pcodistill.core.codistill.attempt import Attempt
+from p2pcodistill.core.codistill.attempt import TrainingAttempt
 from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.selection import Predictions
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.diagnostics import note
-from p2pcodistill.core.distributed.meeting import awaiting_rank_zero
+from p2pcodistill.core.distributed.barriers import awaiting_rank_zero
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.local import has_local_head
-from p2pcodistill.core.observer.timeline import Cause
+from p2pcodistill.core.observer.timeline import WeightChangeCause
 from p2pcodistill.core.strategies.base import Context, Evaluate, Strategy
 from p2pcodistill.core.strategies.counts import UNCOUNTED_TOKENS
 from p2pcodistill.core.telemetry.training_events import EarlierTrainingAhead
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.global_model.checkpoints.store import Notes
+from p2pcodistill.federated.global_model.checkpoints.store import LocalNotes
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
 from p2pcodistill.federated.global_model.finishing import Finisher
-from p2pcodistill.federated.global_model.history import Roster
-from p2pcodistill.federated.global_model.interim import Interims
+from p2pcodistill.federated.global_model.history import ModelMembers
+from p2pcodistill.federated.global_model.interim import InterimLoader
 from p2pcodistill.federated.global_model.launching import Launcher
-from p2pcodistill.federated.global_model.mismatches import Mismatches
+from p2pcodistill.federated.global_model.mismatches import MismatchDetector
 from p2pcodistill.federated.global_model.syncing import Syncer
 from p2pcodistill.federated.global_model.training.final_weights import FinalWeights
 from p2pcodistill.federated.global_model.training.frozen_teacher import FrozenTeacher
-from p2pcodistill.federated.global_model.training.local_training import LocalTraining, SitePlan
+from p2pcodistill.federated.global_model.training.local_training import LocalTraining, LocalTrainingPlan
 from p2pcodistill.federated.global_model.training.replica import Replica
 from p2pcodistill.federated.global_model.unequal_steps import wrong_length_warning
 
@@ -51,13 +51,13 @@ class GlobalModel(Collaboration):
     writes_weights = True
     _tells_first_updates = True
 
-    def __init__(self, config: GlobalModelConfig, roster: Roster, local: LocalTraining) -> None:
-        """Raises ConfigError like `SitePlan`."""
+    def __init__(self, config: GlobalModelConfig, roster: ModelMembers, local: LocalTraining) -> None:
+        """Raises ConfigError like `LocalTrainingPlan`."""
         self._config = config
         self._roster = roster
         self.has_others = bool(roster.others)
         """Whether the run has further members."""
-        self.plan = SitePlan(config, local)
+        self.plan = LocalTrainingPlan(config, local)
         self._teacher = FrozenTeacher(config, has_others=self.has_others)
         self.checkpoint_folder: Path | None = None
         """Where the node keeps the checkpoints of the global model; set it before `setup`."""
@@ -92,12 +92,12 @@ class GlobalModel(Collaboration):
         if plan.has_local_head:
             plan.describe()  # without the counts of its classes
         self._replica = replica = Replica(context, 1 + len(self._roster.others))
-        self.attempt = Attempt(replica.link)
+        self.attempt = TrainingAttempt(replica.link)
         if self.attempt.changes_contribution:
             context.report(EarlierTrainingAhead([], was_interrupted=False))
         self.launcher = Launcher(self._config, self._roster, plan, replica, self.checkpoint_folder)
         self.syncer = Syncer(replica, plan, self._teacher, self.stop_vote)
-        self.interims = Interims(replica, self.syncer)
+        self.interims = InterimLoader(replica, self.syncer)
         self._finisher = Finisher(replica, plan, self.syncer)
         self._final = FinalWeights(part, plan.optimizers)
         self.endings = [self.finish]
@@ -133,14 +133,14 @@ class GlobalModel(Collaboration):
         self.plan.num_steps = num_steps or self.plan.num_steps
 
     def note_stall(self) -> None:
-        """See `Pace.has_stalled`."""
+        """See `SyncPolicy.has_stalled`."""
         self.syncer.has_stalled = True
 
     def note_held_out_loss(self, loss: float | None) -> None:
         """Write a checkpoint with this loss."""
         if (keeper := self.syncer.keeper(for_loss=self.result is None)) is not None:
             is_final = self.result is not None and self._final.changed_weight() is None
-            keeper.save(Notes(val_loss=loss, is_exact=self.interims.shows_global_model or is_final))
+            keeper.save(LocalNotes(val_loss=loss, is_exact=self.interims.shows_global_model or is_final))
 
     def step(self, step: int, num_tokens: int | None, *, is_last: bool) -> float:
         if self.plan.budget_tokens and num_tokens is None:
@@ -214,7 +214,7 @@ class GlobalModel(Collaboration):
                 coordinator.greeting.began_at_zero = self._began_at_zero
                 coordinator.greeting.starts_over = self._began_at_zero or self.repeats_from_zero
                 if self._tells_first_updates and not coordinator.member.origin.empty.metadata.step:
-                    coordinator.mismatches = Mismatches(coordinator.member)
+                    coordinator.mismatches = MismatchDetector(coordinator.member)
         self.syncer.sync()
         self.syncer.exchange_if_stopped()
 
@@ -289,7 +289,7 @@ class GlobalModel(Collaboration):
                 stack.enter_context(replica.trained.in_model())
             if is_settled:
                 stack.callback(final.unsettle_optimizers)
-                with replica.observer.writing(Cause.OPTIMIZER):
+                with replica.observer.writing(WeightChangeCause.OPTIMIZER):
                     final.settle_optimizers()
             yield
         replica.trained.release()

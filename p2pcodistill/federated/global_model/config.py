@@ -28,7 +28,7 @@ RollbackNumber = Annotated[int, Field(ge=0, le=MAX_STAGE)]
 RateFactor = Annotated[float, Field(gt=0, le=1)]
 
 
-class Rollback(StrictModel):
+class RollbackConfig(StrictModel):
     """The keys of `[global_model]` that a rollback sets. With a lead, they travel in its list of members."""
 
     rollback: RollbackNumber = 0

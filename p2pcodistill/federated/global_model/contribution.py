@@ -17,16 +17,21 @@ from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.measure import squares_of_each
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.fragments import cut
+from p2pcodistill.core.checkpoint.fragments import split_into_fragments
 from p2pcodistill.core.checkpoint.snapshot import MAX_METADATA_BYTES, METADATA, START, Schema, Snapshot
-from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.errors import ConfigError, MalformedError
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.config import MAX_WEIGHT
-from p2pcodistill.federated.global_model.history import MAX_COUNT, Apart, Heard, History
-from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.vectors import Amounts, Joined, is_large
-from p2pcodistill.federated.global_model.work import Work
+from p2pcodistill.federated.global_model.history import (
+    MAX_COUNT,
+    ContributionHistory,
+    SeenVersion,
+    UnsyncedExchanges,
+)
+from p2pcodistill.federated.global_model.owners import VectorShards
+from p2pcodistill.federated.global_model.training_stats import TrainingStats
+from p2pcodistill.federated.global_model.vectors import ConcatenatedVector, WeightDeltas, is_large
 
 HIDDEN_SHARE = 0.035
 """The error (rms) that compression may leave in a contribution, relative to its size. Later frames make up for it."""
@@ -42,7 +47,7 @@ _NUM_FIRST_FIELDS = 11
 
 
 @dataclass(frozen=True, slots=True)
-class Metadata:
+class ContributionMetadata:
     """What a member says about its contribution. Later versions may add fields at the end, which this one ignores."""
 
     serial: int = 0
@@ -66,15 +71,15 @@ class Metadata:
     discarded_progress: float = 0.0
     """How far its weights moved in its last interval, if it discarded that as too far."""
 
-    history: History = field(default_factory=History)
-    work: Work = field(default_factory=Work)
+    history: ContributionHistory = field(default_factory=ContributionHistory)
+    work: TrainingStats = field(default_factory=TrainingStats)
     """Without an outer optimizer, this only has the `first` updates."""
 
     @property
-    def version(self) -> Heard:
+    def version(self) -> SeenVersion:
         """What others remember of the contribution when they train on it."""
         branches = self.history.branches
-        return Heard(self.history.line, self.num_exchanges, branches[-1].name if branches else "")
+        return SeenVersion(self.history.line, self.num_exchanges, branches[-1].name if branches else "")
 
     @property
     def done_share(self) -> float:
@@ -83,18 +88,18 @@ class Metadata:
             min(1.0, self.step / self.num_steps) if self.num_steps else float(self.is_final and self.step > 0)
         )
 
-    def apart_from(self, name: str) -> Apart:
+    def apart_from(self, name: str) -> UnsyncedExchanges:
         """What this member counts of its times apart from the member `name`."""
-        return self.history.apart.get(name, Apart())
+        return self.history.apart.get(name, UnsyncedExchanges())
 
-    def with_history(self, **changes: Any) -> Metadata:
+    def with_history(self, **changes: Any) -> ContributionMetadata:
         """This metadata, with these fields of its history replaced."""
         return replace(self, history=replace(self.history, **changes))
 
     def to_bytes(self) -> bytes:
         """As msgpack."""
         plain = [getattr(self, each.name) for each in fields(self)[:_NUM_PLAIN_FIELDS]]
-        work = [] if self.work == Work() else [self.work.encode()]
+        work = [] if self.work == TrainingStats() else [self.work.encode()]
         return bytes(msgpack.packb([*plain, self.history.encode(), *work]))
 
     def encode(self, num_members: int = 1) -> Tensor:
@@ -105,14 +110,14 @@ class Metadata:
         return torch.frombuffer(bytearray(body.ljust(num_bytes, b"\0")), dtype=torch.uint8)
 
     @classmethod
-    def decode(cls, tensor: Tensor | None) -> Metadata:
+    def decode(cls, tensor: Tensor | None) -> ContributionMetadata:
         """The inverse of `encode`, for untrusted bytes. Raises MalformedError."""
         if tensor is None:
             raise MalformedError("its checkpoints are no contributions to a global model")
         return cls.from_bytes(tensor.numpy().tobytes())
 
     @classmethod
-    def from_bytes(cls, data: bytes) -> Metadata:
+    def from_bytes(cls, data: bytes) -> ContributionMetadata:
         """The inverse of `to_bytes`, for untrusted bytes. Raises MalformedError."""
         unpacker = msgpack.Unpacker(max_buffer_size=MAX_METADATA_BYTES, max_array_len=64, max_map_len=0)
         try:
@@ -123,7 +128,9 @@ class Metadata:
         known = values[: len(_FIELD_TYPES)] if type(values) is list else []
         if [*map(type, known)] != _FIELD_TYPES[: max(len(known), _NUM_FIRST_FIELDS)]:
             raise MalformedError("the metadata of its contribution cannot be read")
-        records = zip((History.decode, Work.decode), known[_NUM_PLAIN_FIELDS:], strict=False)
+        records = zip(
+            (ContributionHistory.decode, TrainingStats.decode), known[_NUM_PLAIN_FIELDS:], strict=False
+        )
         metadata = cls(*known[:_NUM_PLAIN_FIELDS], *(decode(data) for decode, data in records))
         counts = (
             metadata.serial,
@@ -142,8 +149,12 @@ class Metadata:
         return metadata
 
 
-_NUM_PLAIN_FIELDS = len(fields(Metadata)) - 2
-_FIELD_TYPES = [*(type(each.default) for each in fields(Metadata)[:_NUM_PLAIN_FIELDS]), bytes, bytes]
+_NUM_PLAIN_FIELDS = len(fields(ContributionMetadata)) - 2
+_FIELD_TYPES = [
+    *(type(each.default) for each in fields(ContributionMetadata)[:_NUM_PLAIN_FIELDS]),
+    bytes,
+    bytes,
+]
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,21 +164,21 @@ class Contribution:
     `importance_N` holds powers of two as their exponents. `buffers` are the member's own, such as running statistics.
     """
 
-    metadata: Metadata
-    amounts: Amounts
-    importance_N: Tensor | Joined
+    metadata: ContributionMetadata
+    amounts: WeightDeltas
+    importance_N: Tensor | ConcatenatedVector
     buffers: Mapping[str, Tensor]
 
 
 @dataclass(slots=True)
-class SpreadReference(Reference):
+class ShardedReference(Reference):
     """What a member's frames decode to at the owners. Its `tensors` only have the shapes of the weights."""
 
-    amounts: Amounts
-    importance_N: Tensor | Joined
+    amounts: WeightDeltas
+    importance_N: Tensor | ConcatenatedVector
 
 
-class Layout:
+class FlatLayout:
     """Where each trained parameter of `state`, a model's snapshot, lies in one flat vector. They are sorted by name."""
 
     def __init__(self, state: Snapshot, num_members: int = 1) -> None:
@@ -189,7 +200,7 @@ class Layout:
         """Where this rank keeps each parameter, or its shard of it."""
         self._place({name: tuple(state.tensors[name].shape) for name in self.dtypes})
         sizes = dict(zip(self.shapes, self._sizes, strict=True))
-        self.fragments = cut(sizes)
+        self.fragments = split_into_fragments(sizes)
         """The names in each fragment of the whole model."""
         self.fragment_sizes = [sum(sizes[name] for name in names) for names in self.fragments]
 
@@ -207,7 +218,7 @@ class Layout:
         self.is_exact = not self._coarse
         """Whether the weights can hold any float32."""
 
-    def held_by(self, owners: Owners) -> Layout:
+    def held_by(self, owners: VectorShards) -> FlatLayout:
         """The layout of this rank's vectors, which only have its own fragments."""
         held = copy.copy(self)
         held._place({name: self.shapes[name] for index in owners.places for name in self.fragments[index]})
@@ -229,18 +240,18 @@ class Layout:
             for (name, shape), part in zip(self.shapes.items(), parts, strict=True)
         }
 
-    def views(self, amounts: Joined, names: Iterable[str]) -> dict[str, Tensor]:
+    def views(self, amounts: ConcatenatedVector, names: Iterable[str]) -> dict[str, Tensor]:
         """The same of a vector in parts, for the parameters with these `names`."""
         return {name: amounts[self.places[name]].view(self.shapes[name]) for name in names}
 
-    def empty(self, names: Collection[str], dtype: torch.dtype, lane: Lane) -> list[Tensor]:
+    def empty(self, names: Collection[str], dtype: torch.dtype, lane: CopyStream) -> list[Tensor]:
         """The flat parts of an unfilled vector for the parameters with these `names`. For the GPU of a `lane`, each has a
         pinned part of its own, since one block would be rounded up to a power of two."""
         sizes = {name: math.prod(self.shapes[name]) for name in names}
         if lane.gpu is not None:
             return [*lane.empty({name: ([size], dtype) for name, size in sizes.items()}).values()]
         size = sum(sizes.values())
-        return [vectors.empty_halves(size) if dtype == torch.float16 else vectors.empty(size, dtype)]
+        return [vectors.empty_float16(size) if dtype == torch.float16 else vectors.empty(size, dtype)]
 
     def round_like_weights(self, values_P: Tensor, piece: slice) -> Tensor:
         """`values_P`, this `piece` of a vector, rounded in place to the precision of the weights there."""
@@ -281,13 +292,13 @@ class Layout:
         return buffers | {METADATA: contribution.metadata.encode(self._num_members), START: start}
 
     def spread_reference(
-        self, record: Reference, amounts: Amounts, importance_N: Tensor | Joined
-    ) -> SpreadReference:
+        self, record: Reference, amounts: WeightDeltas, importance_N: Tensor | ConcatenatedVector
+    ) -> ShardedReference:
         """The reference of a version with this `record`."""
         outline = self._whole_outline
         tensors = record.tensors | outline
         dtypes = record.dtypes | {name: tensor.dtype for name, tensor in outline.items()}
-        return SpreadReference(
+        return ShardedReference(
             record.step, tensors, dtypes, record.aliases, record.checksum, amounts, importance_N
         )
 
@@ -299,14 +310,19 @@ class Layout:
         start: Tensor,
         is_exact: bool,
         tolerances: Mapping[str, float],
-        lane: Lane | None = None,
+        lane: CopyStream | None = None,
     ) -> Snapshot:
         """What to publish if the model is one fragment. `start` is as in `record_of`, and the rest as in `snapshot_of`."""
         record = self.record_of(own, start)
         importance = {IMPORTANCE: own.importance_N[0 : self.num_weights]}
         exact = {name: record[name] for name in self._buffers} | importance | record
         return snapshot_of(
-            step, self.views(own.amounts, self.shapes), exact, tolerances, lane or Lane(), is_exact=is_exact
+            step,
+            self.views(own.amounts, self.shapes),
+            exact,
+            tolerances,
+            lane or CopyStream(),
+            is_exact=is_exact,
         )
 
     def from_reference(self, reference: Reference) -> Contribution:
@@ -316,11 +332,11 @@ class Layout:
         follower moves.
         """
         tensors = reference.tensors
-        if isinstance(reference, SpreadReference):
+        if isinstance(reference, ShardedReference):
             amounts, importance_N = reference.amounts, reference.importance_N
         else:
             amounts, importance_N = (
-                Amounts(*(tensors[name].view(-1) for name in self.shapes)),
+                WeightDeltas(*(tensors[name].view(-1) for name in self.shapes)),
                 tensors[IMPORTANCE],
             )
             if not is_large(self.num_weights):
@@ -331,7 +347,9 @@ class Layout:
             else torch.empty(shape, dtype=dtype, device="cpu")
             for name, (shape, dtype) in self._buffers.items()
         }
-        return Contribution(Metadata.decode(tensors.get(METADATA)), amounts, importance_N, buffers)
+        return Contribution(
+            ContributionMetadata.decode(tensors.get(METADATA)), amounts, importance_N, buffers
+        )
 
 
 def snapshot_of(
@@ -339,7 +357,7 @@ def snapshot_of(
     amounts: dict[str, Tensor],
     exact: dict[str, Tensor],
     tolerances: Mapping[str, float],
-    lane: Lane,
+    lane: CopyStream,
     *,
     is_exact: bool,
 ) -> Snapshot:

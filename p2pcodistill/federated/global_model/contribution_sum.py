@@ -15,39 +15,39 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.codec.reference import raw_bytes
-from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model import windows
+from p2pcodistill.federated.global_model.aggregation_weights import capped
 from p2pcodistill.federated.global_model.contribution import Contribution
-from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.shares import capped
-from p2pcodistill.federated.global_model.vectors import Amounts, StoredVector, as_tensor
-from p2pcodistill.federated.global_model.windows import Window
+from p2pcodistill.federated.global_model.owners import VectorShards
+from p2pcodistill.federated.global_model.vectors import StoredVector, WeightDeltas, as_tensor
+from p2pcodistill.federated.global_model.windows import VectorWindow
 
 _WHOLE_BITS = 20
 
 
 @remote
-class Term(NamedTuple):
+class ContributionTerm(NamedTuple):
     """What a member adds to the start: its `amounts`, times what a cap leaves of them."""
 
-    amounts: Amounts
+    amounts: WeightDeltas
     factor: float
 
-    def of(self, window: Window) -> Tensor:
+    def of(self, window: VectorWindow) -> Tensor:
         """A new tensor with this window of it, in float32."""
         values_P = window.floats(self.amounts)
         return values_P if self.factor == 1 else values_P.mul_(self.factor)
 
 
 @remote
-class Sum(NamedTuple):
+class ModelSum(NamedTuple):
     """The global model at one moment: its start, and the `terms` of all members in the order of their names."""
 
     start_N: Tensor | StoredVector
-    terms: Mapping[str, Term]
+    terms: Mapping[str, ContributionTerm]
 
-    def of(self, window: Window) -> Tensor:
+    def of(self, window: VectorWindow) -> Tensor:
         """A new tensor with this window of it. The order is fixed, and no product is fused with a sum, so that it has the
         same bits on every processor and GPU."""
         if not self.terms:
@@ -63,15 +63,15 @@ class Sum(NamedTuple):
             sum_K += torch.from_numpy(term.amounts[place].numpy()[where]).float().mul_(term.factor)
         return sum_K.add_(torch.from_numpy(start_K))
 
-    def fill(self, owners: Owners, vector_N: Tensor) -> None:
+    def fill(self, owners: VectorShards, vector_N: Tensor) -> None:
         """Write it into this rank's vector."""
-        windows.over(owners.lane, owners.turns, lambda window: window.store(vector_N, self.of(window)))
+        windows.map_windows(owners.lane, owners.turns, lambda window: window.store(vector_N, self.of(window)))
 
-    def streamed(self, lane: Lane, place: slice) -> Iterator[Tensor]:
+    def streamed(self, lane: CopyStream, place: slice) -> Iterator[Tensor]:
         """This `place` of it on the host, window by window."""
-        return windows.streamed(lane, place, self.of)
+        return windows.stream_windows(lane, place, self.of)
 
-    def digests(self, owners: Owners) -> dict[int, str]:
+    def digests(self, owners: VectorShards) -> dict[int, str]:
         """Of each of this rank's fragments."""
         return {index: digest_of(self.streamed(owners.lane, place)) for index, place in owners.places.items()}
 
@@ -85,7 +85,7 @@ class ContributionSum:
     is_separable = True
     """Whether a member's contribution can be left out of the `sum`."""
 
-    def __init__(self, start_N: Tensor | StoredVector, max_share: float | None, owners: Owners) -> None:
+    def __init__(self, start_N: Tensor | StoredVector, max_share: float | None, owners: VectorShards) -> None:
         self._start_N, self._max_share, self.owners = start_N, max_share, owners
         self._lengths: dict[str, float] = {}
         self.counted: dict[str, Contribution] = {}
@@ -115,11 +115,12 @@ class ContributionSum:
             turns = owners.all_turns
         return turns
 
-    def sum(self, without: str | None = None) -> Sum:
+    def sum(self, without: str | None = None) -> ModelSum:
         """The global model as it is now, `without` the contribution of one member."""
         counted = (item for item in self.counted.items() if item[0] != without)
-        return Sum(
-            self._start_N, {name: Term(each.amounts, self.factors.get(name, 1.0)) for name, each in counted}
+        return ModelSum(
+            self._start_N,
+            {name: ContributionTerm(each.amounts, self.factors.get(name, 1.0)) for name, each in counted},
         )
 
     @property
@@ -169,13 +170,13 @@ class ContributionSum:
 
 
 @remote
-def _differing_turns(owners: Owners, one: Amounts, other: Amounts) -> list[int]:
+def _differing_turns(owners: VectorShards, one: WeightDeltas, other: WeightDeltas) -> list[int]:
     return [
         turn for turn, place in enumerate(owners.turns) if not one.within(place).equals(other.within(place))
     ]
 
 
-def exact_length(amounts: Amounts, owners: Owners) -> float:
+def exact_length(amounts: WeightDeltas, owners: VectorShards) -> float:
     """The Euclidean norm, with the same bits on every machine and any number of ranks: whole numbers add up in any order."""
     largest = owners.largest(amounts, owners.all_turns)
     if not largest:
@@ -185,13 +186,13 @@ def exact_length(amounts: Amounts, owners: Owners) -> float:
 
 
 @remote
-def _whole_squares(owners: Owners, amounts: Amounts, unit: float) -> int:
-    def halves(window: Window) -> Tensor:
+def _whole_squares(owners: VectorShards, amounts: WeightDeltas, unit: float) -> int:
+    def halves(window: VectorWindow) -> Tensor:
         """The sums of the upper and the lower bits, since a window of squares could overflow."""
         squares_P = window.floats(amounts).mul_(1 / unit).round_().long().square_()
         return torch.stack([(squares_P >> _WHOLE_BITS).sum(), (squares_P & (1 << _WHOLE_BITS) - 1).sum()])
 
-    sums = windows.fetched(owners.lane, [slice(0, len(amounts))], halves)
+    sums = windows.map_windows_to_host(owners.lane, [slice(0, len(amounts))], halves)
     return sum((upper << _WHOLE_BITS) + lower for upper, lower in map(Tensor.tolist, sums))
 
 

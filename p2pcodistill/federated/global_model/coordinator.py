@@ -9,35 +9,35 @@ from dataclasses import dataclass, field, replace
 from torch import Tensor
 from torch.profiler import record_function
 
-from p2pcodistill.core.codistill.attempt import Attempt
+from p2pcodistill.core.codistill.attempt import TrainingAttempt
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.strategies.base import Context
-from p2pcodistill.core.strategies.offers import PoolsBuffers
+from p2pcodistill.core.strategies.model_protocols import PoolsBuffers
 from p2pcodistill.core.telemetry.state.waits import names_in_words
-from p2pcodistill.federated.global_model.background import Background
-from p2pcodistill.federated.global_model.checkpoints.keeper import Keeper
-from p2pcodistill.federated.global_model.elastic import BudgetPace
+from p2pcodistill.federated.global_model.aggregation_weights import label_shift
+from p2pcodistill.federated.global_model.background import BackgroundWorker
+from p2pcodistill.federated.global_model.checkpoints.writer import CheckpointWriter
+from p2pcodistill.federated.global_model.elastic import ElasticSyncPolicy
 from p2pcodistill.federated.global_model.guards.intervals import PseudoGradient
-from p2pcodistill.federated.global_model.member import Member
+from p2pcodistill.federated.global_model.member import LocalMember
 from p2pcodistill.federated.global_model.membership.contributing import Contributor
-from p2pcodistill.federated.global_model.membership.giving_way import GivingWay
-from p2pcodistill.federated.global_model.membership.greeting import Greeting
-from p2pcodistill.federated.global_model.membership.listening import Listener
-from p2pcodistill.federated.global_model.membership.pauses import Pauses
-from p2pcodistill.federated.global_model.membership.publishing import Publisher
-from p2pcodistill.federated.global_model.mismatches import Mismatches
-from p2pcodistill.federated.global_model.pace import Pace
-from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
-from p2pcodistill.federated.global_model.shares import label_shift
-from p2pcodistill.federated.global_model.sparse.gaps import Gaps
+from p2pcodistill.federated.global_model.membership.first_contribution import FirstContribution
+from p2pcodistill.federated.global_model.membership.partition_recovery import PartitionRecovery
+from p2pcodistill.federated.global_model.membership.pauses import PauseController
+from p2pcodistill.federated.global_model.membership.publishing import ContributionPublisher
+from p2pcodistill.federated.global_model.membership.receiving import InboxProcessor
+from p2pcodistill.federated.global_model.mismatches import MismatchDetector
+from p2pcodistill.federated.global_model.resuming import SavedContribution, UnpublishedUpdate
+from p2pcodistill.federated.global_model.sparse.gaps import LogCatchUp
 from p2pcodistill.federated.global_model.sparse.steps import SparseSteps
-from p2pcodistill.federated.global_model.states import Trigger
+from p2pcodistill.federated.global_model.states import MemberTrigger
+from p2pcodistill.federated.global_model.sync_policy import SyncPolicy
+from p2pcodistill.federated.global_model.training_stats import IntervalStats
 from p2pcodistill.federated.global_model.unequal_steps import (
     common_interval,
     rare_exchanges_warning,
     unplanned_warning,
 )
-from p2pcodistill.federated.global_model.work import Interval
 
 MAX_LISTENING_S = 2.0
 """How long the background goes on taking in frames, before what it has so far reaches the weights."""
@@ -49,7 +49,7 @@ _ROLLED_BACK = (
 
 
 @dataclass
-class Orders:
+class SyncInstructions:
     """What rank 0 tells all ranks at a sync."""
 
     is_held: bool = False
@@ -69,7 +69,8 @@ class Orders:
     replaces: bool = False
     """Whether the global model replaces the weights, as at the start."""
     restores: list[int] | None = None
-    """The `Interval` of a training checkpoint's updates that the weights then get back, as they were too few to leave."""
+    """The `IntervalStats` of a training checkpoint's updates that the weights then get back, as they were too few to
+    leave."""
     loads_teacher: bool = False
     logit_shift: list[float] | None = None
     """The new correction for label shift, if it has changed."""
@@ -82,10 +83,12 @@ class Orders:
     lack_updates: list[int] = field(default_factory=list)
     """The turns in which too many steps have been skipped for that."""
 
-    def broadcast(self, ranks: Ranks) -> Orders:
+    def broadcast(self, ranks: Ranks) -> SyncInstructions:
         """On every rank: the orders of rank 0."""
         told = ranks.broadcast_object(vars(self) | {"subtracts": [*self.subtracts], "due": [*self.due]})
-        return Orders(subtracts=frozenset(told.pop("subtracts")), due=frozenset(told.pop("due")), **told)
+        return SyncInstructions(
+            subtracts=frozenset(told.pop("subtracts")), due=frozenset(told.pop("due")), **told
+        )
 
 
 class Coordinator:
@@ -97,31 +100,33 @@ class Coordinator:
 
     def __init__(
         self,
-        member: Member,
-        saved: Saved | None,
-        attempt: Attempt,
-        background: Background | None,
+        member: LocalMember,
+        saved: SavedContribution | None,
+        attempt: TrainingAttempt,
+        background: BackgroundWorker | None,
         context: Context,
         class_counts: Sequence[float] | None,
         gone: Sequence[str],
     ) -> None:
         self.member = member
         self.correction = member.correction
-        self.pace = pace = (BudgetPace if member.origin.empty.metadata.work.budget_tokens else Pace)(member)
-        gaps = Gaps(member, member.steps) if isinstance(member.steps, SparseSteps) else None
-        self.publisher = publisher = Publisher(member, pace)
-        self.greeting = Greeting(member, publisher, gaps, saved, attempt)
-        giving_way = GivingWay(member, pace, publisher, gaps)
-        self.listener = Listener(member, pace, self.greeting, giving_way, gaps)
-        self._pauses = Pauses(member, pace, publisher, self.greeting)
+        self.pace = pace = (
+            ElasticSyncPolicy if member.origin.empty.metadata.work.budget_tokens else SyncPolicy
+        )(member)
+        gaps = LogCatchUp(member, member.steps) if isinstance(member.steps, SparseSteps) else None
+        self.publisher = publisher = ContributionPublisher(member, pace)
+        self.greeting = FirstContribution(member, publisher, gaps, saved, attempt)
+        giving_way = PartitionRecovery(member, pace, publisher, gaps)
+        self.listener = InboxProcessor(member, pace, self.greeting, giving_way, gaps)
+        self._pauses = PauseController(member, pace, publisher, self.greeting)
         self._contributor = Contributor(member, pace, publisher, self.greeting, giving_way, self._pauses)
         self._background = background
         self._context = context
         self._class_counts = class_counts
         self._gone = gone
-        self.mismatches: Mismatches | None = None
+        self.mismatches: MismatchDetector | None = None
         """None at a site that tells nothing of its first updates."""
-        self.keeper: Keeper | None = None
+        self.keeper: CheckpointWriter | None = None
         """None at a site that has no place for checkpoints."""
         self.has_batches = True
         """Whether the training loop shows its batches, on which a teacher could run."""
@@ -181,7 +186,7 @@ class Coordinator:
 
     def contribute(
         self,
-        interval: Interval,
+        interval: IntervalStats,
         turns: frozenset[int],
         buffers: Mapping[str, Tensor],
         exponents_N: Tensor | None,
@@ -228,13 +233,13 @@ class Coordinator:
 
     def decide(
         self,
-        interval: Interval,
+        interval: IntervalStats,
         *,
         may_correct: bool,
         due: frozenset[int],
         rolled_back: Sequence[str],
         is_last: bool,
-    ) -> Orders:
+    ) -> SyncInstructions:
         """After `collect`: which fragments the ranks update or sync now, and whether training pauses.
         A site that is held is corrected once it goes on, except in the turns that are `due`. The script has `rolled_back`
         these tensors, and makes no further step if this one `is_last`."""
@@ -243,7 +248,7 @@ class Coordinator:
         resets_optimizer = self._recover()
         drops_interval = self._pauses.falls_behind()
         if drops_interval:
-            interval = Interval()
+            interval = IntervalStats()
             due = frozenset()
             correction.replace()
         if (interval_steps := self._interval_steps()) != member.own.metadata.interval_steps:
@@ -263,8 +268,10 @@ class Coordinator:
                 )
                 self.num_restored_updates = saved.num_updates
                 correction.replace()
-            is_held = self._pauses.must_wait(interval if restores else Interval())
-        orders = Orders(is_held, member.own.metadata.step, drops_interval=drops_interval, restores=restores)
+            is_held = self._pauses.must_wait(interval if restores else IntervalStats())
+        orders = SyncInstructions(
+            is_held, member.own.metadata.step, drops_interval=drops_interval, restores=restores
+        )
         orders.interval_steps = interval_steps
         orders.progress = self.pace.progress(interval)
         orders.due = due | self.pace.due_turns(interval) if may_correct else due
@@ -315,7 +322,7 @@ class Coordinator:
                 orders.logit_shift = label_shift(self._class_counts, told).tolist()
         return orders
 
-    def _may_send(self, saved: Unpublished) -> bool:
+    def _may_send(self, saved: UnpublishedUpdate) -> bool:
         """Whether it has enough updates, and leaves enough for the last contribution."""
         least, own = self._context.config.min_interval_steps, self.member.own.metadata
         num_left = own.num_steps - own.step - saved.interval.num_steps
@@ -357,7 +364,7 @@ class Coordinator:
         """Let a member that has dropped an interval train on. Returns whether the ranks have to reset their optimizers."""
         if not self.member.has_diverged:
             return False
-        self.member.fire(Trigger.OPTIMIZERS_RESET)
+        self.member.fire(MemberTrigger.OPTIMIZERS_RESET)
         return True
 
     def _omits_shift(self) -> bool:
@@ -372,7 +379,7 @@ class Coordinator:
             and not (self.pace.absent or self._far_ahead)
         )
 
-    def _holds_back(self, turn: int, interval: Interval) -> bool:
+    def _holds_back(self, turn: int, interval: IntervalStats) -> bool:
         """Whether the correction of a `turn` waits: for late frames, for which its own pseudo-gradient stands in, or, if
         nothing but early frames have come, for the site's own exchange."""
         if turn in self._standing_in:

@@ -25,17 +25,17 @@ from torch import Tensor
 
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model import windows
-from p2pcodistill.federated.global_model.contribution import Layout
-from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, Sum, Term
-from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.windows import Window
+from p2pcodistill.federated.global_model.contribution import FlatLayout
+from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, ContributionTerm, ModelSum
+from p2pcodistill.federated.global_model.owners import VectorShards
+from p2pcodistill.federated.global_model.windows import VectorWindow
 
 
 @remote
 class SyncedWeights:
     """A rank's vector that takes no memory: it is computed when it is read, window by window within each turn."""
 
-    def __init__(self, owners: Owners, compute: Callable[[Window, int], Tensor]) -> None:
+    def __init__(self, owners: VectorShards, compute: Callable[[VectorWindow, int], Tensor]) -> None:
         self._owners, self._compute = owners, compute
 
     def __getitem__(self, place: slice) -> Tensor:
@@ -54,9 +54,9 @@ class SyncedWeights:
             first, end = max(start, place.start), min(start + len(values), place.stop)
             if first < end:
                 write = functools.partial(self._write, values, start, turn)
-                windows.over(self._owners.lane, [slice(first, end)], write)
+                windows.map_windows(self._owners.lane, [slice(first, end)], write)
 
-    def _write(self, values: Tensor, start: int, turn: int, window: Window) -> None:
+    def _write(self, values: Tensor, start: int, turn: int, window: VectorWindow) -> None:
         window.store(values, self._compute(window, turn), start)
 
 
@@ -65,10 +65,12 @@ class CorrectionVector:
     """A rank's part of the vector, for the tensors that it has `held`, and the arithmetic on it. `wait` returns once no
     device copies from or to `vector_N`."""
 
-    def __init__(self, held: Layout, owners: Owners, vector_N: Tensor, wait: Callable[[], None]) -> None:
+    def __init__(
+        self, held: FlatLayout, owners: VectorShards, vector_N: Tensor, wait: Callable[[], None]
+    ) -> None:
         self._held, self._owners, self.vector_N, self._wait = held, owners, vector_N, wait
 
-    def subtract_global_model(self, model: Sum, turns: Collection[int]) -> None:
+    def subtract_global_model(self, model: ModelSum, turns: Collection[int]) -> None:
         """Take the global model from these `turns`."""
         self._replace(turns, lambda window: window.load(self.vector_N) - self._rounded(model, window))
 
@@ -78,7 +80,7 @@ class CorrectionVector:
             turns, lambda window: torch.zeros(window.size, dtype=torch.float32, device=window.device)
         )
 
-    def fill(self, model: Sum) -> None:
+    def fill(self, model: ModelSum) -> None:
         """Replace all of it by the global model."""
         self._wait()
         model.fill(self._owners, self.vector_N)
@@ -89,21 +91,23 @@ class CorrectionVector:
             self._owners.all_turns, lambda window: window.load(self.vector_N) + window.load(values_N)
         )
 
-    def synced_weights(self, model: Sum, excess: frozenset[int]) -> SyncedWeights:
+    def synced_weights(self, model: ModelSum, excess: frozenset[int]) -> SyncedWeights:
         """See `Correction`."""
         self._wait()
 
-        def compute(window: Window, turn: int) -> Tensor:
+        def compute(window: VectorWindow, turn: int) -> Tensor:
             weights_P = self._rounded(model, window)
             return weights_P.add_(window.load(self.vector_N)) if turn in excess else weights_P
 
         return SyncedWeights(self._owners, compute)
 
-    def follow(self, before: Sum, now: Sum, turns: Collection[int], excess: Collection[int]) -> None:
+    def follow(
+        self, before: ModelSum, now: ModelSum, turns: Collection[int], excess: Collection[int]
+    ) -> None:
         """In full precision and without a cap, this is one pass over the `turns`, however many members there are."""
         changed = [name for name, term in now.terms.items() if term != before.terms.get(name)]
 
-        def loss(window: Window) -> Tensor:
+        def loss(window: VectorWindow) -> Tensor:
             if not self._held.is_exact:
                 return self._rounded(before, window).sub_(self._rounded(now, window))
             losses = (_loss(before.terms.get(name), now.terms[name], window) for name in changed)
@@ -112,15 +116,15 @@ class CorrectionVector:
         self._replace({*turns} - {*excess}, loss)
         self._replace({*turns} & {*excess}, lambda window: loss(window).add_(window.load(self.vector_N)))
 
-    def _replace(self, turns: Collection[int], compute: Callable[[Window], Tensor]) -> None:
+    def _replace(self, turns: Collection[int], compute: Callable[[VectorWindow], Tensor]) -> None:
         self._wait()
         if turns:
             places = self._owners.places_of(turns)
-            windows.over(
+            windows.map_windows(
                 self._owners.lane, places, lambda window: window.store(self.vector_N, compute(window))
             )
 
-    def _rounded(self, model: Sum, window: Window) -> Tensor:
+    def _rounded(self, model: ModelSum, window: VectorWindow) -> Tensor:
         return self._held.round_like_weights(model.of(window), window.place)
 
 
@@ -135,14 +139,14 @@ class Correction:
         self.replaces = True
         """Whether the weights are to be replaced instead, with all their pseudo-gradient."""
         self._unfollowed: frozenset[int] = frozenset()
-        self._lookahead: dict[str, Term] = {}
+        self._lookahead: dict[str, ContributionTerm] = {}
 
-    def base(self) -> Sum:
+    def base(self) -> ModelSum:
         """The weights from which the site trains on, and from which its pseudo-gradient counts."""
         model = self._known.sum()
-        return Sum(model.start_N, {**self._lookahead, **model.terms})
+        return ModelSum(model.start_N, {**self._lookahead, **model.terms})
 
-    def look_ahead(self, lookahead: Term, turns: Collection[int]) -> None:
+    def look_ahead(self, lookahead: ContributionTerm, turns: Collection[int]) -> None:
         """Take a new `lookahead`, which differs from the last in these `turns`."""
         before = self.base()
         self._lookahead = {"": lookahead}  # no member has that name
@@ -192,13 +196,13 @@ class Correction:
         self.excess |= followed
         return followed
 
-    def follow(self, before: Sum, turns: Collection[int]) -> None:
+    def follow(self, before: ModelSum, turns: Collection[int]) -> None:
         """The `base` has changed in these `turns`. Subtract that change from the excess."""
         if not self.replaces and (followed := frozenset(turns) - self._unfollowed):
             self._each(self._vector.follow, before, self.base(), followed, self.excess)
             self.excess |= followed
 
 
-def _loss(before: Term | None, now: Term, window: Window) -> Tensor:
+def _loss(before: ContributionTerm | None, now: ContributionTerm, window: VectorWindow) -> Tensor:
     """How much less a member adds than before."""
     return now.of(window).neg_() if before is None else before.of(window).sub_(now.of(window))

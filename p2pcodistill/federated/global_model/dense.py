@@ -15,20 +15,20 @@ from torch.profiler import record_function
 
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model import rebalancing
-from p2pcodistill.federated.global_model.absence import Mark, Partitions
+from p2pcodistill.federated.global_model.aggregation_weights import AggregationWeights
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
+from p2pcodistill.federated.global_model.contribution import Contribution, ContributionMetadata, FlatLayout
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, digest_of
 from p2pcodistill.federated.global_model.correction import Correction, CorrectionVector
-from p2pcodistill.federated.global_model.origin import Origin
+from p2pcodistill.federated.global_model.launch_state import LaunchState
 from p2pcodistill.federated.global_model.outer import OuterOptimizer
-from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.resuming import Saved
+from p2pcodistill.federated.global_model.owners import VectorShards
+from p2pcodistill.federated.global_model.partitions import ContributionMark, PartitionTracker
+from p2pcodistill.federated.global_model.resuming import SavedContribution
 from p2pcodistill.federated.global_model.series import ContributionEncoder
-from p2pcodistill.federated.global_model.shares import Shares
 from p2pcodistill.federated.global_model.steps import OuterSteps, StepPlan
-from p2pcodistill.federated.global_model.vectors import Amounts, Joined, pieces
-from p2pcodistill.federated.global_model.windows import Window
+from p2pcodistill.federated.global_model.vectors import ConcatenatedVector, WeightDeltas, pieces
+from p2pcodistill.federated.global_model.windows import VectorWindow
 
 if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import MemberExchange
@@ -42,14 +42,14 @@ _PLACE_STRIDE, _TIME_STRIDE = 5063, 3393
 
 
 class DenseSteps(OuterSteps):
-    """See `OuterSteps`. Without an outer optimizer, a step is the site's `Shares` of its pseudo-gradient."""
+    """See `OuterSteps`. Without an outer optimizer, a step is the site's `AggregationWeights` of its pseudo-gradient."""
 
     def __init__(
         self,
         site: str,
         config: GlobalModelConfig,
-        origin: Origin,
-        before: Mapping[str, Mark],
+        origin: LaunchState,
+        before: Mapping[str, ContributionMark],
         vector: CorrectionVector,
         exchange: MemberExchange,
     ) -> None:
@@ -60,7 +60,7 @@ class DenseSteps(OuterSteps):
         self._exchange = exchange
         self.known = ContributionSum(origin.weights_N, config.max_share, owners)
         self.correction = Correction(self.known, vector)
-        self.partitions = Partitions(site, before, config.max_share, owners)
+        self.partitions = PartitionTracker(site, before, config.max_share, owners)
         self._outer = (
             owners.make(OuterOptimizer, config, origin.held, owners) if config.has_outer_optimizer else None
         )
@@ -80,7 +80,7 @@ class DenseSteps(OuterSteps):
     def step(self, own: Contribution, plan: StepPlan) -> Contribution:
         owners = self._owners
         metadata = own.metadata
-        moves: list[rebalancing.Move] = []
+        moves: list[rebalancing.RebalancingStep] = []
         if self._config.max_share is None:  # a cap would undo the balance
             gain = self._config.outer_gain * plan.judgement.factor
             lengths = {turn: gain * length for turn, length in plan.judgement.lengths.items()}
@@ -91,7 +91,8 @@ class DenseSteps(OuterSteps):
             owners,
             self._held,
             own.amounts,
-            self._outer or Shares(own, plan.peers.present, plan.peers.gone, self._config.max_share, owners),
+            self._outer
+            or AggregationWeights(own, plan.peers.present, plan.peers.gone, self._config.max_share, owners),
             plan.gradient.values_N,
             plan.gradient.turns,
             share=plan.share,
@@ -119,7 +120,7 @@ class DenseSteps(OuterSteps):
         self,
         own: Contribution,
         number: int,
-        readers: Collection[Metadata | None],
+        readers: Collection[ContributionMetadata | None],
         *,
         is_exact: bool,
         fits_links: bool,
@@ -132,7 +133,7 @@ class DenseSteps(OuterSteps):
             self._encoder.version(own, number, tolerances, is_exact=is_exact, fits_links=fits_links)
         )
 
-    def take_encoded(self, number: int, adopt: Callable[[Amounts], None]) -> bool:
+    def take_encoded(self, number: int, adopt: Callable[[WeightDeltas], None]) -> bool:
         if (amounts := self._encoder.sent(number, self._exchange.last_sent())) is None:
             return False
         adopt(amounts)
@@ -150,10 +151,10 @@ class DenseSteps(OuterSteps):
 
     # --- the momentum --------------------------------------------------------------------------------------------------
 
-    def outer_state(self) -> tuple[Tensor | Joined, float] | None:
+    def outer_state(self) -> tuple[Tensor | ConcatenatedVector, float] | None:
         return None if self._outer is None else (self._owners.make(self._outer.velocity), self._outer.share)
 
-    def resume(self, saved: Saved, own: Contribution, num_lost: int) -> None:
+    def resume(self, saved: SavedContribution, own: Contribution, num_lost: int) -> None:
         if self._outer is not None and saved.outer is not None:
             self._owners.each(self._outer.resume, *saved.outer, saved.own.amounts, own.amounts, num_lost)
 
@@ -167,29 +168,31 @@ class DenseSteps(OuterSteps):
 
 @remote
 def with_step(
-    owners: Owners,
-    held: Layout,
-    amounts: Amounts,
-    outer: OuterOptimizer | Shares,
+    owners: VectorShards,
+    held: FlatLayout,
+    amounts: WeightDeltas,
+    outer: OuterOptimizer | AggregationWeights,
     pseudo_gradient_N: Tensor,
     turns: Collection[int],
     *,
     share: float,
     rate_scale: float = 1.0,
     factor: float,
-    moves: Sequence[rebalancing.Move],
+    moves: Sequence[rebalancing.RebalancingStep],
     num_intervals: int,
-) -> Amounts:
+) -> WeightDeltas:
     """`amounts` with the step of these `turns` added, after so many intervals. Each fragment is rounded by itself, so its
     bits do not depend on who owns it."""
     grown = copy.copy(amounts)  # a new version, even if this rank owns nothing of these turns
     for index, place in owners.places.items():
         if (turn := owners.turn_of[index]) not in turns:
             continue
-        grown_F = Joined(*(parts := held.empty(held.fragments[index], torch.float16, owners.lane)))
+        grown_F = ConcatenatedVector(
+            *(parts := held.empty(held.fragments[index], torch.float16, owners.lane))
+        )
         own_moves = [move for move in moves if move.turn == turn]
         add = functools.partial(_add_step, amounts, own_moves, num_intervals, grown_F, place.start)
-        if isinstance(outer, Shares):  # these have a share for each weight
+        if isinstance(outer, AggregationWeights):  # these have a share for each weight
             outer.step(pseudo_gradient_N, place, add, factor=factor)
         else:
             outer.step(pseudo_gradient_N, place, add, share=share, factor=factor, rate_scale=rate_scale)
@@ -198,12 +201,12 @@ def with_step(
 
 
 def _add_step(
-    amounts: Amounts,
-    moves: Sequence[rebalancing.Move],
+    amounts: WeightDeltas,
+    moves: Sequence[rebalancing.RebalancingStep],
     num_intervals: int,
-    grown_F: Joined,
+    grown_F: ConcatenatedVector,
     start: int,
-    window: Window,
+    window: VectorWindow,
     step_P: Tensor,
 ) -> None:
     own_P = window.floats(amounts)
@@ -226,5 +229,5 @@ def round_stochastically(values_P: Tensor, first: int, num_intervals: int) -> Te
 
 
 @remote
-def _digest_of_turns(owners: Owners, amounts: Amounts, turns: Collection[int]) -> str:
+def _digest_of_turns(owners: VectorShards, amounts: WeightDeltas, turns: Collection[int]) -> str:
     return digest_of(amounts[piece] for place in owners.places_of(turns) for piece in pieces(place))

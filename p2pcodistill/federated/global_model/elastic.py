@@ -10,19 +10,19 @@ from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
 
-from p2pcodistill.core.checkpoint.fragments import turns_between
+from p2pcodistill.core.checkpoint.fragments import sync_slots_between
 from p2pcodistill.core.checkpoint.manifest import Version
-from p2pcodistill.core.checkpoint.offer import Offer
-from p2pcodistill.federated.global_model.contribution import Metadata
+from p2pcodistill.core.checkpoint.offer import CheckpointOffer
+from p2pcodistill.federated.global_model.contribution import ContributionMetadata
 from p2pcodistill.federated.global_model.events import BudgetSpent, MembersGivenUp
-from p2pcodistill.federated.global_model.forks import num_heard
+from p2pcodistill.federated.global_model.forks import seen_version_number
 from p2pcodistill.federated.global_model.history import MAX_COUNT
-from p2pcodistill.federated.global_model.member import Member
-from p2pcodistill.federated.global_model.pace import Pace, Reason, Waiting
+from p2pcodistill.federated.global_model.member import LocalMember
 from p2pcodistill.federated.global_model.rounds import Rounds
 from p2pcodistill.federated.global_model.series import is_copy
-from p2pcodistill.federated.global_model.states import State
-from p2pcodistill.federated.global_model.work import Interval, Work
+from p2pcodistill.federated.global_model.states import MemberState
+from p2pcodistill.federated.global_model.sync_policy import Reason, SyncPolicy, WaitTimeouts
+from p2pcodistill.federated.global_model.training_stats import IntervalStats, TrainingStats
 
 SILENCE_S = 60.0
 """At the start and at the end, a member is awaited until it has been silent for this long, or for three rounds if these
@@ -34,14 +34,14 @@ _REST_INTERVALS = (4, 16, 64)
 """A site on a slow link tries one interval after each of these rests. The last one repeats."""
 
 
-class BudgetPace(Pace):
+class ElasticSyncPolicy(SyncPolicy):
     """The member follows the rounds of the run, and only waits until it has the present model."""
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: LocalMember) -> None:
         super().__init__(member)
         self._gives_up_on_silence = member.config.wait_s > SILENCE_S
         if self._gives_up_on_silence:
-            self.waiting = Waiting(member.config.wait_s, member.report, SILENCE_S)
+            self.waiting = WaitTimeouts(member.config.wait_s, member.report, SILENCE_S)
         self._interval_steps = member.origin.empty.metadata.interval_steps
         self._budget_tokens = member.origin.empty.metadata.work.budget_tokens
         self._rounds = Rounds(self._interval_steps, self._num_turns)
@@ -87,13 +87,13 @@ class BudgetPace(Pace):
         interval_steps = self._interval_steps if metadata is None else metadata.interval_steps
         return min(self._member.number_of(frame_step), MAX_COUNT) // interval_steps
 
-    def on_frame(self, offer: Offer) -> None:
+    def on_frame(self, offer: CheckpointOffer) -> None:
         name = offer.teacher
         self._heard_s[name] = self._member.clock()
         if offer.step >= self._copy_steps.get(name, 0):
             self._copy_steps.pop(name, None)
         if name in {*self._member.others, *self._member.deferred} - self._member.vetting.refused.keys():
-            work = self._member.vetting.told.get(name, Metadata()).work
+            work = self._member.vetting.told.get(name, ContributionMetadata()).work
             told_steps = round(work.lateness_ms / 1000 / self._step_s) if self._step_s else 0
             self._rounds.take(
                 name, self._round_of(name, offer.step), self.interval.num_steps, told_steps, work.slow
@@ -104,10 +104,10 @@ class BudgetPace(Pace):
         """The time of a step, without the pauses that some rounds have for evaluations; 0 before the first exchange."""
         return min(self._step_times_s, default=0.0)
 
-    def is_early(self, offer: Offer, metadata: Metadata) -> bool:
+    def is_early(self, offer: CheckpointOffer, metadata: ContributionMetadata) -> bool:
         return 0 < self._round_of(offer.teacher, offer.step) - self._rounds.own <= self._num_turns
 
-    def defers(self, offer: Offer, metadata: Metadata) -> bool:
+    def defers(self, offer: CheckpointOffer, metadata: ContributionMetadata) -> bool:
         """The backlog of a member that has trained apart counts all at once, unless it stops coming.
         Only its end shows whether it has forked."""
         member = self._member
@@ -120,23 +120,28 @@ class BudgetPace(Pace):
         is_outdated = self._round_of(name, offer.step) < self._rounds.announced.get(name, 0) - self._num_turns
         return is_outdated or self._may_be_trickling(name, metadata)
 
-    def _may_be_trickling(self, name: str, metadata: Metadata) -> bool:
+    def _may_be_trickling(self, name: str, metadata: ContributionMetadata) -> bool:
         """A member that passes a backlog on only announces what it has so far. Each part would pass for late steps."""
         member = self._member
         own = member.own.metadata
-        if member.state is not State.TRAINING or member.sides.takes_mean or own.is_final or metadata.is_final:
+        if (
+            member.state is not MemberState.TRAINING
+            or member.sides.takes_mean
+            or own.is_final
+            or metadata.is_final
+        ):
             return False
-        num_new = metadata.num_exchanges - num_heard(own, name)
+        num_new = metadata.num_exchanges - seen_version_number(own, name)
         return 0 < num_new <= member.sides.max_late and _lacks(metadata, member.roster.site, own)
 
-    def _may_have_forked(self, name: str, metadata: Metadata) -> bool:
+    def _may_have_forked(self, name: str, metadata: ContributionMetadata) -> bool:
         """From this site, or from a third member. A site that trained on two such backlogs as they trickle in would never
         be far from either, and so would add up both sides."""
         member = self._member
-        num_unheard = member.own.metadata.num_exchanges - num_heard(metadata, member.roster.site)
+        num_unheard = member.own.metadata.num_exchanges - seen_version_number(metadata, member.roster.site)
         if member.own.metadata.apart_from(name).num_open and num_unheard > member.sides.max_late:
             return True
-        return member.state is State.TRAINING and any(
+        return member.state is MemberState.TRAINING and any(
             _lacks(metadata, other, told) and _lacks(told, name, metadata)
             for other, told in member.others.items()
         )
@@ -166,7 +171,9 @@ class BudgetPace(Pace):
         rounds = self._rounds
         if name == self._member.roster.site:
             return (
-                "slow-link" if self._member.state is State.SITTING_OUT or rounds.is_voted_slow(name) else None
+                "slow-link"
+                if self._member.state is MemberState.SITTING_OUT or rounds.is_voted_slow(name)
+                else None
             )
         if name in rounds.slow and rounds.is_voted_slow(name):
             return "slow-link"
@@ -215,14 +222,17 @@ class BudgetPace(Pace):
         """The site notices a slow download by itself, and hears of a slow upload from the others."""
         member = self._member
         rounds = self._rounds
-        is_resting = member.state is State.SITTING_OUT
+        is_resting = member.state is MemberState.SITTING_OUT
         if is_resting:
             num_intervals = _REST_INTERVALS[: self._num_rests][-1]
             is_trial = rounds.newest >= rounds.own + num_intervals * self._num_turns
         else:
             is_trial = rounds.own < self._joined_round + self._num_turns
         is_voted = rounds.is_voted_slow(member.roster.site) and not is_trial
-        if not (is_voted or rounds.has_backlog(was_late=not is_resting)) or self.progress(Interval()) >= 1:
+        if (
+            not (is_voted or rounds.has_backlog(was_late=not is_resting))
+            or self.progress(IntervalStats()) >= 1
+        ):
             return False
         return member.clock() - max(self._heard_s.values()) < max(SILENCE_S, member.config.wait_s)
 
@@ -268,24 +278,24 @@ class BudgetPace(Pace):
 
     def _report_progress(self) -> None:
         own_tokens = self._member.own.metadata.work.num_tokens
-        self._member.report(BudgetSpent(self.progress(Interval()), self._budget_tokens, own_tokens))
+        self._member.report(BudgetSpent(self.progress(IntervalStats()), self._budget_tokens, own_tokens))
 
     def far_ahead(self, before: Sequence[str]) -> list[str]:
         return []
 
     # --- contributing ------------------------------------------------------------------------------------------------
 
-    def due_turns(self, interval: Interval) -> frozenset[int]:
+    def due_turns(self, interval: IntervalStats) -> frozenset[int]:
         rounds = self._rounds
-        is_due = self._member.state is State.TRAINING and rounds.is_due(interval.num_steps)
+        is_due = self._member.state is MemberState.TRAINING and rounds.is_due(interval.num_steps)
         if not (is_due and self.progress(interval) < 1):
             return frozenset()
-        return turns_between(rounds.own, max(rounds.own + 1, rounds.newest), self._num_turns)
+        return sync_slots_between(rounds.own, max(rounds.own + 1, rounds.newest), self._num_turns)
 
     def on_caught_up(self) -> None:
         self._step_times_s.clear()  # those steps seemed to take no time
 
-    def begin_exchange(self, interval: Interval, *, is_final: bool) -> Work:
+    def begin_exchange(self, interval: IntervalStats, *, is_final: bool) -> TrainingStats:
         if interval.num_steps:
             now_s = self._member.clock()  # before the outer step, beside which a large model trains on
             self._round_s = now_s - self._exchanged_s
@@ -304,7 +314,7 @@ class BudgetPace(Pace):
         self._last_turns = turns
         self._report_progress()
 
-    def end_interval(self, interval: Interval) -> None:
+    def end_interval(self, interval: IntervalStats) -> None:
         super().end_interval(interval)
         is_stretched = self._rounds.interval_steps > 2 * self._rounds.usual_steps
         # While a slow member tests its link, others tell of late frames for a round, and are not to blame.
@@ -317,7 +327,7 @@ class BudgetPace(Pace):
             )
             self._member.warn(warning, topic="stretch")
         self._rounds.exchange(interval.num_steps, {*self._member.roster.others} - {*self.absent})
-        self.interval = Interval()
+        self.interval = IntervalStats()
 
     @property
     def fits_links(self) -> bool:
@@ -338,7 +348,7 @@ class BudgetPace(Pace):
         before, last = (max(num_steps, self._rounds.usual_steps) for num_steps in self._last_steps)
         return last / before if before > 2 * last else 1.0
 
-    def progress(self, interval: Interval) -> float:
+    def progress(self, interval: IntervalStats) -> float:
         """What the others have trained since their last frames is estimated from this site's own pace."""
         own, rounds = self._member.own.metadata.work, self._rounds
         works = {name: metadata.work for name, metadata in self._member.others.items()}
@@ -358,6 +368,6 @@ class BudgetPace(Pace):
         return self._progress
 
 
-def _lacks(own: Metadata, other: str, told: Metadata) -> bool:
+def _lacks(own: ContributionMetadata, other: str, told: ContributionMetadata) -> bool:
     """Whether a member trains apart from the `other`, and without some steps of which that has `told`."""
-    return own.apart_from(other).num_open > 0 and num_heard(own, other) < told.num_exchanges
+    return own.apart_from(other).num_open > 0 and seen_version_number(own, other) < told.num_exchanges

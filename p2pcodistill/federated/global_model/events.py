@@ -31,7 +31,7 @@ class MembersAwaited(Event, name="members-awaited"):
     `pace` (they are behind) or `end` (they have not finished).
 
     With a budget of tokens, a member is given up once it has been silent for `silence_s`, or for three
-    rounds if these take longer. Short waits are not reported. `Sides.wait` has the limits of the waits for a
+    rounds if these take longer. Short waits are not reported. `ForkState.wait` has the limits of the waits for a
     `checkpoint` with their pruned steps, for the verdict on a `fork`, and for their `revert`."""
 
     step: int

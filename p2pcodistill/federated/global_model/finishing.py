@@ -1,25 +1,25 @@
-"""Every rank's side of the `Ending`: the ranks wait for the final model, test it for harm, and take its weights."""
+"""Every rank's side of the `FinalSync`: the ranks wait for the final model, test it for harm, and take its weights."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
 from p2pcodistill.core.strategies.base import Evaluate, unmeasured
-from p2pcodistill.federated.global_model.ending import Ending, Result
 from p2pcodistill.federated.global_model.events import GlobalModelFinished
+from p2pcodistill.federated.global_model.final_sync import FinalModel, FinalSync
 from p2pcodistill.federated.global_model.guards.harm import find_harmful, suspects_of
 from p2pcodistill.federated.global_model.syncing import Syncer
-from p2pcodistill.federated.global_model.training.local_training import SitePlan
+from p2pcodistill.federated.global_model.training.local_training import LocalTrainingPlan
 from p2pcodistill.federated.global_model.training.replica import Replica
 
 
 class Finisher:
     """Once the site has published its last contribution: call `poll` until it is done, and then `conclude`."""
 
-    def __init__(self, replica: Replica, plan: SitePlan, syncer: Syncer) -> None:
+    def __init__(self, replica: Replica, plan: LocalTrainingPlan, syncer: Syncer) -> None:
         self._replica, self._plan, self._syncer = replica, plan, syncer
-        self._ending: Ending | None = None
-        self._result: Result | None = None
+        self._ending: FinalSync | None = None
+        self._result: FinalModel | None = None
 
     @property
     def has_begun(self) -> bool:
@@ -27,10 +27,10 @@ class Finisher:
         return self._ending is not None
 
     def poll(self) -> bool:
-        """Whether rank 0 has the final model. Raises GroupError like `Ending.poll`."""
+        """Whether rank 0 has the final model. Raises GroupError like `FinalSync.poll`."""
         if (coordinator := self._syncer.coordinator) is not None:
             coordinator.collect()
-            self._ending = self._ending or Ending(
+            self._ending = self._ending or FinalSync(
                 coordinator.member, coordinator.pace, coordinator.listener, coordinator.publisher
             )
             self._result = self._ending.poll()

@@ -14,8 +14,14 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple, TypeAlias
 
-from p2pcodistill.federated.global_model.contribution import Metadata
-from p2pcodistill.federated.global_model.history import MAX_REVERTS, Apart, Heard, Revert, name_of
+from p2pcodistill.federated.global_model.contribution import ContributionMetadata
+from p2pcodistill.federated.global_model.history import (
+    MAX_REVERTS,
+    Revert,
+    SeenVersion,
+    UnsyncedExchanges,
+    name_of,
+)
 
 LATE_INTERVALS = 2
 """A member's steps may be so late while it still counts as training along."""
@@ -24,7 +30,7 @@ Model: TypeAlias = Mapping[str, int]
 """Which version of each contribution a model holds, by its number of exchanges."""
 
 
-def model_of(name: str, metadata: Metadata) -> Model:
+def model_of(name: str, metadata: ContributionMetadata) -> Model:
     """The model on which the member `name` has last trained, with its own steps since."""
     heard = metadata.history.heard or {}
     return {name_of(alias): each.num_exchanges for alias, each in heard.items()} | {
@@ -32,15 +38,15 @@ def model_of(name: str, metadata: Metadata) -> Model:
     }
 
 
-def num_heard(metadata: Metadata, name: str) -> int:
+def seen_version_number(metadata: ContributionMetadata, name: str) -> int:
     """On which version of the member `name` a contribution has been trained."""
     return model_of("", metadata).get(name, 0)
 
 
-class Versions:
+class VersionTree:
     """The tree of each contribution, as far as the members have `told` of reverts."""
 
-    def __init__(self, told: Iterable[Metadata] = ()) -> None:
+    def __init__(self, told: Iterable[ContributionMetadata] = ()) -> None:
         self.reverts: dict[str, list[Revert]] = {}
         for metadata in told:
             for name, reverts in metadata.history.reverts.items():
@@ -80,7 +86,7 @@ class Versions:
         )
 
 
-class Rank(NamedTuple):
+class ForkPriority(NamedTuple):
     """The higher one wins, and among equals the first name."""
 
     is_reachable: bool
@@ -90,33 +96,33 @@ class Rank(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Verdict:
+class ForkResolution:
     """The run goes on from the `model` of the `winners`, the best of whom comes first. The `losers` have forked from it.
     If it `is_clear`, no frames that are merely late can turn it."""
 
     winners: tuple[str, ...] = ()
     losers: frozenset[str] = frozenset()
     model: Model = field(default_factory=dict)
-    versions: Versions = field(default_factory=Versions)
+    versions: VersionTree = field(default_factory=VersionTree)
     is_clear: bool = True
 
 
-def decide(
-    told: Mapping[str, Metadata],
+def resolve_fork(
+    told: Mapping[str, ContributionMetadata],
     *,
     num_members: int,
     max_late: int,
     max_merged: float | None = None,
     unreachable: Collection[str] = (),
     in_doubt: Collection[str] = (),
-) -> Verdict:
+) -> ForkResolution:
     """The verdict on what the members have last `told`, in a run of so many. Steps may be `max_late` exchanges late.
 
     With `max_merged`, sides take their mean instead (see `absence`), unless they have been apart for more exchanges than
     that. The models of the `unreachable` members cannot be had, and so come last. The members `in_doubt` may have made
     more steps than they have told, so any step that they have made far behind the winners is taken for a fork.
     """
-    versions = Versions(told.values())
+    versions = VersionTree(told.values())
     models = {name: model_of(name, metadata) for name, metadata in told.items()}
     num_confirming = Counter(each.history.recipe for each in told.values() if each.digest)
 
@@ -130,7 +136,7 @@ def decide(
         pairs = ((_num_unsettled(told, name, other), _num_unsettled(told, other, name)) for other in side)
         return any(min(pair) > 0 and max(pair) > max_merged for pair in pairs) and min(leads(name, model)) > 0
 
-    def split(ranks: Mapping[str, Rank]) -> Verdict:
+    def split(ranks: Mapping[str, ForkPriority]) -> ForkResolution:
         order = sorted(sorted(told), key=ranks.__getitem__, reverse=True)
         model: dict[str, int] = {}
         side: list[str] = []
@@ -146,10 +152,10 @@ def decide(
         is_clear = all(
             best > ranks[name]._replace(num_tokens=ranks[name].num_tokens + margin) for name in losers
         )
-        return Verdict(tuple(side), losers, model, versions, is_clear)
+        return ForkResolution(tuple(side), losers, model, versions, is_clear)
 
     ranks = {
-        name: Rank(
+        name: ForkPriority(
             name not in unreachable,
             bool(metadata.digest) and 2 * num_confirming[metadata.history.recipe] > num_members,
             _tokens_in(told, name, models[name]),
@@ -163,19 +169,19 @@ def decide(
     return split({name: rank._replace(num_members=sizes[name]) for name, rank in ranks.items()})
 
 
-def _num_unsettled(told: Mapping[str, Metadata], name: str, other: str) -> int:
+def _num_unsettled(told: Mapping[str, ContributionMetadata], name: str, other: str) -> int:
     """The exchanges that the member `name` has made without the `other`, and of which that has not heard."""
     ours = told[name].apart_from(other)
     return min(ours.num_open, ours.num_own - told[other].apart_from(name).num_settled)
 
 
-def _tokens_per_exchange(metadata: Metadata) -> int:
+def _tokens_per_exchange(metadata: ContributionMetadata) -> int:
     """Steps stand in for the tokens of a member that counts none."""
     mean = (metadata.work.num_tokens or metadata.step) // max(1, metadata.num_exchanges)
     return max(1, mean, metadata.work.last_tokens)
 
 
-def _tokens_in(told: Mapping[str, Metadata], name: str, model: Model) -> int:
+def _tokens_in(told: Mapping[str, ContributionMetadata], name: str, model: Model) -> int:
     """In the `model` of the member `name`. Models that have spent the budget are equal."""
     work = told[name].work
     if work.budget_tokens and told[name].is_final and work.spent_tokens:
@@ -190,7 +196,9 @@ def _tokens_in(told: Mapping[str, Metadata], name: str, model: Model) -> int:
     return min(sum(counts.values()), work.budget_tokens - 1) if work.budget_tokens else sum(counts.values())
 
 
-def trained_on(own: Metadata, counted: Mapping[str, Metadata]) -> Metadata:
+def trained_on(
+    own: ContributionMetadata, counted: Mapping[str, ContributionMetadata]
+) -> ContributionMetadata:
     """`own` once its member has trained on the versions that are `counted`, by alias."""
     history = own.history
     named = {name_of(alias): metadata for alias, metadata in counted.items()}
@@ -207,19 +215,21 @@ def trained_on(own: Metadata, counted: Mapping[str, Metadata]) -> Metadata:
     )
 
 
-def reverted(site: str, told: Mapping[str, Metadata], winner: str, kept: int, num_tokens: int) -> Metadata:
+def reverted(
+    site: str, told: Mapping[str, ContributionMetadata], winner: str, kept: int, num_tokens: int
+) -> ContributionMetadata:
     """What `site` tells once it has taken the model of the `winner`, in which it has `kept` a version with so many tokens.
     It tells its history as if it had been offline."""
     own = told[site]
     theirs = told[winner].history
-    heard: dict[str, Heard] = {
+    heard: dict[str, SeenVersion] = {
         alias: told[winner].version if name_of(alias) == winner else version
         for alias, version in (theirs.heard or {}).items()
     }
     apart = {}
     for name, known in own.history.apart.items():
-        num_settled = told.get(name, Metadata()).apart_from(site).num_settled
-        apart[name] = Apart(min(known.num_own, num_settled), 0, known.num_settled)
+        num_settled = told.get(name, ContributionMetadata()).apart_from(site).num_settled
+        apart[name] = UnsyncedExchanges(min(known.num_own, num_settled), 0, known.num_settled)
     reverts = (*own.history.reverts.get(site, ()), Revert(own.num_exchanges + 1, kept))[-MAX_REVERTS:]
     work = replace(
         own.work, num_tokens=num_tokens, spent_tokens=told[winner].work.spent_tokens * own.is_final

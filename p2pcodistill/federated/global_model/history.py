@@ -17,7 +17,7 @@ from pydantic import Field, TypeAdapter, ValidationError
 from p2pcodistill.core.checkpoint.fragments import MAX_TURNS
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.global_model.config import MAX_STAGE
-from p2pcodistill.federated.global_model.work import MAX_TOKENS
+from p2pcodistill.federated.global_model.training_stats import MAX_TOKENS
 
 MAX_COUNT = 1 << 48
 MAX_LINEAGE = 32
@@ -34,8 +34,9 @@ _Rates = Annotated[tuple[_Count, ...], Field(max_length=MAX_TURNS)]
 _Stage = Annotated[int, Field(ge=1, le=MAX_STAGE)]
 
 
-class Heard(NamedTuple):
-    """A version of a contribution: its `History.line`, how often it had changed, and the `Branch` that it was on."""
+class SeenVersion(NamedTuple):
+    """A version of a contribution: its `ContributionHistory.line`, how often it had changed, and the `Branch` that it was
+    on."""
 
     line: _Word
     num_exchanges: _Count
@@ -50,7 +51,7 @@ class Branch(NamedTuple):
     num_before: _Count
 
 
-class Apart(NamedTuple):
+class UnsyncedExchanges(NamedTuple):
     """The exchanges that two members have made without hearing of each other, as one of them counts them."""
 
     num_own: _Count = 0
@@ -81,7 +82,7 @@ _Reverts = Annotated[tuple[Revert, ...], Field(max_length=MAX_REVERTS)]
 
 
 @dataclass(frozen=True, slots=True)
-class History:
+class ContributionHistory:
     """Fields that this version does not know are ignored."""
 
     stage: _Stage = 1
@@ -90,9 +91,11 @@ class History:
     """Training has begun again without these members; sorted. Only contributions that agree in this add up."""
     line: _Word = ""
     """A digest of the contribution's first version, which tells it from another one that the member may have begun."""
-    heard: Annotated[dict[_Word, Heard], Field(max_length=_MAX_NAMES)] | None = None
-    """What it has been trained on, by `Roster.alias`. None: it is from a release that did not tell."""
-    apart: Annotated[dict[_Word, Apart], Field(max_length=_MAX_NAMES)] = field(default_factory=dict)
+    heard: Annotated[dict[_Word, SeenVersion], Field(max_length=_MAX_NAMES)] | None = None
+    """What it has been trained on, by `ModelMembers.alias`. None: it is from a release that did not tell."""
+    apart: Annotated[dict[_Word, UnsyncedExchanges], Field(max_length=_MAX_NAMES)] = field(
+        default_factory=dict
+    )
     recipe: _Word = ""
     """A digest of the versions that went into the model with which the member has ended."""
     branches: Annotated[tuple[Branch, ...], Field(max_length=MAX_BRANCHES)] = ()
@@ -118,7 +121,7 @@ class History:
         return _ADAPTER.dump_json(self, exclude={key for key in optional if not getattr(self, key)})
 
     @classmethod
-    def decode(cls, data: bytes) -> History:
+    def decode(cls, data: bytes) -> ContributionHistory:
         """The inverse of `encode`, for untrusted bytes. Raises MalformedError."""
         try:
             return _ADAPTER.validate_json(data, strict=True)
@@ -126,11 +129,11 @@ class History:
             raise MalformedError("the metadata of its contribution does not say what that rests on") from None
 
 
-_ADAPTER = TypeAdapter(History)
+_ADAPTER = TypeAdapter(ContributionHistory)
 
 
 @dataclass(frozen=True, slots=True)
-class Roster:
+class ModelMembers:
     """The name of this `site`, and those of the `others` whose contributions count.
 
     The `retired` among them add nothing more. `withdrawals` has a name for each revocation after which the model must owe
@@ -146,7 +149,7 @@ class Roster:
         """The name, with a prime for each revoked member that had it before."""
         return name + "'" * self.withdrawals.count(name)
 
-    def withdrawn_in(self, history: History, *, has_trained: bool) -> set[str]:
+    def withdrawn_in(self, history: ContributionHistory, *, has_trained: bool) -> set[str]:
         """The revoked members to whom a contribution owes something."""
         if history.heard is None:
             return set(self.withdrawals) if has_trained else set()
@@ -154,12 +157,15 @@ class Roster:
 
 
 def name_of(alias: str) -> str:
-    """The inverse of `Roster.alias`."""
+    """The inverse of `ModelMembers.alias`."""
     return alias.rstrip("'")
 
 
 def agreed_without(
-    roster: Roster, own: History, owed: Collection[str], others: Mapping[str, History]
+    roster: ModelMembers,
+    own: ContributionHistory,
+    owed: Collection[str],
+    others: Mapping[str, ContributionHistory],
 ) -> tuple[str, ...]:
     """Without whom this site has to train. If that is not what its `own` history says, it has to begin again.
 
@@ -179,7 +185,7 @@ def agreed_without(
     return tuple(sorted(without.elements()))
 
 
-def num_lacking(heard: Heard, history: History, num_exchanges: int) -> int:
+def num_lacking(heard: SeenVersion, history: ContributionHistory, num_exchanges: int) -> int:
     """How many exchanges of what was `heard` are not in the version of that contribution with this `history`."""
     if history.line and heard.line and history.line != heard.line:
         return heard.num_exchanges

@@ -11,15 +11,15 @@ import functools
 from collections.abc import Callable, Iterator, Mapping
 from typing import NamedTuple
 
-from p2pcodistill.core.distributed.meeting import await_all_ranks
+from p2pcodistill.core.distributed.barriers import await_all_ranks
 from p2pcodistill.core.strategies.base import Evaluate
-from p2pcodistill.federated.global_model.checkpoints.store import Notes
-from p2pcodistill.federated.global_model.contribution import Metadata
-from p2pcodistill.federated.global_model.member import Member
-from p2pcodistill.federated.global_model.pace import FAR_AHEAD_INTERVALS, intervals_ahead
+from p2pcodistill.federated.global_model.checkpoints.store import LocalNotes
+from p2pcodistill.federated.global_model.contribution import ContributionMetadata
+from p2pcodistill.federated.global_model.member import LocalMember
+from p2pcodistill.federated.global_model.sync_policy import FAR_AHEAD_INTERVALS, intervals_ahead
 from p2pcodistill.federated.global_model.syncing import Syncer
 from p2pcodistill.federated.global_model.training.replica import Replica
-from p2pcodistill.federated.global_model.training.weights import Weights
+from p2pcodistill.federated.global_model.training.weights import FlatWeights
 from p2pcodistill.federated.global_model.vectors import as_tensor, empty
 
 
@@ -31,7 +31,7 @@ class Interim(NamedTuple):
     in_place: Callable[[], contextlib.AbstractContextManager[None]]
 
 
-class Interims:
+class InterimLoader:
     """Puts the global model into a `replica` for a while, between two updates."""
 
     def __init__(self, replica: Replica, syncer: Syncer) -> None:
@@ -65,13 +65,13 @@ class Interims:
         coordinator = self._syncer.coordinator
         if coordinator is not None and (keeper := self._syncer.keeper(for_loss=True)) is not None:
             with self._in_place(coordinator.member):
-                keeper.save(Notes(val_loss=evaluate(), is_exact=True))
+                keeper.save(LocalNotes(val_loss=evaluate(), is_exact=True))
 
     @contextlib.contextmanager
-    def _in_place(self, member: Member) -> Iterator[None]:
+    def _in_place(self, member: LocalMember) -> Iterator[None]:
         """On rank 0 alone: within this context, the model is the global model as `member` knows it."""
         layout, known, constants = member.origin.layout, member.known, self._replica.constants
-        weights = Weights(self._replica.part, layout)
+        weights = FlatWeights(self._replica.part, layout)
         vector_N = known.owners.new_vector()
         known.owners.each(known.sum().fill, known.owners, vector_N)
         buffers = known.buffers() | constants.own_buffers(member)
@@ -109,7 +109,7 @@ class Interims:
                 self.shows_global_model = False
 
 
-def _owes_exchange(metadata: Metadata, ahead: float) -> bool:
+def _owes_exchange(metadata: ContributionMetadata, ahead: float) -> bool:
     """Whether the member of this `metadata` has an exchange within the intervals by which this site is `ahead`. If it has
     one in every step, nobody waits for the latest."""
     interval = metadata.interval_steps

@@ -10,7 +10,7 @@ from torch import nn
 from p2pcodistill.core.diagnostics import note, warn
 from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.history import Roster
+from p2pcodistill.federated.global_model.history import ModelMembers
 from p2pcodistill.federated.global_model.training.local_training import LocalTraining
 
 if TYPE_CHECKING:
@@ -45,10 +45,10 @@ def join(joining: Joining) -> None:
     )
 
 
-def roster_of(site: str, schedule: Sequence[Mapping[str, float]], former: FormerMembers) -> Roster:
+def roster_of(site: str, schedule: Sequence[Mapping[str, float]], former: FormerMembers) -> ModelMembers:
     """The members of a global model as `site` sees them. Its `schedule` of teachers names the others."""
     others = [name for table in schedule[:1] for name in table if name not in former.revoked]
-    return Roster(site, others, [name for name in others if name in former.retired], former.withdrawals)
+    return ModelMembers(site, others, [name for name in others if name in former.retired], former.withdrawals)
 
 
 def _own_model_share(config: GlobalModelConfig, model: nn.Module, *, is_asked_for: bool) -> float:

@@ -9,34 +9,39 @@ from pathlib import Path
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.codistill.attempt import Attempt
-from p2pcodistill.federated.global_model.background import Background, background_for
-from p2pcodistill.federated.global_model.checkpoints.keeper import Keeper
+from p2pcodistill.core.codistill.attempt import TrainingAttempt
+from p2pcodistill.federated.global_model.aggregation_weights import class_rarities
+from p2pcodistill.federated.global_model.background import BackgroundWorker, background_for
 from p2pcodistill.federated.global_model.checkpoints.start import RunStart
+from p2pcodistill.federated.global_model.checkpoints.writer import CheckpointWriter
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
+from p2pcodistill.federated.global_model.contribution import Contribution, ContributionMetadata
 from p2pcodistill.federated.global_model.coordinator import Coordinator
 from p2pcodistill.federated.global_model.correction import CorrectionVector
 from p2pcodistill.federated.global_model.events import GlobalModelJoined
-from p2pcodistill.federated.global_model.history import History, Roster
-from p2pcodistill.federated.global_model.member import Member
+from p2pcodistill.federated.global_model.history import ContributionHistory, ModelMembers
+from p2pcodistill.federated.global_model.launch_state import LaunchState
+from p2pcodistill.federated.global_model.member import LocalMember
 from p2pcodistill.federated.global_model.mismatches import last_linear_of
-from p2pcodistill.federated.global_model.origin import Origin
-from p2pcodistill.federated.global_model.resuming import Saved
-from p2pcodistill.federated.global_model.shares import class_rarities
-from p2pcodistill.federated.global_model.training.local_training import SitePlan
+from p2pcodistill.federated.global_model.resuming import SavedContribution
+from p2pcodistill.federated.global_model.training.local_training import LocalTrainingPlan
 from p2pcodistill.federated.global_model.training.replica import Replica
 from p2pcodistill.federated.global_model.training.start import EarlierLaunch, StartWeights
-from p2pcodistill.federated.global_model.vectors import Amounts
+from p2pcodistill.federated.global_model.training_stats import TrainingStats
+from p2pcodistill.federated.global_model.vectors import WeightDeltas
 from p2pcodistill.federated.global_model.warm_up import warm_up_owners
-from p2pcodistill.federated.global_model.work import Work
 
 
 class Launcher:
     """`folder` is where the node keeps the checkpoints of the global model. All ranks make the same calls."""
 
     def __init__(
-        self, config: GlobalModelConfig, roster: Roster, plan: SitePlan, replica: Replica, folder: Path | None
+        self,
+        config: GlobalModelConfig,
+        roster: ModelMembers,
+        plan: LocalTrainingPlan,
+        replica: Replica,
+        folder: Path | None,
     ) -> None:
         self._config, self._roster, self._plan, self._replica = config, roster, plan, replica
         self.run_start = RunStart(folder, config, roster, replica.context)
@@ -81,10 +86,10 @@ class Launcher:
             replica.state.start = replace(start, fitted_to=replica.state.start.fitted_to)
 
     def launch(
-        self, attempt: Attempt, num_spent: int
-    ) -> tuple[Tensor, Background | None, Coordinator | None]:
+        self, attempt: TrainingAttempt, num_spent: int
+    ) -> tuple[Tensor, BackgroundWorker | None, Coordinator | None]:
         """Once, on every rank: build on the start, and on the training checkpoint if one was loaded. Returns what
-        `Syncer.connect` takes; see `Origin` for `num_spent`."""
+        `Syncer.connect` takes; see `LaunchState` for `num_spent`."""
         replica, state, weights = self._replica, self._replica.state, self._replica.weights
         self.is_launched = True
         history = None if state.own is None else state.own["history"]
@@ -112,31 +117,33 @@ class Launcher:
         origin = self._origin(num_spent)
         saved = None
         if state.own is not None:
-            saved = Saved.of(state.own, replace(origin.empty, buffers=buffers), unpublished, replica.owners)
+            saved = SavedContribution.of(
+                state.own, replace(origin.empty, buffers=buffers), unpublished, replica.owners
+            )
         context, counts = replica.context, self._plan.class_counts
         context.report(GlobalModelJoined([*self._roster.others], self._plan.weight, counts is not None))
-        member = Member(self._roster, self._config, origin, saved, vector, replica.link, context.clock)
+        member = LocalMember(self._roster, self._config, origin, saved, vector, replica.link, context.clock)
         coordinator = Coordinator(member, saved, attempt, background, context, counts, state.gone)
         coordinator.head_members = frozenset(state.start.fitted_to or [])
         if self.run_start.store is not None:
-            coordinator.keeper = Keeper(self.run_start.store, member)
+            coordinator.keeper = CheckpointWriter(self.run_start.store, member)
         return correction_N, background, coordinator
 
-    def _origin(self, num_spent: int) -> Origin:
+    def _origin(self, num_spent: int) -> LaunchState:
         replica = self._replica
         config, counts, start = self._config, self._plan.class_counts, replica.state.start
         checkpoint = self.run_start.manifest
         alias = self._roster.alias(self._roster.site)
-        metadata = Metadata(
+        metadata = ContributionMetadata(
             step=0 if checkpoint is None else checkpoint.step_in(config.stage, alias),
             num_steps=max(0, self._plan.num_steps - self._plan.first_step),
             interval_steps=replica.context.config.exchange_interval_steps,
             weight=self._plan.weight,
             class_rarities=b"" if counts is None else class_rarities(counts),
-            history=History(
+            history=ContributionHistory(
                 config.stage, heard={}, rollback=config.rollback, checkpoint=config.checkpoint or ""
             ),
-            work=Work(
+            work=TrainingStats(
                 config.outer_optimizer,
                 self._plan.budget_tokens,
                 density=config.density,
@@ -144,8 +151,8 @@ class Launcher:
             ),
         )
         owners = replica.owners
-        amounts = owners.make(Amounts, owners.zeros(torch.float16))
-        return Origin(
+        amounts = owners.make(WeightDeltas, owners.zeros(torch.float16))
+        return LaunchState(
             replica.layout,
             replica.weights.held,
             owners,

@@ -1,6 +1,6 @@
 """What a site knows as a member of the global model: its own contribution, and those of the others. Rank 0 keeps this.
 
-`membership` has the jobs that change it, `states` its life cycle, and a `Pace` decides when it waits and exchanges.
+`membership` has the jobs that change it, `states` its life cycle, and a `SyncPolicy` decides when it waits and exchanges.
 """
 
 from __future__ import annotations
@@ -9,26 +9,26 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
-from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.checkpoint.offer import CheckpointOffer
 from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.federated.global_model import forks
-from p2pcodistill.federated.global_model.absence import unsettled
-from p2pcodistill.federated.global_model.arrivals import Arrivals
+from p2pcodistill.federated.global_model.arrivals import ContributionReceiver
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
+from p2pcodistill.federated.global_model.contribution import Contribution, ContributionMetadata
 from p2pcodistill.federated.global_model.correction import CorrectionVector
 from p2pcodistill.federated.global_model.dense import DenseSteps
+from p2pcodistill.federated.global_model.fork_state import ForkState
+from p2pcodistill.federated.global_model.guards.admission import ContributionFilter
+from p2pcodistill.federated.global_model.guards.dropped_tokens import DroppedTokens
 from p2pcodistill.federated.global_model.guards.spikes import SpikeGuard
-from p2pcodistill.federated.global_model.guards.vetting import Vetting
-from p2pcodistill.federated.global_model.guards.waste import Waste
-from p2pcodistill.federated.global_model.history import Roster
-from p2pcodistill.federated.global_model.origin import Origin
-from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
+from p2pcodistill.federated.global_model.history import ModelMembers
+from p2pcodistill.federated.global_model.launch_state import LaunchState
+from p2pcodistill.federated.global_model.partitions import unsettled
+from p2pcodistill.federated.global_model.resuming import SavedContribution, UnpublishedUpdate
 from p2pcodistill.federated.global_model.series import steps_per_version
-from p2pcodistill.federated.global_model.sides import Sides
 from p2pcodistill.federated.global_model.sparse.steps import SparseSteps
-from p2pcodistill.federated.global_model.states import TRANSITIONS, State, Trigger
+from p2pcodistill.federated.global_model.states import TRANSITIONS, MemberState, MemberTrigger
 from p2pcodistill.federated.global_model.stepping import Stepper
 from p2pcodistill.federated.global_model.steps import OuterSteps
 
@@ -36,15 +36,15 @@ if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import MemberExchange
 
 
-class Member:
+class LocalMember:
     """Within one launch, which begins with what a training checkpoint has `saved`."""
 
     def __init__(
         self,
-        roster: Roster,
+        roster: ModelMembers,
         config: GlobalModelConfig,
-        origin: Origin,
-        saved: Saved | None,
+        origin: LaunchState,
+        saved: SavedContribution | None,
         vector: CorrectionVector,
         exchange: MemberExchange,
         clock: Callable[[], float],
@@ -53,12 +53,12 @@ class Member:
         self.exchange, self.clock = exchange, clock
         self.report: Callable[[Event], None] = exchange.report
         self.warn = Warner(exchange.report)
-        self.state = State.READING
+        self.state = MemberState.READING
         self.own = origin.empty if saved is None else saved.own
         """This site's contribution. The others hold what its frames decode to, which is a little less exact."""
-        self.unpublished: Unpublished | None = None if saved is None else saved.unpublished
+        self.unpublished: UnpublishedUpdate | None = None if saved is None else saved.unpublished
         """What the training checkpoint holds besides `own`, until that has been contributed."""
-        self.stored: Offer | None = None
+        self.stored: CheckpointOffer | None = None
         """The site's last frame that its node has stored."""
         self.owners = owners = origin.owners
         self.start_rms = owners.rms(origin.weights_N, owners.all_turns)
@@ -72,42 +72,46 @@ class Member:
         self.correction = self.steps.correction
         self.partitions = self.steps.partitions
         self.stepper = Stepper(config, owners, self.steps)
-        self.vetting = Vetting(roster, config, self.known, self.start_rms, owes_all=origin.is_pooled)
+        self.vetting = ContributionFilter(
+            roster, config, self.known, self.start_rms, owes_all=origin.is_pooled
+        )
         self.guard = SpikeGuard(self.known, origin.held, origin.output_layer)
         self.guards_spikes = (
             config.has_outer_optimizer if config.guards_spikes is None else config.guards_spikes
         )
-        self.waste = Waste(owners.num_turns, origin.empty.metadata.interval_steps)
-        self.arrivals = Arrivals(exchange, [roster.site, *roster.others], origin.layout, origin.samples)
+        self.waste = DroppedTokens(owners.num_turns, origin.empty.metadata.interval_steps)
+        self.arrivals = ContributionReceiver(
+            exchange, [roster.site, *roster.others], origin.layout, origin.samples
+        )
         self.arrivals.before_copy = self.partitions.free_memory
-        self.sides = Sides(
+        self.sides = ForkState(
             roster, config, self.vetting, self.arrivals, owners.num_turns, clock, self.report, self.warn
         )
         self.stop_requested = self.has_trained = False
         self.news: frozenset[int] = frozenset()
         """The turns in which the global model has changed by more than early frames since somebody last cleared them."""
-        self.deferred: dict[str, tuple[Offer, Contribution]] = {}
+        self.deferred: dict[str, tuple[CheckpointOffer, Contribution]] = {}
         """The versions that do not count yet, until they do or a newer one arrives."""
         self.last_number = -1  # of this site's versions
-        self.before_taking: Callable[[str, Metadata], None] = lambda _name, _metadata: None
+        self.before_taking: Callable[[str, ContributionMetadata], None] = lambda _name, _metadata: None
         """Called before a version of another member's contribution begins to count."""
 
-    def fire(self, trigger: Trigger) -> None:
+    def fire(self, trigger: MemberTrigger) -> None:
         """Make the transition for this `trigger`. Raises KeyError if the present state has none."""
         self.state = TRANSITIONS[self.state, trigger]
 
     @property
     def has_greeted(self) -> bool:
         """Whether this launch has published anything."""
-        return self.state not in (State.READING, State.RESUMING)
+        return self.state not in (MemberState.READING, MemberState.RESUMING)
 
     @property
     def has_diverged(self) -> bool:
-        """See `State.DIVERGED`."""
-        return self.state is State.DIVERGED
+        """See `MemberState.DIVERGED`."""
+        return self.state is MemberState.DIVERGED
 
     @property
-    def others(self) -> dict[str, Metadata]:
+    def others(self) -> dict[str, ContributionMetadata]:
         """The metadata of the other members whose contributions count."""
         return {
             name: metadata for name, metadata in self.vetting.metadata_of.items() if name != self.roster.site

@@ -25,16 +25,16 @@ from p2pcodistill.core.checkpoint.snapshot import own_names
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.federated.global_model import vectors
-from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
+from p2pcodistill.federated.global_model.aggregation_weights import NO_IMPORTANCE
+from p2pcodistill.federated.global_model.contribution import Contribution, ContributionMetadata, FlatLayout
 from p2pcodistill.federated.global_model.correction import Correction
-from p2pcodistill.federated.global_model.member import Member
-from p2pcodistill.federated.global_model.origin import Origin
-from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.shares import NO_IMPORTANCE
+from p2pcodistill.federated.global_model.launch_state import LaunchState
+from p2pcodistill.federated.global_model.member import LocalMember
+from p2pcodistill.federated.global_model.owners import VectorShards
 from p2pcodistill.federated.global_model.stepping import IMPORTANCE_INTERVALS
-from p2pcodistill.federated.global_model.training.weights import Weights
-from p2pcodistill.federated.global_model.vectors import Joined
-from p2pcodistill.federated.global_model.work import FirstUpdates, Interval
+from p2pcodistill.federated.global_model.training.weights import FlatWeights
+from p2pcodistill.federated.global_model.training_stats import FirstUpdates, IntervalStats
+from p2pcodistill.federated.global_model.vectors import ConcatenatedVector
 
 DIRECTION_STEPS = 4
 """With a budget, intervals end at other steps at each site, and with turns, no exchange has all weights. The direction is
@@ -50,10 +50,10 @@ _MIN_BATCH_RATIO = 4
 _NUM_SAMPLED_WEIGHTS = 1 << 16
 
 
-class Mismatches:
+class MismatchDetector:
     """Compares the first updates and the importance of each member once, as that takes time."""
 
-    def __init__(self, member: Member) -> None:
+    def __init__(self, member: LocalMember) -> None:
         self._member = member
         self._compared: set[tuple[str, str]] = set()
 
@@ -65,7 +65,7 @@ class Mismatches:
             return
         self._tell(num_steps=num_steps, direction=_direction_of(sums, self._member.owners))
 
-    def note_interval(self, pseudo_gradient_N: Tensor, interval: Interval) -> None:
+    def note_interval(self, pseudo_gradient_N: Tensor, interval: IntervalStats) -> None:
         """The site is about to contribute this pseudo-gradient."""
         member, owners = self._member, self._member.owners
         num_exchanges = member.own.metadata.num_exchanges
@@ -132,7 +132,7 @@ class Mismatches:
                 )
 
 
-def last_linear_of(part: ModelPart, layout: Layout) -> str | None:
+def last_linear_of(part: ModelPart, layout: FlatLayout) -> str | None:
     """The name of the last linear layer's matrix, if that is trained."""
     last = next((each for each in reversed([*part.module.modules()]) if isinstance(each, nn.Linear)), None)
     # Reading `weight` would run a parametrisation, such as a spectral norm.
@@ -146,12 +146,14 @@ def last_linear_of(part: ModelPart, layout: Layout) -> str | None:
     return next((name for name in names if name in layout.shapes), None)
 
 
-def _is_uncounted(metadata: Metadata) -> bool:
+def _is_uncounted(metadata: ContributionMetadata) -> bool:
     """A private site, which tells nothing of its first updates, must not count its tokens either."""
     return metadata.work.first is not None and metadata.work.last_steps > 0 and not metadata.work.last_tokens
 
 
-def read_direction(weights: Weights, owners: Owners, correction: Correction | None) -> list[list[float]]:
+def read_direction(
+    weights: FlatWeights, owners: VectorShards, correction: Correction | None
+) -> list[list[float]]:
     """Between two exchanges, on all ranks that read `weights`. Rank 0 has the `correction`, and gets the sums."""
     sums = []
     for turn in range(owners.num_turns):  # only the pages of one turn are touched at a time
@@ -167,7 +169,7 @@ def read_direction(weights: Weights, owners: Owners, correction: Correction | No
 
 
 @remote
-def direction_sums(pseudo_gradient_N: Tensor, owners: Owners, turn: int) -> list[float]:
+def direction_sums(pseudo_gradient_N: Tensor, owners: VectorShards, turn: int) -> list[float]:
     """At one rank: sums over every 31st weight of its fragments in one `turn`."""
     sums_K = torch.zeros(_NUM_DIRECTION_SUMS, dtype=torch.float32, device="cpu")
     for pseudo_gradient_F in (
@@ -178,7 +180,7 @@ def direction_sums(pseudo_gradient_N: Tensor, owners: Owners, turn: int) -> list
     return [*sums_K.tolist()]
 
 
-def _direction_of(sums: list[list[float]], owners: Owners) -> str:
+def _direction_of(sums: list[list[float]], owners: VectorShards) -> str:
     """The sums of all ranks, as bytes. Empty if there are too few weights, or if they have not moved."""
     if owners.num_weights < 2 * _NUM_DIRECTION_SUMS:
         return ""
@@ -194,7 +196,7 @@ def _unit(direction: str) -> Tensor:
     return sums_K.div_(sums_K.norm())
 
 
-def _compare_importance(pair: Mapping[str, Contribution], origin: Origin) -> Iterator[str]:
+def _compare_importance(pair: Mapping[str, Contribution], origin: LaunchState) -> Iterator[str]:
     owners, stride = origin.owners, (origin.layout.num_weights // _NUM_SAMPLED_WEIGHTS) | 1
     samples = (owners.each(_sample, each.importance_N, owners, stride) for each in pair.values())
     samples_2S = torch.tensor([[*itertools.chain(*of_ranks)] for of_ranks in samples], device="cpu").float()
@@ -221,7 +223,7 @@ def _compare_importance(pair: Mapping[str, Contribution], origin: Origin) -> Ite
         yield from _compare_batches({name: contribution.metadata for name, contribution in pair.items()})
 
 
-def _compare_batches(pair: Mapping[str, Metadata]) -> Iterator[str]:
+def _compare_batches(pair: Mapping[str, ContributionMetadata]) -> Iterator[str]:
     """Importance cannot show unlike batches: clipping makes it nearly equal."""
     sizes = {name: of.work.first.batch_tokens for name, of in pair.items() if of.work.first is not None}
     if len(sizes) < 2 or not all(sizes.values()):  # a member may keep the size to itself
@@ -237,12 +239,14 @@ def _compare_batches(pair: Mapping[str, Metadata]) -> Iterator[str]:
 
 
 @remote
-def _sample(importance_N: Tensor | Joined, owners: Owners, stride: int) -> list[int]:
+def _sample(importance_N: Tensor | ConcatenatedVector, owners: VectorShards, stride: int) -> list[int]:
     return [value for place in owners.places.values() for value in importance_N[place][::stride].tolist()]
 
 
 @remote
-def _num_unmeasured(lacking_N: Tensor | Joined, having_N: Tensor | Joined, layout: Layout) -> int:
+def _num_unmeasured(
+    lacking_N: Tensor | ConcatenatedVector, having_N: Tensor | ConcatenatedVector, layout: FlatLayout
+) -> int:
     """At one rank: the weights of the tensors that have an importance at one member, and none at all at the other."""
     return sum(
         place.stop - place.start

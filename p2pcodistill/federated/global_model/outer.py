@@ -25,15 +25,15 @@ from collections.abc import Callable
 import torch
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model import windows
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Layout
+from p2pcodistill.federated.global_model.contribution import FlatLayout
 from p2pcodistill.federated.global_model.matrices import as_matrices, orthogonalised
-from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.vectors import Amounts, Joined, pieces, zeros
-from p2pcodistill.federated.global_model.windows import Window
+from p2pcodistill.federated.global_model.owners import VectorShards
+from p2pcodistill.federated.global_model.vectors import ConcatenatedVector, WeightDeltas, pieces, zeros
+from p2pcodistill.federated.global_model.windows import VectorWindow
 
 CODING_ERROR_SHARE = 0.5
 """The error (rms) that a frame may leave, relative to its step. With error feedback, the next frame carries the residual."""
@@ -46,7 +46,7 @@ remote(GlobalModelConfig)
 class OuterOptimizer:
     """The momentum of one rank, in float32 on the host. N counts the weights of `layout`, which that rank owns."""
 
-    def __init__(self, config: GlobalModelConfig, layout: Layout, owners: Owners) -> None:
+    def __init__(self, config: GlobalModelConfig, layout: FlatLayout, owners: VectorShards) -> None:
         self._layout, self._lane = layout, owners.lane
         self._is_orthogonal = config.outer_optimizer == "orthogonal"
         self._learning_rate, self._momentum = config.outer_settings
@@ -61,7 +61,7 @@ class OuterOptimizer:
         self,
         pseudo_gradient_N: Tensor,
         fragment: slice,
-        add: Callable[[Window, Tensor], None],
+        add: Callable[[VectorWindow, Tensor], None],
         *,
         share: float,
         factor: float,
@@ -72,12 +72,12 @@ class OuterOptimizer:
         self.share = share * rate_scale
         gain = rate_scale * self._learning_rate / (1 - self._momentum)
 
-        def nesterov(window: Window, direction_P: Tensor) -> Tensor:
+        def nesterov(window: VectorWindow, direction_P: Tensor) -> Tensor:
             velocity_P = window.floats(self._velocity_N).mul_(self._momentum).add_(direction_P)
             window.store(self._velocity_N, velocity_P)
             return direction_P.add_(velocity_P, alpha=self._momentum).mul_(self.share * self._learning_rate)
 
-        def orthogonal(window: Window, plain_P: Tensor) -> Tensor:
+        def orthogonal(window: VectorWindow, plain_P: Tensor) -> Tensor:
             name = self._names[bisect.bisect_right(self._ends, window.place.start)]
             stacked = as_matrices(name, self._layout.shapes[name])
             assert stacked is not None
@@ -86,11 +86,13 @@ class OuterOptimizer:
             shortfall = (min(1.0, gain) - gain * kept_share).clamp_(min=0)
             return nesterov(window, direction.view(-1)).add_(plain_P.mul_(shortfall), alpha=share)
 
-        def averaged(_: Window, plain_P: Tensor) -> Tensor:
+        def averaged(_: VectorWindow, plain_P: Tensor) -> Tensor:
             return plain_P.mul_(share)
 
-        def taking(rule: Callable[[Window, Tensor], Tensor]) -> Callable[[Window], tuple[int, Tensor]]:
-            def take(window: Window) -> tuple[int, Tensor]:
+        def taking(
+            rule: Callable[[VectorWindow, Tensor], Tensor],
+        ) -> Callable[[VectorWindow], tuple[int, Tensor]]:
+            def take(window: VectorWindow) -> tuple[int, Tensor]:
                 step_P = rule(window, window.load(pseudo_gradient_N) * factor)
                 norms = self._norms(window, step_P)
                 add(window, step_P)
@@ -100,13 +102,13 @@ class OuterOptimizer:
 
         if self._is_orthogonal:
             matrices, others = _cut_at_matrices(self._layout, fragment)
-            norms = windows.whole(self._lane, matrices, taking(orthogonal))
-            norms += windows.over(self._lane, others, taking(averaged))
+            norms = windows.map_parameters(self._lane, matrices, taking(orthogonal))
+            norms += windows.map_windows(self._lane, others, taking(averaged))
         else:
-            norms = windows.over(self._lane, [fragment], taking(nesterov))
+            norms = windows.map_windows(self._lane, [fragment], taking(nesterov))
         self._note_sizes(norms)
 
-    def _norms(self, window: Window, step_P: Tensor) -> tuple[int, Tensor]:
+    def _norms(self, window: VectorWindow, step_P: Tensor) -> tuple[int, Tensor]:
         """The index of the first tensor in the `window`, and the norm of the step of each."""
         start, stop = window.place.start, window.place.stop
         first, last = bisect.bisect_right(self._ends, start), bisect.bisect_left(self._ends, stop)
@@ -131,13 +133,18 @@ class OuterOptimizer:
         for part in self._velocity_N.cuts(0, len(self._velocity_N)):
             part.mul_(self._momentum**num_intervals)
 
-    def velocity(self) -> Tensor | Joined:
+    def velocity(self) -> Tensor | ConcatenatedVector:
         """For a training checkpoint, which also needs the `share`. One tensor needs no copy there."""
         parts = self._velocity_N.cuts(0, len(self._velocity_N))
-        return parts[0] if len(parts) == 1 else Joined(*parts)
+        return parts[0] if len(parts) == 1 else ConcatenatedVector(*parts)
 
     def resume(
-        self, velocity_N: Tensor | Joined, share: float, saved: Amounts, own: Amounts, num_lost: int
+        self,
+        velocity_N: Tensor | ConcatenatedVector,
+        share: float,
+        saved: WeightDeltas,
+        own: WeightDeltas,
+        num_lost: int,
     ) -> None:
         """Go on from a training checkpoint, in which the site's contribution was `saved`.
 
@@ -156,13 +163,13 @@ class OuterOptimizer:
                     velocity_P.lerp_(lost_P, 1 - self._momentum**num_lost)
 
 
-def _zeros(layout: Layout, lane: Lane) -> Joined:
+def _zeros(layout: FlatLayout, lane: CopyStream) -> ConcatenatedVector:
     if lane.gpu is None:
-        return Joined(zeros(layout.num_weights, torch.float32))
-    return Joined(*(part.zero_() for part in layout.empty(layout.shapes, torch.float32, lane)))
+        return ConcatenatedVector(zeros(layout.num_weights, torch.float32))
+    return ConcatenatedVector(*(part.zero_() for part in layout.empty(layout.shapes, torch.float32, lane)))
 
 
-def _cut_at_matrices(layout: Layout, fragment: slice) -> tuple[list[tuple[str, slice]], list[slice]]:
+def _cut_at_matrices(layout: FlatLayout, fragment: slice) -> tuple[list[tuple[str, slice]], list[slice]]:
     """The name and the place of each matrix in a `fragment`, and the places between them."""
     matrices, others, start = [], [], fragment.start
     for name, place in layout.places_in(fragment).items():

@@ -17,10 +17,10 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.fragments import turns_of
+from p2pcodistill.core.checkpoint.fragments import sync_slots_of
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.distributed.rpc import RankRpc
-from p2pcodistill.core.series.owners import Owners as FragmentOwners
+from p2pcodistill.core.series.owners import FragmentOwners
 from p2pcodistill.federated.global_model import vectors, windows
 from p2pcodistill.federated.global_model.vectors import StoredVector
 
@@ -34,7 +34,7 @@ class Vector(Protocol):
     def __getitem__(self, place: slice, /) -> Tensor: ...
 
 
-class Owners(FragmentOwners):
+class VectorShards(FragmentOwners):
     """With the turns of the fragments, and their places in vectors. A rank may keep temporary files in its `folder`.
 
     All methods but `places_of` are for rank 0.
@@ -50,7 +50,7 @@ class Owners(FragmentOwners):
         gpu: torch.device | None = None,
     ) -> None:
         super().__init__(sizes, rpc, rank=rank, gpu=gpu)
-        self.folder, self.turn_of, self.whole_places = folder, turns_of(sizes), _places(sizes)
+        self.folder, self.turn_of, self.whole_places = folder, sync_slots_of(sizes), _places(sizes)
         self.places = dict(zip(self.own, _places(sizes[index] for index in self.own), strict=True))
         """Of this rank's fragments, in its vectors."""
         self.all_turns = frozenset(self.turn_of)
@@ -106,7 +106,7 @@ class Owners(FragmentOwners):
 
     def dealt(self, vector_W: Tensor) -> Tensor:
         """The inverse of `gathered`, for any number of ranks. `vector_W` is read once, batch by batch, and the owners
-        `set_aside` what they get."""
+        `offload_to_disk` what they get."""
         if not self.is_spread:
             return vector_W.cpu()
         vector_N = self.new_vector(vector_W.dtype)
@@ -144,37 +144,39 @@ def _places(sizes: Iterable[int]) -> list[slice]:
 
 
 @remote
-def _squares(owners: Owners, vector_N: windows.Vector, turns: Sequence[int]) -> float:
-    return windows.total(
+def _squares(owners: VectorShards, vector_N: windows.Vector, turns: Sequence[int]) -> float:
+    return windows.sum_windows(
         owners.lane, owners.places_of(turns), lambda window: window.floats(vector_N).square_()
     )
 
 
 @remote
-def _largest(owners: Owners, vector_N: windows.Vector, turns: Sequence[int]) -> float:
-    def largest(window: windows.Window) -> Tensor:
+def _largest(owners: VectorShards, vector_N: windows.Vector, turns: Sequence[int]) -> float:
+    def largest(window: windows.VectorWindow) -> Tensor:
         return window.floats(vector_N).abs_().amax()
 
-    return max(map(float, windows.fetched(owners.lane, owners.places_of(turns), largest)), default=0.0)
+    return max(
+        map(float, windows.map_windows_to_host(owners.lane, owners.places_of(turns), largest)), default=0.0
+    )
 
 
 @remote
-def _empty(owners: Owners, dtype: torch.dtype) -> Tensor:
+def _empty(owners: VectorShards, dtype: torch.dtype) -> Tensor:
     return vectors.empty(owners.size, dtype)
 
 
 @remote
-def _zeros(owners: Owners, dtype: torch.dtype) -> Tensor:
+def _zeros(owners: VectorShards, dtype: torch.dtype) -> Tensor:
     return vectors.zeros(owners.size, dtype)
 
 
 @remote
-def _set_aside(owners: Owners, vector_N: Tensor) -> Tensor:
-    return vectors.set_aside(vector_N, owners.folder)
+def _set_aside(owners: VectorShards, vector_N: Tensor) -> Tensor:
+    return vectors.offload_to_disk(vector_N, owners.folder)
 
 
 @remote
-def _read(owners: Owners, vector_N: Vector, index: int, batch: slice) -> NDArray[Any]:
+def _read(owners: VectorShards, vector_N: Vector, index: int, batch: slice) -> NDArray[Any]:
     values_N = vector_N.mapped() if isinstance(vector_N, StoredVector) else vector_N
     start = owners.places[index].start
     return values_N[start + batch.start : start + batch.stop].numpy()
@@ -182,7 +184,7 @@ def _read(owners: Owners, vector_N: Vector, index: int, batch: slice) -> NDArray
 
 @remote
 def _write(
-    owners: Owners, vector_N: Tensor, index: int, batch: slice, values: NDArray[Any], minus: bool
+    owners: VectorShards, vector_N: Tensor, index: int, batch: slice, values: NDArray[Any], minus: bool
 ) -> None:
     held = vector_N[owners.places[index]][batch].numpy()
     held[:] = values - held if minus else values

@@ -19,9 +19,9 @@ from torch import Tensor
 
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model.contribution import Contribution
-from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.vectors import Amounts
-from p2pcodistill.federated.global_model.windows import Window
+from p2pcodistill.federated.global_model.owners import VectorShards
+from p2pcodistill.federated.global_model.vectors import WeightDeltas
+from p2pcodistill.federated.global_model.windows import VectorWindow
 
 HORIZON_INTERVALS = 128
 """A younger contribution is left as it is."""
@@ -35,15 +35,15 @@ _MAX_SIZE_RATIO = 1024
 
 
 @remote
-class Move(NamedTuple):
+class RebalancingStep(NamedTuple):
     """In the fragments of a `turn`, a contribution goes this `rate` of the way `towards` another."""
 
     turn: int
     rate: float
-    towards: Amounts
+    towards: WeightDeltas
 
 
-def age_warning(own: Contribution, owners: Owners) -> str | None:
+def age_warning(own: Contribution, owners: VectorShards) -> str | None:
     """Once in each horizon: what to do if the contribution has grown too large, as it can without rebalancing."""
     if own.metadata.num_exchanges % (HORIZON_INTERVALS * owners.num_turns):
         return None
@@ -60,9 +60,9 @@ def plan(
     own: Contribution,
     others: Mapping[str, Contribution],
     lengths: Mapping[int, float],
-    owners: Owners,
-) -> tuple[list[Move], dict[str, tuple[int, ...]]]:
-    """The moves of `site` towards the `others`, and its `History.rebalanced` after them. `lengths` has the size
+    owners: VectorShards,
+) -> tuple[list[RebalancingStep], dict[str, tuple[int, ...]]]:
+    """The moves of `site` towards the `others`, and its `ContributionHistory.rebalanced` after them. `lengths` has the size
     (rms) of a whole outer step in each turn that is exchanged. The moves shrink with it as the learning rate decays."""
     ledger = dict(own.metadata.history.rebalanced)
     oldest = max(each.metadata.num_exchanges for each in (own, *others.values()))
@@ -80,11 +80,11 @@ def plan(
             if units > 0:
                 ours[turn] += units
                 ledger[name] = tuple(ours)
-                moves.append(Move(turn, units * _UNIT, other.amounts))
+                moves.append(RebalancingStep(turn, units * _UNIT, other.amounts))
     return moves, ledger
 
 
-def add_moves(step_P: Tensor, moves: Sequence[Move], own_P: Tensor, window: Window) -> None:
+def add_moves(step_P: Tensor, moves: Sequence[RebalancingStep], own_P: Tensor, window: VectorWindow) -> None:
     """Add the `moves` of a site's contribution, which is `own_P` in this `window`, to its step."""
     for move in moves:
         step_P.add_(window.floats(move.towards), alpha=move.rate)

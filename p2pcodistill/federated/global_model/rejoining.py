@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from p2pcodistill.core.codistill.attempt import Attempt
+from p2pcodistill.core.codistill.attempt import TrainingAttempt
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import TrainingRefused
 from p2pcodistill.errors import AbortedAttemptError
@@ -14,10 +14,12 @@ PATIENCE_S = 20.0
 """How long a site that starts over looks for a member that has not aborted."""
 
 
-class Rejoining:
+class RejoinCheck:
     """Tells the node of this launch's `attempt` as soon as that is settled."""
 
-    def __init__(self, attempt: Attempt, clock: Callable[[], float], report: Callable[[Event], None]) -> None:
+    def __init__(
+        self, attempt: TrainingAttempt, clock: Callable[[], float], report: Callable[[Event], None]
+    ) -> None:
         self._attempt, self._clock, self._report = attempt, clock, report
         self._is_open = False
         self._until_s: float | None = None

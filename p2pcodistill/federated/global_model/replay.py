@@ -12,25 +12,30 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.checkpoint.offer import CheckpointOffer
 from p2pcodistill.errors import RefusedError
-from p2pcodistill.federated.global_model.absence import Mark
-from p2pcodistill.federated.global_model.contribution import Layout, Metadata
+from p2pcodistill.federated.global_model.contribution import ContributionMetadata, FlatLayout
+from p2pcodistill.federated.global_model.partitions import ContributionMark
 from p2pcodistill.federated.global_model.series import ends_version
 
 if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import MemberExchange
 
 
-class Replay:
+class ContributionReplay:
     """At rank 0: looks in the site's own `offer` for the version of `own` that has this `number` of exchanges."""
 
     def __init__(
-        self, exchange: MemberExchange, layout: Layout, offer: Offer, own: Metadata, number: int
+        self,
+        exchange: MemberExchange,
+        layout: FlatLayout,
+        offer: CheckpointOffer,
+        own: ContributionMetadata,
+        number: int,
     ) -> None:
         self._exchange, self._layout, self._offer = exchange, layout, offer
         self._own, self.number = own, number
-        self.found: Mark | None = None
+        self.found: ContributionMark | None = None
         """It stays None if the chain has begun anew since that version, or cannot be read."""
         self._decodings = self._decode()
         self._decoding = next(self._decodings, None)
@@ -64,11 +69,11 @@ class Replay:
         if _beginning(told) != _beginning(self._own):
             return False
         if told.num_exchanges == self.number:
-            self.found = Mark(self.number, told.work.num_tokens, version.amounts)
+            self.found = ContributionMark(self.number, told.work.num_tokens, version.amounts)
         return told.num_exchanges > self.number
 
 
-def _beginning(metadata: Metadata) -> tuple[object, ...]:
+def _beginning(metadata: ContributionMetadata) -> tuple[object, ...]:
     """One chain may span several of these, and each counts its exchanges or its tokens anew."""
     history = metadata.history
     return history.stage, history.rollback, history.without, history.line

@@ -9,7 +9,7 @@ from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.federated.global_model.events import GlobalModelJoined
 from p2pcodistill.federated.global_model.status import event_in_words
-from p2pcodistill.report.outgoing import Item, Kind, Sender
+from p2pcodistill.report.outgoing import Item, Kind, SendingSite
 from p2pcodistill.report.part import ReportPart
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ class GlobalModelReport(ReportPart):
         elif not history.has_evaluated_global_model:
             yield "the loss is not that of the final global model: log val_loss after codistiller.finish()"
 
-    def sent(self, event: Event, time_s: float, sender: Sender) -> list[Item]:
+    def sent(self, event: Event, time_s: float, sender: SendingSite) -> list[Item]:
         """The site's frames are contributions, which all members get."""
         if isinstance(event, GlobalModelJoined):
             sender.students.update(event.members)

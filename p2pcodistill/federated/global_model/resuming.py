@@ -11,37 +11,37 @@ from typing import Any
 from torch import Tensor
 
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.global_model.absence import Mark
-from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
-from p2pcodistill.federated.global_model.history import MAX_LINEAGE, History, PastStage
-from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.vectors import Amounts, Joined
-from p2pcodistill.federated.global_model.work import Interval, Work
+from p2pcodistill.federated.global_model.contribution import Contribution, ContributionMetadata
+from p2pcodistill.federated.global_model.history import MAX_LINEAGE, ContributionHistory, PastStage
+from p2pcodistill.federated.global_model.owners import VectorShards
+from p2pcodistill.federated.global_model.partitions import ContributionMark
+from p2pcodistill.federated.global_model.training_stats import IntervalStats, TrainingStats
+from p2pcodistill.federated.global_model.vectors import ConcatenatedVector, WeightDeltas
 
 _COUNTERS = ("step", "num_exchanges", "largest_progress")
 
 
 @dataclass(frozen=True, slots=True)
-class Unpublished:
+class UnpublishedUpdate:
     """What a site had learnt in the `interval` between its last exchange and a training checkpoint, and before
     that in the fragments whose turn had not come."""
 
     pseudo_gradient_N: Tensor
-    interval: Interval
+    interval: IntervalStats
     buffers: Mapping[str, Tensor]
     num_updates: int
     """The steps of the interval that were not skipped, as far as the rule of four updates needs to know."""
 
 
 @dataclass(frozen=True, slots=True)
-class Saved:
-    """What a training checkpoint holds of a site's contribution. `before` is that of `Partitions`, and `outer` has the
+class SavedContribution:
+    """What a training checkpoint holds of a site's contribution. `before` is that of `PartitionTracker`, and `outer` has the
     velocity and the share of the outer optimizer."""
 
     own: Contribution
-    unpublished: Unpublished | None = None
-    before: Mapping[str, Mark] = field(default_factory=dict)
-    outer: tuple[Tensor | Joined, float] | None = None
+    unpublished: UnpublishedUpdate | None = None
+    before: Mapping[str, ContributionMark] = field(default_factory=dict)
+    outer: tuple[Tensor | ConcatenatedVector, float] | None = None
 
     def state_dict(self) -> dict[str, Any]:
         """Plain data and spread vectors, without what is `unpublished`."""
@@ -58,20 +58,24 @@ class Saved:
 
     @classmethod
     def of(
-        cls, state: Mapping[str, Any], empty: Contribution, unpublished: Unpublished | None, owners: Owners
-    ) -> Saved:
+        cls,
+        state: Mapping[str, Any],
+        empty: Contribution,
+        unpublished: UnpublishedUpdate | None,
+        owners: VectorShards,
+    ) -> SavedContribution:
         """The inverse of `state_dict`. What that does not keep is taken from the site's `empty` contribution.
         Raises ConfigError if that has another kind of steps."""
 
         @functools.cache
-        def amounts_of(vector_N: Tensor) -> Amounts:
-            return owners.make(Amounts, vector_N)
+        def amounts_of(vector_N: Tensor) -> WeightDeltas:
+            return owners.make(WeightDeltas, vector_N)
 
         metadata = replace(
             empty.metadata,
             **{key: state[key] for key in (*_COUNTERS, "weight") if key in state},
-            history=History.decode(state["history"].encode()),
-            work=Work.decode(state["work"].encode()),
+            history=ContributionHistory.decode(state["history"].encode()),
+            work=TrainingStats.decode(state["work"].encode()),
         )
         own = replace(empty, metadata=metadata)
         density = empty.metadata.work.density
@@ -81,14 +85,16 @@ class Saved:
             own = replace(own, amounts=amounts_of(state["amounts"]))
         marks = state["marks"]
         before = {
-            name: Mark(marks[name][0], marks[name][1], amounts_of(each) if each.ndim else each.cpu())
+            name: ContributionMark(
+                marks[name][0], marks[name][1], amounts_of(each) if each.ndim else each.cpu()
+            )
             for name, each in state["before"].items()
         }
         outer = state["outer"]
         return cls(own, unpublished, before, outer and (outer["velocity"], outer["share"]))
 
 
-def other_kind(begun: Metadata, density: float | None) -> ConfigError:
+def other_kind(begun: ContributionMetadata, density: float | None) -> ConfigError:
     """What a site with this `density` is told if it has `begun` the run with steps that it cannot add to its own."""
     why = "dense steps: remove global_model.density, or"
     if begun.work.density and density:
@@ -100,7 +106,7 @@ def other_kind(begun: Metadata, density: float | None) -> ConfigError:
     )
 
 
-def why_stale(saved: Metadata, published: Metadata | None, stage: int) -> str | None:
+def why_stale(saved: ContributionMetadata, published: ContributionMetadata | None, stage: int) -> str | None:
     """Why training cannot go on from a checkpoint in this `stage`, given the site's last frame; None if it can."""
     ours = saved.history
     if ours.stage < stage:
@@ -115,8 +121,13 @@ def why_stale(saved: Metadata, published: Metadata | None, stage: int) -> str | 
 
 
 def resume(
-    site: str, empty: Contribution, saved: Saved | None, published: Contribution | None, *, num_spent: int
-) -> tuple[Contribution, Unpublished | None]:
+    site: str,
+    empty: Contribution,
+    saved: SavedContribution | None,
+    published: Contribution | None,
+    *,
+    num_spent: int,
+) -> tuple[Contribution, UnpublishedUpdate | None]:
     """The later one of what was `saved` and `published`, in the stage of the site's `empty` contribution, and what remains
     to be added to it. Until the site trains again, it goes on telling the size that it has trained with.
 
@@ -126,7 +137,7 @@ def resume(
     if saved is not None:
         kept = saved.own.metadata
         if published is None:
-            own, unpublished = _with_logged_tokens(saved.own, Metadata()), saved.unpublished
+            own, unpublished = _with_logged_tokens(saved.own, ContributionMetadata()), saved.unpublished
         elif _has_reverted(site, kept, told := published.metadata):
             pass  # the training checkpoint belongs to a model that is gone
         elif _place(kept) > _place(told):  # the training checkpoint was written, and its frame was not
@@ -176,7 +187,7 @@ def resume(
     return replace(own, metadata=metadata), unpublished
 
 
-def _with_logged_tokens(saved: Contribution, logged: Metadata) -> Contribution:
+def _with_logged_tokens(saved: Contribution, logged: ContributionMetadata) -> Contribution:
     """A training checkpoint holds no sparse steps. The tokens of those that the log lacks return to the budget."""
     told = saved.metadata
     if not told.work.density or told.num_exchanges == logged.num_exchanges:
@@ -185,11 +196,11 @@ def _with_logged_tokens(saved: Contribution, logged: Metadata) -> Contribution:
     return replace(saved, metadata=replace(told, work=replace(told.work, num_tokens=num_tokens)))
 
 
-def _has_reverted(site: str, one: Metadata, other: Metadata) -> bool:
+def _has_reverted(site: str, one: ContributionMetadata, other: ContributionMetadata) -> bool:
     return one.history.reverts.get(site) != other.history.reverts.get(site)
 
 
-def has_left_model(site: str, saved: Metadata, own: Metadata) -> bool:
+def has_left_model(site: str, saved: ContributionMetadata, own: ContributionMetadata) -> bool:
     """Whether the site trained apart when it `saved` its checkpoint, and has given way or scaled back since. The change of
     its contribution is then no sum of steps, and the outer optimizer's state belongs to a model that is gone."""
     for name, before in saved.history.apart.items():
@@ -213,5 +224,5 @@ def begin(empty: Contribution, own: Contribution, *, num_spent: int) -> Contribu
     return replace(own, metadata=metadata.with_history(recipe=""), buffers=empty.buffers)
 
 
-def _place(metadata: Metadata) -> tuple[int, int, int]:
+def _place(metadata: ContributionMetadata) -> tuple[int, int, int]:
     return len(metadata.history.without), metadata.history.stage, metadata.step

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from p2pcodistill.core.runfolder import CONFIG_FILE
 from p2pcodistill.errors import ConfigError, RunFolderError
-from p2pcodistill.federated.global_model.config import MAX_MEMBERS, Rollback
+from p2pcodistill.federated.global_model.config import MAX_MEMBERS, RollbackConfig
 
 if TYPE_CHECKING:
     from p2pcodistill.assembly.config import NodeConfig
@@ -58,7 +58,7 @@ def plan(plan: SitePlan, config: NodeConfig) -> None:
     if config.global_model is not None and not config.only_tests:
         plan.stage = config.global_model.stage
         plan.logged_at_start["has_global_model"] = True
-        plan.revocable_students = ()  # withholding frames is not enough here; see `SitePlan._digest_of`
+        plan.revocable_students = ()  # withholding frames is not enough here; see `assembly.plan.SitePlan._digest_of`
 
 
 def require_start(plan: SitePlan, config: NodeConfig) -> None:
@@ -84,11 +84,11 @@ def require_start(plan: SitePlan, config: NodeConfig) -> None:
         )
 
 
-def recorded_rollback(folder: Path) -> tuple[Rollback, list[str]]:
+def recorded_rollback(folder: Path) -> tuple[RollbackConfig, list[str]]:
     """The rollback and the withdrawals with which a run folder was last used; none if it does not say."""
     try:
         described = json.loads((folder / CONFIG_FILE).read_bytes())
-        rollback = Rollback(rollback=described["rollback"], checkpoint=described["checkpoint"])
+        rollback = RollbackConfig(rollback=described["rollback"], checkpoint=described["checkpoint"])
         return rollback, [*described["withdrawals"]]
     except OSError, ValueError, TypeError, KeyError, RecursionError:
-        return Rollback(), []
+        return RollbackConfig(), []

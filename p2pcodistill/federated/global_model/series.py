@@ -20,34 +20,34 @@ from p2pcodistill.core.checkpoint.codec.measure import squares_of_each
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.snapshot import METADATA, Schema, Snapshot
 from p2pcodistill.core.distributed.calls import remote
-from p2pcodistill.core.series.encoding import Encoders, Series, SeriesEncoder, stride_of
-from p2pcodistill.core.series.following import Decoded, Follower
+from p2pcodistill.core.series.decoding import ChainDecoder, FragmentDecoders
+from p2pcodistill.core.series.encoding import FragmentEncoders, Series, SeriesEncoder, stride_of
 from p2pcodistill.core.series.records import CHECKSUMS, as_whole
 from p2pcodistill.federated.global_model.contribution import (
     IMPORTANCE,
     Contribution,
-    Layout,
-    SpreadReference,
+    FlatLayout,
+    ShardedReference,
     snapshot_of,
 )
-from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.vectors import Amounts, Joined, trim_heap, zeros
+from p2pcodistill.federated.global_model.owners import VectorShards
+from p2pcodistill.federated.global_model.vectors import ConcatenatedVector, WeightDeltas, trim_heap, zeros
 
 MAX_CHAIN_SIZE_RATIO = 6.0
 """A chain begins anew once its delta frames are this many times as large as the model in fp16."""
 
 
-def steps_per_version(layout: Layout) -> int:
+def steps_per_version(layout: FlatLayout) -> int:
     """See `stride_of`."""
     return stride_of(len(layout.fragments))
 
 
-def is_copy(layout: Layout, frame_step: int) -> bool:
+def is_copy(layout: FlatLayout, frame_step: int) -> bool:
     """Whether a frame belongs to the copy with which a chain of series begins anew."""
     return frame_step % steps_per_version(layout) > len(layout.fragments)
 
 
-def ends_version(layout: Layout, frame_step: int) -> bool:
+def ends_version(layout: FlatLayout, frame_step: int) -> bool:
     """Whether a frame is whole, or the record of a series or of its copy."""
     return len(layout.fragments) == 1 or (frame_step + 1) % (len(layout.fragments) + 1) == 0
 
@@ -59,8 +59,8 @@ def ends_version(layout: Layout, frame_step: int) -> bool:
 class _Content(NamedTuple):
     """What the owners need of a version. See `snapshot_of`."""
 
-    amounts: Amounts
-    importance_N: Tensor | Joined | None
+    amounts: WeightDeltas
+    importance_N: Tensor | ConcatenatedVector | None
     is_exact: bool
     tolerances: Mapping[str, float]
     fits_links: bool
@@ -68,10 +68,16 @@ class _Content(NamedTuple):
 
 class ContributionEncoder:
     """At rank 0: what this site publishes. `held` has the tensors that each of the `owners` has of the `layout`, and `start`
-    is as in `Layout.record_of`. Unless the site `tells_importance`, its series have none."""
+    is as in `FlatLayout.record_of`. Unless the site `tells_importance`, its series have none."""
 
     def __init__(
-        self, layout: Layout, held: Layout, owners: Owners, start: Tensor, *, tells_importance: bool
+        self,
+        layout: FlatLayout,
+        held: FlatLayout,
+        owners: VectorShards,
+        start: Tensor,
+        *,
+        tells_importance: bool,
     ) -> None:
         self._layout, self._owners, self._start, self._tells_importance = (
             layout,
@@ -113,7 +119,7 @@ class ContributionEncoder:
         content = _Content(own.amounts, importance_N, is_exact, tolerances, fits_links)
         return Series(self._chain, number, content, layout.record_of(own, self._start))
 
-    def sent(self, number: int, last_whole: Reference | None) -> Amounts | None:
+    def sent(self, number: int, last_whole: Reference | None) -> WeightDeltas | None:
         """What the receivers of the version with this `number` hold; None unless that is the last one encoded. The amounts
         have to `copy_parts` before the next version moves them."""
         if number == self._chain.sent_number:
@@ -124,11 +130,13 @@ class ContributionEncoder:
 
 
 @remote
-class _Encoders(Encoders[_Content]):
-    def __init__(self, held: Layout, owners: Owners) -> None:
+class _Encoders(FragmentEncoders[_Content]):
+    def __init__(self, held: FlatLayout, owners: VectorShards) -> None:
         super().__init__(owners)
         self._held, self._places = held, owners.places
-        self._encoded: dict[int, Joined] = {}  # by fragment: the amounts from which its last frame was made
+        self._encoded: dict[
+            int, ConcatenatedVector
+        ] = {}  # by fragment: the amounts from which its last frame was made
 
     def prepare(self, content: _Content) -> None:
         trim_heap()
@@ -160,26 +168,28 @@ class _Encoders(Encoders[_Content]):
         )
         return replace(snapshot, fits_links=content.fits_links)
 
-    def amounts(self) -> Amounts:
+    def amounts(self) -> WeightDeltas:
         """What the last frames decode to, in the memory of their references."""
         self._encoded = {}  # the site is about to drop these
         references, fragments = self.references(), self._held.fragments
-        return Amounts(*(references[i].tensors[name].view(-1) for i in self._places for name in fragments[i]))
+        return WeightDeltas(
+            *(references[i].tensors[name].view(-1) for i in self._places for name in fragments[i])
+        )
 
 
 # --- receiving -------------------------------------------------------------------------------------------------------
 
 
-class ContributionFollower(Follower):
+class ContributionDecoder(ChainDecoder):
     """That of one member. Arguments as for `ContributionEncoder`. No frame changes the amounts of an earlier `reference`.
 
     It also reads chains of whole frames of many fragments, as releases before 0.3.0 have stored them. Rank 0 decodes these,
     and deals the result to the owners.
     """
 
-    _owners: Owners
+    _owners: VectorShards
 
-    def __init__(self, layout: Layout, held: Layout, owners: Owners, *, max_bytes: int) -> None:
+    def __init__(self, layout: FlatLayout, held: FlatLayout, owners: VectorShards, *, max_bytes: int) -> None:
         super().__init__(
             owners,
             layout.schema,
@@ -194,14 +204,16 @@ class ContributionFollower(Follower):
         schema = self._schema if self._is_whole else None
         return self._owners.make(_Decoded, self._held, self._owners, self._max_bytes, schema)
 
-    def _take(self, decoded: Decoded, header: FrameHeader, frame: bytes | memoryview) -> Reference | None:
+    def _take(
+        self, decoded: FragmentDecoders, header: FrameHeader, frame: bytes | memoryview
+    ) -> Reference | None:
         if {METADATA, CHECKSUMS}.intersection(entry.name for entry in header.entries) == {METADATA}:
             return decode_frame(frame, self._record, max_bytes=self._max_bytes, schema=self._schema)
         return super()._take(decoded, header, frame)
 
     @property
-    def reference(self) -> SpreadReference:
-        """See `Follower`."""
+    def reference(self) -> ShardedReference:
+        """See `ChainDecoder`."""
         record, owners = self.record, self._owners
         if not self._is_whole and CHECKSUMS not in record.tensors:
             self._drop()
@@ -212,18 +224,18 @@ class ContributionFollower(Follower):
         amounts.rms = math.sqrt(sum(owners.each(decoded.squares)) / max(1, owners.num_weights))
         return self._layout.spread_reference(as_whole(record), amounts, owners.make(decoded.importance))
 
-    def _dealt(self, whole: Reference) -> SpreadReference:
+    def _dealt(self, whole: Reference) -> ShardedReference:
         layout, owners = self._layout, self._owners
         layout.schema.check(whole.schema)
-        parts = Amounts(*(whole.tensors[name].view(-1) for name in layout.shapes))
-        amounts = owners.make(Amounts, owners.dealt(parts.flat_N))
+        parts = WeightDeltas(*(whole.tensors[name].view(-1) for name in layout.shapes))
+        amounts = owners.make(WeightDeltas, owners.dealt(parts.flat_N))
         amounts.rms = parts.rms
         return layout.spread_reference(whole, amounts, owners.dealt(whole.tensors[IMPORTANCE]))
 
 
 @remote
-class _Decoded(Decoded):
-    def __init__(self, held: Layout, owners: Owners, max_bytes: int, schema: Schema | None) -> None:
+class _Decoded(FragmentDecoders):
+    def __init__(self, held: FlatLayout, owners: VectorShards, max_bytes: int, schema: Schema | None) -> None:
         super().__init__(owners, max_bytes, schema)
         self._held, self._places = held, owners.places
         self._parts: dict[int, list[Tensor]] = {}
@@ -249,13 +261,13 @@ class _Decoded(Decoded):
     def squares(self) -> float:
         return sum(self._squares.values())
 
-    def amounts(self) -> Amounts:
+    def amounts(self) -> WeightDeltas:
         self._handed_out = {*self._places}
-        return Amounts(*(part for index in self._places for part in self._parts[index]))
+        return WeightDeltas(*(part for index in self._places for part in self._parts[index]))
 
-    def importance(self) -> Joined:
+    def importance(self) -> ConcatenatedVector:
         told = {index: self.references[index].tensors.get(IMPORTANCE) for index in self._places}
-        return Joined(
+        return ConcatenatedVector(
             *(
                 zeros(place.stop - place.start, torch.int8) if (each := told[index]) is None else each
                 for index, place in self._places.items()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import Enum, auto
 
 
-class State(Enum):
+class MemberState(Enum):
     """A launch begins in `READING`. Whether the site has finished outlasts launches, so its metadata says that."""
 
     READING = auto()
@@ -21,7 +21,7 @@ class State(Enum):
     """It does not train, because its link cannot keep up with the run."""
 
 
-class Trigger(Enum):
+class MemberTrigger(Enum):
     """What can happen to a member. In a state for which `TRANSITIONS` does not list it, it is a bug."""
 
     OWN_FRAMES_READ = auto()
@@ -34,15 +34,21 @@ class Trigger(Enum):
 
 
 TRANSITIONS = {
-    (State.READING, Trigger.OWN_FRAMES_READ): State.RESUMING,
-    (State.RESUMING, Trigger.PUBLISHED): State.JOINING,
-    (State.JOINING, Trigger.WAIT_OVER): State.TRAINING,
-    (State.JOINING, Trigger.INTERVAL_DROPPED): State.DIVERGED,  # a stop has cut the wait short
-    (State.TRAINING, Trigger.LEFT_BEHIND): State.JOINING,
-    (State.TRAINING, Trigger.INTERVAL_DROPPED): State.DIVERGED,
-    (State.TRAINING, Trigger.LINK_TOO_SLOW): State.SITTING_OUT,
-    (State.SITTING_OUT, Trigger.WAIT_OVER): State.JOINING,
-    (State.SITTING_OUT, Trigger.INTERVAL_DROPPED): State.SITTING_OUT,  # at a stop, or at the end
-    (State.DIVERGED, Trigger.INTERVAL_DROPPED): State.DIVERGED,
-    (State.DIVERGED, Trigger.OPTIMIZERS_RESET): State.TRAINING,
+    (MemberState.READING, MemberTrigger.OWN_FRAMES_READ): MemberState.RESUMING,
+    (MemberState.RESUMING, MemberTrigger.PUBLISHED): MemberState.JOINING,
+    (MemberState.JOINING, MemberTrigger.WAIT_OVER): MemberState.TRAINING,
+    (
+        MemberState.JOINING,
+        MemberTrigger.INTERVAL_DROPPED,
+    ): MemberState.DIVERGED,  # a stop has cut the wait short
+    (MemberState.TRAINING, MemberTrigger.LEFT_BEHIND): MemberState.JOINING,
+    (MemberState.TRAINING, MemberTrigger.INTERVAL_DROPPED): MemberState.DIVERGED,
+    (MemberState.TRAINING, MemberTrigger.LINK_TOO_SLOW): MemberState.SITTING_OUT,
+    (MemberState.SITTING_OUT, MemberTrigger.WAIT_OVER): MemberState.JOINING,
+    (
+        MemberState.SITTING_OUT,
+        MemberTrigger.INTERVAL_DROPPED,
+    ): MemberState.SITTING_OUT,  # at a stop, or at the end
+    (MemberState.DIVERGED, MemberTrigger.INTERVAL_DROPPED): MemberState.DIVERGED,
+    (MemberState.DIVERGED, MemberTrigger.OPTIMIZERS_RESET): MemberState.TRAINING,
 }

@@ -8,19 +8,19 @@ from dataclasses import replace
 
 from torch import Tensor
 
+from p2pcodistill.federated.global_model.aggregation_weights import capped, highest_exponent, with_importance
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
-from p2pcodistill.federated.global_model.guards.intervals import Judgement, PseudoGradient
+from p2pcodistill.federated.global_model.contribution import Contribution, ContributionMetadata
+from p2pcodistill.federated.global_model.guards.intervals import IntervalDecision, PseudoGradient
 from p2pcodistill.federated.global_model.history import MAX_BRANCHES, Branch
-from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.shares import capped, highest_exponent, with_importance
-from p2pcodistill.federated.global_model.steps import OuterSteps, Peers, StepPlan
-from p2pcodistill.federated.global_model.work import interval_sizes
+from p2pcodistill.federated.global_model.owners import VectorShards
+from p2pcodistill.federated.global_model.steps import OuterSteps, PeerContributions, StepPlan
+from p2pcodistill.federated.global_model.training_stats import interval_sizes
 
 IMPORTANCE_INTERVALS = 3
 
 
-def has_fixed_rate(metadata: Metadata) -> bool:
+def has_fixed_rate(metadata: ContributionMetadata) -> bool:
     """Whether a contribution has begun before 0.5.0. Its run keeps the default outer rate of that time."""
     return metadata.num_exchanges > 0 and not metadata.history.scales_rate
 
@@ -28,7 +28,7 @@ def has_fixed_rate(metadata: Metadata) -> bool:
 class Stepper:
     """Within one launch of a site."""
 
-    def __init__(self, config: GlobalModelConfig, owners: Owners, steps: OuterSteps) -> None:
+    def __init__(self, config: GlobalModelConfig, owners: VectorShards, steps: OuterSteps) -> None:
         self._config = config
         self._owners = owners
         self._steps = steps
@@ -38,7 +38,11 @@ class Stepper:
         """Whether the site's contribution before the last rollback `has_fixed_rate`."""
 
     def step(
-        self, own: Contribution, gradient: PseudoGradient, judgement: Judgement, peers: Peers
+        self,
+        own: Contribution,
+        gradient: PseudoGradient,
+        judgement: IntervalDecision,
+        peers: PeerContributions,
     ) -> Contribution:
         """The site's `own` contribution after the outer step."""
         share, num_members = self._share(own, peers.present)
@@ -74,13 +78,13 @@ class Stepper:
         total = sum(counted.values())
         return counted["0"] / total, total**2 / sum(size**2 for size in counted.values())
 
-    def _branched(self, metadata: Metadata, name: str) -> Metadata:
+    def _branched(self, metadata: ContributionMetadata, name: str) -> ContributionMetadata:
         """`metadata` with the `Branch` of this launch, whose first step has this `name`."""
         self._has_branched = True
         branches = (*metadata.history.branches, Branch(name, metadata.num_exchanges))[-MAX_BRANCHES:]
         return metadata.with_history(line=metadata.history.line or name, branches=branches)
 
-    def wants_importance(self, own: Metadata) -> bool:
+    def wants_importance(self, own: ContributionMetadata) -> bool:
         """Whether the next exchange tells the others this site's importance anew. It changes slowly, and costs bytes."""
         num_turns = self._owners.num_turns
         num_intervals = own.num_exchanges // num_turns

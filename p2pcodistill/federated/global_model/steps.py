@@ -1,4 +1,4 @@
-"""What a `Member` needs of its outer steps: to make, publish and apply them. `dense` and `sparse` implement this."""
+"""What a `LocalMember` needs of its outer steps: to make, publish and apply them. `dense` and `sparse` implement this."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from p2pcodistill.federated.global_model.absence import Partitions
-from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
+from p2pcodistill.federated.global_model.contribution import Contribution, ContributionMetadata
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum
 from p2pcodistill.federated.global_model.correction import Correction
-from p2pcodistill.federated.global_model.guards.intervals import Judgement, PseudoGradient
-from p2pcodistill.federated.global_model.resuming import Saved
-from p2pcodistill.federated.global_model.vectors import Amounts, Joined
+from p2pcodistill.federated.global_model.guards.intervals import IntervalDecision, PseudoGradient
+from p2pcodistill.federated.global_model.partitions import PartitionTracker
+from p2pcodistill.federated.global_model.resuming import SavedContribution
+from p2pcodistill.federated.global_model.vectors import ConcatenatedVector, WeightDeltas
 
 
-class Peers(NamedTuple):
+class PeerContributions(NamedTuple):
     """The other members' contributions that are `counted`. The site shares its step with those that are `present`. Those
     that are `gone` are sound, but their members do not train."""
 
@@ -31,8 +31,8 @@ class StepPlan(NamedTuple):
     """What an outer step is made of. The site has this `share` of the tokens, and `rate_scale` multiplies the outer rate."""
 
     gradient: PseudoGradient
-    judgement: Judgement
-    peers: Peers
+    judgement: IntervalDecision
+    peers: PeerContributions
     share: float
     rate_scale: float
 
@@ -42,7 +42,7 @@ class OuterSteps(ABC):
 
     known: ContributionSum
     correction: Correction
-    partitions: Partitions
+    partitions: PartitionTracker
 
     @abstractmethod
     def room(self, own: Contribution, turns: Collection[int]) -> float:
@@ -61,7 +61,7 @@ class OuterSteps(ABC):
         self,
         own: Contribution,
         number: int,
-        readers: Collection[Metadata | None],
+        readers: Collection[ContributionMetadata | None],
         *,
         is_exact: bool,
         fits_links: bool,
@@ -69,7 +69,7 @@ class OuterSteps(ABC):
         """Send `own` as the version with this `number`. `readers` has what each other member has told, if anything."""
 
     @abstractmethod
-    def take_encoded(self, number: int, adopt: Callable[[Amounts], None]) -> bool:
+    def take_encoded(self, number: int, adopt: Callable[[WeightDeltas], None]) -> bool:
         """If the version with this `number` is the last one encoded, `adopt` what it decodes to. Returns whether it is."""
 
     @abstractmethod
@@ -81,11 +81,11 @@ class OuterSteps(ABC):
         """
 
     @abstractmethod
-    def outer_state(self) -> tuple[Tensor | Joined, float] | None:
-        """For a training checkpoint; see `Saved`."""
+    def outer_state(self) -> tuple[Tensor | ConcatenatedVector, float] | None:
+        """For a training checkpoint; see `SavedContribution`."""
 
     @abstractmethod
-    def resume(self, saved: Saved, own: Contribution, num_lost: int) -> None:
+    def resume(self, saved: SavedContribution, own: Contribution, num_lost: int) -> None:
         """Go on from the `saved` outer state, after which the site's `own` contribution has had `num_lost` intervals."""
 
     @abstractmethod

@@ -21,29 +21,31 @@ import torch
 from torch import Tensor
 from torch.profiler import record_function
 
-from p2pcodistill.core.checkpoint.fragments import turns_between
+from p2pcodistill.core.checkpoint.fragments import sync_slots_between
 from p2pcodistill.core.distributed.stopping import StopVote
-from p2pcodistill.core.observer.timeline import Cause
-from p2pcodistill.federated.global_model.background import Background
-from p2pcodistill.federated.global_model.checkpoints.keeper import Keeper
-from p2pcodistill.federated.global_model.checkpoints.store import Manifest
-from p2pcodistill.federated.global_model.coordinator import Coordinator, Orders
+from p2pcodistill.core.observer.timeline import WeightChangeCause
+from p2pcodistill.federated.global_model.background import BackgroundWorker
+from p2pcodistill.federated.global_model.checkpoints.store import CheckpointManifest
+from p2pcodistill.federated.global_model.checkpoints.writer import CheckpointWriter
+from p2pcodistill.federated.global_model.coordinator import Coordinator, SyncInstructions
 from p2pcodistill.federated.global_model.mismatches import DIRECTION_STEPS, read_direction
 from p2pcodistill.federated.global_model.training.frozen_teacher import FrozenTeacher
-from p2pcodistill.federated.global_model.training.local_training import SitePlan
-from p2pcodistill.federated.global_model.training.optimizer_state import forget_moments
+from p2pcodistill.federated.global_model.training.local_training import LocalTrainingPlan
+from p2pcodistill.federated.global_model.training.optimizer_state import reset_moments
 from p2pcodistill.federated.global_model.training.replica import Replica
-from p2pcodistill.federated.global_model.work import Interval
+from p2pcodistill.federated.global_model.training_stats import IntervalStats
 
 
 class Syncer:
     """Keeps the weights of a `replica` in step with the global model. All ranks make the same calls."""
 
-    def __init__(self, replica: Replica, plan: SitePlan, teacher: FrozenTeacher, stop_vote: StopVote) -> None:
+    def __init__(
+        self, replica: Replica, plan: LocalTrainingPlan, teacher: FrozenTeacher, stop_vote: StopVote
+    ) -> None:
         self._replica, self._plan, self._teacher, self._stop_vote = replica, plan, teacher, stop_vote
-        self.orders = Orders(is_held=True)
+        self.orders = SyncInstructions(is_held=True)
         self.coordinator: Coordinator | None = None
-        self._background: Background | None = None
+        self._background: BackgroundWorker | None = None
         self.logit_shift: Tensor | None = None
         """What turns the logits for all members' class frequencies into those for the site's."""
         self.has_begun = False
@@ -55,14 +57,14 @@ class Syncer:
         """The turns that wait for their exchange."""
         self._has_rest = False
         """Whether the last exchange has left out fragments that have unsynced updates."""
-        self._interval = Interval()
+        self._interval = IntervalStats()
         self._num_left: int | None = None
         """The steps that remain, if the site has declared their number."""
         self._num_unsynced = [0] * replica.owners.num_turns
         """The steps of each turn that no other member knows."""
 
     def connect(
-        self, correction_N: Tensor, background: Background | None, coordinator: Coordinator | None
+        self, correction_N: Tensor, background: BackgroundWorker | None, coordinator: Coordinator | None
     ) -> None:
         """Once, before the first `sync`. Only rank 0 has a `coordinator`."""
         self._correction_N, self._background, self.coordinator = correction_N, background, coordinator
@@ -137,7 +139,7 @@ class Syncer:
             return frozenset()
         num_turns = self._replica.owners.num_turns
         interval_steps = self.orders.interval_steps
-        return turns_between(
+        return sync_slots_between(
             (step - 1) * num_turns // interval_steps, step * num_turns // interval_steps, num_turns
         )
 
@@ -178,7 +180,7 @@ class Syncer:
         self._replica.weights.barrier()  # until then, rank 0 may need the owners' devices for the outer step
 
     @property
-    def unsynced(self) -> Interval | None:
+    def unsynced(self) -> IntervalStats | None:
         """The updates since the last exchange, if the weights have learnt anything that the site has not contributed."""
         return self._interval if self.has_begun and (self._interval.num_steps > 0 or self._has_rest) else None
 
@@ -229,15 +231,15 @@ class Syncer:
             if coordinator is not None and not coordinator.member.has_diverged:
                 coordinator.correction.subtract_global_model(excess)
 
-    def _end_interval(self, turns: frozenset[int]) -> Interval:
-        interval, self._interval = self._interval, Interval()
+    def _end_interval(self, turns: frozenset[int]) -> IntervalStats:
+        interval, self._interval = self._interval, IntervalStats()
         self._due = frozenset()
         self._has_rest = turns != self._replica.owners.all_turns
         self._num_unsynced = [0 if turn in turns else each for turn, each in enumerate(self._num_unsynced)]
         return interval
 
     def _needs(
-        self, interval: Interval, turns: frozenset[int], *, is_collective: bool
+        self, interval: IntervalStats, turns: frozenset[int], *, is_collective: bool
     ) -> tuple[bool, frozenset[int]]:
         """Once the member is free: whether it wants the importance, and which of these `turns` have an excess."""
         wants_importance, excess = False, list[int]()
@@ -287,13 +289,13 @@ class Syncer:
         self._teacher.share = orders.teaching_share
         self._due |= orders.due
         if orders.drops_interval:
-            self._interval = Interval()
+            self._interval = IntervalStats()
             self._due = frozenset()
             self._has_rest = False
         if orders.replaces:
             if coordinator is not None:
                 coordinator.fill_weights()
-            with replica.observer.writing(Cause.REPLACEMENT), replica.constants.writing():
+            with replica.observer.writing(WeightChangeCause.REPLACEMENT), replica.constants.writing():
                 weights.write(self._filled_weights())
             replica.observer.restart_count(
                 coordinator.num_restored_updates if coordinator and orders.restores else 0
@@ -301,13 +303,13 @@ class Syncer:
             if not self.has_begun:
                 self.has_begun = True
                 self.first_checksum = replica.checksum()
-                self._interval = Interval()
+                self._interval = IntervalStats()
                 self._has_rest = False
                 if coordinator is not None:
                     self._tell_of_lost_local(orders.step, coordinator.member.origin.checkpoint)
                 replica.state.own = None
             if orders.restores is not None:
-                self._interval, self._has_rest = Interval(*orders.restores), True
+                self._interval, self._has_rest = IntervalStats(*orders.restores), True
         if orders.replaces or orders.drops_interval:
             self._num_unsynced = [0 if orders.restores is None else orders.restores[0]] * len(
                 self._num_unsynced
@@ -350,7 +352,7 @@ class Syncer:
 
     def _decide(
         self, coordinator: Coordinator, *, waits: bool, is_last: bool
-    ) -> tuple[Orders, Callable[[], None] | None]:
+    ) -> tuple[SyncInstructions, Callable[[], None] | None]:
         """The orders, and what the background is to do once they have been carried out."""
         before, member, observer = self.orders, coordinator.member, self._replica.observer
         if not (waits or self._stop_vote.is_carried) and coordinator.is_busy():
@@ -359,7 +361,7 @@ class Syncer:
             if self._is_ready(self._due):
                 self._background.is_wanted.set()
             lasting = before.is_held, before.step, before.teaching_share, before.progress
-            return Orders(*lasting, before.omits_shift, before.interval_steps, is_busy=True), None
+            return SyncInstructions(*lasting, before.omits_shift, before.interval_steps, is_busy=True), None
         coordinator.collect()
         job = coordinator.listen(in_background=self._background is not None and self.has_begun)
         if not self.has_begun:
@@ -367,7 +369,7 @@ class Syncer:
         member.stop_requested = self._stop_vote.is_carried
         coordinator.pace.has_stalled = self.has_stalled
         orders = coordinator.decide(
-            self._interval if self.has_begun else Interval(),
+            self._interval if self.has_begun else IntervalStats(),
             may_correct=not self.has_published_last,
             due=self._due,
             rolled_back=observer.rollbacks(waits=False),
@@ -391,7 +393,7 @@ class Syncer:
         orders.is_busy = job is not None and not (self._is_ready(orders.due) or self._stop_vote.is_carried)
         return orders, job if orders.is_busy else None
 
-    def _tell_of_lost_local(self, step: int, checkpoint: Manifest | None) -> None:
+    def _tell_of_lost_local(self, step: int, checkpoint: CheckpointManifest | None) -> None:
         """On rank 0, when training begins after `step` updates of the site, or from a `checkpoint` that holds some."""
         replica = self._replica
         is_late = step > 0 or (checkpoint is not None and bool(checkpoint.members))
@@ -409,7 +411,7 @@ class Syncer:
         """On every rank, after a dropped interval: reset the optimizers, and restore the buffers of the last sound one.
         Counters go on."""
         if self._plan.optimizers is not None:
-            forget_moments(self._plan.optimizers)
+            reset_moments(self._plan.optimizers)
         coordinator = self.coordinator
         sound = self._replica.state.start.buffers | (
             {} if coordinator is None else {**coordinator.member.own.buffers}
@@ -439,7 +441,7 @@ class Syncer:
         self._due = frozenset()
         self.orders.is_held = True
 
-    def keeper(self, *, for_loss: bool = False) -> Keeper | None:
+    def keeper(self, *, for_loss: bool = False) -> CheckpointWriter | None:
         """On rank 0, once the member is free: what writes checkpoints; `for_loss`, only if there is time for one."""
         if (
             self.coordinator is None

@@ -10,11 +10,14 @@ from collections.abc import Collection, Mapping
 
 from p2pcodistill.core.checks.run_length import FAR_OFF
 from p2pcodistill.core.config.codistillation import MIN_INTERVAL_STEPS, USUAL_MIN_EXCHANGES
-from p2pcodistill.federated.global_model.contribution import Metadata
+from p2pcodistill.federated.global_model.contribution import ContributionMetadata
 
 
 def common_interval(
-    own: Metadata, others: Collection[Metadata], interval_steps: int, min_exchanges: int
+    own: ContributionMetadata,
+    others: Collection[ContributionMetadata],
+    interval_steps: int,
+    min_exchanges: int,
 ) -> int:
     """The steps between the exchanges of the member `own`, whose file has this `interval_steps`.
 
@@ -27,12 +30,12 @@ def common_interval(
     return min(interval_steps, max(MIN_INTERVAL_STEPS, -(-own.num_steps // min_exchanges)))
 
 
-def _training(members: Collection[Metadata]) -> list[Metadata]:
+def _training(members: Collection[ContributionMetadata]) -> list[ContributionMetadata]:
     """Without those that only come for the end."""
     return [each for each in members if each.step or not each.is_final]
 
 
-def rare_exchanges_warning(own: Metadata, others: Collection[Metadata]) -> str | None:
+def rare_exchanges_warning(own: ContributionMetadata, others: Collection[ContributionMetadata]) -> str | None:
     """For a member that has not agreed to a shorter interval: the warning that is due if it would get one, and the members
     do not exchange equally often as it is."""
     counts = [each.num_steps / each.interval_steps for each in (own, *_training(others))]
@@ -46,7 +49,7 @@ def rare_exchanges_warning(own: Metadata, others: Collection[Metadata]) -> str |
     )
 
 
-def why_weight_is_needed(others: Mapping[str, Metadata]) -> str | None:
+def why_weight_is_needed(others: Mapping[str, ContributionMetadata]) -> str | None:
     """Why a member that was given no weight cannot count like each of the `others`; None unless one of them has one."""
     for name, told in sorted(others.items()):
         if told.weight != 1:
@@ -69,7 +72,7 @@ def wrong_length_warning(step: int, planned_steps: int) -> str | None:
     )
 
 
-def unplanned_warning(metadata_of: Mapping[str, Metadata]) -> str | None:
+def unplanned_warning(metadata_of: Mapping[str, ContributionMetadata]) -> str | None:
     """The warning that is due once a member has finished an interval or more before another, unless all told their steps."""
     trained = {name: each for name, each in sorted(metadata_of.items()) if each.step}
     untold = [name for name, each in trained.items() if not (each.num_steps or each.work.budget_tokens)]

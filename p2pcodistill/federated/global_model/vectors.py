@@ -69,7 +69,7 @@ def _new_pages(num_bytes: int) -> mmap.mmap:
     return mmap.mmap(-1, num_bytes, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
 
 
-def empty_halves(size: int) -> Tensor:
+def empty_float16(size: int) -> Tensor:
     """An unfilled vector of float16. A long one takes memory to which nothing refers any more, if there is some of its size:
     new pages cost several times as much as filling them."""
     if 2 * size < _MAPPED_BYTES and not is_large(size):
@@ -91,13 +91,13 @@ def trim_heap() -> None:
         ctypes.CDLL(None).malloc_trim(0)
 
 
-def rms(values_N: Tensor | Joined | StoredVector) -> float:
+def rms(values_N: Tensor | ConcatenatedVector | StoredVector) -> float:
     """The root mean square; 0 of nothing."""
     parts = (values_N[piece].float() for piece in pieces(len(values_N)))
     return math.sqrt(sum(float(part_P.dot(part_P)) for part_P in parts) / max(1, len(values_N)))
 
 
-class Joined:
+class ConcatenatedVector:
     """A vector that never changes. It consists of flat `parts`, which may be the tensors of a decoder, and which its
     versions share."""
 
@@ -128,40 +128,40 @@ class Joined:
             cuts[0] = cuts[0][start - starts[first] :]
         return [cut for cut in cuts if len(cut)]
 
-    def within(self, place: slice) -> Joined:
+    def within(self, place: slice) -> ConcatenatedVector:
         """The numbers at this `place`, in the same memory."""
-        return Joined(*self.cuts(place.start, place.stop))
+        return ConcatenatedVector(*self.cuts(place.start, place.stop))
 
     def replaced(self, place: slice, *values: Tensor) -> Self:
         """A vector with these `values` at this `place`, which shares the other numbers."""
         return type(self)(*self.cuts(0, place.start), *values, *self.cuts(place.stop, len(self)))
 
-    def is_same_memory(self, other: Joined) -> bool:
+    def is_same_memory(self, other: ConcatenatedVector) -> bool:
         """Whether both have the same parts."""
         own, theirs = ([(part.data_ptr(), len(part)) for part in each._parts] for each in (self, other))
         return own == theirs
 
-    def equals(self, other: Joined) -> bool:
+    def equals(self, other: ConcatenatedVector) -> bool:
         """Whether all numbers are the same."""
         places = itertools.starmap(slice, itertools.pairwise(sorted({*self._starts, *other._starts})))
         return self.is_same_memory(other) or all(torch.equal(self[place], other[place]) for place in places)
 
 
 @remote
-class Amounts(Joined):
+class WeightDeltas(ConcatenatedVector):
     """What a member adds to each weight, in float16."""
 
     def copy_parts(self) -> None:
         """Move to memory of its own, before the parts change."""
-        joined_N = empty_halves(len(self))
+        joined_N = empty_float16(len(self))
         self._set((torch.cat(self._parts, out=joined_N) if self._parts else joined_N,))
 
-    def set_aside(self, folder: Path | None) -> Amounts:
+    def set_aside(self, folder: Path | None) -> WeightDeltas:
         """The same numbers, which will hardly be read. They are in `folder`, if there is one that has room."""
         with contextlib.suppress(OSError):
             if folder is not None and len(self):
-                return Amounts(StoredVector(self._parts, folder).mapped())
-        return Amounts(*self._parts)
+                return WeightDeltas(StoredVector(self._parts, folder).mapped())
+        return WeightDeltas(*self._parts)
 
     @property
     def flat_N(self) -> Tensor:
@@ -236,7 +236,7 @@ def as_tensor(values_N: Tensor | StoredVector) -> Tensor:
     return values_N if isinstance(values_N, Tensor) else values_N.mapped()
 
 
-def set_aside(values_N: Tensor, folder: Path | None) -> Tensor:
+def offload_to_disk(values_N: Tensor, folder: Path | None) -> Tensor:
     """The same numbers, which will hardly be read. They move to `folder`, if there is one that has room."""
     with contextlib.suppress(OSError):
         if folder is not None and len(values_N):

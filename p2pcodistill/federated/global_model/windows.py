@@ -1,8 +1,8 @@
 """The way of a rank's vectors through its device.
 
 The vectors stay on the host. All arithmetic on them is a function of one *window*: it loads that place of some vectors,
-computes with tensors alone, and stores or fetches the result. A `Lane` calls it for one window after the other, on the side
-stream of the GPU, or on the host in windows that fit the processor's cache. P counts the numbers of a window.
+computes with tensors alone, and stores or fetches the result. A `CopyStream` calls it for one window after the other, on
+the side stream of the GPU, or on the host in windows that fit the processor's cache. P counts the numbers of a window.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.slabs import HOST
-from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.core.diagnostics import warn
 from p2pcodistill.federated.global_model import vectors
-from p2pcodistill.federated.global_model.vectors import Joined, StoredVector
+from p2pcodistill.federated.global_model.vectors import ConcatenatedVector, StoredVector
 
-type Vector = Tensor | Joined | StoredVector
+type Vector = Tensor | ConcatenatedVector | StoredVector
 
 WORK_BYTES = 48
 """The most that the work on a window takes for each number, unless it stacks the members."""
 _STREAMED_NUMBERS = 1 << 22
 
 
-class Window:
+class VectorWindow:
     """This `place` of all vectors, on a `device`."""
 
     def __init__(self, place: slice, device: torch.device = HOST) -> None:
@@ -53,7 +53,7 @@ class Window:
         """A new tensor with them, in float32."""
         return self.load(vector_N).to(torch.float32, copy=True)
 
-    def store(self, vector_N: Tensor | Joined, values_P: Tensor, start: int = 0) -> None:
+    def store(self, vector_N: Tensor | ConcatenatedVector, values_P: Tensor, start: int = 0) -> None:
         """Write into a vector that begins at `start`, once the work is done. So a window that fails has changed nothing."""
         parts = _parts(vector_N, slice(self.place.start - start, self.place.stop - start))
         self._stores.append((parts, values_P.to(parts[0].dtype) if self._is_queued else values_P))
@@ -62,7 +62,7 @@ class Window:
         """A result on the host, which has its values once all windows are done."""
         return values.to(HOST, non_blocking=self._is_queued)
 
-    def do[T](self, work: Callable[[Window], T]) -> T:
+    def do[T](self, work: Callable[[VectorWindow], T]) -> T:
         """The result of `work`, after its stores."""
         result = work(self)
         for parts, values_P in self._stores:
@@ -72,12 +72,12 @@ class Window:
         return result
 
 
-def _parts(vector_N: Tensor | Joined, place: slice) -> list[Tensor]:
+def _parts(vector_N: Tensor | ConcatenatedVector, place: slice) -> list[Tensor]:
     return [vector_N[place]] if isinstance(vector_N, Tensor) else vector_N.cuts(place.start, place.stop)
 
 
-def over[T](
-    lane: Lane, places: Iterable[slice], work: Callable[[Window], T], work_bytes: int = WORK_BYTES
+def map_windows[T](
+    lane: CopyStream, places: Iterable[slice], work: Callable[[VectorWindow], T], work_bytes: int = WORK_BYTES
 ) -> list[T]:
     """The results of `work` on the windows of these `places`, in their order. Several may be worked on at a time."""
 
@@ -85,38 +85,44 @@ def over[T](
         return ((each.stop - each.start, each) for place in places for each in vectors.pieces(place, size))
 
     def do(place: slice, device: torch.device | None) -> T:
-        return Window(place, device or HOST).do(work)
+        return VectorWindow(place, device or HOST).do(work)
 
     return lane.map(do, cut, vectors.PIECE, work_bytes)
 
 
-def fetched(lane: Lane, places: Iterable[slice], work: Callable[[Window], Tensor]) -> list[Tensor]:
+def map_windows_to_host(
+    lane: CopyStream, places: Iterable[slice], work: Callable[[VectorWindow], Tensor]
+) -> list[Tensor]:
     """The same for a result that goes to the host."""
-    return over(lane, places, functools.partial(_fetched, work))
+    return map_windows(lane, places, functools.partial(_fetched, work))
 
 
-def _fetched(work: Callable[[Window], Tensor], window: Window) -> Tensor:
+def _fetched(work: Callable[[VectorWindow], Tensor], window: VectorWindow) -> Tensor:
     return window.fetch(work(window))
 
 
-def total(lane: Lane, places: Iterable[slice], work: Callable[[Window], Tensor]) -> float:
+def sum_windows(lane: CopyStream, places: Iterable[slice], work: Callable[[VectorWindow], Tensor]) -> float:
     """The sum of all numbers that `work` gives."""
-    return sum(map(float, fetched(lane, places, lambda window: work(window).sum())))
+    return sum(map(float, map_windows_to_host(lane, places, lambda window: work(window).sum())))
 
 
-def streamed(lane: Lane, place: slice, work: Callable[[Window], Tensor]) -> Iterator[Tensor]:
+def stream_windows(
+    lane: CopyStream, place: slice, work: Callable[[VectorWindow], Tensor]
+) -> Iterator[Tensor]:
     """The vector that `work` gives at this `place`, of which the host only holds a few windows at a time."""
     for piece in vectors.pieces(place, None if lane.gpu is None else _STREAMED_NUMBERS):
-        yield from fetched(lane, [piece], work)
+        yield from map_windows_to_host(lane, [piece], work)
 
 
-def whole[T](lane: Lane, places: Iterable[tuple[str, slice]], work: Callable[[Window], T]) -> list[T]:
+def map_parameters[T](
+    lane: CopyStream, places: Iterable[tuple[str, slice]], work: Callable[[VectorWindow], T]
+) -> list[T]:
     """Like `over`, with one window for each of the `places`, which belong to the parameters with these names. A host is
     slow at large matrices, so they take any room that the GPU can make."""
 
     def do(name: str, place: slice) -> T:
         try:
-            return Window(place, lane.gpu or HOST).do(work)
+            return VectorWindow(place, lane.gpu or HOST).do(work)
         except torch.OutOfMemoryError:
             if lane.gpu is None:
                 raise
@@ -125,7 +131,7 @@ def whole[T](lane: Lane, places: Iterable[tuple[str, slice]], work: Callable[[Wi
             "batch would make room for five float32 copies of that matrix",
             topic="outer step",
         )
-        return Window(place).do(work)
+        return VectorWindow(place).do(work)
 
     with lane.entered():
         return [do(*each) for each in places]

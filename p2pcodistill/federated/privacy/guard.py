@@ -13,7 +13,7 @@ from p2pcodistill.core.strategies.base import Context, Evaluate, Strategy
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.collaboration import GlobalModel
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.history import Roster
+from p2pcodistill.federated.global_model.history import ModelMembers
 from p2pcodistill.federated.global_model.training.local_training import LocalTraining
 from p2pcodistill.federated.privacy.config import NO_LOCAL_TENSORS, PrivacyPlan, without_private_paths
 
@@ -27,7 +27,11 @@ class GuardedGlobalModel(GlobalModel):
     _tells_first_updates = False
 
     def __init__(
-        self, config: GlobalModelConfig, roster: Roster, plan: PrivacyPlan, num_charged: Callable[[], int]
+        self,
+        config: GlobalModelConfig,
+        roster: ModelMembers,
+        plan: PrivacyPlan,
+        num_charged: Callable[[], int],
     ) -> None:
         local = LocalTraining(num_steps=plan.num_steps)
         super().__init__(without_private_paths(config, plan.num_units), roster, local)

@@ -29,7 +29,7 @@ _COMMAND = "`p2pcodistill privacy` with the site's file"
 _KEYS = {"batch_size": "training.batch_size", "num_steps": "training.num_steps"}
 
 
-class Header(StrictModel):
+class LedgerHeader(StrictModel):
     """The first line of a ledger."""
 
     version: Literal[1] = 1
@@ -43,7 +43,7 @@ class Balance:
     """What the ledger of the `run` held when it was read."""
 
     run: str
-    header: Header
+    header: LedgerHeader
     num_charged: int
 
     @property
@@ -129,12 +129,12 @@ def write_ledger(spec: PrivacySpec, noise_multiplier: float) -> Balance:
     sync(path.parent.parent)
     with _locked(path):
         if not path.exists() or not read_ledger(path).num_charged:
-            header = Header(plan=spec.plan, noise_multiplier=noise_multiplier)
+            header = LedgerHeader(plan=spec.plan, noise_multiplier=noise_multiplier)
             write_durably(path, header.model_dump_json().encode() + b"\n")
         return require_ledger(spec)
 
 
-def charge(path: Path, header: Header) -> Balance:
+def charge(path: Path, header: LedgerHeader) -> Balance:
     """Charge one step of the plan in `header`, durably. Raises ConfigError if none is left, or if the ledger has changed."""
     with _locked(path), _opened(path, "r+b") as file:
         before = _read(file, path)
@@ -176,7 +176,7 @@ def _opened(path: Path, mode: Literal["rb", "r+b"]) -> BinaryIO:
 def _read(file: BinaryIO, path: Path) -> Balance:
     line = file.readline(_MAX_HEADER_BYTES)
     try:
-        header = Header.model_validate_json(line if line.endswith(b"\n") else b"")
+        header = LedgerHeader.model_validate_json(line if line.endswith(b"\n") else b"")
     except ValidationError:
         raise ConfigError(
             f"the privacy ledger {path} is corrupted, or from a newer release: count its run's whole epsilon as spent, "

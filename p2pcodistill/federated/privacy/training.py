@@ -23,7 +23,7 @@ from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checks.opacus import refuse_opacus
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.history import Roster
+from p2pcodistill.federated.global_model.history import ModelMembers
 from p2pcodistill.federated.privacy.accounting import epsilon_of
 from p2pcodistill.federated.privacy.chance import Units, gaussian
 from p2pcodistill.federated.privacy.config import PrivacySpec
@@ -139,7 +139,7 @@ class PrivateTraining:
         optimizer: torch.optim.Optimizer | None,
         spec: PrivacySpec,
         config: GlobalModelConfig,
-        roster: Roster,
+        roster: ModelMembers,
     ) -> GuardedGlobalModel:
         """For `join`: check the ledger and the model, and return the site's strategy. Raises ConfigError."""
         plan = spec.plan

@@ -37,7 +37,7 @@ _LOSS_TOLERANCE = 1e-4
 
 
 @dataclass(frozen=True, slots=True)
-class Rows:
+class HeadExamples:
     """A site's rows, the same on all its ranks."""
 
     labels_N: Tensor
@@ -120,8 +120,8 @@ class Head:
 def fit_head(
     sums: Sums,
     layer: LastLayer,
-    rows: Rows,
-    validation: Rows | None = None,
+    rows: HeadExamples,
+    validation: HeadExamples | None = None,
     *,
     is_lasting: bool = True,
     balances_classes: bool = False,
@@ -174,7 +174,7 @@ class _HeadFit:
 
     _sums: Sums
     _layer: LastLayer
-    _rows: Rows
+    _rows: HeadExamples
     _is_lasting: bool
     _balances_classes: bool
     _pooling: str
@@ -196,7 +196,7 @@ class _HeadFit:
     def _has_several(self) -> bool:
         return self._rows.labels_N.ndim == 2
 
-    def run(self, validation: Rows | None) -> Steps[Head]:
+    def run(self, validation: HeadExamples | None) -> Steps[Head]:
         if (stored := (yield from self._stored_head())) is not None:
             return stored
         training = yield from self._read(self._rows)
@@ -209,7 +209,7 @@ class _HeadFit:
             except _MemberLeftError:  # before any total of features
                 self._generation += 1
 
-    def _read(self, rows: Rows) -> Steps[_Read]:
+    def _read(self, rows: HeadExamples) -> Steps[_Read]:
         num_rows = len(rows.labels_N)
         order_N = torch.arange(num_rows, device="cpu") if rows.order_N is None else rows.order_N
         own_N = order_N[self._sums.ranks.rank :: self._sums.ranks.world_size]

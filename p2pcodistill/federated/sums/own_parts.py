@@ -15,8 +15,8 @@ from p2pcodistill.federated.sums.events import SumAwaited
 from p2pcodistill.federated.sums.records import (
     MAX_NUMBER,
     Entry,
+    MaskedPart,
     MaskKey,
-    Part,
     Proposal,
     Record,
     SumId,
@@ -55,7 +55,7 @@ class OwnParts:
 
     name: str
     run: str
-    sign: Callable[[SumId, Entry | Part], Record]
+    sign: Callable[[SumId, Entry | MaskedPart], Record]
     rules: Rules
     store: SumStore
     bodies: BodyTransfers
@@ -245,7 +245,7 @@ class OwnParts:
         if own.published != proposal:
             self.store[sum_id] = tally.own = replace(own, published=proposal)
         pieces = masks.mask(pieces_of(own.numbers), own.secret, self.name, self.run, sum_id, proposal)
-        tally.add(self.sign(sum_id, Part(proposal, self.bodies.put(pieces))))
+        tally.add(self.sign(sum_id, MaskedPart(proposal, self.bodies.put(pieces))))
         return True
 
     def _total(

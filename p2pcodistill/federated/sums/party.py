@@ -28,8 +28,8 @@ from p2pcodistill.federated.sums.own_parts import LONG_WAIT_S, QUIET_S, OwnParts
 from p2pcodistill.federated.sums.records import (
     Body,
     Entry,
+    MaskedPart,
     MaskKey,
-    Part,
     Record,
     SumId,
     Total,
@@ -267,9 +267,9 @@ class Party:
                 return
             self._require_room(record)
             self._open[sum_id] = tally
-            if isinstance(says, Part):
+            if isinstance(says, MaskedPart):
                 tally.since_s = now_s
-            replaced = tally.parts.get(signer) if isinstance(says, Part) else None
+            replaced = tally.parts.get(signer) if isinstance(says, MaskedPart) else None
             tally.add(record)
             self._given_up.discard(signer)
             if replaced is not None:
@@ -307,7 +307,7 @@ class Party:
     def _refuse(self, peer: str, error: RefusedError) -> None:
         self._actions += [Refused(peer, error.reason, str(error)), Blame(peer, error.reason)]
 
-    def _sign(self, sum_id: SumId, says: Entry | Part | Total) -> Record:
+    def _sign(self, sum_id: SumId, says: Entry | MaskedPart | Total) -> Record:
         return sign_record(self._identity.sign, self._run, sum_id, self._name, says)
 
     def _tell(self, peers: Iterable[str], records: list[Record]) -> None:
@@ -356,7 +356,7 @@ class Party:
         if last_part not in (None, tally.parts.get(self._name)):
             self._prune()
 
-    def _record(self, sum_id: SumId, tally: Tally, asked: SumAsked, part: Part) -> None:
+    def _record(self, sum_id: SumId, tally: Tally, asked: SumAsked, part: MaskedPart) -> None:
         """Put the site's `part` on record. Actions keep their order, so this is written before a peer hears of the part."""
         has_these_rows = tally.own is not None and tally.own.numbers == asked.data
         self._actions.append(

@@ -127,7 +127,7 @@ class Entry:
 
 
 @dataclass(frozen=True, slots=True)
-class Part:
+class MaskedPart:
     """A member's numbers, masked for a proposal."""
 
     proposal: Proposal
@@ -155,7 +155,7 @@ class Record:
 
     sum: SumId
     signer: str
-    says: Entry | Part | Total
+    says: Entry | MaskedPart | Total
     header: bytes
     signature: bytes
 
@@ -172,14 +172,14 @@ class Wanted(NamedTuple):
 
 
 def sign_record(
-    sign: Callable[[bytes], bytes], run: str, sum_id: SumId, signer: str, says: Entry | Part | Total
+    sign: Callable[[bytes], bytes], run: str, sum_id: SumId, signer: str, says: Entry | MaskedPart | Total
 ) -> Record:
     """The record that `signer` makes in `run`, where `sign` signs with its identity."""
     fields: tuple[object, ...]
     match says:
         case Entry(mask_key, form, min_members, is_private):
             kind, fields = 0, (mask_key.serial, mask_key.key, form, min_members, is_private)
-        case Part(proposal, body):
+        case MaskedPart(proposal, body):
             kind, fields = 1, (proposal.round, proposal.mask_keys, body.num_bytes, body.hashes)
         case Total(rank, members, form, absent, private, body, roster):
             kind, fields = 2, (rank[0], members, rank[2], form, absent, private, body.num_bytes, body.hashes)
@@ -228,7 +228,7 @@ def read_record(header: object, signature: object) -> Record:
     raise MalformedError(_NO_FORM)
 
 
-def _read_fields(kind: object, signer: object, fields: list[Any]) -> Entry | Part | Total:
+def _read_fields(kind: object, signer: object, fields: list[Any]) -> Entry | MaskedPart | Total:
     match kind, *fields:
         case 0, serial, key, form, least, is_private:
             mask_key = _mask_key([signer, serial, key])
@@ -237,7 +237,7 @@ def _read_fields(kind: object, signer: object, fields: list[Any]) -> Entry | Par
             proposal = Proposal(_number(round_), tuple(map(_mask_key, mask_keys)))
             if signer not in _names(list(proposal.members)):
                 raise MalformedError("a part is for a set of members without its signer")
-            return Part(proposal, _body(num_bytes, hashes))
+            return MaskedPart(proposal, _body(num_bytes, hashes))
         case 2, round_, members, digest, form, absent, private, size, hashes, *more:
             names = _names(members)
             rank = _number(round_), -len(names), _raw(digest, _HASH_BYTES)

@@ -20,7 +20,7 @@ from p2pcodistill.federated.sums.events import (
     SumTaken,
     sum_in_words,
 )
-from p2pcodistill.report.outgoing import Item, Kind, Sender
+from p2pcodistill.report.outgoing import Item, Kind, SendingSite
 from p2pcodistill.report.part import ReportPart
 
 _MAX_LABEL_CELLS = 48
@@ -54,7 +54,7 @@ class SumsReport(ReportPart):
         """Those of an exact regression."""
         return [] if state.regression is None else estimate_lines(state.regression, max_lines)
 
-    def sent(self, event: Event, time_s: float, sender: Sender) -> Iterator[Item]:
+    def sent(self, event: Event, time_s: float, sender: SendingSite) -> Iterator[Item]:
         """The site's parts. Logs of 0.2.0 tell of a sum only when its total is taken."""
         if not isinstance(event, PartPublished | SumTaken):
             return

@@ -7,14 +7,14 @@ from pathlib import Path
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.config.roster import MemberStatus
 from p2pcodistill.core.config.site import run_folder_of
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip.codec import encode_message, lane_of
 from p2pcodistill.core.gossip.messages import ServiceMessage, ServicePiece
 from p2pcodistill.core.group.link_messages import RankMessage, ServiceAnswer, ServiceRequest
 from p2pcodistill.core.node.service import Service
-from p2pcodistill.core.node.site import Site
+from p2pcodistill.core.node.site import SiteRuntime
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import PeerConnected, PeerDisconnected, Refused
@@ -43,7 +43,7 @@ class SumService(Service[NodeConfig, SiteState]):
         rules = Rules.of(config.sums, config.global_model, config.training_members, config.roster.withdrawals)
         return cls(rules, FolderSumStore(RunPaths(run_folder_of(config, base_folder)).store / "sums"))
 
-    def attach(self, site: Site) -> None:
+    def attach(self, site: SiteRuntime) -> None:
         """Make the party."""
         super().attach(site)
         role = site.role
@@ -76,7 +76,9 @@ class SumService(Service[NodeConfig, SiteState]):
         if asked is not None:
             await self._run(lambda now_s: self.party.ask(asked, now_s))
 
-    async def hear_peer(self, peer: str, message: ServiceMessage | ServicePiece) -> list[gossip.Event]:
+    async def hear_peer(
+        self, peer: str, message: ServiceMessage | ServicePiece
+    ) -> list[gossip.ProtocolEvent]:
         """Take a message of a ready peer."""
         if not self.party.may_talk_to(peer):
             return [gossip.TransportRefused(peer, MalformedError.reason)]
@@ -93,18 +95,18 @@ class SumService(Service[NodeConfig, SiteState]):
             case PeerDisconnected(peer=peer):
                 await self._run(lambda _now_s: self.party.close(peer))
 
-    async def change_status(self, member: str, status: Status) -> None:
+    async def change_status(self, member: str, status: MemberStatus) -> None:
         """A member whose key is not listed yet is expected all the same."""
-        if status is not Status.KEYLESS:
-            await self._run(lambda _now_s: self.party.trust(member, status is Status.ACTIVE))
+        if status is not MemberStatus.KEYLESS:
+            await self._run(lambda _now_s: self.party.trust(member, status is MemberStatus.ACTIVE))
 
     async def tick(self) -> None:
         """Let time pass."""
         await self._run(self.party.tick)
 
-    async def _run(self, happen: Callable[[float], None]) -> list[gossip.Event]:
+    async def _run(self, happen: Callable[[float], None]) -> list[gossip.ProtocolEvent]:
         """Tell the party what has happened. Returns the events that gossip has to hear of."""
-        world, events = self.site.world, list[gossip.Event]()
+        world, events = self.site.world, list[gossip.ProtocolEvent]()
 
         def decide(now_s: float) -> list[Action]:
             happen(now_s)

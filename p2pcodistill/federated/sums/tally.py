@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 
 from p2pcodistill.federated.sums.asking import SumAsked
-from p2pcodistill.federated.sums.records import MAX_NUMBER, Body, Entry, Part, Proposal, Record, Total
+from p2pcodistill.federated.sums.records import MAX_NUMBER, Body, Entry, MaskedPart, Proposal, Record, Total
 from p2pcodistill.federated.sums.store import Own
 
 
@@ -16,7 +16,7 @@ class Tally:
 
     since_s: float
     entries: dict[str, Entry] = field(default_factory=dict)
-    parts: dict[str, Part] = field(default_factory=dict)
+    parts: dict[str, MaskedPart] = field(default_factory=dict)
     totals: dict[str, Total] = field(default_factory=dict)
     records: dict[tuple[type, str], Record] = field(default_factory=dict)
     """All of these as they were signed, by their kind and signer."""
@@ -40,7 +40,7 @@ class Tally:
         match record.says:
             case Entry(mask_key):
                 return signer not in self.entries or mask_key > self.entries[signer].mask_key
-            case Part(proposal):
+            case MaskedPart(proposal):
                 return signer not in self.parts or proposal.rank > self.parts[signer].proposal.rank
         return signer not in self.totals
 
@@ -50,14 +50,14 @@ class Tally:
         self.records[type(says), signer], self.holders[type(says), signer] = record, set()
         if isinstance(says, Entry):
             self.entries[signer] = says
-        elif isinstance(says, Part):
+        elif isinstance(says, MaskedPart):
             self.parts[signer] = says
         else:
             self.totals[signer] = says
 
     def drop(self, signer: str) -> None:
         """What `signer` has said no longer counts."""
-        for kind, said in ((Entry, self.entries), (Part, self.parts), (Total, self.totals)):
+        for kind, said in ((Entry, self.entries), (MaskedPart, self.parts), (Total, self.totals)):
             said.pop(signer, None)
             self.records.pop((kind, signer), None)
             self.holders.pop((kind, signer), None)

@@ -11,7 +11,7 @@ from p2pcodistill.assembly.simulation_events import SyntheticMeasured
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.cards.advice import Advice
 from p2pcodistill.cards.card import full_card
-from p2pcodistill.cards.overview import Member, metric_in_words
+from p2pcodistill.cards.overview import MemberOverview, metric_in_words
 from p2pcodistill.core.telemetry.node_events import ConfigReloaded, GroupStalled, Refused
 from p2pcodistill.core.telemetry.state.diagnosis import arriving_teachers, frame_ratio, waiting_share
 from p2pcodistill.core.telemetry.state.scores import LOSS
@@ -45,7 +45,7 @@ def gain_in_words(progress: SiteState) -> str | None:
         return printable(f"against training alone: cannot tell, because {of_script.why}")
     if not of_script and (compared is None or "lone" not in compared.losses):
         return None
-    here = Member(progress.site, True, full_card(progress, 0), "", 0)
+    here = MemberOverview(progress.site, True, full_card(progress, 0), "", 0)
     if not here.verdict:
         return "one of its models has diverged, so the gain cannot be measured"
     counted = (

@@ -22,8 +22,8 @@ import torch
 from torch import nn
 
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.simulation.arms.learner import Learner, wait_for_each_other
-from p2pcodistill.simulation.arms.replica import Replica
+from p2pcodistill.simulation.arms.learner import ArmLearner, wait_for_each_other
+from p2pcodistill.simulation.arms.replica import RemoteReplica
 from p2pcodistill.simulation.arms.rounds import start_learners, train_in_rounds
 from p2pcodistill.simulation.arms.run import ArmRun
 from p2pcodistill.simulation.arms.weights import (
@@ -53,7 +53,9 @@ def run(arm: ArmRun) -> None:
     learners = start_learners(arm)
     models = [weights_of(learner.model) for learner in learners]
     num_parameters = num_parameter_tensors(learners[0].model)
-    replicas = [Replica(weights, num_parameters, arm.config.precision or "float32") for weights in models]
+    replicas = [
+        RemoteReplica(weights, num_parameters, arm.config.precision or "float32") for weights in models
+    ]
     common = mean(models)
     # These share memory with `common`.
     parameters = [nn.Parameter(tensor) for tensor in common[:num_parameters]]
@@ -64,7 +66,7 @@ def run(arm: ArmRun) -> None:
         outer = torch.optim.SGD(parameters, lr=rate, momentum=momentum, nesterov=momentum > 0)
     sizes = [_size_of(learner) for learner in learners] if arm.config.weighting == "size" else None
 
-    def pull_back(learner: Learner) -> None:
+    def pull_back(learner: ArmLearner) -> None:
         """Add the gradient of FedProx's term."""
         gradients = gradients_of(learner.model)
         own = weights_of(learner.model)[:num_parameters]
@@ -101,7 +103,7 @@ def run(arm: ArmRun) -> None:
     )
 
 
-def _size_of(learner: Learner) -> float:
+def _size_of(learner: ArmLearner) -> float:
     size = learner.training.learner.offers.num_examples
     if size is None:
         raise ConfigError(

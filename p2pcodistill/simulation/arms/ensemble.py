@@ -13,7 +13,7 @@ from torch import Tensor, nn
 from p2pcodistill.core.runfolder import PREDICTIONS_FILE
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted
-from p2pcodistill.simulation.arms.learner import Learner, Tell
+from p2pcodistill.simulation.arms.learner import ArmLearner, Tell
 from p2pcodistill.simulation.arms.run import ArmRun
 from p2pcodistill.training.trainer.model_file import save_predictions
 
@@ -54,7 +54,7 @@ def run(arm: ArmRun) -> None:
     """
     tell = arm.tell()
     losses: list[float] = []
-    members: list[Learner] = []
+    members: list[ArmLearner] = []
 
     def hear(is_first: bool) -> Tell:
         def hear_member(_time_s: float, event: Event) -> None:
@@ -76,7 +76,7 @@ def run(arm: ArmRun) -> None:
     save_predictions(members[0].training.learner.predict(together), arm.folder / PREDICTIONS_FILE)
 
 
-def train_side_by_side(members: Sequence[Learner]) -> None:
+def train_side_by_side(members: Sequence[ArmLearner]) -> None:
     """Train the members independently, taking turns after each step."""
     for member in members:
         member.training.begin()
@@ -87,7 +87,7 @@ def train_side_by_side(members: Sequence[Learner]) -> None:
         member.training.end()
 
 
-def _evaluated(members: Sequence[Learner], last: Evaluated, losses: Sequence[float]) -> Evaluated:
+def _evaluated(members: Sequence[ArmLearner], last: Evaluated, losses: Sequence[float]) -> Evaluated:
     together = members[0].training.learner.evaluate(
         MeanPrediction([member.training.state.kept_model for member in members])
     )
@@ -95,7 +95,7 @@ def _evaluated(members: Sequence[Learner], last: Evaluated, losses: Sequence[flo
     return dataclasses.replace(last, val_loss=together.loss, metrics=together.metrics | metrics)
 
 
-def _of_all(event: Event, members: Sequence[Learner]) -> Event:
+def _of_all(event: Event, members: Sequence[ArmLearner]) -> Event:
     if isinstance(event, TrainingStarted):
         return dataclasses.replace(event, num_parameters=event.num_parameters * len(members))
     if isinstance(event, TrainingEnded):

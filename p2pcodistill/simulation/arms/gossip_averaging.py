@@ -13,7 +13,7 @@ import torch
 
 from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.core.topology.statistics import mixing_matrix
-from p2pcodistill.simulation.arms.replica import Replica
+from p2pcodistill.simulation.arms.replica import RemoteReplica
 from p2pcodistill.simulation.arms.rounds import start_learners, train_in_rounds
 from p2pcodistill.simulation.arms.run import ArmRun
 from p2pcodistill.simulation.arms.weights import num_bytes, num_parameter_tensors, start_alike, weights_of
@@ -24,7 +24,9 @@ def run(arm: ArmRun) -> None:
     learners = {learner.name: learner for learner in start_learners(arm)}
     models = {name: weights_of(learner.model) for name, learner in learners.items()}
     replicas = {
-        name: Replica(weights, num_parameter_tensors(learners[name].model), arm.config.precision or "float32")
+        name: RemoteReplica(
+            weights, num_parameter_tensors(learners[name].model), arm.config.precision or "float32"
+        )
         for name, weights in models.items()
     }
 

@@ -18,8 +18,8 @@ from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.offer import Offer
-from p2pcodistill.core.codistill.exchange import Inbox
+from p2pcodistill.core.checkpoint.offer import CheckpointOffer
+from p2pcodistill.core.codistill.exchange import ExchangeInbox
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import TrafficMeasured
 from p2pcodistill.core.telemetry.training_events import Evaluated, StepMeasured, TrainingEnded
@@ -35,7 +35,7 @@ Tell = Callable[[float, Event], None]
 _STEPS = ("step", "start_step", "num_steps")
 
 
-class Learner:
+class ArmLearner:
     """Trains `spec` under the name of a site or worker, and passes its events to `tell`.
 
     If a step's gradient is the mean over the batches of `num_workers` workers, the arm has to combine them. `share` (k, n)
@@ -59,7 +59,7 @@ class Learner:
         self.now_s = now_s
         self.metrics: dict[str, float] = {}
         """Metrics that the arm adds to each evaluation."""
-        self.traffic_of: Sequence[Learner] = (self,)
+        self.traffic_of: Sequence[ArmLearner] = (self,)
         """The learners whose total traffic is reported in its log."""
         self.checkpoints: dict[str, Reference] = {}
         """What its teachers' frames have decoded to."""
@@ -117,7 +117,7 @@ class Learner:
             event = dataclasses.replace(event, exchange_s=0.0)  # measured in real time
         self._tell(self.now_s, event)
 
-    def send(self, num_bytes: int, to: Learner) -> None:
+    def send(self, num_bytes: int, to: ArmLearner) -> None:
         """Count `num_bytes` as sent to another learner. The arm adds the time that it takes."""
         self._sent[to.name] += num_bytes
         to._received[self.name] += num_bytes
@@ -152,10 +152,12 @@ class _GivenCheckpoints:
     checkpoints: Mapping[str, Reference]
     on_event: Callable[[Event], None]
 
-    def inbox(self) -> Inbox:
-        return Inbox({name: Offer(name, 0, held.step, "", ()) for name, held in self.checkpoints.items()})
+    def inbox(self) -> ExchangeInbox:
+        return ExchangeInbox(
+            {name: CheckpointOffer(name, 0, held.step, "", ()) for name, held in self.checkpoints.items()}
+        )
 
-    def prepare(self, offer: Offer) -> Future[Reference]:
+    def prepare(self, offer: CheckpointOffer) -> Future[Reference]:
         future: Future[Reference] = Future()
         future.set_result(self.checkpoints[offer.teacher])
         return future
@@ -169,7 +171,7 @@ class _GivenCheckpoints:
     publish = forget = close = _do_nothing
 
 
-def wait_for_each_other(learners: Sequence[Learner]) -> None:
+def wait_for_each_other(learners: Sequence[ArmLearner]) -> None:
     """Advance all learners to the time of the latest one."""
     latest_s = max(learner.now_s for learner in learners)
     for learner in learners:

@@ -17,7 +17,7 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.codec.codes import Codes, segments_of
 from p2pcodistill.core.checkpoint.codec.entropy import compress_symbols
 from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS
-from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.simulation.arms.weights import num_bytes, put, rounded
 from p2pcodistill.simulation.scenario.arms import Precision
 
@@ -27,7 +27,7 @@ _STEP = 0.5
 a sixth of the difference is missing."""
 
 
-class Replica:
+class RemoteReplica:
     """The other sites' copy of a model, which starts as an exact copy of `weights`.
 
     The first `num_parameters` tensors are parameters. The others are buffers, for which 4 bits would not be enough.
@@ -69,7 +69,7 @@ def _move_by_codes(held: Tensor, target: Tensor) -> int:
     if not math.isfinite(rms):  # training has diverged, and averaging will spread that
         held.copy_(target)
         return target.numel() // 2
-    codes, size = Codes(segments := segments_of([held]), _ALPHABET, Lane()), 0
+    codes, size = Codes(segments := segments_of([held]), _ALPHABET, CopyStream()), 0
     codes.make(segments_of([target]), [_STEP * rms] * len(segments))
     for scales, symbols in codes.of_segments:
         size += len(compress_symbols(symbols.view(-1).numpy()))

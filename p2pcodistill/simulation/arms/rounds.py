@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from torch import nn
 
 from p2pcodistill.federated.sums.config import SumsConfig
-from p2pcodistill.simulation.arms.learner import Learner
+from p2pcodistill.simulation.arms.learner import ArmLearner
 from p2pcodistill.simulation.arms.run import ArmRun
 from p2pcodistill.simulation.arms.weights import put, weights_of
 from p2pcodistill.simulation.lockstep_sums import sum_in_lockstep
@@ -16,7 +16,7 @@ from p2pcodistill.training.config.sums import takes_head
 from p2pcodistill.training.trainer.from_sums.head import HeadStart
 
 
-def start_learners(arm: ArmRun) -> list[Learner]:
+def start_learners(arm: ArmRun) -> list[ArmLearner]:
     """One learner for each site, whose training has begun."""
     learners = [arm.learner(site) for site in arm.sites]
     for learner in learners:
@@ -26,7 +26,7 @@ def start_learners(arm: ArmRun) -> list[Learner]:
     return learners
 
 
-def _give_pooled_head(learners: Sequence[Learner], config: SumsConfig) -> None:
+def _give_pooled_head(learners: Sequence[ArmLearner], config: SumsConfig) -> None:
     """The head that the sites would get from sums, so that all arms have the same start. This counts no traffic."""
     starts = [HeadStart(learner.training.learner) for learner in learners]
     sum_in_lockstep({str(index): (config, start.fit) for index, start in enumerate(starts)})
@@ -36,10 +36,10 @@ def _give_pooled_head(learners: Sequence[Learner], config: SumsConfig) -> None:
 
 def train_in_rounds(
     arm: ArmRun,
-    learners: Sequence[Learner],
+    learners: Sequence[ArmLearner],
     exchange: Callable[[int], None],
     *,
-    before_update: Callable[[Learner], None] | None = None,
+    before_update: Callable[[ArmLearner], None] | None = None,
 ) -> None:
     """Train what `start_learners` returned in lockstep. `exchange` is called with its index when one is due and at the end.
 
@@ -79,7 +79,7 @@ class ModelsBefore:
     """A copy of the models of `learners`, with their loss on held-out data. If they `have_average`, this is the loss of the
     moving averages, which an exchange would end."""
 
-    def __init__(self, learners: Sequence[Learner], *, have_average: bool = False) -> None:
+    def __init__(self, learners: Sequence[ArmLearner], *, have_average: bool = False) -> None:
         self._learners = learners
         self._kept = [[tensor.clone() for tensor in weights_of(learner.model)] for learner in learners]
         self._loss = self._measure(

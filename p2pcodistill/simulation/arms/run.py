@@ -21,7 +21,7 @@ from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.core.transport.shaper import BYTES_PER_MBIT
 from p2pcodistill.simulation.arms.kinds import POOLED_SITE
-from p2pcodistill.simulation.arms.learner import Learner, Tell
+from p2pcodistill.simulation.arms.learner import ArmLearner, Tell
 from p2pcodistill.simulation.data import task_of_site
 from p2pcodistill.simulation.files import NodeFiles
 from p2pcodistill.simulation.jobs import Job, seeded_training
@@ -128,12 +128,12 @@ class ArmRun:
         codistillation: CodistillationConfig | None = None,
         now_s: float = 0.0,
         **training: Any,
-    ) -> Learner:
+    ) -> ArmLearner:
         """A learner that trains on the data of `site` (see `ScenarioConfig.shards_of`).
 
         If a site has several learners, each has its own `name` and a `share` of the site's data, in the site's order. In
         arms with one site for all, the model that `is_result` is saved as the arm's. Events go to `tell`, by default to the
-        site's log if it has one. `training` overrides keys of `[training]`. For the other arguments, see `Learner`.
+        site's log if it has one. `training` overrides keys of `[training]`. For the other arguments, see `ArmLearner`.
         """
         name = name or site
         place = self._places.get(site) or self._places[POOLED_SITE]
@@ -158,7 +158,7 @@ class ArmRun:
             }
         )
         tell = tell or (self.tell(site) if site in self._places else lambda _time_s, _event: None)
-        return Learner(
+        return ArmLearner(
             name,
             spec,
             tell,
@@ -170,7 +170,7 @@ class ArmRun:
         )
 
 
-def make_workers(arm: ArmRun, *, first_reports: bool) -> list[Learner]:
+def make_workers(arm: ArmRun, *, first_reports: bool) -> list[ArmLearner]:
     """One worker for each site, or `num_workers` of them, assigned to the sites in turn.
 
     Workers at the same site share its data. With `first_reports`, the first worker writes the arm's log and model.

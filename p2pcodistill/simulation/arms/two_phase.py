@@ -16,7 +16,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted
 from p2pcodistill.errors import NonFiniteError
 from p2pcodistill.simulation.arms.ensemble import MeanPrediction, train_side_by_side
-from p2pcodistill.simulation.arms.learner import Learner, Tell, count_steps, wait_for_each_other
+from p2pcodistill.simulation.arms.learner import ArmLearner, Tell, count_steps, wait_for_each_other
 from p2pcodistill.simulation.arms.run import ArmRun
 
 _STUDENT = "student+"  # no site can have this name, and with it the same seed
@@ -54,7 +54,7 @@ def _as_student(arm: ArmRun) -> CodistillationConfig:
     return arm.scenario.codistillation.model_copy(update=update)
 
 
-def _train_ensemble(arm: ArmRun, num_steps: int, tell: Tell) -> list[Learner]:
+def _train_ensemble(arm: ArmRun, num_steps: int, tell: Tell) -> list[ArmLearner]:
     """Train the members and return them. The first one's measurements go into the log."""
     sum_steps = num_steps + arm.training.num_steps
 
@@ -78,7 +78,7 @@ def _train_ensemble(arm: ArmRun, num_steps: int, tell: Tell) -> list[Learner]:
     return members
 
 
-def _send(member: Learner, student: Learner, arm: ArmRun) -> None:
+def _send(member: ArmLearner, student: ArmLearner, arm: ArmRun) -> None:
     """Give the student a member as a keyframe, and count its bytes as sent, unless it was trained at the student's site."""
     encoder = FrameEncoder(arm.scenario.frames)
     with suppress(NonFiniteError):  # a member that has diverged teaches nothing

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.simulation.arms.learner import Learner
+from p2pcodistill.simulation.arms.learner import ArmLearner
 from p2pcodistill.simulation.scenario.arms import Precision
 
 
@@ -87,7 +87,7 @@ def _dtype(precision: Precision) -> torch.dtype:
     return dtype
 
 
-def count_all_reduce(learners: Sequence[Learner], total_bytes: int) -> None:
+def count_all_reduce(learners: Sequence[ArmLearner], total_bytes: int) -> None:
     """Count a ring all-reduce of `total_bytes`, in which each of n learners sends 2 (n - 1) / n of them."""
     for sender, receiver in zip(learners, [*learners[1:], learners[0]], strict=True):
         if sender is not receiver:

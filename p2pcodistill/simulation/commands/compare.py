@@ -93,12 +93,12 @@ def _compare(options: argparse.Namespace) -> int:
         raise ConfigError("--sizes and --sample have to be at least 1, and --seeds at least 0")
 
     from p2pcodistill.simulation.comparison.dealing import MAX_SITES, Dealing
-    from p2pcodistill.simulation.comparison.run import Comparison, compare
+    from p2pcodistill.simulation.comparison.run import ComparisonRequest, compare
 
     num_sites = 4 if options.sites is None else options.sites
     if not 2 <= num_sites <= MAX_SITES:
         raise ConfigError(f"--sites has to be from 2 to {MAX_SITES}, not {num_sites}")
-    comparison = Comparison(
+    comparison = ComparisonRequest(
         options.file,
         options.data,
         Dealing(

@@ -44,7 +44,7 @@ class Dealing:
 
 
 @dataclass(slots=True)
-class SiteRows:
+class SitePartition:
     """The rows of one site. `label` is its value in the table, if it has one."""
 
     label: str = ""
@@ -53,7 +53,7 @@ class SiteRows:
     test: list[Row] = field(default_factory=list)
 
 
-def deal(units: Sequence[Unit], dealing: Dealing, *, keeps_test: bool) -> dict[str, SiteRows]:
+def deal(units: Sequence[Unit], dealing: Dealing, *, keeps_test: bool) -> dict[str, SitePartition]:
     """The rows of each site, by its name. Without `keeps_test`, the test data come from elsewhere. Raises UserError."""
     random = np.random.default_rng(dealing.seed)
     shuffled = [units[index] for index in random.permutation(len(units))[: dealing.max_units].tolist()]
@@ -125,7 +125,7 @@ def _by_dirichlet(
     )
 
 
-def _split(name: str, units: Sequence[Unit], validation_share: float, *, keeps_test: bool) -> SiteRows:
+def _split(name: str, units: Sequence[Unit], validation_share: float, *, keeps_test: bool) -> SitePartition:
     if len(units) < MIN_SITE_UNITS:
         raise DataError(
             f"the site {name} has only {len(units)} rows or groups, and needs {MIN_SITE_UNITS}: leave it out"
@@ -135,7 +135,7 @@ def _split(name: str, units: Sequence[Unit], validation_share: float, *, keeps_t
         index < num_test if unit.is_test is None else unit.is_test for index, unit in enumerate(units)
     ]
     num_validation = max(1, round(validation_share * are_test.count(False)))
-    rows = SiteRows(units[0].site)
+    rows = SitePartition(units[0].site)
     for unit, is_test in zip(units, are_test, strict=True):
         if is_test:
             rows.test += unit.rows

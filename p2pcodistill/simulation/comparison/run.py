@@ -19,10 +19,10 @@ from p2pcodistill.assembly.config.tasks.table_format import TableFormat, simplif
 from p2pcodistill.core.config.strict import flags_of, override, parse_model
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.report.terminal.plain import BriefView, time_stamp
-from p2pcodistill.simulation.comparison.dealing import Dealing, Row, SiteRows, deal
+from p2pcodistill.simulation.comparison.dealing import Dealing, Row, SitePartition, deal
 from p2pcodistill.simulation.comparison.layout import ALL_SITES, OF_A_SCENARIO, RESULTS_FILE, TABLES
 from p2pcodistill.simulation.comparison.scoring import describe, model_places, score_arms
-from p2pcodistill.simulation.comparison.units import Columns, read_units, write_rows
+from p2pcodistill.simulation.comparison.units import SplitColumns, read_units, write_rows
 from p2pcodistill.simulation.files import create_run_folder
 from p2pcodistill.simulation.processes.run import simulate
 from p2pcodistill.simulation.scenario.file import load_scenario_table
@@ -37,7 +37,7 @@ _OF_VALUES = {"decimal", "missing", "max_missing_share"}
 
 
 @dataclass(frozen=True, slots=True)
-class Comparison:
+class ComparisonRequest:
     """What the user has asked for; see `p2pcodistill compare --help`."""
 
     file: Path | None
@@ -55,7 +55,7 @@ class Comparison:
     """Whether to print only the progress and warnings: the caller shows the results itself, and cannot resume."""
 
 
-def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
+def compare(comparison: ComparisonRequest, *, run_root: Path, stream: TextIO) -> int:
     """Run it in a new folder in `run_root`, report on `stream`, and return the exit status. Raises UserError."""
     source = str(comparison.file or "compare")
     file = override(load_scenario_table(comparison.file) if comparison.file else {}, comparison.overrides)
@@ -96,7 +96,7 @@ def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
     label = None
     if comparison.dealing.alpha is not None:
         label = (task.label_column if isinstance(task, HasLabels) else None) or "label"
-    columns = Columns(comparison.site_column, comparison.split_column, label, task.group_column)
+    columns = SplitColumns(comparison.site_column, comparison.split_column, label, task.group_column)
     sites = deal(read_units(data, table_format, columns), comparison.dealing, keeps_test=not comparison.test)
     common_test = _read_test(comparison.test, task, table_format, like=next(iter(sites.values())).train[0])
 
@@ -150,7 +150,11 @@ def compare(comparison: Comparison, *, run_root: Path, stream: TextIO) -> int:
 
 def _read_test(paths: Sequence[Path], task: TaskConfig, table_format: TableFormat, *, like: Row) -> list[Row]:
     """The rows of `--test`. Raises DataError now, and not after training, if they lack a column that the task reads."""
-    rows = [row for unit in read_units(paths, table_format, Columns()) for row in unit.rows] if paths else []
+    rows = (
+        [row for unit in read_units(paths, table_format, SplitColumns()) for row in unit.rows]
+        if paths
+        else []
+    )
     named = [
         value
         for key, value in task
@@ -166,7 +170,7 @@ def _read_test(paths: Sequence[Path], task: TaskConfig, table_format: TableForma
 
 
 def _scenario(
-    sites: dict[str, SiteRows],
+    sites: dict[str, SitePartition],
     folder: Path,
     tables: dict[str, Any],
     config: NodeConfig,

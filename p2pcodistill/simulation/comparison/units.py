@@ -19,7 +19,7 @@ _TRAINING_VALUES = ("train", "training", "validation", "valid", "val", "dev")
 
 
 @dataclass(frozen=True, slots=True)
-class Columns:
+class SplitColumns:
     """The columns that decide where a row goes; None where there is none. Those of `site` and `split` are not learnt."""
 
     site: str | None = None
@@ -28,7 +28,7 @@ class Columns:
     group: str | None = None
 
 
-def read_units(paths: Sequence[Path], table_format: TableFormat, columns: Columns) -> list[Unit]:
+def read_units(paths: Sequence[Path], table_format: TableFormat, columns: SplitColumns) -> list[Unit]:
     """The rows of the tables at `paths`, grouped. Raises DataError."""
     keys = {"--site-column": columns.site, "--split-column": columns.split}
     keys |= {"task.label_column": columns.label, "task.group_column": columns.group}

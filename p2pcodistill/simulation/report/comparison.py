@@ -55,7 +55,7 @@ class ArmRow:
 
 
 @dataclass(frozen=True, slots=True)
-class Comparison:
+class ArmComparison:
     """The arms and the claims of a scenario."""
 
     arms: Mapping[str, ArmFigures]
@@ -97,7 +97,7 @@ def compare(
     baseline: str | None = None,
     num_seeds: int = 1,
     measures: Sequence[MeasureName] = (),
-) -> Comparison:
+) -> ArmComparison:
     """Put the arms side by side, and settle `claims` whose arms have finished under `num_seeds`.
 
     Differences are to the arm `baseline`; by default, to the strongest of the arms that claims compare with. Each of
@@ -108,7 +108,7 @@ def compare(
     compared = strongest(finished) if finished else None
     if baseline is not None:
         compared = arms[baseline]
-    return Comparison(
+    return ArmComparison(
         arms,
         [_row(arm, compared, _main_metric(arms)) for arm in arms.values()],
         compared.name if compared is not None else None,
@@ -242,7 +242,7 @@ def claim_cells(settled: Settled) -> dict[str, str]:
     }
 
 
-def claims_table(comparison: Comparison) -> Table:
+def claims_table(comparison: ArmComparison) -> Table:
     """The claims and their outcomes, for a terminal."""
     table = Table(
         box=box.SIMPLE_HEAD,
@@ -260,7 +260,7 @@ def claims_table(comparison: Comparison) -> Table:
     return table
 
 
-def arms_table(comparison: Comparison, *, title: str = "Arms") -> FittedTable:
+def arms_table(comparison: ArmComparison, *, title: str = "Arms") -> FittedTable:
     """A row for each arm."""
     rows = comparison.rows
     columns = [Column("arm", [row.name for row in rows], is_text=True)]
@@ -310,7 +310,7 @@ def _difference(row: ArmRow, baseline: str | None) -> str:
     return difference
 
 
-def markdown(result: Comparison | FittedTable, *, heading: str, facts: Sequence[str]) -> str:
+def markdown(result: ArmComparison | FittedTable, *, heading: str, facts: Sequence[str]) -> str:
     """The result as a section of a Markdown file, so that no figures have to be copied by hand."""
     lines = [f"## {heading}", "", *[f"- {fact}" for fact in facts], ""]
     if isinstance(result, FittedTable):

@@ -13,7 +13,7 @@ from p2pcodistill.core.files.spreadsheets import Part, write_csv
 from p2pcodistill.report.html.figures import save_png, to_svg, to_svgs
 from p2pcodistill.simulation.report.claim_config import MeasureName
 from p2pcodistill.simulation.report.comparison import (
-    Comparison,
+    ArmComparison,
     arms_table,
     claim_cells,
 )
@@ -42,7 +42,7 @@ class Picture(NamedTuple):
 
 
 def draw_comparison(
-    comparison: Comparison,
+    comparison: ArmComparison,
     curves: Sequence[CurveAxis],
     *,
     loss_unit: str,
@@ -78,7 +78,7 @@ def save_pictures(pictures: dict[str, Picture], folder: Path) -> None:
 
 
 def comparison_section(
-    comparison: Comparison, pictures: dict[str, Picture], *, paper: str | None = None
+    comparison: ArmComparison, pictures: dict[str, Picture], *, paper: str | None = None
 ) -> dict[str, Any]:
     """The values for the template. `paper` says what the paper reports, and is shown above the claims."""
     return {

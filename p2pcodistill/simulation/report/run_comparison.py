@@ -16,7 +16,7 @@ from p2pcodistill.report.figure_words import ABSENT
 from p2pcodistill.report.recorded import RecordedRun
 from p2pcodistill.simulation.report.arm_figures import ArmFigures, arm_figures
 from p2pcodistill.simulation.report.comparison import (
-    Comparison,
+    ArmComparison,
     compare,
     markdown,
     seeds_in_words,
@@ -46,7 +46,7 @@ class RunGroup:
 
     runs: Sequence[RecordedRun]
     labels: Mapping[str, Mapping[str, str]]
-    comparison: Comparison
+    comparison: ArmComparison
 
     @property
     def loss_unit(self) -> str:
@@ -225,7 +225,7 @@ def _cautions(group: RunGroup) -> list[str]:
     return [*notes, *_without_difference(group.comparison)]
 
 
-def _without_difference(comparison: Comparison) -> list[str]:
+def _without_difference(comparison: ArmComparison) -> list[str]:
     baseline = next((row for row in comparison.rows if row.name == comparison.baseline), None)
     if baseline is None:
         return []

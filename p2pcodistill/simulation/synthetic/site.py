@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES
 from p2pcodistill.core.checkpoint.manifest import MIN_CHUNK_BYTES
-from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.checkpoint.offer import CheckpointOffer
 from p2pcodistill.core.group.link_messages import (
     FrameOffered,
     FrameReady,
@@ -131,8 +131,8 @@ class SyntheticRanks:
         """Whether all versions have been published."""
         return self._num_published == self._schedule.num_versions
 
-    def launch(self, offers: Sequence[Offer]) -> None:
-        """See `ranks.Ranks`."""
+    def launch(self, offers: Sequence[CheckpointOffer]) -> None:
+        """See `ranks.VirtualRanks`."""
         self._launch += 1
         self._needs_keyframe = True
         self._is_corrupt = False
@@ -147,24 +147,24 @@ class SyntheticRanks:
         self._wait()
 
     def kill(self) -> None:
-        """See `ranks.Ranks`. Steps since the last published version are lost."""
+        """See `ranks.VirtualRanks`. Steps since the last published version are lost."""
         self._halt()
         self._counted_steps = float(self._last_step)
 
     def leave(self, done: Callable[[], None]) -> None:
-        """See `ranks.Ranks`."""
+        """See `ranks.VirtualRanks`."""
         self._halt()
         done()
 
     def obey(self, order: NodeOrder) -> None:
-        """See `ranks.Ranks`."""
+        """See `ranks.VirtualRanks`."""
         if isinstance(order, FrameOffered):
             self._take_offer(order.offer.teacher)
         elif isinstance(order, KeyframeWanted):
             self._make_keyframe()
 
     def slow_down(self, factor: float) -> None:
-        """See `ranks.Ranks`."""
+        """See `ranks.VirtualRanks`."""
         self._count()
         self._factor = factor
         self._launch += 1
@@ -172,14 +172,14 @@ class SyntheticRanks:
             self._wait()
 
     def forget(self) -> None:
-        """See `ranks.Ranks`. All versions are published again."""
+        """See `ranks.VirtualRanks`. All versions are published again."""
         self._knowledge = nothing(self._num_members)
         self._held.clear()
         self._num_published = self._num_deltas = self._last_step = 0
         self._counted_steps = 0.0
 
     def corrupt(self) -> None:
-        """See `ranks.Ranks`. Ruined weights carry no knowledge."""
+        """See `ranks.VirtualRanks`. Ruined weights carry no knowledge."""
         self._is_corrupt = True
 
     # --- inside ------------------------------------------------------------------------------------------------------

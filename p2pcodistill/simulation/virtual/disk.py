@@ -1,4 +1,4 @@
-"""The disk of a site in virtual time: the `Medium` of its store, in memory. It takes no time and never fails.
+"""The disk of a site in virtual time: the `StorageBackend` of its store, in memory. It takes no time and never fails.
 
 Chunks are kept as they arrive, so many sites that hold the same frame share its bytes.
 """
@@ -10,14 +10,14 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field
 
 from p2pcodistill.core.checkpoint.manifest import SignedManifest
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.core.checkpoint.store.backend import Frame
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
+from p2pcodistill.core.checkpoint.store.backend import FrameRecord
 from p2pcodistill.core.checkpoint.store.site_record import SiteRecord
 from p2pcodistill.core.checkpoint.store.store import Store
 
 
 @dataclass(frozen=True, slots=True)
-class MemoryFrame(Frame):
+class MemoryFrame(FrameRecord):
     """A complete frame, and its bytes."""
 
     chunks: tuple[bytes, ...] = field(repr=False)
@@ -80,9 +80,9 @@ class _Memory:
     def read_chunk(self, stored: MemoryFrame, index: int, *, verify: bool) -> bytes:
         return stored.chunks[index]
 
-    def describe(self, chain: Sequence[MemoryFrame]) -> Offer:
+    def describe(self, chain: Sequence[MemoryFrame]) -> CheckpointOffer:
         files = tuple([ChainFile(*frame.signed.version, frame.signed.frame_id) for frame in chain])
-        return Offer(chain[-1].signed.manifest.origin, *chain[-1].version, "", files)
+        return CheckpointOffer(chain[-1].signed.manifest.origin, *chain[-1].version, "", files)
 
     def unlink(self, frame_id: str) -> None:
         self._begun.pop(frame_id, None)

@@ -1,7 +1,8 @@
-"""A node in virtual time: runs the same `Site` as a real one, on a virtual clock, simulated links and a store in memory.
+"""A node in virtual time: runs the same `SiteRuntime` as a real one, on a virtual clock, simulated links and a store in
+memory.
 
-Its group, which trains or only pretends to, is behind `Ranks`. Nothing that the site does takes time, so its coroutines
-never wait, and run one after the other without an event loop.
+Its group, which trains or only pretends to, is behind `VirtualRanks`. Nothing that the site does takes time, so its
+coroutines never wait, and run one after the other without an event loop.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from dataclasses import replace
 from typing import Any, TypeAlias
 
 from p2pcodistill.core.checkpoint.run_finished import RunFinished
-from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.config.roster import MemberStatus
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip.messages import Payload
 from p2pcodistill.core.gossip.role import Role
@@ -31,7 +32,7 @@ from p2pcodistill.core.group.link_messages import (
     StartWanted,
     VersionKnown,
 )
-from p2pcodistill.core.node.site import TICK_S, Site
+from p2pcodistill.core.node.site import TICK_S, SiteRuntime
 from p2pcodistill.core.node.world import World
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import (
@@ -52,7 +53,7 @@ from p2pcodistill.federated.sums.rules import Rules
 from p2pcodistill.federated.sums.service import SumService
 from p2pcodistill.federated.sums.store import StoredSum
 from p2pcodistill.simulation.virtual.disk import empty_store
-from p2pcodistill.simulation.virtual.ranks import Ranks
+from p2pcodistill.simulation.virtual.ranks import VirtualRanks
 from p2pcodistill.simulation.virtual.surroundings import Surroundings
 from p2pcodistill.simulation.virtual.transport import VirtualTransport
 from p2pcodistill.simulation.virtual.wires import VirtualLink
@@ -71,7 +72,7 @@ class VirtualNode:
         self.store = empty_store(role.name)
         self.links: dict[str, VirtualLink] = {}
         """By peer."""
-        self.ranks: Ranks
+        self.ranks: VirtualRanks
         """To be set before the run."""
         self.sum_rules: Callable[[], Rules | None] = lambda: None
         """Those with which a site with `[sums]` starts next."""
@@ -85,7 +86,7 @@ class VirtualNode:
         """The members that it refuses from its next start on, each with whether it has retired."""
         self._role, self._around = role, surroundings
         self._clock, self._scale = surroundings.clock, surroundings.settings.bytes_scale
-        self._site: Site | None = None
+        self._site: SiteRuntime | None = None
         self._calls: deque[tuple[_Call, tuple[Any, ...]]] = deque()  # the first one is running
         self._uploads_s = math.inf  # when the site wants to serve chunks again
         self._is_leaving = self._comes_back = False
@@ -123,12 +124,12 @@ class VirtualNode:
         )
         sums = None if (rules := self.sum_rules()) is None else SumService(rules, self._sum_store)
         services = SparseSumService.of_table(self.global_model()), sums
-        self._site = Site(self._role, world, [service for service in services if service is not None])
+        self._site = SiteRuntime(self._role, world, [service for service in services if service is not None])
         neighbours = list(dict.fromkeys((*self.teachers, *self.students)))
         self.report(NodeStarted(self.name, self._role.run, "virtual", self.store.incarnation, neighbours, 0))
         for member, is_retired in self.shut_out.items():
-            status = Status.RETIRED if is_retired else Status.REVOKED
-            self._run(Site.change_status, member, status, "it has left the run")
+            status = MemberStatus.RETIRED if is_retired else MemberStatus.REVOKED
+            self._run(SiteRuntime.change_status, member, status, "it has left the run")
         self.launch()
         for link in self.links.values():
             link.attach(self.name, self)
@@ -137,7 +138,7 @@ class VirtualNode:
     def launch(self) -> None:
         """Launch the group of a node that is running."""
         assert self._site is not None, "the node is up"
-        self._run(Site.begin_launch)
+        self._run(SiteRuntime.begin_launch)
         self.ranks.launch(self._site.offers.newest())
 
     def kill(self) -> None:
@@ -168,7 +169,7 @@ class VirtualNode:
 
     def _go_off(self, start: int) -> None:
         if self._runs_since(start):
-            self._run(Site.feed, gossip.RanksStopped(on_purpose=True))
+            self._run(SiteRuntime.feed, gossip.RanksStopped(on_purpose=True))
             self.end("stopped")
             comes_back = self._comes_back
             self._go_down("it left")
@@ -199,10 +200,10 @@ class VirtualNode:
             self._refused_step = max(self._refused_step, event.step)
         self._around.on_event(self._clock.now_s, self.name, event)
         if isinstance(event, AttemptBegun | TeacherSwapped):
-            self._run(Site.feed, gossip.RanksReported(event))
+            self._run(SiteRuntime.feed, gossip.RanksReported(event))
 
     def attempts_known(self) -> AttemptsKnown | None:
-        """See `Site`."""
+        """See `SiteRuntime`."""
         return None if self._site is None else self._site.attempts_known()
 
     def loose_fragments(self) -> tuple[VersionKnown, ...]:
@@ -210,7 +211,7 @@ class VirtualNode:
         return () if self._site is None else self._site.offers.loose(self.name)
 
     def run_finished(self) -> RunFinished | None:
-        """See `Site`."""
+        """See `SiteRuntime`."""
         return None if self._site is None else self._site.run_finished(self._refused_step)
 
     def report_traffic(self) -> None:
@@ -224,33 +225,33 @@ class VirtualNode:
 
     def break_chain(self, broken: ChainBroken) -> None:
         """The ranks could not decode a teacher's checkpoint."""
-        self._run(Site.break_chain, broken)
+        self._run(SiteRuntime.break_chain, broken)
 
     def ask_service(self, request: ServiceRequest | CheckpointWanted | PaceTold) -> None:
         """The ranks ask a service, for example for a sum."""
-        self._run(Site.pass_to_services, request)
+        self._run(SiteRuntime.pass_to_services, request)
 
     def finish(self) -> None:
         """Training has finished. The node continues to serve."""
-        self._run(Site.feed, gossip.TrainingFinished())
+        self._run(SiteRuntime.feed, gossip.TrainingFinished())
 
     # --- for the links -----------------------------------------------------------------------------------------------
 
     def opened(self, peer: str) -> None:
         """See `wires.Endpoint`."""
-        self._run(Site.receive, Opened(peer))
+        self._run(SiteRuntime.receive, Opened(peer))
 
     def closed(self, peer: str, why: str) -> None:
         """See `wires.Endpoint`."""
-        self._run(Site.receive, Closed(peer, why))
+        self._run(SiteRuntime.receive, Closed(peer, why))
 
     def received(self, peer: str, payload: Payload) -> None:
         """See `wires.Endpoint`."""
-        self._run(Site.feed, gossip.PayloadReceived(peer, payload))
+        self._run(SiteRuntime.feed, gossip.PayloadReceived(peer, payload))
 
     def rejected(self, peer: str, reason: str, why: str) -> None:
         """See `wires.Endpoint`."""
-        self._run(Site.receive, Rejected(peer, reason, why))
+        self._run(SiteRuntime.receive, Rejected(peer, reason, why))
 
     # --- for the site ------------------------------------------------------------------------------------------------
 
@@ -292,10 +293,10 @@ class VirtualNode:
 
     def _tick(self, start: int) -> None:
         if self._runs_since(start):
-            self._run(Site.tick)
+            self._run(SiteRuntime.tick)
             self._clock.call_later(TICK_S, self._tick, start)
 
-    async def _upload(self, site: Site) -> None:
+    async def _upload(self, site: SiteRuntime) -> None:
         wait_s = await site.upload()
         if wait_s is not None and self.now_s + wait_s < self._uploads_s:
             self._uploads_s = self.now_s + wait_s
@@ -308,7 +309,7 @@ class VirtualNode:
 
 
 class _Done[T]:
-    """`world.Work` that has taken no time."""
+    """`world.PendingResult` that has taken no time."""
 
     __slots__ = ("_result",)
 

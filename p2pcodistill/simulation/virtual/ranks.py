@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.checkpoint.offer import CheckpointOffer
 from p2pcodistill.core.group.link_messages import NodeOrder
 
 
-class Ranks(Protocol):
+class VirtualRanks(Protocol):
     """The group of a site. It hands its frames to `VirtualNode.take`."""
 
     @property
     def num_steps(self) -> int:
         """Completed updates."""
 
-    def launch(self, offers: Sequence[Offer]) -> None:
+    def launch(self, offers: Sequence[CheckpointOffer]) -> None:
         """The node is up, with these teachers: start training, or resume from the last training checkpoint."""
 
     def kill(self) -> None:

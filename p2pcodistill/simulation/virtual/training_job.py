@@ -7,7 +7,7 @@ from pathlib import Path
 
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.joining import Join
-from p2pcodistill.core.node.attempts import Attempts
+from p2pcodistill.core.node.attempts import AttemptCounter
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.topology.build import build_topology
@@ -106,7 +106,7 @@ class TrainingJob:
             on_event=self._note_event,
             on_fault=self._note_fault,
             forget=lambda name: replace_machine(places[name]),
-            drop_checkpoints=lambda name: Attempts(
+            drop_checkpoints=lambda name: AttemptCounter(
                 RunPaths(spec_of_node(places[name]).training_folder.parent)
             ).begin_again(),
         )

@@ -20,7 +20,7 @@ from typing import Protocol
 from p2pcodistill.assembly.simulation_events import LinkCarried
 from p2pcodistill.core.gossip.messages import Payload
 from p2pcodistill.core.transport.bandwidth import Lane, LinkEstimate
-from p2pcodistill.core.transport.receipts import Deliveries
+from p2pcodistill.core.transport.receipts import InFlightPayloads
 from p2pcodistill.errors import ReplayedError
 from p2pcodistill.simulation.link_shape import LinkShape
 from p2pcodistill.simulation.virtual.clock import VirtualClock
@@ -85,7 +85,7 @@ class WireReceipts:
 
     def clear(self) -> None:
         """Start another session, with nothing under way."""
-        self._deliveries = Deliveries(self.link)
+        self._deliveries = InFlightPayloads(self.link)
         self._receipts: deque[tuple[float, int]] = deque()
         self._num_arrived_bytes = 0
 

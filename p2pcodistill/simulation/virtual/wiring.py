@@ -12,7 +12,7 @@ from typing import Any, BinaryIO
 import torch
 
 from p2pcodistill.assembly.events import from_record
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.group.exchange import RankExchange
@@ -39,7 +39,7 @@ MAX_DECODED_BYTES = 1 << 36
 class VirtualExchange(RankExchange):
     """The `Exchange` of one launch of a site's group."""
 
-    def __init__(self, node: VirtualNode, frames: FramesConfig, offers: Sequence[Offer]) -> None:
+    def __init__(self, node: VirtualNode, frames: FramesConfig, offers: Sequence[CheckpointOffer]) -> None:
         self._node = node
         self._outbox: dict[str, bytes] = {}
         self.ruin: torch.Generator | None = None
@@ -107,18 +107,21 @@ class _Frames:
         self._store = node.store
 
     def deliver(
-        self, offer: Offer, files: Sequence[ChainFile], apply: Callable[[ChainFile, memoryview], None]
+        self,
+        offer: CheckpointOffer,
+        files: Sequence[ChainFile],
+        apply: Callable[[ChainFile, memoryview], None],
     ) -> None:
         for file in files:
             apply(file, memoryview(b"".join(self._find(offer, file).chunks)))
 
-    def sizes_bytes(self, offer: Offer) -> list[int]:
+    def sizes_bytes(self, offer: CheckpointOffer) -> list[int]:
         return [self._find(offer, file).num_bytes for file in offer.frames]
 
     def stop(self) -> None:
         pass
 
-    def _find(self, offer: Offer, file: ChainFile) -> MemoryFrame:
+    def _find(self, offer: CheckpointOffer, file: ChainFile) -> MemoryFrame:
         for frame in reversed(self._store.frames(offer.teacher)):
             if frame.signed.frame_id == file.file_name:
                 return frame

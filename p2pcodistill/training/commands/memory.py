@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.core.checkpoint.fragments import is_always_cut
+from p2pcodistill.core.checkpoint.fragments import is_always_fragmented
 from p2pcodistill.core.group.host_memory import member_bytes, teacher_bytes
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ def needed_bytes(config: NodeConfig, size: ModelSize, *, num_others: int, is_on_
             num_others=num_others,
             num_ranks=num_ranks,
             encodes_on_host=is_on_cpu or config.frames.device != "model",
-            is_cut=is_always_cut(size.num_trained),
+            is_cut=is_always_fragmented(size.num_trained),
         )
     of_rank = size.frozen_bytes + num_copies * size.trained_bytes if is_on_cpu else 0
     return per_parameter * size.num_trained + num_ranks * of_rank

@@ -16,7 +16,7 @@ from p2pcodistill.training.commands.threshold import add_threshold, apply_thresh
 
 if TYPE_CHECKING:
     from p2pcodistill.core.files.spreadsheets import Part
-    from p2pcodistill.training.tasks.saved import Predicted
+    from p2pcodistill.training.tasks.saved import PredictedRows
 
 _EPILOG = """\
 examples:
@@ -73,7 +73,7 @@ def _predict(options: argparse.Namespace) -> int:
     return 0
 
 
-def _joined(parts: Iterable[Predicted], source: str, count: Callable[[int], None]) -> Iterator[Part]:
+def _joined(parts: Iterable[PredictedRows], source: str, count: Callable[[int], None]) -> Iterator[Part]:
     """The columns of the input, and then the added ones. Raises DataError if they clash, or if there are no rows."""
     is_empty = True
     for part in parts:

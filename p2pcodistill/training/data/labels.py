@@ -11,7 +11,7 @@ from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.data.columns import is_short, listed
 from p2pcodistill.training.data.formats.base import Table
-from p2pcodistill.training.data.values import Labelled, answer_of, spelling_of
+from p2pcodistill.training.data.values import LabelledValue, answer_of, spelling_of
 
 _NUMBER = re.compile(r"[+-]?\d{1,30}(?:\.\d{1,30})?", re.ASCII)
 _WHOLE = re.compile(r"([+-]?\d{1,30})(?:[.,]0+)?", re.ASCII)
@@ -65,7 +65,7 @@ class ClassFinder:
         """
         label = table.as_written(value, row, column)
         index = self._index_of(label, is_number=not isinstance(value, str | bytes))
-        if index is None and isinstance(value, Labelled):
+        if index is None and isinstance(value, LabelledValue):
             code = table.as_written(value.code, row, column)
             index = self._index_of(code, is_number=not isinstance(value.code, str))
         if index is None and not table.is_missing(value if isinstance(value, str) else label):

@@ -8,7 +8,7 @@ from typing import Any
 
 from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.data.values import Labelled, is_number, spelling_of, spelt, split_unit
+from p2pcodistill.training.data.values import LabelledValue, is_number, spelling_of, spelt, split_unit
 
 _MAX_CHARS = 1000
 
@@ -30,7 +30,7 @@ class Recoding:
             return cell
         if isinstance(cell, str) and len(cell) > _MAX_CHARS:
             return cell
-        for key in map(_key_of, (cell, cell.code) if isinstance(cell, Labelled) else (cell,)):
+        for key in map(_key_of, (cell, cell.code) if isinstance(cell, LabelledValue) else (cell,)):
             if key in self._values:
                 return self._values[key]
             if key in self._only_results:

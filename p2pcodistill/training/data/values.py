@@ -60,7 +60,7 @@ _PLAIN = {
 }
 
 
-class Labelled(str):
+class LabelledValue(str):
     """The label of a value in a file of SPSS, Stata, SAS or R. Where a number is needed, its `code` counts."""
 
     __slots__ = ("code",)
@@ -73,13 +73,13 @@ class Labelled(str):
 
 
 def with_labels(cells: list[Any], labels: Mapping[Any, str]) -> list[Any]:
-    """`cells`, with those that are codes in `labels` as `Labelled`."""
-    known = {code: Labelled(label, code) for code, label in labels.items() if label.strip()}
+    """`cells`, with those that are codes in `labels` as `LabelledValue`."""
+    known = {code: LabelledValue(label, code) for code, label in labels.items() if label.strip()}
     return [known.get(cell, cell) for cell in cells] if known else cells
 
 
 def labels_by_code(labels: Mapping[Any, str]) -> list[Any]:
-    """All `labels` as `Labelled`, in the order of their codes."""
+    """All `labels` as `LabelledValue`, in the order of their codes."""
     return with_labels(sorted(labels, key=lambda code: (isinstance(code, str), code)), labels)
 
 

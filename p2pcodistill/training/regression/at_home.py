@@ -12,10 +12,10 @@ import numpy as np
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.regression.design import Design
-from p2pcodistill.training.regression.likelihood import Quadratic, Sample
+from p2pcodistill.training.regression.likelihood import LikelihoodData, Quadratic
 from p2pcodistill.training.regression.newton import Problem, fit_regression, minimise
 from p2pcodistill.training.regression.pooling import Pooling
-from p2pcodistill.training.regression.study import LONE_PRECISION, Study, null_intercepts
+from p2pcodistill.training.regression.study import LONE_PRECISION, RegressionStudy, null_intercepts
 from p2pcodistill.training.regression.summing import Array, alone
 
 _LOOSE = 1e-6
@@ -35,17 +35,17 @@ class OtherSites:
     pooling: Pooling
 
     @classmethod
-    def of(cls, study: Study, *, has_added: bool = True) -> OtherSites:
+    def of(cls, study: RegressionStudy, *, has_added: bool = True) -> OtherSites:
         """At a member, from the sums."""
         return cls(study.fit.parameters_P, study.fit.others if has_added else None, study.pooling)
 
     @classmethod
-    def received(cls, parameters_P: Array, design: Design, sample: Sample) -> OtherSites:
+    def received(cls, parameters_P: Array, design: Design, sample: LikelihoodData) -> OtherSites:
         """At a site with the rows `sample`, which has nothing but the pooled fit."""
         ridge_PP, dispersion = design.ridge(sample.num_outputs), _dispersion(design, sample)
         return cls(parameters_P, None, Pooling.around(parameters_P, ridge_PP, sample, dispersion))
 
-    def fit_pooled(self, sample: Sample, *, has_site_intercepts: bool = False) -> Array:
+    def fit_pooled(self, sample: LikelihoodData, *, has_site_intercepts: bool = False) -> Array:
         """The parameters_P that the pooled fit would have had at this site, if the rows that the site has added had been
         `sample`."""
         if (loss := self.loss) is None:
@@ -88,7 +88,7 @@ class OtherSites:
         return cls(arrays["parameters"], loss, pooling)
 
 
-def needs_own_intercept(study: Study, sample: Sample) -> bool:
+def needs_own_intercept(study: RegressionStudy, sample: LikelihoodData) -> bool:
     """Whether the pooled fit misses the level of the outcomes in `sample`, by a score test. Its slopes may then carry
     differences between the sites, and mislead the own model."""
     if study.question.has_site_intercepts or sample.family == "cox":
@@ -101,7 +101,7 @@ def needs_own_intercept(study: Study, sample: Sample) -> bool:
     return bool((is_large_K & (scores_K > _MIN_SHIFT_ERRORS * deviation * np.sqrt(weights_K))).any())
 
 
-def fit_alone(design: Design, sample: Sample) -> Array:
+def fit_alone(design: Design, sample: LikelihoodData) -> Array:
     """The parameters_P from `sample` alone, with the penalty that suits it best. If they do not converge, only the
     intercepts are fitted."""
     num_outputs, labels_N = sample.num_outputs, sample.labels_N
@@ -124,7 +124,7 @@ def fit_alone(design: Design, sample: Sample) -> Array:
         return lone.start_P
 
 
-def _dispersion(design: Design, sample: Sample) -> float:
+def _dispersion(design: Design, sample: LikelihoodData) -> float:
     """As in `newton.Fit`, from the errors of the site's lone model. One more error of 1 keeps it above 0."""
     if sample.family not in ("gaussian", "poisson"):
         return 1.0

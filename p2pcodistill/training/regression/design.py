@@ -165,7 +165,7 @@ class Design(StrictModel):
 
 
 @dataclass(slots=True)
-class Terms:
+class DesignTerms:
     """What gets a term: the columns of `numbers`, each with whether its gaps do, and the groups of `categories`."""
 
     numbers: dict[str, bool]
@@ -179,7 +179,7 @@ class Terms:
     """Why columns are left out, if it is not for a cell."""
 
     @classmethod
-    def of(cls, cohort: Cohort, numbers: Sequence[str], *, by_class: bool) -> Terms:
+    def of(cls, cohort: Cohort, numbers: Sequence[str], *, by_class: bool) -> DesignTerms:
         """All that the `cohort` tells of these `numbers` and of its categories. With `by_class`, only the categories that
         it tells in each class, since a gradient has these figures."""
         terms = cls(
@@ -212,7 +212,7 @@ def design_of(
     numbers: Sequence[str],
     label: str,
     references: Mapping[str, str],
-    terms: Terms,
+    terms: DesignTerms,
 ) -> tuple[Design, dict[str, Change]]:
     """The design with the `terms` of these `numbers` and of the categories of `cohort`, and the columns that it changes.
 
@@ -289,7 +289,7 @@ def _joined(members: Sequence[str], *, is_ordered: bool) -> str:
     return JOINER.join(map(shown, members))
 
 
-def _why(name: str, cohort: Cohort, terms: Terms) -> str:
+def _why(name: str, cohort: Cohort, terms: DesignTerms) -> str:
     if name in terms.reasons:
         return terms.reasons[name]
     causes = [
@@ -302,7 +302,7 @@ def _why(name: str, cohort: Cohort, terms: Terms) -> str:
     return f"it picks out fewer than {cohort.min_rows} people{along}"
 
 
-def _change_of_numbers(name: str, cohort: Cohort, terms: Terms, scale: Scale) -> Change | None:
+def _change_of_numbers(name: str, cohort: Cohort, terms: DesignTerms, scale: Scale) -> Change | None:
     column = cohort.numbers[name]
     if name not in terms.numbers:
         return Change(LEFT_OUT, _why(name, cohort, terms))
@@ -325,7 +325,9 @@ def _change_of_numbers(name: str, cohort: Cohort, terms: Terms, scale: Scale) ->
     return Change(f"has {', and '.join(done)}", _why(name, cohort, terms), needs_consent) if done else None
 
 
-def _change_of_categories(name: str, cohort: Cohort, terms: Terms, joined: Sequence[str]) -> Change | None:
+def _change_of_categories(
+    name: str, cohort: Cohort, terms: DesignTerms, joined: Sequence[str]
+) -> Change | None:
     done = [f"the joint category {title!r}" for title in joined]
     if name in cohort.hosts or cohort.categories[name][OTHER][0]:
         done.append(f"its rare categories or gaps counted as {shown(cohort.hosts.get(name, OTHER))!r}")

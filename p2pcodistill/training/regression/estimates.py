@@ -11,7 +11,7 @@ from scipy.special import stdtr, stdtrit
 
 from p2pcodistill.training.regression.design import Design, Term, shown
 from p2pcodistill.training.regression.paper_table import CHANGED
-from p2pcodistill.training.regression.study import Study
+from p2pcodistill.training.regression.study import RegressionStudy
 from p2pcodistill.training.regression.summing import Array
 
 MODEL_NAMES = {
@@ -69,7 +69,7 @@ def plain_coefficients(design: Design, classes: Sequence[str], parameters_P: Arr
     return found
 
 
-def coefficients_of(study: Study) -> list[Coefficient]:
+def coefficients_of(study: RegressionStudy) -> list[Coefficient]:
     """Those of the pooled fit without a penalty, with Wald's intervals and p-values. A penalty pulls estimates and intervals
     towards no effect, so that they do not cover the truth."""
     design, fit, question = study.design, study.unpenalised, study.question
@@ -109,7 +109,7 @@ def ratio_of(value: float | None) -> float | None:
     return None if value is None else math.inf if value > 709 else math.exp(value)
 
 
-def footnotes_of(study: Study) -> Iterator[str]:
+def footnotes_of(study: RegressionStudy) -> Iterator[str]:
     """What has to stand beside the estimates wherever they are printed."""
     if study.failure:
         yield f"there are no estimates or intervals: {study.failure}. The model predicts; for a paper, fit fewer columns"
@@ -117,7 +117,7 @@ def footnotes_of(study: Study) -> Iterator[str]:
         yield f"{CHANGED} {name!r} {change.what}, since {change.why}"
 
 
-def cautions_of(study: Study) -> Iterator[str]:
+def cautions_of(study: RegressionStudy) -> Iterator[str]:
     """A sentence for everything that keeps the pooled fit from being read as usual."""
     yield from footnotes_of(study)
     if (fit := study.unpenalised) is None or study.errors is None:

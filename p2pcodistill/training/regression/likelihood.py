@@ -57,7 +57,7 @@ class Quadratic:
 
 
 @dataclass(frozen=True, slots=True)
-class Sample:
+class LikelihoodData:
     """Rows, of which there may be none. The first term is the intercept, except in Cox's model. A label is a number, the
     index of a class, or whether the event happened at the row's time. The time of a count is its exposure, whose
     logarithm is an offset, as `offset_NK` is."""
@@ -77,7 +77,7 @@ class Sample:
         """Which parameters are intercepts."""
         return np.tile((np.arange(self.terms_ND.shape[1]) == 0) & (self.family != "cox"), self.num_outputs)
 
-    def take(self, chosen: Array | slice) -> Sample:
+    def take(self, chosen: Array | slice) -> LikelihoodData:
         """The `chosen` rows."""
         times_N, offset_NK = (
             None if each is None else each[chosen] for each in (self.times_N, self.offset_NK)
@@ -85,7 +85,7 @@ class Sample:
         terms_ND, labels_N = self.terms_ND[chosen], self.labels_N[chosen]
         return replace(self, terms_ND=terms_ND, labels_N=labels_N, times_N=times_N, offset_NK=offset_NK)
 
-    def with_slopes_fixed(self, parameters_P: Array) -> Sample:
+    def with_slopes_fixed(self, parameters_P: Array) -> LikelihoodData:
         """These rows with the intercept as their only term, and the other terms at `parameters_P` as an offset."""
         offset_NK = self.linear(np.where(self.is_intercept_P, 0.0, parameters_P))
         return replace(self, terms_ND=self.terms_ND[:, :1], times_N=None, offset_NK=offset_NK)
@@ -199,7 +199,7 @@ class _RiskSets:
     """Cox's partial likelihood in one stratum. Of m events at one time, the lth leaves l/m of their hazards out of its
     risk set (Efron 1977). T counts the distinct times."""
 
-    def __init__(self, sample: Sample, linear_N: Array) -> None:
+    def __init__(self, sample: LikelihoodData, linear_N: Array) -> None:
         assert sample.times_N is not None
         self._terms_ND, self._is_event_N = sample.terms_ND, sample.labels_N > 0
         times_T, self._time_N = np.unique(sample.times_N, return_inverse=True)

@@ -14,7 +14,7 @@ import numpy as np
 from numpy.typing import ArrayLike
 
 from p2pcodistill.errors import DataError
-from p2pcodistill.training.regression.likelihood import Quadratic, Sample
+from p2pcodistill.training.regression.likelihood import LikelihoodData, Quadratic
 from p2pcodistill.training.regression.summing import Array, Summing, add_up, fits, symmetric, upper
 
 PENALTIES = tuple(2.0**power for power in range(-6, 15))
@@ -35,7 +35,7 @@ _LOOSE, _FIXED = 1e-10, 1e9
 """Precisions that only keep a parameter finite, and that keep it where it is."""
 
 
-class SeparationError(DataError):
+class PerfectSeparationError(DataError):
     """The terms separate the outcomes, completely or nearly."""
 
 
@@ -78,7 +78,7 @@ class Fit:
 
 
 def fit_regression(
-    sample: Sample,
+    sample: LikelihoodData,
     problem: Problem,
     name: str = "newton",
     check: Callable[[str, Array], Summing[None]] | None = None,
@@ -125,7 +125,7 @@ def fit_regression(
         if (
             not penalty and sample.family not in ("gaussian", "poisson") and best.value < math.log(2)
         ):  # no row is wrong
-            raise SeparationError(
+            raise PerfectSeparationError(
                 "the columns separate the outcomes completely, so there is no maximum-likelihood fit: leave out a column "
                 "that gives the outcome away, or remove task.penalty = 0"
             )
@@ -189,7 +189,7 @@ def _is_no_worse(tried: Quadratic, best: Quadratic) -> bool:
     )
 
 
-def _common_intercepts(name: str, sample: Sample, point_P: Array, problem: Problem) -> Summing[Array]:
+def _common_intercepts(name: str, sample: LikelihoodData, point_P: Array, problem: Problem) -> Summing[Array]:
     """Those that suit the slopes of `point_P` on all rows. A mean of the sites' own would help to tell their parts apart."""
     start_K = point_P[sample.is_intercept_P]
     common = Problem(start_K, np.diag(0 * start_K), np.ones(len(start_K), bool), problem.num_rows, penalty=1)
@@ -198,7 +198,7 @@ def _common_intercepts(name: str, sample: Sample, point_P: Array, problem: Probl
     return fit.parameters_P
 
 
-def part_at(sample: Sample, point_P: Array, has_site_intercepts: bool) -> tuple[Quadratic, float]:
+def part_at(sample: LikelihoodData, point_P: Array, has_site_intercepts: bool) -> tuple[Quadratic, float]:
     """The loss that a site adds, and its part of Pearson's statistic."""
     is_own_P = sample.is_intercept_P & has_site_intercepts
     own_P = with_own_intercepts(sample, point_P) if has_site_intercepts else point_P
@@ -215,7 +215,7 @@ def part_at(sample: Sample, point_P: Array, has_site_intercepts: bool) -> tuple[
 
 
 def _sum_at(
-    name: str, sample: Sample, point_P: Array, has_site_intercepts: bool
+    name: str, sample: LikelihoodData, point_P: Array, has_site_intercepts: bool
 ) -> Summing[tuple[Quadratic, Quadratic, float]]:
     """The site's own loss, the total, and Pearson's statistic. If the loss of a site overflows, the total is infinite."""
     own, pearson = part_at(sample, point_P, has_site_intercepts)
@@ -236,7 +236,7 @@ def following_slopes(hessian_PP: Array, is_own_P: Array) -> Array:
     return np.linalg.solve(weights_KK, hessian_PP[is_own_P]).T
 
 
-def with_own_intercepts(sample: Sample, point_P: Array) -> Array:
+def with_own_intercepts(sample: LikelihoodData, point_P: Array) -> Array:
     """`point_P` with the intercepts that suit its slopes best on the rows of `sample`. Where those lack a class, the
     intercepts are as far out as to make no difference."""
     own_P, ones = point_P.copy(), sample.with_slopes_fixed(point_P)
@@ -252,7 +252,7 @@ def _restricted(whole: Quadratic, is_free_P: Array) -> Quadratic:
     return Quadratic(whole.point_P[is_free_P], whole.value, whole.gradient_P[is_free_P], hessian_FF)
 
 
-def _choose_penalty(loss: Quadratic, problem: Problem, sample: Sample, is_free_P: Array) -> float:
+def _choose_penalty(loss: Quadratic, problem: Problem, sample: LikelihoodData, is_free_P: Array) -> float:
     """The one under which the rows are most probable, if the `loss` is quadratic: Laplace's evidence (MacKay 1992)."""
     ridge = Quadratic.around(np.zeros_like(loss.point_P), problem.ridge_PP).at(loss.point_P)
     free = _restricted(loss, is_free_P)

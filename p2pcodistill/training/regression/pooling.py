@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 import numpy as np
 from scipy.special import softmax
 
-from p2pcodistill.training.regression.likelihood import Quadratic, Sample
+from p2pcodistill.training.regression.likelihood import LikelihoodData, Quadratic
 from p2pcodistill.training.regression.newton import Fit, Problem, minimise
 from p2pcodistill.training.regression.summing import Array
 
@@ -41,7 +41,9 @@ class Pooling:
     dispersion: float
 
     @classmethod
-    def around(cls, parameters_P: Array, ridge_PP: Array, sample: Sample, dispersion: float) -> Pooling:
+    def around(
+        cls, parameters_P: Array, ridge_PP: Array, sample: LikelihoodData, dispersion: float
+    ) -> Pooling:
         """For a site that only has the pooled `parameters_P`."""
         is_intercept_P = sample.is_intercept_P
         ones_PP = np.diag(is_intercept_P.astype(float))
@@ -54,7 +56,7 @@ class Pooling:
         slopes_PP += np.outer(steeper_P, steeper_P)
         return cls(parameters_P, 0 * ridge_PP, unit * intercepts_PP, unit * slopes_PP, dispersion)
 
-    def fit(self, sample: Sample) -> Array:
+    def fit(self, sample: LikelihoodData) -> Array:
         """The own parameters_P of a site with these rows."""
         # With a far outlier, the other sites' slopes can make the loss of counts overflow.
         flat_P = self.centre_P * sample.is_intercept_P
@@ -73,7 +75,7 @@ class Pooling:
         return own_P
 
 
-def pool(sample: Sample, problem: Problem, fit: Fit) -> Pooling:
+def pool(sample: LikelihoodData, problem: Problem, fit: Fit) -> Pooling:
     """That of the site that has added `sample` to `fit`."""
     dispersion = fit.dispersion if sample.family == "gaussian" else max(1.0, fit.dispersion)
     prior_PP = (fit.best_penalty - fit.penalty) * problem.ridge_PP

@@ -26,7 +26,7 @@ from p2pcodistill.errors import DataError
 from p2pcodistill.training.regression.cohort import GAP, Cohort
 from p2pcodistill.training.regression.columns import Columns
 from p2pcodistill.training.regression.combinations import find_combinations
-from p2pcodistill.training.regression.design import OUTCOME, Terms
+from p2pcodistill.training.regression.design import OUTCOME, DesignTerms
 from p2pcodistill.training.regression.grids import recoded
 from p2pcodistill.training.regression.merging import taken_together
 from p2pcodistill.training.regression.summing import Array, Summing
@@ -55,7 +55,7 @@ class _Set:
 def clear_small_cells(
     own: Columns,
     cohort: Cohort,
-    terms: Terms,
+    terms: DesignTerms,
     family: str,
     label: str,
     stratum_N: Array | None,
@@ -164,7 +164,7 @@ def _few_combinations(
     return [each for each in few if sets[each[-1]].kind is not _Kind.OUTCOME]
 
 
-def _leave_out_copies(own: Columns, cohort: Cohort, terms: Terms) -> Summing[None]:
+def _leave_out_copies(own: Columns, cohort: Cohort, terms: DesignTerms) -> Summing[None]:
     """The difference of two columns that are equal in all rows but a few would pick these out."""
     names = [name for name in terms.numbers if not cohort.numbers[name].has_two_values]
     pairs, counts = [*itertools.combinations(names, 2)], []
@@ -188,7 +188,7 @@ def _outcomes_of(own: Columns, cohort: Cohort, family: str, label: str) -> Itera
             yield _Set(OUTCOME, _Kind.OUTCOME, is_in_N, has_values=True, is_coded=len(usual) > 1)
 
 
-def _sets_of(own: Columns, cohort: Cohort, terms: Terms) -> Iterator[_Set]:
+def _sets_of(own: Columns, cohort: Cohort, terms: DesignTerms) -> Iterator[_Set]:
     for name, has_gap_term in terms.numbers.items():
         column = cohort.numbers[name]
         values_N = recoded(own.numbers[name], terms.codes.get(name))
@@ -212,7 +212,9 @@ def _sets_of(own: Columns, cohort: Cohort, terms: Terms) -> Iterator[_Set]:
                 yield _Set(name, _Kind.CATEGORY, group_N == place, place, is_gap=group == (GAP,))
 
 
-def _give_way(terms: Terms, cohort: Cohort, sets: Sequence[_Set], is_few_SS: Array, size_S: Array) -> None:
+def _give_way(
+    terms: DesignTerms, cohort: Cohort, sets: Sequence[_Set], is_few_SS: Array, size_S: Array
+) -> None:
     """Remove sets until no overlap is few; first those with the most such overlaps for the rows that they tell apart."""
     of_column = defaultdict(list)
     for index, each in enumerate(sets):

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 import numpy as np
 from scipy.special import chdtrc
 
-from p2pcodistill.training.regression.likelihood import Sample
+from p2pcodistill.training.regression.likelihood import LikelihoodData
 from p2pcodistill.training.regression.newton import Fit, Problem, following_slopes, with_own_intercepts
 from p2pcodistill.training.regression.summing import Array, Summing, add_up
 
@@ -52,7 +52,7 @@ def _implied_errors(fit: Fit, to_own_units_PP: Array) -> Array:
 
 
 def clustered_errors(
-    sample: Sample, groups_N: Array | None, problem: Problem, fit: Fit, to_own_units_PP: Array
+    sample: LikelihoodData, groups_N: Array | None, problem: Problem, fit: Fit, to_own_units_PP: Array
 ) -> Summing[Errors]:
     """Those of a `fit` by maximum likelihood. `groups_N` numbers the cluster of each row in `sample` from 0; without it,
     each row is a cluster.
@@ -79,7 +79,7 @@ def clustered_errors(
 
 
 def _gradients(
-    sample: Sample, groups_N: Array | None, parameters_P: Array, has_site_intercepts: bool
+    sample: LikelihoodData, groups_N: Array | None, parameters_P: Array, has_site_intercepts: bool
 ) -> Array:
     """The gradients_GP of the clusters' losses. Intercepts by site follow the slopes, and drop out."""
     if not len(sample):

@@ -14,14 +14,14 @@ from p2pcodistill.errors import DataError
 from p2pcodistill.training.regression.codings import DIFFERS, NumberCoding
 from p2pcodistill.training.regression.cohort import ODD, Cohort
 from p2pcodistill.training.regression.columns import Columns
-from p2pcodistill.training.regression.design import ROUNDED, Change, Design, Terms, design_of
-from p2pcodistill.training.regression.likelihood import Sample, means_of
+from p2pcodistill.training.regression.design import ROUNDED, Change, Design, DesignTerms, design_of
+from p2pcodistill.training.regression.likelihood import LikelihoodData, means_of
 from p2pcodistill.training.regression.marks import choose_fills
 from p2pcodistill.training.regression.newton import (
     PENALTIES,
     Fit,
+    PerfectSeparationError,
     Problem,
-    SeparationError,
     fit_regression,
     part_at,
     with_own_intercepts,
@@ -73,16 +73,16 @@ class Question:
         """The `rows` as the site adds them to the fit."""
         return rows.rounded({name: cohort.grids.get(name) for name in (*self.numbers, *self.outcome_columns)})
 
-    def sample(self, design: Design, rows: Columns) -> Sample:
+    def sample(self, design: Design, rows: Columns) -> LikelihoodData:
         """The terms and labels of `rows`."""
         labels_N = (rows.class_N if self.classes else rows.numbers[self.label]).astype(np.float64)
         labels_N = (labels_N - design.label.mean) / design.label.deviation
         times_N = None if self.time is None else rows.numbers[self.time]
-        return Sample(self.family, design.matrix(rows), labels_N, times_N, self.num_outputs)
+        return LikelihoodData(self.family, design.matrix(rows), labels_N, times_N, self.num_outputs)
 
 
 @dataclass(frozen=True, slots=True)
-class Study:
+class RegressionStudy:
     """The pooled `fit` to predict with, and this site's `pooling`. A paper prints the `unpenalised` fit and its `errors`.
     If there is none, `failure` says why."""
 
@@ -96,7 +96,7 @@ class Study:
     failure: str
 
 
-def study(own: Columns, cohort: Cohort, question: Question) -> Summing[Study]:
+def study(own: Columns, cohort: Cohort, question: Question) -> Summing[RegressionStudy]:
     """Answer `question` for the `cohort`, to which this site has added the rows `own`.
 
     Raises DataError if the cohort has too few rows for the model as it was asked for, and like `fit_regression`.
@@ -125,7 +125,7 @@ def study(own: Columns, cohort: Cohort, question: Question) -> Summing[Study]:
             raise
         failure = str(error).partition(":")[0]
         if (
-            isinstance(error, SeparationError)
+            isinstance(error, PerfectSeparationError)
             and question.penalty is not None
             and question.penalty < PENALTIES[0]
             and _guards_border(cohort, question)
@@ -145,7 +145,9 @@ def study(own: Columns, cohort: Cohort, question: Question) -> Summing[Study]:
     # Processors round differently, and all sites have to save the same bits.
     count, total_P = yield from add_up("parameters", 1, fit.parameters_P, is_last=True)
     fit = replace(fit, parameters_P=total_P / count) if count else fit
-    return Study(question, design, changes, fit, pool(sample, problem, fit), unpenalised, errors, failure)
+    return RegressionStudy(
+        question, design, changes, fit, pool(sample, problem, fit), unpenalised, errors, failure
+    )
 
 
 def null_intercepts(family: str, class_counts: Array, mean: float, exposure: float) -> Array | float:
@@ -170,7 +172,7 @@ def _guards_border(cohort: Cohort, question: Question) -> bool:
 
 
 def _require_overlap(
-    own: Columns, cohort: Cohort, question: Question, sample: Sample, name: str, point_P: Array
+    own: Columns, cohort: Cohort, question: Question, sample: LikelihoodData, name: str, point_P: Array
 ) -> Summing[None]:
     """If the terms nearly separate the classes, the totals at `point_P` only have the people on the border."""
     if not _guards_border(cohort, question):
@@ -186,12 +188,12 @@ def _require_overlap(
                 name, len(own) > 0 and int(people.min()) < cohort.min_rows
             )
         ):
-            raise SeparationError(
+            raise PerfectSeparationError(
                 f"the columns nearly separate a site's outcomes, so a maximum-likelihood fit may show fewer than "
                 f"{cohort.min_rows} people (sums.min_rows). To check that together, {ASK_FOR_JOINT_CHECKS}"
             )
     elif not (yield from cohort.thresholds.has_enough(f"{name}-border", people, subtracts=True)).all():
-        raise SeparationError(
+        raise PerfectSeparationError(
             "the columns separate the outcomes completely, or so nearly that a maximum-likelihood fit would show fewer "
             f"than {cohort.min_rows} people (sums.min_rows): leave out a column that gives the outcome away, or remove "
             "task.penalty = 0"
@@ -205,7 +207,7 @@ def _choose_design(
     family, label = question.family, question.label
     own = question.rounded(unrounded, cohort)
     checks_pairs = question.is_shared and cohort.thresholds.checks_pairs
-    terms = Terms.of(
+    terms = DesignTerms.of(
         cohort, question.numbers, by_class=checks_pairs and family in ("binomial", "multinomial")
     )
 
@@ -254,7 +256,7 @@ def _choose_design(
     return design, changes
 
 
-def _fill_gaps(title: str, own: Columns, cohort: Cohort, terms: Terms) -> Summing[None]:
+def _fill_gaps(title: str, own: Columns, cohort: Cohort, terms: DesignTerms) -> Summing[None]:
     """Find what the gaps without a term count as: the usual code, or a number within a deviation of the mean."""
     wanted = {}
     for name, has_gap_term in terms.numbers.items():
@@ -276,7 +278,9 @@ def _fill_gaps(title: str, own: Columns, cohort: Cohort, terms: Terms) -> Summin
         )
 
 
-def _allowed_design(cohort: Cohort, question: Question, terms: Terms) -> tuple[Design, dict[str, Change]]:
+def _allowed_design(
+    cohort: Cohort, question: Question, terms: DesignTerms
+) -> tuple[Design, dict[str, Change]]:
     """See `design_of`. Raises DataError unless the sites have allowed the changes."""
     design, changes = design_of(
         cohort, question.family, question.numbers, question.label, question.references, terms

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 import numpy as np
 
 from p2pcodistill.metrics.paired import RowLosses
-from p2pcodistill.training.regression.likelihood import Sample, means_of
+from p2pcodistill.training.regression.likelihood import LikelihoodData, means_of
 from p2pcodistill.training.regression.summing import Array
 
 NUM_FOLDS = 10
@@ -19,7 +19,9 @@ LOSS_NAMES = {"gaussian": "squared error", "poisson": "Poisson deviance", "cox":
 """Of the families that have no classes."""
 
 
-def losses_of(sample: Sample, linear_NK: Array, unit: float, groups_N: Array | None = None) -> RowLosses:
+def losses_of(
+    sample: LikelihoodData, linear_NK: Array, unit: float, groups_N: Array | None = None
+) -> RowLosses:
     """The loss of these predictors on each row. `unit` is that of a number in `sample`."""
     if sample.family not in LOSS_NAMES:
         return RowLosses.of_classes(
@@ -31,7 +33,7 @@ def losses_of(sample: Sample, linear_NK: Array, unit: float, groups_N: Array | N
     return RowLosses(deviances_N, groups_N=groups_N, nat=2 * float(deviances_N.mean()))
 
 
-def folds_of(sample: Sample, groups_N: Array | None, *, has_classes: bool) -> Array:
+def folds_of(sample: LikelihoodData, groups_N: Array | None, *, has_classes: bool) -> Array:
     """The fold of each row. Rows of a group stay together; without groups, each class is dealt evenly."""
     random = np.random.default_rng(0)
     if groups_N is not None:
@@ -42,7 +44,10 @@ def folds_of(sample: Sample, groups_N: Array | None, *, has_classes: bool) -> Ar
 
 
 def cross_validate(
-    sample: Sample, fold_N: Array, fitters: Mapping[str, Callable[[Sample], Array]], max_rows: int
+    sample: LikelihoodData,
+    fold_N: Array,
+    fitters: Mapping[str, Callable[[LikelihoodData], Array]],
+    max_rows: int,
 ) -> Iterator[tuple[Array, dict[str, Array]]]:
     """For one fold after the other, until `max_rows` are done: its rows, and their linear predictors by each of `fitters`,
     which make parameters of the other rows."""

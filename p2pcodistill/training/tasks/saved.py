@@ -24,7 +24,7 @@ LABEL_SEPARATOR = "; "
 
 
 @dataclass(frozen=True, slots=True)
-class Predicted:
+class PredictedRows:
     """Some consecutive rows of the input with their predictions. Both parts have a column's cells by its name."""
 
     given: Mapping[str, Sequence[Any]]
@@ -36,7 +36,7 @@ class Predicted:
 class SavedModel(Protocol):
     """A trained model with the readers of its task. Both methods raise DataError for data that they cannot use."""
 
-    def predict(self, data: Sequence[Path]) -> Iterator[Predicted]:
+    def predict(self, data: Sequence[Path]) -> Iterator[PredictedRows]:
         """Predictions for every row of `data`, in order, a batch at a time, so that memory does not grow with the rows.
         Labels are not needed."""
 

@@ -18,7 +18,7 @@ from p2pcodistill.assembly.config import MAY_DIVERGE_VARIABLE, GroupSpec
 from p2pcodistill.assembly.joining import read_group_spec
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.distributed.ranks import COLLECTIVE_TIMEOUT, new_gloo_group
-from p2pcodistill.core.group.joining import tell_node
+from p2pcodistill.core.group.joining import report_error_to_node
 from p2pcodistill.core.group.orphans import die_with_parent
 from p2pcodistill.core.models.garbage import collect_rarely
 from p2pcodistill.core.runfolder import blame_machine_if_trained
@@ -55,11 +55,11 @@ def main() -> int:
     except UserError as error:
         print(f"p2pcodistill: {error}", file=sys.stderr)
         if spec is not None:
-            tell_node(spec, error)
+            report_error_to_node(spec, error)
         return 2
     except OSError as error:
         if spec is not None:
-            tell_node(spec, error)
+            report_error_to_node(spec, error)
         raise
     return 0
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from p2pcodistill.core.distributed.meeting import awaiting_rank_zero
+from p2pcodistill.core.distributed.barriers import awaiting_rank_zero
 from p2pcodistill.core.telemetry.training_events import FinalMeanTried
 
 if TYPE_CHECKING:

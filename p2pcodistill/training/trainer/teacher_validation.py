@@ -8,8 +8,8 @@ from typing import Any
 import torch
 
 from p2pcodistill.codistiller import Codistiller
+from p2pcodistill.core.validation.cached_batches import NUM_BATCHES
 from p2pcodistill.core.validation.fit import MIN_LABELS
-from p2pcodistill.core.validation.shown_batches import NUM_BATCHES
 from p2pcodistill.training.trainer.learner import Learner
 
 _MAX_LABELS = 2048

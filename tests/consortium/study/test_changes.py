@@ -7,7 +7,7 @@ import pytest
 from consortium.study.sites import Sites
 
 from p2pcodistill.consortium.commands.follow import Following
-from p2pcodistill.consortium.study.documents import CAUSES, QUEUE, STANDING, Mark, Standing
+from p2pcodistill.consortium.study.documents import CAUSES, QUEUE, STANDING, Mark, StudyStanding
 from p2pcodistill.consortium.study.folder import StudyFolder
 from p2pcodistill.consortium.study.membership import StudyMembership
 from p2pcodistill.core.telemetry.node_events import Refused
@@ -24,7 +24,7 @@ def follower_at(desks, name):
 
 def end_first_run(site, lead, stage):
     site.hear(lead.held.statements[QUEUE, "0"])
-    site.declare(Standing(marks={1: Mark(digest=lead.held.queue.entries[0].digest, stage=stage)}))
+    site.declare(StudyStanding(marks={1: Mark(digest=lead.held.queue.entries[0].digest, stage=stage)}))
     lead.hear(site.held.statements[STANDING, site.site])
 
 
@@ -119,7 +119,9 @@ def test_two_failures_in_a_row_pause_the_queue_until_the_lead_goes_on(desks, mon
         lead, lima = follower_at(desks, "berlin"), follower_at(desks, "lima")
         entries = lead.held.queue.numbered
         lima.declare(
-            Standing(marks={n: Mark(digest=entries[n].digest, stage=one) for n, one in enumerate(stages, 1)})
+            StudyStanding(
+                marks={n: Mark(digest=entries[n].digest, stage=one) for n, one in enumerate(stages, 1)}
+            )
         )
         lead.hear(lima.held.statements[STANDING, "lima"])
         return lead.step(terms).number

@@ -11,7 +11,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pcodistill.consortium.study.config import Parameter, StudyConfig, as_argument, read_value
-from p2pcodistill.consortium.study.documents import CARDS, QUEUE, Entry, LastCards, Queue, Standing
+from p2pcodistill.consortium.study.documents import CARDS, QUEUE, LastCards, Queue, QueueEntry, StudyStanding
 from p2pcodistill.consortium.study.folder import StudyFolder
 from p2pcodistill.consortium.study.membership import StudyMembership
 from p2pcodistill.consortium.study.runs import read_study
@@ -52,8 +52,8 @@ def test_numbers_survive_the_command_line(number, text):
 @seeded
 @given(st.integers(0, 80), st.binary(max_size=3) | st.sampled_from([b"true", b"NaN", b"1e999", b"[" * 999]))
 def test_damaged_statements_are_read_or_refused(place, noise):
-    body = Queue(entries=(Entry(values={"n": 1}, members=PAIR),), cancelled=(1,)).encode()
-    for kind in (Queue, Standing, LastCards):
+    body = Queue(entries=(QueueEntry(values={"n": 1}, members=PAIR),), cancelled=(1,)).encode()
+    for kind in (Queue, StudyStanding, LastCards):
         with contextlib.suppress(MalformedError):
             read = kind.decode(body[:place] + noise + body[place + 1 :])
             assert kind.decode(read.encode()) == read
@@ -82,20 +82,22 @@ def signed(membership, *entries, serial=1, study="trial"):
 def test_a_site_refuses_what_it_has_not_agreed_to_although_the_lead_has_signed_it(at):
     (_, lead), (tokyo, membership) = at("berlin"), at("tokyo")
     wrong = [{"fold": 5}, {"fold": "0 --delete"}, {"fold": 0, "out": "x"}, {}]
-    alone = Entry(values={"fold": 0}, members=("tokyo", "tokyo"))
-    tokyo.hear(signed(lead, alone, *(Entry(values=values, members=PAIR) for values in [*wrong, {"fold": 0}])))
+    alone = QueueEntry(values={"fold": 0}, members=("tokyo", "tokyo"))
+    tokyo.hear(
+        signed(lead, alone, *(QueueEntry(values=values, members=PAIR) for values in [*wrong, {"fold": 0}]))
+    )
     assert tokyo.step(replace(membership.terms, digest=None)) == ("wait", None) and not tokyo.own.marks
     assert tokyo.step(membership.terms) == ("wait", 6)
     assert [mark.stage for mark in tokyo.own.marks.values()] == ["refused"] * 5
 
-    tokyo.hear(signed(lead, Entry(values={"fold": 1}, members=PAIR), serial=2))
+    tokyo.hear(signed(lead, QueueEntry(values={"fold": 1}, members=PAIR), serial=2))
     assert tokyo.step(membership.terms) == ("wait", None), "a number is never used twice"
     assert tokyo.board.state(1) == "incomplete"
 
 
 def test_only_the_key_that_leads_this_study_signs_its_queue(at, desks):
     (_, lead), (tokyo, membership) = at("berlin"), at("tokyo")
-    entry = Entry(values={"fold": 0}, members=PAIR)
+    entry = QueueEntry(values={"fold": 0}, members=PAIR)
     for forged in (signed(membership, entry), signed(lead, entry, study="other")):
         with pytest.raises(SignatureError):
             tokyo.topics[QUEUE].verify(forged)

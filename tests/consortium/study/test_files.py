@@ -18,7 +18,7 @@ from p2pcodistill.assembly.mirror import folders
 from p2pcodistill.assembly.mirror.guard.p2pcodistill_guard.journal import Journal
 from p2pcodistill.consortium.commands.study_run import config_of_run, doubts_in, in_mirror, require_separate
 from p2pcodistill.consortium.study.config import StudyConfig
-from p2pcodistill.consortium.study.documents import Entry
+from p2pcodistill.consortium.study.documents import QueueEntry
 from p2pcodistill.core.config.site import GroupConfig
 from p2pcodistill.errors import ConfigError, SeparationError
 
@@ -35,7 +35,7 @@ def run(tmp_path, monkeypatch):
     def of(number, **group):
         study = NodeConfig(name="a", study=table, group=GroupConfig(script=Path("train.py"), **group))
         config = config_of_run(
-            study, project, number, Entry(values={"fold": number, "way": "sgd"}, members=("a", "b"))
+            study, project, number, QueueEntry(values={"fold": number, "way": "sgd"}, members=("a", "b"))
         )
         config.run_folder.parent.mkdir(parents=True, exist_ok=True)
         for name in ("lock", "study.json"):  # by which the search for the user's files skips the mirrors

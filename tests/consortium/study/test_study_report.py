@@ -16,7 +16,7 @@ from cards.states import cross_site_events, state_of
 
 from p2pcodistill.cards.card import Card, Gain, full_card
 from p2pcodistill.consortium.study.documents import ERRORS
-from p2pcodistill.consortium.study.report.comparison import Comparison
+from p2pcodistill.consortium.study.report.comparison import StudyComparison
 from p2pcodistill.consortium.study.report.page import draw
 from p2pcodistill.consortium.study.report.results import StudyResults
 from p2pcodistill.consortium.study.report.views import RUNS_FILE, report_study, show_study
@@ -240,7 +240,7 @@ def test_a_site_that_tells_only_later_runs_is_left_out_of_the_mean() -> None:
 
 
 def test_the_picture_has_each_fold_and_their_mean() -> None:
-    berlin = draw(Comparison.all_of(results(*compared()))[0]).axes[0]
+    berlin = draw(StudyComparison.all_of(results(*compared()))[0]).axes[0]
     assert [[*line.get_ydata()] for line in berlin.lines] == [[0.8, 0.8], [0.5, 0.9], [0.6, 0.6]]
     assert [mean.get_segments()[0][0, 1] for mean in berlin.collections] == pytest.approx([0.8, 0.7, 0.6])
 

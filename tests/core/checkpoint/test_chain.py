@@ -11,14 +11,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES, cheapest_path, reachable, worth_keeping
-from p2pcodistill.core.checkpoint.manifest import Part, Version
+from p2pcodistill.core.checkpoint.manifest import FramePart, Version
 
 
 class Frame(NamedTuple):
     version: Version
     base: Version | None
     num_bytes: int
-    part: Part = Part.WHOLE
+    part: FramePart = FramePart.WHOLE
     log_length: int = 0
 
 
@@ -195,7 +195,7 @@ def test_what_is_kept_does_not_change_when_it_is_asked_again(
 
 
 def test_a_relay_keeps_the_beginning_of_a_chain_of_series_while_it_fetches_the_middle() -> None:
-    parts = itertools.cycle((Part.FRAGMENT, Part.FRAGMENT, Part.RECORD))
+    parts = itertools.cycle((FramePart.FRAGMENT, FramePart.FRAGMENT, FramePart.RECORD))
     chain = [frame._replace(part=next(parts)) for frame in (key(3), *deltas(4, 11))]
-    older = key(1)._replace(part=Part.FRAGMENT)
+    older = key(1)._replace(part=FramePart.FRAGMENT)
     assert worth_keeping([older, *chain[:2], *chain[6:]]) == [*chain[:2], *chain[6:]]

@@ -11,7 +11,7 @@ from torch import nn
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder, encode_reference_keyframe
 from p2pcodistill.core.checkpoint.codec.frames import read_header
-from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.initial_weights import InitFingerprint
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.errors import ChecksumError, NonFiniteError
@@ -108,7 +108,7 @@ def test_copies_that_are_still_on_their_way_are_waited_for(model):
         def synchronize(self):
             self.copy.copy_(self.source)
 
-    start = Start(take_snapshot(model, 0))
+    start = InitFingerprint(take_snapshot(model, 0))
     encoders = FrameEncoder(FramesConfig()), FrameEncoder(FramesConfig())
     for step in range(3):
         whole = take_snapshot(model, step)

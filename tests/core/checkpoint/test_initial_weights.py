@@ -9,7 +9,7 @@ from torch import nn
 
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
-from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.initial_weights import InitFingerprint
 from p2pcodistill.core.checkpoint.snapshot import DRAFT_ROUNDING, take_snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.errors import NonFiniteError
@@ -20,7 +20,7 @@ def test_receivers_hold_95_percent_of_the_change_since_the_start(drift: float) -
     torch.manual_seed(0)
     model = nn.Linear(256, 256, bias=False).requires_grad_(False)
     first = model.weight.clone()
-    start, encoder, held = Start(take_snapshot(model, 0)), FrameEncoder(FramesConfig()), None
+    start, encoder, held = InitFingerprint(take_snapshot(model, 0)), FrameEncoder(FramesConfig()), None
     for step in range(1, 12):
         model.weight += drift * first.std() * torch.randn_like(first)
         frame = io.BytesIO()
@@ -35,7 +35,7 @@ def _warming_up(config: FramesConfig, *, is_draft: bool, large: float = 0.0) -> 
     """The bytes of each frame, and the error of the receivers, relative to the weights."""
     torch.manual_seed(0)
     model = nn.Linear(256, 256, bias=False).requires_grad_(False)
-    start, encoder, held, found = Start(take_snapshot(model, 0)), FrameEncoder(config), None, []
+    start, encoder, held, found = InitFingerprint(take_snapshot(model, 0)), FrameEncoder(config), None, []
     for step in range(1, 5):
         model.weight += 1e-6 * torch.randn_like(model.weight)
         model.weight[0, 1] += large

@@ -17,7 +17,7 @@ from p2pcodistill.core.checkpoint.codec.quantize import (
     encode_lossless,
     hides_rounding,
 )
-from p2pcodistill.core.checkpoint.staging import HOST_PIECE_BYTES, Lane
+from p2pcodistill.core.checkpoint.staging import HOST_PIECE_BYTES, CopyStream
 
 PIECE_ELEMENTS = HOST_PIECE_BYTES // 4
 SIZES = [
@@ -34,13 +34,13 @@ SIZES = [
 
 def encode(weights, reference, alphabet, step, **options):
     """Moves the flat `reference`, and returns the scales and the flat symbols."""
-    codes = Codes([[reference]], alphabet, Lane())
+    codes = Codes([[reference]], alphabet, CopyStream())
     codes.make([[weights]], [step], **options)
     return codes.of_segments[0].scales, codes.of_segments[0].symbols.view(-1)
 
 
 def decode(symbols, scales, reference, alphabet):
-    codes = Codes([[reference]], alphabet, Lane())
+    codes = Codes([[reference]], alphabet, CopyStream())
     codes.of_segments[0].scales.copy_(scales)
     codes.of_segments[0].symbols.view(-1).copy_(symbols)
     codes.apply([[reference]])
@@ -231,7 +231,7 @@ def test_joined_tensors_get_the_codes_that_each_would_get_alone(name: str) -> No
         encode(*pair, ALPHABETS[name], step)
         for *pair, step in zip(weights, alone, steps.values(), strict=True)
     ]
-    codes = Codes([held], ALPHABETS[name], Lane())
+    codes = Codes([held], ALPHABETS[name], CopyStream())
     codes.make([weights], [*steps.values()])
     expected = [*map(torch.cat, zip(*coded, strict=True)), *alone]
     found = [*map(torch.flatten, codes.of_segments[0]), *held]

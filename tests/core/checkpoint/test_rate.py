@@ -10,19 +10,19 @@ from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.quantize import ALPHABETS
 from p2pcodistill.core.checkpoint.codec.rate import (
     MAX_LEFT_SHARE,
+    DeltaSample,
     LinkBudget,
     RateControl,
-    Sample,
     sample_differences,
 )
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
-from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.core.config.codistillation import FramesConfig
 
 NUM_ELEMENTS = 300_000
 
 
-def sample_difference(weights: torch.Tensor, reference: torch.Tensor, num_samples: int) -> Sample:
+def sample_difference(weights: torch.Tensor, reference: torch.Tensor, num_samples: int) -> DeltaSample:
     return sample_differences(weights[None], reference[None], num_samples, [None])[0]
 
 
@@ -41,7 +41,7 @@ def test_the_sample_tells_what_will_be_left(name):
     weights, reference = make_pair(0.2)
     sample = sample_difference(weights, reference, 1 << 15)
     plan = RateControl(FramesConfig(delta=name, target_error=0.1)).plan([sample], 0)
-    Codes([[reference]], plan.alphabet, Lane()).make([[weights]], [plan.step * sample.rms])
+    Codes([[reference]], plan.alphabet, CopyStream()).make([[weights]], [plan.step * sample.rms])
     error = torch.dist(weights, reference.float()) / torch.linalg.norm(weights)
     assert float(error) == pytest.approx(plan.error, rel=0.03)
 
@@ -108,7 +108,7 @@ def test_the_only_element_that_moves_is_followed():
     weights[7] = 1.0
     sample = sample_difference(weights, reference, 1 << 15)
     plan = RateControl(FramesConfig()).plan([sample], 0)
-    Codes([[reference]], plan.alphabet, Lane()).make([[weights]], [plan.step * sample.rms])
+    Codes([[reference]], plan.alphabet, CopyStream()).make([[weights]], [plan.step * sample.rms])
     assert reference[7] == pytest.approx(1.0, rel=MAX_LEFT_SHARE)
 
 

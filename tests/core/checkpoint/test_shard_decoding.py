@@ -12,7 +12,7 @@ from torch import nn
 
 from p2pcodistill.core.checkpoint.blocks import num_blocks
 from p2pcodistill.core.checkpoint.codec import decoder
-from p2pcodistill.core.checkpoint.codec.decoder import decode_frame, decode_shards, worth_cutting
+from p2pcodistill.core.checkpoint.codec.decoder import can_decode_shard, decode_frame, decode_shards
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.entries import SMALL_SIZE
 from p2pcodistill.core.checkpoint.codec.quantize import SEGMENT_ELEMENTS
@@ -43,7 +43,7 @@ def frames_of(model: nn.Module, **config: Any) -> Iterator[bytes]:
 def test_shards_are_those_of_the_whole_reference(config: dict[str, str]) -> None:
     torch.manual_seed(0)
     model = nn.Linear(WIDTH, WIDTH)
-    assert worth_cutting(model.weight) and not worth_cutting(model.bias) and WIDTH**2 < 2 * SMALL_SIZE
+    assert can_decode_shard(model.weight) and not can_decode_shard(model.bias) and WIDTH**2 < 2 * SMALL_SIZE
     cuts = [(slice(101, 300), ALL), (ALL, slice(258, WIDTH)), (slice(WIDTH, WIDTH), ALL)]
     whole, shards = None, [None] * len(cuts)
     for frame in frames_of(model, **config):

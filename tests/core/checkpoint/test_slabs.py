@@ -5,7 +5,7 @@ import itertools
 import pytest
 import torch
 
-from p2pcodistill.core.checkpoint.slabs import Slabs, pinned_size
+from p2pcodistill.core.checkpoint.slabs import SlabLayout, pinned_size
 from p2pcodistill.core.distributed import allocation
 from p2pcodistill.core.distributed.allocation import empty_tensor
 
@@ -26,7 +26,7 @@ def test_large_new_tensors_are_like_any_other(monkeypatch: pytest.MonkeyPatch) -
 def test_tensors_in_slabs_do_not_overlap() -> None:
     shapes = ((0, 5), (), (3,), (1000, 33), (70_001,))
     specs = {str(index): spec for index, spec in enumerate(itertools.product(shapes, DTYPES))}
-    layout = Slabs(specs)
+    layout = SlabLayout(specs)
     tensors = layout.tensors_in([torch.zeros(size, dtype=torch.uint8) for size in layout.sizes_bytes])
     assert {name: (each.shape, each.dtype) for name, each in tensors.items()} == specs
     for tensor in tensors.values():
@@ -40,4 +40,4 @@ def test_slabs_lose_little_to_the_rounding_of_pinned_memory() -> None:
     specs = {str(index): (shape, torch.float32) for index, shape in enumerate(shapes)}
     sizes_bytes = [4 * torch.Size(shape).numel() for shape in shapes]
     assert sum(map(pinned_size, sizes_bytes)) > 1.5 * sum(sizes_bytes)
-    assert Slabs(specs).num_wasted_bytes < 0.05 * sum(sizes_bytes)
+    assert SlabLayout(specs).num_wasted_bytes < 0.05 * sum(sizes_bytes)

@@ -15,14 +15,19 @@ from torch import Tensor, nn
 from p2pcodistill.core.checkpoint import stacks
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder, require_finite
-from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.initial_keyframe import InitialKeyframe, write_initial_keyframe
+from p2pcodistill.core.checkpoint.initial_weights import InitFingerprint
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
-from p2pcodistill.core.checkpoint.staging import Lane
-from p2pcodistill.core.checkpoint.start_frame import StartFrame, write_start
+from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.models.updates import Turns, checksums
-from p2pcodistill.core.strategies.averaging.moves import Move, Origin, distance_and_size, put_mean
+from p2pcodistill.core.models.updates import UpdateRecency, checksums
+from p2pcodistill.core.strategies.averaging.arithmetic import (
+    AveragingUpdate,
+    ReferenceWeights,
+    assign_average,
+    distance_and_size,
+)
 from p2pcodistill.errors import NonFiniteError
 
 SHAPES = ((), (0, 3), (1,), (7,), (5, 3), (40, 30), (2, 3, 4), (130, 130))
@@ -70,7 +75,7 @@ def test_only_small_tensors_of_one_layout_and_kind_are_alike() -> None:
         small.to_sparse(),
     ]
     tensors = dict(enumerate([small, small, *others, small, small]))
-    assert stacks.alike(tensors, lambda key: key == 11) == [
+    assert stacks.stackable_groups(tensors, lambda key: key == 11) == [
         [0, 1, 10],
         *([key] for key in range(2, 10)),
         [11],
@@ -78,7 +83,7 @@ def test_only_small_tensors_of_one_layout_and_kind_are_alike() -> None:
 
 
 def test_a_stack_stays_small() -> None:
-    groups = stacks.alike(dict.fromkeys(range(1000), torch.zeros(stacks.SMALL_NUMBERS)))
+    groups = stacks.stackable_groups(dict.fromkeys(range(1000), torch.zeros(stacks.SMALL_NUMBERS)))
     assert [key for group in groups for key in group] == [*range(1000)]
     assert 1 < max(map(len, groups)) <= 2**18 // stacks.SMALL_NUMBERS
 
@@ -87,7 +92,7 @@ def test_a_stack_stays_small() -> None:
 def test_frames_have_the_same_bytes(both: Any, keys: dict[str, Any]) -> None:
     def frames() -> list[bytes]:
         tensors, encoder, written, reference = experts(0), FrameEncoder(FramesConfig(**keys)), [], None
-        start = Start(Snapshot(0, tensors, {}, BUFFERS))
+        start = InitFingerprint(Snapshot(0, tensors, {}, BUFFERS))
         for step, scale in enumerate((1e-3, 0.1, 0.1), 1):
             moves = experts(step, scale)
             tensors = {
@@ -115,8 +120,8 @@ def test_the_one_that_is_not_finite_is_named(name: str, value: float) -> None:
 
 def test_initial_weights_keep_their_checksum() -> None:
     tensors = experts(0) | {str(index): torch.full((3,), index) for index in range(300)}
-    write_start(tensors.items(), sink := io.BytesIO())
-    assert StartFrame(sink.getvalue()).is_intact()
+    write_initial_keyframe(tensors.items(), sink := io.BytesIO())
+    assert InitialKeyframe(sink.getvalue()).is_intact()
 
 
 def test_checksums_keep_their_order(both: Any) -> None:
@@ -127,13 +132,13 @@ def test_checksums_keep_their_order(both: Any) -> None:
 def test_tensors_of_all_shapes_and_dtypes_move_together_as_each_does_alone() -> None:
     state, theirs = experts(0), {name: each.half() for name, each in experts(1).items()}
     earlier = {name: each for name, each in experts(2).items() if not name.endswith("0")}
-    move = Move(theirs, Origin(earlier, None, 0.25), 0.5, BUFFERS)
+    move = AveragingUpdate(theirs, ReferenceWeights(earlier, None, 0.25), 0.5, BUFFERS)
     amounts = {name: each for some in move.amounts(state) for name, each in some.items()}
     moved, kept, at_origin, mean = (experts(0) for _ in range(4))
     move.add_to(moved)
-    move.on_host(state, Lane()).add_to(kept)
+    move.on_host(state, CopyStream()).add_to(kept)
     move.put_origin(at_origin)
-    put_mean(mean, [theirs, state], [*state], move.owners)
+    assign_average(mean, [theirs, state], [*state], move.owners)
     for name, own in state.items():
         origin = own.double() if name in BUFFERS else earlier.get(name, own).double().lerp(own.double(), 0.25)
         amount = (theirs[name] - origin) / 2
@@ -152,7 +157,7 @@ def test_tensors_of_all_shapes_and_dtypes_move_together_as_each_does_alone() -> 
 def test_a_script_s_autocast_changes_nothing(dtype: torch.dtype) -> None:
     def moved() -> list[Any]:
         state, theirs = experts(0), {name: each.half() for name, each in experts(1).items()}
-        Move(theirs, Origin(), 0.5).add_to(state)
+        AveragingUpdate(theirs, ReferenceWeights(), 0.5).add_to(state)
         return [state, checksums_by_name(state), checksums_by_name(theirs), require_finite(state)]
 
     with torch.autocast("cpu", dtype):
@@ -162,12 +167,12 @@ def test_a_script_s_autocast_changes_nothing(dtype: torch.dtype) -> None:
 
 def test_the_pickled_state_of_a_start_holds_each_sample_once() -> None:
     tensors = {str(index): torch.full((256,), float(index)) for index in range(100)}
-    state = Start(Snapshot(0, tensors, {})).state_dict()
+    state = InitFingerprint(Snapshot(0, tensors, {})).state_dict()
     assert len(pickle.dumps(state)) < 2 * sum(each.nbytes for each in tensors.values())
 
 
 def test_a_turn_that_is_repeated_counts_each_time() -> None:
-    turns = Turns()
+    turns = UpdateRecency()
     for now in range(1, 5):
         turns.note({"a", "b"}, now)
     turns.note({"a", "b"}, 7)

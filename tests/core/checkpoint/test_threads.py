@@ -16,7 +16,7 @@ from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.frames import read_header
 from p2pcodistill.core.checkpoint.codec.quantize import SEGMENT_ELEMENTS
-from p2pcodistill.core.checkpoint.codec.threads import Pace, Threads, choose_num_threads
+from p2pcodistill.core.checkpoint.codec.threads import CodecThreads, ConcurrencyLimit, choose_num_threads
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.files import writeback
@@ -30,7 +30,7 @@ MAX_BYTES = 1 << 30
 def use_threads(monkeypatch):
     """Sets their number, whatever the frame and the machine's load. Each job is handed out by itself."""
     monkeypatch.setattr(threads, "_BATCH_ELEMENTS", 1)
-    monkeypatch.setattr(Pace, "note", lambda *_: None)
+    monkeypatch.setattr(ConcurrencyLimit, "note", lambda *_: None)
     return lambda number: monkeypatch.setattr(threads, "choose_num_threads", lambda _: number)
 
 
@@ -126,14 +126,14 @@ def test_jobs_run_at_once_and_the_first_error_in_their_order_is_raised(use_threa
 
     before = threading.enumerate()
     with pytest.raises(KeyError):
-        Threads().run([(1, late), (1, early)])
+        CodecThreads().run([(1, late), (1, early)])
     assert set(threading.enumerate()) <= set(before)
 
 
 def test_few_results_wait_and_no_job_starts_after_the_caller_has_left(use_threads):
     use_threads(4)
     started = []
-    with Threads().in_order((1, partial(started.append, index)) for index in range(100)) as results:
+    with CodecThreads().in_order((1, partial(started.append, index)) for index in range(100)) as results:
         for index in range(20):
             next(results)
             assert len(started) <= index + 6
@@ -146,7 +146,7 @@ def test_the_caller_does_it_all_if_no_thread_can_be_started(use_threads, monkeyp
 
     use_threads(4)
     monkeypatch.setattr(threading.Thread, "start", refuse)
-    assert Threads().run((1, partial(abs, -index)) for index in range(9)) == [*range(9)]
+    assert CodecThreads().run((1, partial(abs, -index)) for index in range(9)) == [*range(9)]
 
 
 @pytest.mark.skipif(not torch.backends.openmp.is_available(), reason="PyTorch has no OpenMP")
@@ -161,7 +161,7 @@ def test_jobs_do_not_multiply_the_threads_of_training_which_keeps_them(use_threa
     before = torch.get_num_threads()
     torch.set_num_threads(3)
     try:
-        assert Threads().run([(1, count), (1, count)]) == [1, 1]
+        assert CodecThreads().run([(1, count), (1, count)]) == [1, 1]
         thread = threading.Thread(target=lambda: later.append(torch.get_num_threads()))
         thread.start()
         thread.join()
@@ -202,7 +202,7 @@ def test_the_ranks_of_a_machine_share_its_cores(num_own_cores, quota, expected, 
 def test_threads_make_room_for_training_and_come_back_when_it_ends(num_cores, num_training):
     """The scheduler here gives each thread the same share."""
     max_threads = min(num_cores, 8)
-    pace = Pace(max_threads)
+    pace = ConcurrencyLimit(max_threads)
 
     def shares(num_others):
         for _ in range(2000):

@@ -11,7 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from p2pcodistill.assembly.joining import make_codistiller
-from p2pcodistill.core.checks.erased_writes import ErasedWrites
+from p2pcodistill.core.checks.erased_writes import ErasedWritesCheck
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
@@ -166,7 +166,7 @@ def test_other_scripts_end_with_the_bits_that_they_have_without_the_check(
     script: Script, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     checked = train(script, torch.float32, noise=0.1)
-    monkeypatch.setattr(ErasedWrites, "after_update", lambda *_: None)
+    monkeypatch.setattr(ErasedWritesCheck, "after_update", lambda *_: None)
     assert all(map(torch.equal, checked, train(script, torch.float32, noise=0.1), strict=True))
 
 
@@ -185,7 +185,7 @@ def test_an_update_that_only_undoes_a_write_now_and_then_is_no_master_copy(
     generator, found = torch.Generator().manual_seed(0), list[str]()
     weight = torch.randn(40, 40, generator=generator).requires_grad_()
     check, kept_shares = (
-        ErasedWrites(lambda: {"w": weight}, found.append),
+        ErasedWritesCheck(lambda: {"w": weight}, found.append),
         [0.3 * (each != "x") for each in erased],
     )
     write = torch.zeros(40, 40)

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 
 from helpers.wording import Naming
 
-from p2pcodistill.core.checks.run_length import RunLength
+from p2pcodistill.core.checks.run_length import RunLengthCheck
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.diagnostics import Warner
 
@@ -20,7 +20,7 @@ def test_a_site_without_a_length_also_hears_of_its_links() -> None:
         is_put_off=False,
         is_host_slower=False,
     )
-    check = RunLength(context, clock, has_budget=False)
+    check = RunLengthCheck(context, clock, has_budget=False)
     for step in (1, 2):
         check.after_update(step)
     check.after_training(2)

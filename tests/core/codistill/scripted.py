@@ -14,9 +14,9 @@ from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import Version
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
-from p2pcodistill.core.codistill.exchange import Inbox
+from p2pcodistill.core.codistill.exchange import ExchangeInbox
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
@@ -51,11 +51,11 @@ def reference_of(model: nn.Module | ModelPart, step: int) -> Reference:
 class ScriptedExchange:
     """An exchange whose answers are all set by the test."""
 
-    offers: dict[str, Offer] = field(default_factory=dict)
+    offers: dict[str, CheckpointOffer] = field(default_factory=dict)
     stop_requested: bool = False
     announced: dict[str, Version] = field(default_factory=dict)
     published: list[Snapshot] = field(default_factory=list)
-    prepared: list[tuple[Offer, Future[Reference]]] = field(default_factory=list)
+    prepared: list[tuple[CheckpointOffer, Future[Reference]]] = field(default_factory=list)
     events: list[Event] = field(default_factory=list)
     forgotten: list[str] = field(default_factory=list)
     num_closed: int = 0
@@ -67,10 +67,12 @@ class ScriptedExchange:
     def publish(self, snapshot: Snapshot) -> None:
         self.published.append(snapshot)
 
-    def inbox(self) -> Inbox:
-        return Inbox(dict(self.offers), self.stop_requested, dict(self.announced), finished=self.finished)
+    def inbox(self) -> ExchangeInbox:
+        return ExchangeInbox(
+            dict(self.offers), self.stop_requested, dict(self.announced), finished=self.finished
+        )
 
-    def prepare(self, offer: Offer) -> Future[Reference]:
+    def prepare(self, offer: CheckpointOffer) -> Future[Reference]:
         future: Future[Reference] = Future()
         if self.ready is not None:
             future.set_result(self.ready)
@@ -89,8 +91,8 @@ class ScriptedExchange:
     def close(self) -> None:
         self.num_closed += 1
 
-    def offer(self, step: int, *, incarnation: int = 0) -> Offer:
-        self.offers["tokyo"] = Offer(
+    def offer(self, step: int, *, incarnation: int = 0) -> CheckpointOffer:
+        self.offers["tokyo"] = CheckpointOffer(
             "tokyo", incarnation, step, "/frames", (ChainFile(incarnation, step, f"{step}"),)
         )
         return self.offers["tokyo"]

@@ -7,7 +7,7 @@ from unittest.mock import create_autospec
 
 import pytest
 
-from p2pcodistill.core.codistill.attempt import Attempt
+from p2pcodistill.core.codistill.attempt import TrainingAttempt
 from p2pcodistill.core.codistill.exchange import AttemptExchange
 
 STORED = json.loads((Path(__file__).parent / "stored-attempt.json").read_bytes())
@@ -18,7 +18,7 @@ def test_a_resumed_attempt_only_doubts_the_teachers_that_it_is_known_not_to_have
     state: Any, number: int, doubted: set[str]
 ) -> None:
     exchange = create_autospec(AttemptExchange, instance=True, attempt=7, last_attempt=None, inbox=None)
-    attempt = Attempt(exchange, ["tokyo", "oslo"])
+    attempt = TrainingAttempt(exchange, ["tokyo", "oslo"])
     exchange.doubt.assert_called_with({"tokyo", "oslo"})
     assert attempt.state_dict(["tokyo"]) == {"number": 7, "trusted": ["tokyo"]}
 

@@ -7,7 +7,7 @@ from dataclasses import replace
 from typing import Any
 
 from p2pcodistill.core.checkpoint.manifest import MAX_CREDIBLE_INCARNATION
-from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.checkpoint.offer import CheckpointOffer
 from p2pcodistill.core.codistill.candidates import Candidates, Vote
 
 
@@ -17,7 +17,7 @@ class Decoder:
     def __init__(self) -> None:
         self.taken: list[tuple[int, int]] = []
 
-    def prepare(self, offer: Offer) -> Future[Any]:
+    def prepare(self, offer: CheckpointOffer) -> Future[Any]:
         self.taken.append(offer.version)
         return Future()
 
@@ -26,7 +26,7 @@ def test_only_what_takes_the_last_ones_place_is_taken_up() -> None:
     candidates, decoder = Candidates(lambda reference: None), Decoder()
     stolen = MAX_CREDIBLE_INCARNATION + 1
     for version in [(1, 50), (1, 40), (1, 50), (2, 10), (stolen, 10), (stolen, 5), (1, 20), (1, 10)]:
-        candidates.take_up({"tokyo": Offer("tokyo", *version, "/a", ())}, decoder)  # type: ignore[arg-type]
+        candidates.take_up({"tokyo": CheckpointOffer("tokyo", *version, "/a", ())}, decoder)  # type: ignore[arg-type]
         votes = {"tokyo": Vote.REFUSE} if candidates.version("tokyo") else {}
         list(candidates.conclude(votes))
     assert decoder.taken == [(1, 50), (2, 10), (stolen, 10), (1, 20)]
@@ -34,7 +34,7 @@ def test_only_what_takes_the_last_ones_place_is_taken_up() -> None:
 
 def test_a_version_whose_files_were_damaged_is_tried_again_once_they_are_repaired() -> None:
     candidates, decoder = Candidates(lambda reference: None), Decoder()
-    last = Offer("tokyo", 1, 50, "/a", ())
+    last = CheckpointOffer("tokyo", 1, 50, "/a", ())
     for offer in (last, last, replace(last, num_repairs=1), last, replace(last, num_repairs=1)):
         candidates.take_up({"tokyo": offer}, decoder)  # type: ignore[arg-type]
         list(candidates.conclude({"tokyo": Vote.REFUSE} if candidates.version("tokyo") else {}))

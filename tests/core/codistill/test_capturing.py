@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from p2pcodistill.core.checks.replicas import _FirstGradients
-from p2pcodistill.core.codistill.late_weights import LateWeights
+from p2pcodistill.core.codistill.late_loading import LateLoadDetector
 from p2pcodistill.core.distributed import devices
 from p2pcodistill.core.models.part import ModelPart
 
@@ -14,7 +14,7 @@ from p2pcodistill.core.models.part import ModelPart
 @pytest.mark.parametrize("is_capturing", [False, True])
 def test_the_hooks_of_gradients_and_optimizers_only_read_outside_of_a_capture(is_capturing, monkeypatch):
     model = torch.nn.Linear(4, 4)
-    late = LateWeights(ModelPart.of(model))
+    late = LateLoadDetector(ModelPart.of(model))
     gradients = _FirstGradients(dict(model.named_parameters()))
     cuda = mock.Mock(is_initialized=lambda: True, is_current_stream_capturing=lambda: is_capturing)
     monkeypatch.setattr(devices, "torch", mock.Mock(compiler=torch.compiler, cuda=cuda))

@@ -8,7 +8,7 @@ import pytest
 from core.codistill.scripted import EACH_STEP, ScriptedExchange, linear
 
 from p2pcodistill.codistiller import Codistiller
-from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.codistill.progress import TrainingProgress
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import StateKept
 from p2pcodistill.core.validation.time_budget import TIME_SHARE
@@ -35,7 +35,7 @@ class Script:
             teachers=[],
             validate=validate,
             clock=lambda: self.now_s,
-            progress=Progress(500),
+            progress=TrainingProgress(500),
         )
         self.codistiller.reporter.tells_progress = True
 

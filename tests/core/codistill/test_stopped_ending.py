@@ -11,7 +11,7 @@ from core.codistill.scripted import ScriptedExchange, linear
 from torch import nn
 
 from p2pcodistill import CodistillationConfig, Codistiller, load_weights
-from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.codistill.progress import TrainingProgress
 from p2pcodistill.core.run_state import RunState
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded
 from p2pcodistill.results.events import ResultSpec
@@ -31,7 +31,7 @@ class Site:
             exchange=self.exchange,
             teachers=[{"tokyo": 1.0}],
             validate=lambda model: nn.functional.cross_entropy(model(INPUTS), LABELS),
-            progress=Progress(4),
+            progress=TrainingProgress(4),
             sleep=lambda _: self.stop(),
             result=ResultSpec(run_folder=folder, run="trial", site="berlin"),
         )

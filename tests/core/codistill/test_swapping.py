@@ -21,7 +21,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.checkpoint.offer import CheckpointOffer
 from p2pcodistill.core.codistill.saved_state import unpack
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.training_events import (
@@ -133,7 +133,7 @@ def test_a_file_that_a_newer_one_replaced_is_no_refusal(exchange: ScriptedExchan
 
 def test_offers_of_strangers_are_passed_over(exchange: ScriptedExchange) -> None:
     codistiller = joined(linear(0), exchange)
-    exchange.offers["mallory"] = Offer("mallory", 0, 1, "/frames", ())
+    exchange.offers["mallory"] = CheckpointOffer("mallory", 0, 1, "/frames", ())
     for _ in range(3):
         codistiller.step()
     assert exchange.prepared == []
@@ -254,9 +254,9 @@ class SlowRankExchange(ScriptedExchange):
     def __init__(self, rank: int, references: list[Reference]) -> None:
         super().__init__()
         self.rank, self.references, self.num_steps = rank, references, 0
-        self.pending: list[tuple[int, Offer, Future[Reference]]] = []
+        self.pending: list[tuple[int, CheckpointOffer, Future[Reference]]] = []
 
-    def prepare(self, offer: Offer) -> Future[Reference]:
+    def prepare(self, offer: CheckpointOffer) -> Future[Reference]:
         future = super().prepare(offer)
         delay = (1 + 2 * self.rank) if len(self.prepared) % 2 else (4 - 2 * self.rank)
         self.pending.append((self.num_steps + delay, offer, future))

@@ -1,7 +1,7 @@
 """The roster joins a site's file with what a lead's list says of former members."""
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.core.config.roster import Departures, Status
+from p2pcodistill.core.config.roster import Departures, MemberStatus
 from p2pcodistill.core.config.site import PeerConfig
 from p2pcodistill.core.identity import Identity
 
@@ -21,7 +21,11 @@ def test_each_member_has_one_status_and_relays_come_last() -> None:
     config = NodeConfig(name="paris", peers=peers, revoked=("rome",), retired=("oslo",))
 
     assert config.roster.names == ("lima", "oslo", "paris", "rome", "tokyo", "hub")
-    assert config.roster.refused == {"lima": Status.KEYLESS, "oslo": Status.RETIRED, "rome": Status.REVOKED}
+    assert config.roster.refused == {
+        "lima": MemberStatus.KEYLESS,
+        "oslo": MemberStatus.RETIRED,
+        "rome": MemberStatus.REVOKED,
+    }
     order = ("tokyo", "hub", "rome", "paris", "oslo", "lima")
     assert config.model_copy(update={"members": order}).roster.names == ("tokyo", *order[2:], "hub")
 
@@ -37,4 +41,4 @@ def test_the_lead_s_list_adds_withdrawals_and_former_keys_and_takes_places_away(
 
     assert (roster.withdrawals, roster.withdrawn) == (("rome", "tokyo/1234"), ("rome", "tokyo"))
     assert roster.placed == ("paris", "rome", "tokyo") and roster.former_keys == {"paris": (lost,)}
-    assert roster.having(Status.ACTIVE) == ("paris", "tokyo")
+    assert roster.having(MemberStatus.ACTIVE) == ("paris", "tokyo")

@@ -29,7 +29,7 @@ from p2pcodistill.core.transport.base import (
 from p2pcodistill.core.transport.dialling import PeerEndpoint
 from p2pcodistill.core.transport.shaper import UploadCaps
 from p2pcodistill.core.transport.sockets import Timing
-from p2pcodistill.core.transport.zeromq import Detours, ZeroMQTransport
+from p2pcodistill.core.transport.zeromq import RelayRoutes, ZeroMQTransport
 from p2pcodistill.errors import AddressError
 
 TIMING = Timing(
@@ -83,7 +83,7 @@ class Sites:
         if self._hub is None:
             transport = ZeroMQTransport(*own, peers, timing=TIMING)
         else:
-            detours = Detours(["hub"], list(peers))
+            detours = RelayRoutes(["hub"], list(peers))
             transport = BehindRelay(*own, peers | {"hub": self._hub}, timing=TIMING, detours=detours)
         self._latest[name] = transport
         self.made.append(transport)

@@ -8,7 +8,7 @@ import torch.distributed as dist
 from helpers.ranks import fork_ranks, run_ranks
 
 from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
-from p2pcodistill.federated.global_model.coordinator import Orders
+from p2pcodistill.federated.global_model.coordinator import SyncInstructions
 
 
 def rank_main(rank: int, folder: Path) -> None:
@@ -18,9 +18,9 @@ def rank_main(rank: int, folder: Path) -> None:
         value = bytes(index % 251 for index in range(size))
         src = size % 2
         assert ranks.broadcast_object(value if rank == src else None, src) == value
-    orders = Orders(step=2**40, progress=0.1, subtracts=frozenset(range(64)), due=frozenset({3}))
+    orders = SyncInstructions(step=2**40, progress=0.1, subtracts=frozenset(range(64)), due=frozenset({3}))
     with mock.patch.object(dist, "broadcast", wraps=dist.broadcast) as broadcast:
-        assert (Orders() if rank else orders).broadcast(ranks) == orders
+        assert (SyncInstructions() if rank else orders).broadcast(ranks) == orders
     assert broadcast.call_count == 1, "orders may follow every update"
     ranks.barrier()
     os._exit(0)

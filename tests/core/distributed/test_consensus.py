@@ -12,13 +12,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.core.codistill.bulletin import Bulletin, max_bulletin_bytes
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.codistill.candidates import Vote
 from p2pcodistill.core.codistill.exchange import NO_VERSION
+from p2pcodistill.core.codistill.teacher_status import TeacherStatus, max_bulletin_bytes
 from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.distributed import consensus as agreement_module
-from p2pcodistill.core.distributed.consensus import Agreement
+from p2pcodistill.core.distributed.consensus import RankConsensus
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.telemetry.training_events import WarningWithdrawn, WorkerWarned
 
@@ -28,11 +28,11 @@ CHAINS = st.lists(st.builds(ChainFile, NUMBERS, NUMBERS, st.text(max_size=20)), 
 
 
 def test_nothing_is_concluded_before_it_was_proposed() -> None:
-    assert Agreement(Ranks()).conclude() is None
+    assert RankConsensus(Ranks()).conclude() is None
 
 
 def test_a_round_ends_once() -> None:
-    agreement = Agreement(Ranks())
+    agreement = RankConsensus(Ranks())
     agreement.propose([0])
     assert agreement.conclude() is not None
     assert agreement.conclude() is None
@@ -56,7 +56,7 @@ def test_a_rank_that_waits_long_for_another_says_so_once(monkeypatch: pytest.Mon
 
     monkeypatch.setattr(agreement_module, "WAIT_TOLD_S", 0)
     monkeypatch.setattr(agreement_module, "warn", Warner(report))
-    agreement = Agreement(Ranks())
+    agreement = RankConsensus(Ranks())
     for _ in range(2):
         agreement.propose([0])
         agreement._works = [Late()]  # type: ignore[list-item]
@@ -86,26 +86,28 @@ def test_bulletin_votes_and_tally_arrive_as_they_were(
     counts: list[int],
 ) -> None:
     whole = {
-        name: Offer(name, number, chain[-1].step, folder, chain)
+        name: CheckpointOffer(name, number, chain[-1].step, folder, chain)
         for name, (number, _, folder, chain) in offers.items()
     }
-    bulletin = Bulletin(whole, announced, trusted_from, dict(zip(TEACHERS, ages, strict=True)), 1.5, True)
+    bulletin = TeacherStatus(
+        whole, announced, trusted_from, dict(zip(TEACHERS, ages, strict=True)), 1.5, True
+    )
     tally = torch.tensor(counts).view(2, 2)
-    agreement = Agreement(Ranks(), max_bulletin_bytes(TEACHERS))
+    agreement = RankConsensus(Ranks(), max_bulletin_bytes(TEACHERS))
     agreement.propose(votes, tally, bulletin.encode())
     decision = agreement.conclude()
     assert decision is not None
-    assert Bulletin.decode(decision.bulletin) == bulletin
+    assert TeacherStatus.decode(decision.bulletin) == bulletin
     assert decision.votes == [*votes]
     assert torch.equal(decision.tally, tally)
 
 
 def test_the_longest_chains_in_the_deepest_folders_fit() -> None:
     chain = (ChainFile(2**63 - 1, 2**63 - 1, "f" * 64 + ".frame"),) * MAX_CHAIN_FRAMES
-    offer = Offer("", 2**63 - 1, 2**63 - 1, "/" + "x" * 4095, chain)
+    offer = CheckpointOffer("", 2**63 - 1, 2**63 - 1, "/" + "x" * 4095, chain)
     offers = {name: replace(offer, teacher=name) for name in TEACHERS}
     versions = dict.fromkeys(TEACHERS, NO_VERSION)
-    bulletin = Bulletin(offers, versions, versions, dict.fromkeys(TEACHERS, (0.1, 0.1)), 0.1, True)
+    bulletin = TeacherStatus(offers, versions, versions, dict.fromkeys(TEACHERS, (0.1, 0.1)), 0.1, True)
     assert len(bulletin.encode()) <= max_bulletin_bytes(TEACHERS)
 
 

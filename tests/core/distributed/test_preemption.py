@@ -18,7 +18,7 @@ from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed import preemption
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import METADATA, Metadata
+from p2pcodistill.federated.global_model.contribution import METADATA, ContributionMetadata
 from p2pcodistill.simulation.board import MemoryBoard
 
 
@@ -72,7 +72,7 @@ class Site:
 def test_a_signalled_member_contributes_its_steps_but_not_as_its_last() -> None:
     site = Site(is_global=True)
     assert site.train(signalled_step=7) == 7
-    metadata = Metadata.decode(site.board.newest["berlin"].tensors[METADATA])
+    metadata = ContributionMetadata.decode(site.board.newest["berlin"].tensors[METADATA])
     assert (metadata.step, metadata.is_final) == (7, False)
     signal.raise_signal(signal.SIGTERM)  # torchrun repeats it, while the script may still be saving
 

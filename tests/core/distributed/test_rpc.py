@@ -48,7 +48,7 @@ def meet() -> int:
 
 def await_looks(num_looks: int) -> None:
     """At rank 0: stand still until the watch has judged the ranks so often since one has ended."""
-    verdicts, has_looked, judge = [], threading.Event(), stalls.awaited_in_vain
+    verdicts, has_looked, judge = [], threading.Event(), stalls.ranks_missing_from_collective
 
     def noted(states: list[stalls.ScriptState]) -> list[int]:
         if any(state.has_ended for state in states):
@@ -237,8 +237,8 @@ def test_a_stall_is_also_found_in_a_group_without_rank_zero() -> None:
         return stalls.ScriptState(has_ended, (0, 0), counts)
 
     rank_zero, ended = state(False, world=5, first=9), state(True, world=5, second=7)
-    assert stalls.awaited_in_vain([rank_zero, state(False, world=5, second=8), ended]) == [2]
-    assert stalls.awaited_in_vain([rank_zero, state(False, world=5, second=7), ended]) == []
+    assert stalls.ranks_missing_from_collective([rank_zero, state(False, world=5, second=8), ended]) == [2]
+    assert stalls.ranks_missing_from_collective([rank_zero, state(False, world=5, second=7), ended]) == []
 
 
 if __name__ == "__main__":

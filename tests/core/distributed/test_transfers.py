@@ -13,8 +13,8 @@ from torch.distributed.tensor import init_device_mesh
 from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
 
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.distributed.shards import cut_like, to_local
-from p2pcodistill.core.distributed.transfers import Transfers
+from p2pcodistill.core.distributed.shards import local_shard_like, to_local
+from p2pcodistill.core.distributed.transfers import RankTransfers
 from p2pcodistill.core.models.part import ModelPart
 
 
@@ -22,7 +22,7 @@ def replicas_get_a_large_tensor_piece_by_piece(rank: int) -> None:
     model = nn.Linear(5, 6)
     sent = {"weight": torch.arange(30.0).view(6, 5).half(), "bias": torch.arange(6.0)}
     known = {name: each if rank == 1 else each.to("meta") for name, each in sent.items()}
-    transfers = Transfers(part := ModelPart.of(model), sent, Ranks(dist.group.WORLD))
+    transfers = RankTransfers(part := ModelPart.of(model), sent, Ranks(dist.group.WORLD))
     with (
         mock.patch("p2pcodistill.core.distributed.transfers._PIECE_NUMBERS", 8),
         mock.patch.object(transfers, "_empty", wraps=transfers._empty) as allocate,
@@ -52,7 +52,7 @@ def rank_main(rank: int, folder: Path) -> None:
         if data_mesh is not None:
             fully_shard(model, mesh=data_mesh)
         own = model.state_dict()
-        transfers = Transfers(ModelPart.of(model), values, Ranks(dist.group.WORLD))
+        transfers = RankTransfers(ModelPart.of(model), values, Ranks(dist.group.WORLD))
         for name, shard in transfers.distribute(values, dict.fromkeys(values, 1)):
             assert torch.equal(shard, to_local(own[name]))
             gathered = transfers.gather(name, own[name], 2)
@@ -62,7 +62,8 @@ def rank_main(rank: int, folder: Path) -> None:
         with mock.patch.object(transfers, "_empty", wraps=transfers._empty) as allocate:
             for name, got in transfers.scatter(batch if rank == 3 else None, shapes, 3):
                 assert torch.equal(
-                    got if line in (data_mesh, tensor_mesh) else cut_like(got, own[name]), to_local(own[name])
+                    got if line in (data_mesh, tensor_mesh) else local_shard_like(got, own[name]),
+                    to_local(own[name]),
                 )
         assert all(call.args[0] <= len(batch) for call in allocate.mock_calls)
     replicas_get_a_large_tensor_piece_by_piece(rank)

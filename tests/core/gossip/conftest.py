@@ -13,8 +13,8 @@ import pytest
 from p2pcodistill.core.checkpoint.chain import cheapest_path, reachable
 from p2pcodistill.core.checkpoint.manifest import (
     MIN_CHUNK_BYTES,
+    FramePart,
     Manifest,
-    Part,
     SignedManifest,
     Version,
     digest_chunk,
@@ -29,17 +29,17 @@ from p2pcodistill.core.gossip.events import (
     BeginFetch,
     CompleteFrame,
     DropChain,
-    Event,
     FetchBegun,
     FetchRefused,
     FrameLost,
-    FramePublished,
     FrameStored,
     OfferFrame,
+    OwnFrameStored,
     PayloadReceived,
     PeerClosed,
     PeerOpened,
     PinSchema,
+    ProtocolEvent,
     RaiseIncarnation,
     Report,
     RequestKeyframe,
@@ -86,7 +86,7 @@ class Frame:
         return self.signed.version
 
     @property
-    def part(self) -> Part:
+    def part(self) -> FramePart:
         return self.signed.part
 
     @property
@@ -280,7 +280,7 @@ class Node:
     def publish(self, frame: Frame) -> list[Action]:
         """Adopt a frame of this site."""
         self.store.frames[frame.frame_id] = frame
-        return self.feed(FramePublished(frame.signed))
+        return self.feed(OwnFrameStored(frame.signed))
 
     def keyframe_of(self, origin: str, *, num_chunks: int = 9) -> Frame:
         """A keyframe of the newest version of `origin` in the store."""
@@ -301,7 +301,7 @@ class Node:
             actions += self.receive(peer, message.terms or Terms())
         return actions
 
-    def feed(self, event: Event) -> list[Action]:
+    def feed(self, event: ProtocolEvent) -> list[Action]:
         """Hand over an event and carry out what follows. Returns all the actions, in order."""
         done: list[Action] = []
         events = deque([event])
@@ -355,7 +355,7 @@ class Node:
     def _send(self, peer: str, message: Message) -> None:
         self.sent.append(SendPayload(peer, lane_of(message), encode_message(message)))
 
-    def _perform(self, action: Action) -> list[Event]:
+    def _perform(self, action: Action) -> list[ProtocolEvent]:
         store = self.store
         match action:
             case SendPayload(payload=payload):
@@ -409,7 +409,7 @@ class Node:
                     frame = self.keyframe_of(self.name)
                     store.frames[frame.frame_id] = frame
                     self.is_keyframe_wanted = False
-                    return [FramePublished(frame.signed)]
+                    return [OwnFrameStored(frame.signed)]
             case DropChain(origin):
                 for frame in store.frames_of(origin):
                     del store.frames[frame.frame_id]
@@ -421,8 +421,8 @@ class Node:
                 self.events.append(event)
         return []
 
-    def _publish_again(self) -> list[Event]:
-        renewed: list[Event] = []
+    def _publish_again(self) -> list[ProtocolEvent]:
+        renewed: list[ProtocolEvent] = []
         in_use = self.gossip.frames_in_use(self.now_s)
         for frame in self.store.frames_of(self.name):
             if frame.frame_id not in in_use:
@@ -432,7 +432,7 @@ class Node:
             manifest = replace(frame.signed.manifest, version=version, base=base)
             signed = sign_manifest(manifest, self.sites.identities[self.name])
             self.store.frames[signed.frame_id] = Frame(signed, frame.chunks)
-            renewed.append(FramePublished(signed))
+            renewed.append(OwnFrameStored(signed))
         return renewed
 
     def _check_offer(self, signed: SignedManifest) -> None:

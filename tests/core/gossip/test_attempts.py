@@ -25,7 +25,7 @@ from p2pcodistill.core.gossip.events import (
     TrainingFinished,
 )
 from p2pcodistill.core.gossip.messages import Announce, Attempt
-from p2pcodistill.core.gossip.provenance import Provenance, Source, Standing
+from p2pcodistill.core.gossip.provenance import AttemptStatement, Provenance, ProvenanceEntry
 from p2pcodistill.core.telemetry.training_events import AttemptBegun
 from p2pcodistill.errors import MalformedError
 
@@ -166,7 +166,7 @@ def test_a_standing_that_its_origin_has_not_signed_does_not_count(
     run = Run(sites, "berlin", "lima")
     real = next(each for each in run.net.history["tokyo", "berlin"] if isinstance(each, Attempt))
     berlin = run.net.nodes["berlin"]
-    berlin.receive(peer, replace(real, body=Standing(9, 9, True, {}).encode()))
+    berlin.receive(peer, replace(real, body=AttemptStatement(9, 9, True, {}).encode()))
     run.net.cut("tokyo", "berlin")
 
     assert run.proven() == UNPROVEN and berlin.refusals() == refusals
@@ -187,7 +187,11 @@ def test_a_teacher_that_keeps_changing_its_mind_causes_few_writes(sites: Any) ->
 
 def test_resuming_an_earlier_attempt_brings_back_what_that_had_learnt() -> None:
     own = Provenance("berlin", ["berlin", "tokyo"], {})
-    tokyo = {"tokyo": Standing(2, 2, False, {"tokyo": Source(2, 2, 2), "stranger": Source(1, 2, 2)})}
+    tokyo = {
+        "tokyo": AttemptStatement(
+            2, 2, False, {"tokyo": ProvenanceEntry(2, 2, 2), "stranger": ProvenanceEntry(1, 2, 2)}
+        )
+    }
     for incarnation, (number, loaded, changed) in enumerate(
         [(1, 1, ["tokyo"]), (2, 2, []), (1, 2, ["tokyo"])], 1
     ):
@@ -210,7 +214,13 @@ def test_step_0_after_ctrl_c_counts_as_a_change(
     assert (own.to_record() == stored) == (not ending)
     own.begin(AttemptBegun(3 if is_resumed else 4, is_resumed, "script"), 4)
     own.load("tokyo", 1)
-    own.absorb({"tokyo": Standing(1, 1, False, {"tokyo": Source(1, 1), "berlin": Source(3, 3)})})
+    own.absorb(
+        {
+            "tokyo": AttemptStatement(
+                1, 1, False, {"tokyo": ProvenanceEntry(1, 1), "berlin": ProvenanceEntry(3, 3)}
+            )
+        }
+    )
     assert own.finding.changed == changed and not own.last.was_interrupted
 
 
@@ -220,10 +230,10 @@ _PLAIN = st.recursive(st.none() | st.booleans() | st.integers(-1, 2**64 - 1) | s
 @given(st.binary() | st.tuples(_PLAIN, _PLAIN, st.booleans(), _PLAIN).map(msgpack.packb))
 def test_any_body_is_refused_or_is_a_standing(body: bytes) -> None:
     try:
-        standing = Standing.decode(body)
+        standing = AttemptStatement.decode(body)
     except MalformedError:
         return
-    assert Standing.decode(standing.encode()) == standing
+    assert AttemptStatement.decode(standing.encode()) == standing
 
 
 def test_a_recorded_message_of_version_12_is_still_read(sites: Any) -> None:
@@ -232,7 +242,7 @@ def test_a_recorded_message_of_version_12_is_still_read(sites: Any) -> None:
     run = Run(sites, "berlin")
 
     assert isinstance(message, Attempt) and encode_message(message) == payload
-    assert Standing.decode(message.body) == (1, 1, False, {"tokyo": Source(1, 1, 0)}, {})
+    assert AttemptStatement.decode(message.body) == (1, 1, False, {"tokyo": ProvenanceEntry(1, 1, 0)}, {})
     sent = [each.body for each in run.net.history["tokyo", "berlin"] if isinstance(each, Attempt)]
     assert msgpack.unpackb(message.body) in [msgpack.unpackb(body)[:4] for body in sent]
 

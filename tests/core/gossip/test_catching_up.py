@@ -11,7 +11,7 @@ from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES
 from p2pcodistill.core.checkpoint.manifest import MIN_CHUNK_BYTES, Version
 from p2pcodistill.core.gossip.codec import decode_message
 from p2pcodistill.core.gossip.events import (
-    ChainBroken,
+    ChainDecodeFailed,
     DropChain,
     KeyframeUnavailable,
     PayloadReceived,
@@ -541,7 +541,7 @@ def test_a_broken_chain_is_dropped_and_fetched_anew(sites: Any) -> None:
     pair.publish(*sites.chain("tokyo", 2))
     pair.deliver()
 
-    actions = pair.student.feed(ChainBroken("tokyo"))
+    actions = pair.student.feed(ChainDecodeFailed("tokyo"))
     assert DropChain("tokyo") in actions
     assert pair.student.store.held("tokyo") is None
     pair.deliver()
@@ -557,7 +557,7 @@ def test_a_chain_that_is_broken_at_its_source_is_not_fetched_in_a_loop(sites: An
     pair.publish(*chain[:3])
     pair.deliver()
     for _ in range(5):
-        pair.student.feed(ChainBroken("tokyo"))
+        pair.student.feed(ChainDecodeFailed("tokyo"))
         pair.deliver()
     assert pair.num_said[CatchUp] == 1
     assert pair.student.store.held("tokyo") is None
@@ -575,7 +575,7 @@ def test_a_broken_chain_does_not_stop_the_keyframe_that_is_on_its_way(pair: Pair
     pair.deliver(max_chunks=3)
     num_served = pair.teacher.num_chunks_served
 
-    pair.student.feed(ChainBroken("tokyo"))
+    pair.student.feed(ChainDecodeFailed("tokyo"))
     pair.deliver()
 
     pair.assert_level()
@@ -598,7 +598,7 @@ def test_a_chain_that_breaks_while_a_path_is_announced_is_replaced_by_one_from_n
                 action = node.sent.popleft()
                 pair.num_said[type(decode_message(action.payload))] += 1
                 other.feed(PayloadReceived(node.name, action.payload))
-    pair.student.feed(ChainBroken("tokyo"))
+    pair.student.feed(ChainDecodeFailed("tokyo"))
     pair.deliver()
 
     pair.assert_level()

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from p2pcodistill.core.gossip import withholding
-from p2pcodistill.core.gossip.events import Declared, MemberRevoked
+from p2pcodistill.core.gossip.events import MemberRevoked, StatementDeclared
 from p2pcodistill.core.gossip.messages import Announce, Chunk, Gone, Statement, Want
 
 NAMES = ("berlin", "tokyo", "lima", "oslo")
@@ -50,7 +50,7 @@ def test_the_last_version_of_a_retired_member_reaches_who_is_behind_or_new(
 
 
 def revoke(node: Any, name: str) -> None:
-    node.feed(Declared(withholding.TOPIC_NAME, withholding.encode_names([name])))
+    node.feed(StatementDeclared(withholding.TOPIC_NAME, withholding.encode_names([name])))
     node.feed(MemberRevoked(name, "it is listed under `revoked`"))
 
 
@@ -105,6 +105,6 @@ def test_a_peer_that_has_not_taken_the_statement_gets_no_frames(sites: Any) -> N
 
     assert not any(isinstance(one, Announce | Chunk) for one in net.history["tokyo", "berlin"])
 
-    tokyo.feed(Declared(withholding.TOPIC_NAME, withholding.encode_names([])))
+    tokyo.feed(StatementDeclared(withholding.TOPIC_NAME, withholding.encode_names([])))
     net.settle()
     assert berlin.store.held("tokyo") == frame.version

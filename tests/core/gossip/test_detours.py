@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 
 from p2pcodistill.core.gossip.codec import encode_message
-from p2pcodistill.core.gossip.fetching.detour import Detour
-from p2pcodistill.core.gossip.fetching.pace import Pace
-from p2pcodistill.core.gossip.fetching.plan import Download, PlannedFrame
-from p2pcodistill.core.gossip.fetching.window import Window
+from p2pcodistill.core.gossip.fetching.delivery_time import DeliveryTime
+from p2pcodistill.core.gossip.fetching.detour import SlowOriginBypass
+from p2pcodistill.core.gossip.fetching.plan import FrameDownload, PlannedFrame
+from p2pcodistill.core.gossip.fetching.window import FlowControlWindow
 from p2pcodistill.core.gossip.messages import Announce, Chunk, Route, Want
 from p2pcodistill.core.transport.bandwidth import Lane, LinkEstimate
 
@@ -149,15 +149,15 @@ def test_many_fellows_only_hear_of_a_detour_that_is_worth_their_announcements(
 ) -> None:
     fellows = [f"fellow{index}" for index in range(14)]
     paces = {
-        name: Pace(Window(window_bytes=1 << 20, stall_timeout_s=10, link=LinkEstimate()))
+        name: DeliveryTime(FlowControlWindow(window_bytes=1 << 20, stall_timeout_s=10, link=LinkEstimate()))
         for name in ("tokyo", *fellows)
     }
-    detour = Detour("lima", "tokyo", paces)
+    detour = SlowOriginBypass("lima", "tokyo", paces)
     signed = sites.frame("tokyo", 1, num_chunks=num_chunks).signed
     told_at = []
     for number, delay_s in enumerate(delays_s, start=1):
         now_s = 10.0 * number
-        detour.begin(download := Download(PlannedFrame(signed, {}), now_s))
+        detour.begin(download := FrameDownload(PlannedFrame(signed, {}), now_s))
         paces["tokyo"].ask(signed.num_bytes, now_s)
         paces["tokyo"].receive(signed.num_bytes, now_s + delay_s)
         detour.review(download, fellows, now_s + delay_s)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from p2pcodistill.core.checkpoint.manifest import MAX_INCARNATION, Version
 from p2pcodistill.core.gossip.events import PeerClosed, PeerOpened, TrainingFinished
-from p2pcodistill.core.gossip.finishing import MAX_STATEMENTS, Finishing
+from p2pcodistill.core.gossip.finishing import MAX_STATEMENTS, FinishedMembers
 from p2pcodistill.core.gossip.handshake import members_digest
 from p2pcodistill.core.gossip.messages import HELLO_VERSION, Finished, Hello
 from p2pcodistill.core.gossip.sessions import MAX_REFUSALS
@@ -21,9 +21,9 @@ from p2pcodistill.errors import FloodedError, MalformedError, SignatureError, Un
 INCARNATION = 5
 
 
-def finishing(sites: Any, site: str = "berlin", **known_incarnations: int) -> Finishing:
+def finishing(sites: Any, site: str = "berlin", **known_incarnations: int) -> FinishedMembers:
     versions = {member: Version(incarnation, 0) for member, incarnation in known_incarnations.items()}
-    return Finishing(site, "run", sites.members, versions)
+    return FinishedMembers(site, "run", sites.members, versions)
 
 
 def connect(node: Any, peer: str, *, incarnation: int = INCARNATION, known_incarnation: int = 0) -> None:

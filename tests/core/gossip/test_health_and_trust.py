@@ -9,7 +9,7 @@ import pytest
 from p2pcodistill.core.checkpoint.manifest import MIN_CHUNK_BYTES, Version
 from p2pcodistill.core.gossip.codec import encode_message
 from p2pcodistill.core.gossip.events import (
-    ChainBroken,
+    ChainDecodeFailed,
     FetchRefused,
     MemberRekeyed,
     MemberRestored,
@@ -266,14 +266,14 @@ def test_who_signs_nothing_but_what_cannot_be_applied_is_shut_out(sites: Any) ->
         net.settle()
         assert lima.store.held("tokyo") == Version(1, step), "a new one is fetched each time"
         net.wait(BROKEN_MEMORY_S / 2)
-        lima.feed(ChainBroken("tokyo"))
+        lima.feed(ChainDecodeFailed("tokyo"))
     assert lima.refusals()[0] == ("tokyo", "malformed") and lima.gossip.peers_ready == ()
     assert node_events.PeerQuarantined("tokyo", "malformed", MAX_REFUSALS, FIRST_QUARANTINE_S) in lima.events
 
     net.wait(FIRST_QUARANTINE_S)
     assert lima.gossip.peers_ready == ("tokyo",)
     assert lima.store.held("tokyo") is not None
-    lima.feed(ChainBroken("tokyo"))
+    lima.feed(ChainDecodeFailed("tokyo"))
     assert lima.gossip.peers_ready == (), "still in a row"
 
 
@@ -284,7 +284,7 @@ def test_chains_that_break_now_and_then_are_free(sites: Any, num_broken: int, se
         tokyo.publish(sites.frame("tokyo", step))
         net.wait(seconds)
         assert lima.store.held("tokyo") is not None
-        lima.feed(ChainBroken("tokyo"))
+        lima.feed(ChainDecodeFailed("tokyo"))
     assert not lima.refusals() and lima.gossip.peers_ready == ("tokyo",)
 
 
@@ -293,18 +293,18 @@ def test_a_chain_breaks_once(sites: Any) -> None:
     tokyo.publish(sites.frame("tokyo", 1))
     net.settle()
     for _ in range(3 * MAX_BROKEN_CHAINS):
-        lima.feed(ChainBroken("tokyo"))
+        lima.feed(ChainDecodeFailed("tokyo"))
     assert not lima.refusals() and lima.gossip.peers_ready == ("tokyo",)
 
 
 def test_a_revoked_member_is_not_blamed_for_a_broken_chain_as_well(sites: Any) -> None:
     tokyo, lima, net = pair(sites)
     for step in range(1, MAX_BROKEN_CHAINS + 2):
-        lima.feed(ChainBroken("tokyo"))
+        lima.feed(ChainDecodeFailed("tokyo"))
         tokyo.publish(sites.frame("tokyo", step))
         net.settle()
     lima.feed(MemberRevoked("tokyo", "its key was stolen"))
-    lima.feed(ChainBroken("tokyo"))
+    lima.feed(ChainDecodeFailed("tokyo"))
     assert lima.refusals() == [("tokyo", "revoked"), ("tokyo", "malformed")]
     assert not any(isinstance(event, node_events.PeerQuarantined) for event in lima.events)
 

@@ -88,7 +88,7 @@ def test_the_pace_and_the_receipts_have_the_recorded_bytes() -> None:
     recorded = json.loads((Path(__file__).parent / "golden/version-11.json").read_bytes())
     payloads = [tuple(map(bytes.fromhex, parts)) for parts in recorded["messages"]]
     pace, *others = messages = [*map(decode_message, payloads)]
-    assert position.Pace.decode(pace.data) == position.Pace(
+    assert position.ProgressReport.decode(pace.data) == position.ProgressReport(
         progress=0.5, published=0.375, interval=0.125, shortest=0.0625, is_last=True
     )
     assert others == [Pace(b""), AskReceipt(70000), Receipt(70000)]

@@ -8,7 +8,7 @@ import pytest
 
 from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES
 from p2pcodistill.core.checkpoint.manifest import MIN_CHUNK_BYTES, Version
-from p2pcodistill.core.gossip.fetching.plan import MAX_REQUESTS_WITHOUT_NEWS, Download, Plan
+from p2pcodistill.core.gossip.fetching.plan import MAX_REQUESTS_WITHOUT_NEWS, FetchPlan, FrameDownload
 from p2pcodistill.core.gossip.messages import CatchUp
 
 FROM_NOTHING = CatchUp(None)
@@ -22,7 +22,7 @@ class Planned:
     """A plan for tokyo's frames, which are known by their steps."""
 
     def __init__(self, sites: Any, held: int | None) -> None:
-        self.plan = Plan(None if held is None else at(held))
+        self.plan = FetchPlan(None if held is None else at(held))
         self._sites = sites
 
     def frame(self, step: int, base: int | None, **changes: Any) -> Any:
@@ -40,7 +40,7 @@ class Planned:
     def fetch(self) -> Planned:
         """The head is being fetched."""
         assert self.plan.head is not None
-        self.plan.download = Download(self.plan.head, 0.0)
+        self.plan.download = FrameDownload(self.plan.head, 0.0)
         return self
 
     def store(self, *, held: int | None) -> bool:

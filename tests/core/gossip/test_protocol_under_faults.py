@@ -28,9 +28,9 @@ from hypothesis.stateful import RuleBasedStateMachine, precondition, rule, run_s
 from p2pcodistill.core.checkpoint.manifest import MIN_CHUNK_BYTES, Version, claimed_origin
 from p2pcodistill.core.gossip.codec import decode_message, encode_message
 from p2pcodistill.core.gossip.events import (
-    ChainBroken,
-    FramePublished,
+    ChainDecodeFailed,
     IncarnationRaised,
+    OwnFrameStored,
     PayloadReceived,
     PeerClosed,
     PeerOpened,
@@ -272,7 +272,7 @@ class Network(RuleBasedStateMachine):
 
     def publish_frame(self, site: str, frame: Any) -> None:
         self.nodes[site].store.frames[frame.frame_id] = frame
-        self.feed(site, FramePublished(frame.signed))
+        self.feed(site, OwnFrameStored(frame.signed))
         self.nodes[site].prune()
 
     @rule(link=links, lane=lanes, num_payloads=st.integers(1, 6))
@@ -393,7 +393,7 @@ class Network(RuleBasedStateMachine):
             self.faults["broken chain"] += 1
             self.needs_new_sessions |= (site, teacher) in self.broken
             self.broken.add((site, teacher))
-            self.feed(site, ChainBroken(teacher))
+            self.feed(site, ChainDecodeFailed(teacher))
 
     @rule(site=names, data=st.data())
     def lose_an_own_frame(self, site: str, data: st.DataObject) -> None:

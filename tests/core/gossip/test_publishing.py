@@ -10,7 +10,7 @@ from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.gossip.codec import send
 from p2pcodistill.core.gossip.events import Action, RaiseIncarnation, RequestKeyframe
 from p2pcodistill.core.gossip.messages import Announce, CatchUp, NoPath
-from p2pcodistill.core.gossip.publishing import MAX_ANSWERS, MAX_FRAMES_PER_REQUEST, Publishing
+from p2pcodistill.core.gossip.publishing import MAX_ANSWERS, MAX_FRAMES_PER_REQUEST, FrameAnnouncer
 from p2pcodistill.errors import MalformedError
 
 
@@ -18,10 +18,10 @@ def announce(frame: Any, num_more: int | None = None, *, to: str = "lima") -> Ac
     return send(to, Announce(frame.signed.body, frame.signed.signature, num_more))
 
 
-def publishing(*frames: Any, ready: tuple[str, ...] = ("lima",), incarnation: int = 1) -> Publishing:
+def publishing(*frames: Any, ready: tuple[str, ...] = ("lima",), incarnation: int = 1) -> FrameAnnouncer:
     """berlin, which teaches lima and tokyo, and holds these frames."""
     signed = [frame.signed for frame in frames]
-    published = Publishing(
+    published = FrameAnnouncer(
         "berlin", "run", ("lima", "tokyo"), signed, incarnation=incarnation, sign=lambda _: bytes(64)
     )
     for peer in ready:
@@ -29,7 +29,7 @@ def publishing(*frames: Any, ready: tuple[str, ...] = ("lima",), incarnation: in
     return published
 
 
-def answer(published: Publishing, held: int | None, *, student: str = "lima") -> list[Action]:
+def answer(published: FrameAnnouncer, held: int | None, *, student: str = "lima") -> list[Action]:
     return published.answer(student, CatchUp(None if held is None else Version(1, held)))
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from p2pcodistill.core.gossip import withholding
-from p2pcodistill.core.gossip.events import Declared, TrainingFinished
+from p2pcodistill.core.gossip.events import StatementDeclared, TrainingFinished
 from p2pcodistill.core.gossip.messages import (
     Announce,
     CatchUp,
@@ -52,7 +52,7 @@ class Run:
         for name in TRAINING:
             self.nodes[name].publish(self.sites.frame(name, step))
             for topic in ("card", "other", "list"):
-                self.nodes[name].feed(Declared(topic, b"text"))
+                self.nodes[name].feed(StatementDeclared(topic, b"text"))
         for _ in range(4):
             self.net.wait(DEFAULT_RELAY_AFTER_S)
 

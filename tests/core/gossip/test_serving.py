@@ -10,25 +10,25 @@ from p2pcodistill.core.checkpoint.manifest import MIN_CHUNK_BYTES
 from p2pcodistill.core.gossip.codec import send
 from p2pcodistill.core.gossip.events import ServeChunk
 from p2pcodistill.core.gossip.messages import Gone, Want
-from p2pcodistill.core.gossip.serving import READER_GRACE_S, READER_IDLE_S, Serving
+from p2pcodistill.core.gossip.serving import READER_GRACE_S, READER_IDLE_S, FrameServer
 from p2pcodistill.errors import MalformedError
 
 WINDOW_BYTES = 4 * MIN_CHUNK_BYTES
 
 
-def holding(*frames: Any, window_bytes: int = WINDOW_BYTES) -> Serving:
+def holding(*frames: Any, window_bytes: int = WINDOW_BYTES) -> FrameServer:
     """Serves these frames of berlin."""
-    serving = Serving({}, {}, window_bytes=window_bytes)
+    serving = FrameServer({}, {}, window_bytes=window_bytes)
     hold(serving, *frames, now_s=0.0)
     return serving
 
 
-def hold(serving: Serving, *frames: Any, now_s: float) -> None:
+def hold(serving: FrameServer, *frames: Any, now_s: float) -> None:
     (origin,) = {frame.signed.manifest.origin for frame in frames}
     serving.hold(origin, [frame.signed for frame in frames], now_s)
 
 
-def serves(serving: Serving, peer: str, want: Want, now_s: float) -> bool:
+def serves(serving: FrameServer, peer: str, want: Want, now_s: float) -> bool:
     """Whether `peer` gets all that it wants. If not, it has to be told so."""
     actions = serving.answer(peer, want, now_s)
     if actions == [send(peer, Gone(want.frame_id))]:

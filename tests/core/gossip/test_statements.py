@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from p2pcodistill.core.gossip.events import Declared, KeepStatement, MemberRevoked, StatementFound
+from p2pcodistill.core.gossip.events import KeepStatement, MemberRevoked, StatementDeclared, StatementFound
 from p2pcodistill.core.gossip.messages import (
     MAX_STATEMENT_BYTES,
     Statement,
@@ -44,8 +44,8 @@ def test_the_newest_reaches_all_members_also_when_its_signer_has_gone(sites: Any
     apart = [("berlin", "lima"), *(("oslo", name) for name in sites.members)]
     net = sites.net(berlin, tokyo, lima, oslo, apart=apart)
     net.settle()
-    berlin.feed(Declared("card", b"first"))
-    berlin.feed(Declared("card", b"second"))
+    berlin.feed(StatementDeclared("card", b"first"))
+    berlin.feed(StatementDeclared("card", b"second"))
     net.settle()
     net.cut("berlin", "tokyo")
 
@@ -60,7 +60,7 @@ def test_the_newest_reaches_all_members_also_when_its_signer_has_gone(sites: Any
 def test_only_what_may_settle_it_travels_between_sites_that_disagree(sites: Any) -> None:
     tokyo = sites.node("tokyo", topics=TOPICS, topology_digest=b"t" * 32)
     berlin = sites.node("berlin", topics=TOPICS)
-    tokyo.feed(Declared("card", b"card"))
+    tokyo.feed(StatementDeclared("card", b"card"))
     tokyo.feed(StatementFound(signed(sites, "list", "tokyo", 7)))
 
     sites.net(tokyo, berlin).settle()
@@ -125,7 +125,7 @@ def test_a_site_that_has_lost_its_store_continues_after_its_last_statement(sites
     net = sites.net(berlin, lima)
     net.settle()
 
-    berlin.feed(Declared("card", b"back"))
+    berlin.feed(StatementDeclared("card", b"back"))
     net.settle()
 
     assert bodies(lima) == {"berlin": b"back"}

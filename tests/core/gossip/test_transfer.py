@@ -18,7 +18,7 @@ from p2pcodistill.core.gossip.events import (
     StoreChunk,
 )
 from p2pcodistill.core.gossip.fetching.plan import MAX_BAD_CHUNKS
-from p2pcodistill.core.gossip.fetching.transfers import Transfers
+from p2pcodistill.core.gossip.fetching.transfers import ChunkScheduler
 from p2pcodistill.core.gossip.messages import MAX_WANT_INDICES, CatchUp, Chunk, Want
 from p2pcodistill.core.telemetry.node_events import Refused
 from p2pcodistill.errors import UnaskedError
@@ -39,10 +39,12 @@ def wants(actions: list[Action]) -> list[tuple[str, tuple[int, ...]]]:
 
 
 class Fetch:
-    """Drives `Transfers` through one test. Time stands still unless the test moves it."""
+    """Drives `ChunkScheduler` through one test. Time stands still unless the test moves it."""
 
     def __init__(self, *, window_chunks: int = 4, peers: tuple[str, ...] = ("tokyo",)) -> None:
-        self.transfers = Transfers("berlin", {}, window_bytes=window_chunks * CHUNK, stall_timeout_s=STALL_S)
+        self.transfers = ChunkScheduler(
+            "berlin", {}, window_bytes=window_chunks * CHUNK, stall_timeout_s=STALL_S
+        )
         self.now_s = 100.0
         for peer in peers:
             self.transfers.open(peer)
@@ -117,7 +119,7 @@ def test_the_window_bounds_what_is_asked_and_is_refilled_by_halves(fetch: Fetch,
 
 def test_a_chunk_for_which_credit_is_short_waits(sites: Any) -> None:
     fetch = Fetch()
-    fetch.transfers = Transfers("berlin", {}, window_bytes=5 * CHUNK // 2, stall_timeout_s=STALL_S)
+    fetch.transfers = ChunkScheduler("berlin", {}, window_bytes=5 * CHUNK // 2, stall_timeout_s=STALL_S)
     fetch.transfers.open("tokyo")
     frame = sites.frame("tokyo", 1, num_chunks=4)
 
@@ -490,7 +492,7 @@ def test_delta_frames_are_fetched_one_after_the_other_the_oldest_first(fetch: Fe
 
 def test_a_download_whose_chain_broke_is_given_up_with_its_credit(fetch: Fetch, sites: Any) -> None:
     keyframe, first, *_ = sites.chain("tokyo", 1)
-    fetch.transfers = Transfers(
+    fetch.transfers = ChunkScheduler(
         "berlin", {"tokyo": keyframe.version}, window_bytes=4 * CHUNK, stall_timeout_s=STALL_S
     )
     fetch.transfers.open("tokyo")

@@ -69,7 +69,7 @@ def test_messages_have_the_recorded_bytes() -> None:
 
 def test_headers_have_the_recorded_bytes() -> None:
     greeting = wire.encode_greeting(wire.Greeting(Lane.BULK, b"session.", b"channel."))
-    receipt = wire.encode_receipt(wire.Receipt(70000))
+    receipt = wire.encode_receipt(wire.StreamReceipt(70000))
 
     sent = [greeting, wire.PICK, wire.KEEP, wire.BYE, wire.DATA, receipt]
     assert [header.hex() for header in sent] == RECORDED["transport"]

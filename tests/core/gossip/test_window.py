@@ -9,7 +9,11 @@ from dataclasses import dataclass
 
 import pytest
 
-from p2pcodistill.core.gossip.fetching.window import FIRST_WINDOW_BYTES, MAX_PATIENCE_FACTOR, Window
+from p2pcodistill.core.gossip.fetching.window import (
+    FIRST_WINDOW_BYTES,
+    MAX_PATIENCE_FACTOR,
+    FlowControlWindow,
+)
 
 STALL_S = 10.0
 MBIT = 1e6 / 8
@@ -33,11 +37,11 @@ class Link:
 
 
 class Fetch:
-    """Keeps asking for chunks, as `Transfers` does, and counts what arrives."""
+    """Keeps asking for chunks, as `ChunkScheduler` does, and counts what arrives."""
 
     def __init__(self, link: Link, *, chunk_bytes: int = CHUNK, window_bytes: int = 32 << 20) -> None:
         self.link, self.chunk_bytes, self.now_s = link, chunk_bytes, 0.0
-        self.window = Window(window_bytes=window_bytes, stall_timeout_s=STALL_S)
+        self.window = FlowControlWindow(window_bytes=window_bytes, stall_timeout_s=STALL_S)
         self.num_bytes = 0
         self.max_queued_s = 0.0
         self._under_way: list[tuple[float, int]] = []
@@ -139,7 +143,7 @@ def test_the_window_follows_a_link_that_changes() -> None:
 
 
 def test_pings_tell_of_the_round_trip_where_chunks_take_long() -> None:
-    window = Window(window_bytes=16 << 20, stall_timeout_s=STALL_S)
+    window = FlowControlWindow(window_bytes=16 << 20, stall_timeout_s=STALL_S)
     assert (window.link.rate_bytes_per_s, window.link.round_trip_s) == (None, None)
     window.link.observe_rtt(0.05)
     assert window.link.round_trip_s == 0.05
@@ -150,7 +154,7 @@ def test_pings_tell_of_the_round_trip_where_chunks_take_long() -> None:
 
 
 def test_any_chunk_may_be_asked_for_when_nothing_is_under_way() -> None:
-    window = Window(window_bytes=4 << 20, stall_timeout_s=STALL_S)
+    window = FlowControlWindow(window_bytes=4 << 20, stall_timeout_s=STALL_S)
     assert window.credit_bytes == 4 << 20
     window.ask("frame", 0, 3 << 20, 0.0)
     assert window.credit_bytes == 1 << 20, "it would be two such chunks without the bound"
@@ -159,7 +163,7 @@ def test_any_chunk_may_be_asked_for_when_nothing_is_under_way() -> None:
 
 
 def test_patience_grows_with_every_stall_and_follows_the_link() -> None:
-    window = Window(window_bytes=10, stall_timeout_s=STALL_S)
+    window = FlowControlWindow(window_bytes=10, stall_timeout_s=STALL_S)
     window.ask("frame", 0, 4, 0.0)
     assert not window.is_stalled(STALL_S - 1)
     assert window.is_stalled(STALL_S)
@@ -184,7 +188,7 @@ def test_patience_grows_with_every_stall_and_follows_the_link() -> None:
 
 
 def test_a_first_chunk_that_a_cap_lets_pass_at_once_is_not_shown_as_the_rate() -> None:
-    window = Window(window_bytes=1 << 20, stall_timeout_s=10.0)
+    window = FlowControlWindow(window_bytes=1 << 20, stall_timeout_s=10.0)
     for index in range(3):
         window.ask("frame", index, 100_000, 0.0)
     window.receive("frame", 0, 0.001)
@@ -195,7 +199,7 @@ def test_a_first_chunk_that_a_cap_lets_pass_at_once_is_not_shown_as_the_rate() -
 
 @pytest.mark.parametrize(("arrivals", "is_wide"), [((0, 1, 2), False), ((1, 0, 2), True)])
 def test_chunks_that_overtake_each_other_widen_the_window_for_parallel_streams(arrivals, is_wide) -> None:
-    window = Window(window_bytes=32 << 20, stall_timeout_s=STALL_S)
+    window = FlowControlWindow(window_bytes=32 << 20, stall_timeout_s=STALL_S)
     for index in range(3):
         window.ask("frame", index, 128 << 10, 0.0)
     for index in arrivals:

@@ -18,7 +18,7 @@ from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.tasks.language_model import LanguageModelConfig
 from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.assembly.events import EVENTS, from_record
-from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.checkpoint.offer import CheckpointOffer
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, GroupConfig
 from p2pcodistill.core.group import joining
@@ -51,7 +51,7 @@ class StubNode:
     """
 
     def __init__(self, folder: Path) -> None:
-        self.offers: tuple[Offer, ...] = ()
+        self.offers: tuple[CheckpointOffer, ...] = ()
         self.known: tuple[VersionKnown, ...] = ()
         self.accepts: bool | None = True
         self.messages: list[RankMessage] = []

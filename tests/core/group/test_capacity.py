@@ -27,8 +27,8 @@ from p2pcodistill.core.strategies.averaging import owners
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model import joining
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
-from p2pcodistill.federated.global_model.vectors import Amounts
+from p2pcodistill.federated.global_model.contribution import Contribution, ContributionMetadata, FlatLayout
+from p2pcodistill.federated.global_model.vectors import WeightDeltas
 
 Launch = Callable[..., Path]
 
@@ -47,10 +47,10 @@ def test_the_bound_on_frames_holds_and_is_close(spec: GroupSpec, changes: dict[s
     spec, state = spec.model_copy(update=changes), ModelPart.of(nn.Linear(512, 512)).read()
     snapshot = state
     if spec.global_model is not None:
-        layout = Layout(state)
+        layout = FlatLayout(state)
         amounts = torch.randn(layout.num_weights) * torch.rand(layout.num_weights)
         importance = (2 * torch.randn(layout.num_weights)).round().to(torch.int8)
-        contribution = Contribution(Metadata(), Amounts(amounts.half()), importance, {})
+        contribution = Contribution(ContributionMetadata(), WeightDeltas(amounts.half()), importance, {})
         snapshot = layout.to_snapshot(
             contribution, step=1, start=torch.zeros(1), is_exact=True, tolerances={}
         )

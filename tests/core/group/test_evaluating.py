@@ -16,7 +16,7 @@ import p2pcodistill
 from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE
@@ -32,11 +32,11 @@ from p2pcodistill.core.telemetry.training_events import EvaluatingStarted, Teach
 EXAMPLES = torch.randn(40, 3, generator=torch.Generator().manual_seed(0))
 
 
-def offer_of(teacher: str, model: nn.Module, folder: Path) -> Offer:
+def offer_of(teacher: str, model: nn.Module, folder: Path) -> CheckpointOffer:
     frame = io.BytesIO()
     FrameEncoder(FramesConfig()).encode(take_snapshot(model, 5), frame)
     (folder / teacher).write_bytes(frame.getvalue())
-    return Offer(teacher, 0, 5, str(folder), (ChainFile(0, 5, teacher),))
+    return CheckpointOffer(teacher, 0, 5, str(folder), (ChainFile(0, 5, teacher),))
 
 
 def forward(model: nn.Linear, inputs: Tensor, state: Any) -> tuple[Tensor, Any]:

@@ -20,7 +20,7 @@ from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.joining import join, read_group_spec
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.manifest import MAX_CREDIBLE_INCARNATION, Version
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.codistill.exchange import NO_VERSION
 from p2pcodistill.core.config.codistillation import FramesConfig
@@ -50,12 +50,12 @@ from p2pcodistill.errors import ConfigError, GroupError, MachineError
 MAX_FRAME_BYTES = 1 << 20
 
 
-def write_frame(folder: Path, model: nn.Module, step: int) -> Offer:
+def write_frame(folder: Path, model: nn.Module, step: int) -> CheckpointOffer:
     """Write a keyframe of tokyo, and return the offer of it."""
     name = f"tokyo-{step}.frame"
     with (folder / name).open("wb") as file:
         FrameEncoder(FramesConfig()).encode(take_snapshot(model, step), file)
-    return Offer("tokyo", 0, step, str(folder), (ChainFile(0, step, name),))
+    return CheckpointOffer("tokyo", 0, step, str(folder), (ChainFile(0, step, name),))
 
 
 @pytest.fixture
@@ -118,7 +118,7 @@ def test_after_closing_nothing_is_sent_and_nothing_fails(exchange: GroupExchange
     assert ended == {"p2pcodistill-link", "p2pcodistill-send", "p2pcodistill-decode"}
 
 
-def inbox_of(exchange: GroupExchange, stub_node) -> dict[str, Offer]:
+def inbox_of(exchange: GroupExchange, stub_node) -> dict[str, CheckpointOffer]:
     """The offers, after everything that the node has sent so far has arrived."""
     stub_node.send(StopRequested())
     while not exchange.inbox().stop_requested:  # messages arrive in order
@@ -126,8 +126,8 @@ def inbox_of(exchange: GroupExchange, stub_node) -> dict[str, Offer]:
     return dict(exchange.inbox().offers)
 
 
-def offer(origin: str, incarnation: int, step: int, folder: str) -> Offer:
-    return Offer(origin, incarnation, step, folder, (ChainFile(incarnation, step, "x.frame"),))
+def offer(origin: str, incarnation: int, step: int, folder: str) -> CheckpointOffer:
+    return CheckpointOffer(origin, incarnation, step, folder, (ChainFile(incarnation, step, "x.frame"),))
 
 
 def test_the_inbox_holds_the_newest_offer_of_each_teacher(spec: GroupSpec, stub_node) -> None:
@@ -144,8 +144,8 @@ def test_the_inbox_holds_the_newest_offer_of_each_teacher(spec: GroupSpec, stub_
         stub_node.send(FrameOffered(newer))
     offers = inbox_of(exchange, stub_node)
     assert offers == {
-        "tokyo": Offer("tokyo", 1, 50, "/a", (ChainFile(1, 50, "x.frame"),)),
-        "oslo": Offer("oslo", 1, 10, "/d", (ChainFile(1, 10, "x.frame"),), num_repairs=1),
+        "tokyo": CheckpointOffer("tokyo", 1, 50, "/a", (ChainFile(1, 50, "x.frame"),)),
+        "oslo": CheckpointOffer("oslo", 1, 10, "/d", (ChainFile(1, 10, "x.frame"),), num_repairs=1),
     }
     exchange.close()
 

@@ -12,7 +12,7 @@ import zmq
 from hypothesis import given
 from hypothesis import strategies as st
 
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.group.link import NodeLink, RankLink
 from p2pcodistill.core.group.link_messages import (
@@ -47,7 +47,7 @@ from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated
 from p2pcodistill.errors import MachineError, MalformedError
 
-OFFER = Offer("tokyo", 1, 50, "/store", (ChainFile(1, 0, "a.frame"), ChainFile(1, 50, "b.frame")))
+OFFER = CheckpointOffer("tokyo", 1, 50, "/store", (ChainFile(1, 0, "a.frame"), ChainFile(1, 50, "b.frame")))
 READY = FrameReady("/out/50.frame", 50, 0, "ternary+pco", b"h" * 32, 2000)
 REFERENCE = ReferenceReady("/out/tokyo.reference", "tokyo", 1, 50, "reference+blosc2", b"h" * 32, 2000)
 BROKEN = ChainBroken("tokyo", 1, 50)

@@ -16,14 +16,14 @@ from torch import nn
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.checkpoint.snapshot import Schema, schema_of, take_snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.group.link_messages import ChainBroken, ReferenceReady
 from p2pcodistill.core.group.machine import submit
 from p2pcodistill.core.group.receiving import FrameReceiver, StoredFrames
-from p2pcodistill.core.series import following
-from p2pcodistill.core.series.owners import Owners
+from p2pcodistill.core.series import decoding
+from p2pcodistill.core.series.owners import FragmentOwners
 from p2pcodistill.errors import (
     ChecksumError,
     MalformedError,
@@ -62,9 +62,9 @@ class Tokyo:
             assert self._encoder.encode_keyframe_of_reference(file)
         return ChainFile(incarnation, step, "keyframe")
 
-    def offer(self, *files: ChainFile) -> Offer:
+    def offer(self, *files: ChainFile) -> CheckpointOffer:
         files = files or tuple(self.files)
-        return Offer("tokyo", files[-1].incarnation, files[-1].step, str(self.folder), files)
+        return CheckpointOffer("tokyo", files[-1].incarnation, files[-1].step, str(self.folder), files)
 
     @property
     def reference(self) -> Reference:
@@ -121,11 +121,11 @@ def decoded(monkeypatch: pytest.MonkeyPatch) -> list[int]:
         steps.append(reference.step)
         return reference
 
-    monkeypatch.setattr(following, "decode_frame", decode)
+    monkeypatch.setattr(decoding, "decode_frame", decode)
     return steps
 
 
-def prepare(receiver: FrameReceiver, offer: Offer) -> Reference:
+def prepare(receiver: FrameReceiver, offer: CheckpointOffer) -> Reference:
     return receiver.prepare(offer).result(timeout=GENEROUS_S)
 
 
@@ -161,7 +161,7 @@ def test_a_follower_of_the_caller_needs_neither_other_ranks_nor_the_students_sch
     sources = {"source": of_all_ranks, "own_source": StoredFrames(MAX_FRAME_BYTES)}
     schema = schema_of(nn.Linear(2, 2))
     receiver = FrameReceiver(tmp_path, MAX_FRAME_BYTES, said, schema, **sources)
-    receiver.follow_with(functools.partial(following.Follower, Owners([0])))
+    receiver.follow_with(functools.partial(decoding.ChainDecoder, FragmentOwners([0])))
     with contextlib.closing(receiver):
         tokyo.learn(50)
         first = prepare(receiver, tokyo.offer())
@@ -202,7 +202,9 @@ def test_teachers_do_not_share_a_reference(receiver: FrameReceiver, tokyo: Tokyo
     oslo.learn(100)
     theirs = oslo.offer()
     first = prepare(receiver, tokyo.offer())
-    second = prepare(receiver, Offer("oslo", theirs.incarnation, theirs.step, theirs.folder, theirs.frames))
+    second = prepare(
+        receiver, CheckpointOffer("oslo", theirs.incarnation, theirs.step, theirs.folder, theirs.frames)
+    )
     assert_same(first, tokyo.reference)
     assert_same(second, oslo.reference)
 
@@ -293,7 +295,7 @@ def test_local_errors_are_not_blamed_on_the_frames(
 
     tokyo.learn(50)
     with monkeypatch.context() as patch, pytest.raises(type(error)):
-        patch.setattr(following, "decode_frame", fail)
+        patch.setattr(decoding, "decode_frame", fail)
         prepare(receiver, tokyo.offer())
     assert said.messages == []
     assert_same(prepare(receiver, tokyo.offer()), tokyo.reference)
@@ -413,7 +415,7 @@ def test_a_reference_that_a_full_disk_does_not_take_is_tried_again_later(
     for step in (10, 20, 30, 40):
         costly.learn(step, change=1.0)
     with monkeypatch.context() as patch:
-        patch.setattr(following, "encode_reference_keyframe", encode)
+        patch.setattr(decoding, "encode_reference_keyframe", encode)
         prepare(receiver, costly.offer())
         prepare(receiver, costly.offer())  # runs after it, on the same thread
     assert num_faults == 1 and "No space left" in caplog.text

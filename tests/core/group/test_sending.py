@@ -20,7 +20,7 @@ from p2pcodistill.assembly.events import from_record
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.manifest import Part
+from p2pcodistill.core.checkpoint.manifest import FramePart
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.group import sending
@@ -34,7 +34,7 @@ from p2pcodistill.core.group.link_messages import (
 from p2pcodistill.core.group.machine import THIS_MACHINE, Machine
 from p2pcodistill.core.group.sending import FrameSender
 from p2pcodistill.core.runfolder import FULL_DISK
-from p2pcodistill.core.series import whole
+from p2pcodistill.core.series import unfragmented
 from p2pcodistill.core.telemetry.training_events import (
     Evaluated,
     SnapshotSkipped,
@@ -288,7 +288,7 @@ def test_the_last_checkpoint_is_written_once_the_disk_has_room(tmp_path, monkeyp
     disk, (first, last) = FullDisk(), snapshots(1, 2)
     outgoing = Outgoing(tmp_path / "outbox", FramesConfig(), disk.machine)
     if fails == "in fragments":
-        monkeypatch.setattr(whole, "max_whole_bytes", lambda: 1)
+        monkeypatch.setattr(unfragmented, "max_unfragmented_bytes", lambda: 1)
         outgoing.sender.whole.cuts_oversized = True
     else:
         outgoing.publish(first)
@@ -307,7 +307,9 @@ def test_the_last_checkpoint_is_written_once_the_disk_has_room(tmp_path, monkeyp
     if fails == "in fragments":
         steps = [each.step for each in outgoing.frames]
         assert (
-            steps == sorted({*steps}) and len(steps) > 1 and Part.RECORD in outgoing.frames[-1].codec.split()
+            steps == sorted({*steps})
+            and len(steps) > 1
+            and FramePart.RECORD in outgoing.frames[-1].codec.split()
         )
     else:
         assert read(outgoing.frames[-1], None).step == 2
@@ -399,7 +401,7 @@ def test_a_keyframe_that_a_full_disk_did_not_take_is_made_later(
 def test_if_the_copy_of_a_long_chain_fails_the_snapshot_that_waits_begins_the_new_one(
     outgoing: Outgoing, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pcodistill.core.series.whole.MAX_PASSED_ON_DELTAS", 1)
+    monkeypatch.setattr("p2pcodistill.core.series.unfragmented.MAX_PASSED_ON_DELTAS", 1)
     monkeypatch.setattr(FrameEncoder, "encode_keyframe_of_reference", mock.Mock(side_effect=MemoryError))
     outgoing.sender.whole.is_passed_on = True
     outgoing.publish(*snapshots(10, 20, 30))

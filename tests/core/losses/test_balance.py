@@ -17,8 +17,8 @@ from torch import Tensor, nn
 from torch.nn import functional as F
 
 from p2pcodistill import HeadLogits, TeacherLoss
-from p2pcodistill.core.losses.balance import MAX_RATIO, Balance, plain_norm
-from p2pcodistill.core.losses.outputs import Outputs
+from p2pcodistill.core.losses.balance import MAX_RATIO, GradientBalancer, plain_norm
+from p2pcodistill.core.losses.outputs import OutputSpec
 
 pytestmark = pytest.mark.usefixtures("any_confidence")
 
@@ -76,8 +76,8 @@ def test_the_scripts_gradient_is_found_behind_slices_and_casts(passed: Callable[
     torch.testing.assert_close(8 * gradient(site, loss), own + theirs)
 
 
-def balanced(outputs: Outputs, logits: Tensor, labels: Tensor, psi: Callable[[Tensor], Tensor]) -> Tensor:
-    meeting = Balance().meeting(outputs, logits, labels)
+def balanced(outputs: OutputSpec, logits: Tensor, labels: Tensor, psi: Callable[[Tensor], Tensor]) -> Tensor:
+    meeting = GradientBalancer().meeting(outputs, logits, labels)
     return meeting.watch(psi(meeting.apart(logits)))
 
 
@@ -91,7 +91,7 @@ def test_the_script_may_change_the_outputs_once_for_each_loss(change: Callable[[
     )
     outputs = leaf @ torch.eye(4)
     term = balanced(
-        Outputs("classes"), change(outputs), targets, lambda logits: F.cross_entropy(logits, soft)
+        OutputSpec("classes"), change(outputs), targets, lambda logits: F.cross_entropy(logits, soft)
     )
     (found,) = torch.autograd.grad(F.cross_entropy(change(outputs), targets) / 8 + term, leaf)
     (expected,) = torch.autograd.grad(
@@ -111,7 +111,7 @@ def test_log_probabilities_are_held_like_logits(skill: float, dtype: torch.dtype
         )
         logits = end((leaf @ torch.eye(4)).to(dtype))
         term = balanced(
-            Outputs("classes"), logits, targets, lambda given: F.cross_entropy(given.float(), soft)
+            OutputSpec("classes"), logits, targets, lambda given: F.cross_entropy(given.float(), soft)
         )
         return torch.autograd.grad(own(logits.float(), targets) / 8 + term, leaf)[0]
 
@@ -125,7 +125,9 @@ def test_a_small_gradient_of_the_script_is_not_lost_in_16_bits() -> None:
         torch.manual_seed(0)
         leaf, targets, theirs = torch.ones(256, requires_grad=True), *(1000 * torch.randn(2, 256))
         outputs = (leaf @ torch.eye(256)).to(dtype)
-        term = balanced(Outputs("numbers"), outputs, targets, lambda given: F.mse_loss(given.float(), theirs))
+        term = balanced(
+            OutputSpec("numbers"), outputs, targets, lambda given: F.mse_loss(given.float(), theirs)
+        )
         return torch.autograd.grad(term + (F.l1_loss(outputs.float(), targets) if of_own else 0), leaf)[0]
 
     for of_own in (1, 0):
@@ -142,7 +144,9 @@ def test_autograd_grad_finds_the_teachers_at_the_logits_in_16_bits(place: str, h
         leaf = leaf.to(dtype).requires_grad_()
         logits = leaf if place == "leaf" else leaf @ torch.eye(4, dtype=dtype)
         given = logits.float() if place == "before a cast" else logits
-        term = balanced(Outputs("classes"), given, targets, lambda each: F.cross_entropy(each.float(), soft))
+        term = balanced(
+            OutputSpec("classes"), given, targets, lambda each: F.cross_entropy(each.float(), soft)
+        )
         loss = term + F.cross_entropy(logits.float(), targets) / 8 if has_own else term
         found = torch.autograd.grad(loss, [logits, leaf] if "with" in place else logits)[0].float()
         exact = logits.detach().float().requires_grad_()
@@ -159,7 +163,7 @@ def test_a_term_in_16_bits_can_be_differentiated_twice(has_own: bool) -> None:
         torch.manual_seed(0)
         leaf, targets = torch.randn(32, 4, requires_grad=True), torch.randint(4, (32,))
         logits = (2 * leaf).to(dtype)
-        term = balanced(Outputs("classes"), logits, targets, lambda each: each.square().mean())
+        term = balanced(OutputSpec("classes"), logits, targets, lambda each: each.square().mean())
         loss = term + F.cross_entropy(logits.float(), targets) / 8 if has_own else term
         (first,) = torch.autograd.grad(loss, leaf, create_graph=True)
         return torch.autograd.grad(first.square().sum(), leaf)[0]
@@ -170,7 +174,7 @@ def test_a_term_in_16_bits_can_be_differentiated_twice(has_own: bool) -> None:
 
 def test_a_leaf_that_outlasts_its_batch_keeps_no_hook() -> None:
     leaf, targets = torch.randn(8, 4).requires_grad_(), torch.randint(4, (8,))
-    term = balanced(Outputs("classes"), leaf, targets, lambda given: given.square().mean())
+    term = balanced(OutputSpec("classes"), leaf, targets, lambda given: given.square().mean())
     assert leaf._backward_hooks
     del term
     assert not leaf._backward_hooks
@@ -298,7 +302,7 @@ def test_head_logits_follow_at_the_hidden_states_and_from_the_second_batch_on_in
 @pytest.mark.parametrize("axis", [1, -1])
 @pytest.mark.parametrize("is_soft", [False, True])
 def test_the_plain_norm_is_that_of_the_default_loss(axis: int, is_soft: bool) -> None:
-    outputs, logits = Outputs("classes", axis), torch.randn(3, 5, 5, requires_grad=True)
+    outputs, logits = OutputSpec("classes", axis), torch.randn(3, 5, 5, requires_grad=True)
     targets = torch.rand(3, 5, 5).softmax(axis) if is_soft else torch.randint(5, (3, 5))
     labels = outputs.labels(targets, logits, outputs.spread(torch.rand(3, 5) < 0.7, logits))
     (expected,) = torch.autograd.grad(outputs.label_loss(logits, labels), logits)
@@ -347,7 +351,7 @@ def _rank_main(rank: int, folder: Path) -> None:
         for factor in (1, 1 / 8):
             student = wrap(nn.Sequential(model(1), nn.Tanh()))
             logits = student(inputs)
-            meeting = Balance().meeting(Outputs("classes"), logits, targets)
+            meeting = GradientBalancer().meeting(OutputSpec("classes"), logits, targets)
             term = meeting.watch(F.cross_entropy(meeting.apart(logits), soft))
             (factor * F.cross_entropy(logits, targets) + term).backward()
             of_weight = next(student.parameters()).grad / factor
@@ -356,9 +360,9 @@ def _rank_main(rank: int, folder: Path) -> None:
 
     # DDP may return copies of the outputs, behind which a model's own loss joins.
     student = nn.parallel.DistributedDataParallel(WithLoss(), find_unused_parameters=True)
-    balance = Balance()
+    balance = GradientBalancer()
     loss, logits = student(inputs, targets)
-    meeting = balance.meeting(Outputs("classes"), logits, targets)
+    meeting = balance.meeting(OutputSpec("classes"), logits, targets)
     (loss / 8 + meeting.watch(F.cross_entropy(meeting.apart(logits), soft))).backward()
     assert float(balance.scale) == pytest.approx(1 / 8, rel=0.01)
     dist.destroy_process_group()

@@ -16,12 +16,12 @@ from torch.nn import functional as F
 
 from p2pcodistill import HeadLogits
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.core.losses import distillation, fusion, kept_logits
+from p2pcodistill.core.losses import distillation, fusion, saved_logits
 from p2pcodistill.core.losses.balance import plain_norm
 from p2pcodistill.core.losses.criterion import label_losses
 from p2pcodistill.core.losses.distillation import distillation_loss
 from p2pcodistill.core.losses.mixture import mix
-from p2pcodistill.core.losses.outputs import Outputs
+from p2pcodistill.core.losses.outputs import OutputSpec
 from p2pcodistill.core.models.compilation import only_ours_compiled
 from p2pcodistill.core.teachers.gate import Gate
 from p2pcodistill.core.validation.temperature import tempered_losses
@@ -42,7 +42,7 @@ class Compiler:
         monkeypatch.setattr(fusion, "_uncompiled", set())
         monkeypatch.setattr(fusion, "_compiled", functools.cache(fusion._compiled.__wrapped__))
         monkeypatch.setattr(fusion, "warn", lambda why, topic: self.warnings.append(why))
-        monkeypatch.setattr(kept_logits, "_loop", kept_logits._Loop())
+        monkeypatch.setattr(saved_logits, "_loop", saved_logits._Loop())
 
     def _counting(self, function: Any, *, options: Any = None, **settings: Any) -> Any:
         return self._compile(function, **settings | ({"backend": self._backend} if options else {}))
@@ -161,7 +161,7 @@ def test_changing_shapes_weights_and_modes_are_not_compiled_again(compiler: Comp
 
 
 def test_losses_on_labels_mixtures_and_the_plain_norm_are_the_same_compiled(compiler: Compiler) -> None:
-    (own, (theirs,)), labels, outputs = draw(2, 4, 3, 7), torch.randint(-1, 7, (4, 3)), Outputs("classes")
+    (own, (theirs,)), labels, outputs = draw(2, 4, 3, 7), torch.randint(-1, 7, (4, 3)), OutputSpec("classes")
     broken = theirs.index_fill(0, torch.tensor(1), torch.nan)
 
     def figures() -> list[Any]:
@@ -175,7 +175,7 @@ def test_losses_on_labels_mixtures_and_the_plain_norm_are_the_same_compiled(comp
 
 
 def test_all_temperatures_share_their_graphs(compiler: Compiler) -> None:
-    (own, (theirs,)), labels, outputs = draw(2, 4, 3, 7), torch.randint(-1, 7, (4, 3)), Outputs("classes")
+    (own, (theirs,)), labels, outputs = draw(2, 4, 3, 7), torch.randint(-1, 7, (4, 3)), OutputSpec("classes")
 
     def figures() -> list[Any]:
         mixtures = [mix(outputs, own, [(theirs, 1.0)], temperature=each) for each in (1.5, 4.0)]
@@ -192,7 +192,7 @@ def test_head_logits_are_compiled_by_the_chunk(compiler: Compiler) -> None:
 
     def figures() -> tuple[Tensor, ...]:
         own, theirs = (HeadLogits(*pair) for pair in zip(hidden, weight, strict=True))
-        psi = Outputs("classes").distillation_loss(own, [theirs.detach()], [1.0], CodistillationConfig())
+        psi = OutputSpec("classes").distillation_loss(own, [theirs.detach()], [1.0], CodistillationConfig())
         return psi, *torch.autograd.grad(psi, hidden)
 
     with compiler.off():

@@ -13,7 +13,7 @@ from benchmarks.cost.fused_loss import copies_of_logits
 from p2pcodistill import HeadLogits
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.losses import head_logits
-from p2pcodistill.core.losses.head_logits import computed
+from p2pcodistill.core.losses.head_logits import materialize
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.simulation.board import MemoryBoard
 
@@ -30,7 +30,7 @@ class Model(nn.Module):
 
     def forward(self, tokens: Tensor) -> Any:
         logits = HeadLogits(self.body(tokens), self.head.weight, self.head.bias, lambda raw: 3 * raw.tanh())
-        return logits if self.is_fused else computed(logits)
+        return logits if self.is_fused else materialize(logits)
 
 
 @pytest.fixture(autouse=True)

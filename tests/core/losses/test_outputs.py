@@ -13,7 +13,7 @@ from core.teachers.pupils import AVERAGES, BCE, EXPECTED, IMAGES, PIXELS, ROWS, 
 from torch import Tensor, nn
 
 from p2pcodistill.codistiller import Codistiller
-from p2pcodistill.core.losses.outputs import Baseline, Outputs
+from p2pcodistill.core.losses.outputs import ConstantBaseline, OutputSpec
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WeightsAveraged, WeightsKept
 from p2pcodistill.errors import ConfigError
@@ -72,7 +72,7 @@ def test_a_mask_leaves_out_positions_or_single_labels(kind: Any) -> None:
 
 def test_missing_labels_and_numbers_do_not_count() -> None:
     logits, labels = ROWS[:2], torch.tensor([[1.0, -100.0, 0.0], [torch.nan, 255.0, -1.0]])
-    several, numbers = Outputs("multi-label"), Outputs("numbers")
+    several, numbers = OutputSpec("multi-label"), OutputSpec("numbers")
     known = several.labels(labels, logits)
     torch.testing.assert_close(several.label_loss(logits, known), BCE(logits[0, ::2], labels[0, ::2]))
     assert several.count(logits, known) == 1
@@ -81,11 +81,11 @@ def test_missing_labels_and_numbers_do_not_count() -> None:
 
 
 def test_the_baseline_of_numbers_is_their_variance_even_in_batches_of_one() -> None:
-    baseline, numbers = Baseline(), 1000 + ROWS.flatten()
+    baseline, numbers = ConstantBaseline(), 1000 + ROWS.flatten()
     for batch in (torch.tensor([torch.nan]), numbers[:5], *numbers[5:].split(1)):
         baseline.add(batch)
     torch.testing.assert_close(
-        baseline.loss(Outputs("numbers")), numbers.var(correction=0), rtol=1e-3, atol=0
+        baseline.loss(OutputSpec("numbers")), numbers.var(correction=0), rtol=1e-3, atol=0
     )
 
 

@@ -10,8 +10,8 @@ import torch
 from torch import nn
 
 from p2pcodistill.core.models.copying import copy_frozen, in_eval_mode, in_training_mode
-from p2pcodistill.core.models.hollow import HollowCopy
 from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.models.unallocated import UnallocatedCopy
 
 
 class Forgetful(nn.Linear):
@@ -95,7 +95,7 @@ def test_a_hollow_copy_runs_its_scripted_modules_in_eval_mode() -> None:
         return nn.Sequential(nn.Linear(4, 64), torch.jit.script(nn.Dropout()))
 
     model, inputs = make(), torch.ones(2, 4)
-    hollow = HollowCopy(ModelPart(model, make_copy=make))
+    hollow = UnallocatedCopy(ModelPart(model, make_copy=make))
     with hollow.runnable():
         torch.testing.assert_close(hollow.part.module(inputs), model[0](inputs))
     assert not hollow.part.module.eval().get_submodule("1").training

@@ -12,7 +12,7 @@ from torch import nn
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.initial_weights import InitFingerprint
 from p2pcodistill.core.checkpoint.snapshot import START
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.models.part import ModelPart, Published
@@ -39,7 +39,7 @@ def adapted(
 def send(sender: ModelPart, receiver: ModelPart, *, is_old: bool = False) -> Reference:
     """Earlier releases have no note."""
     snapshot = sender.take_snapshot(1)
-    start, frame = Start(snapshot), io.BytesIO()
+    start, frame = InitFingerprint(snapshot), io.BytesIO()
     FrameEncoder(FramesConfig()).encode(snapshot if is_old else start.limit_error(snapshot), frame)
     return decode_frame(frame.getvalue(), None, max_bytes=1 << 20, schema=receiver.schema())
 
@@ -88,5 +88,5 @@ def test_the_digest_and_the_start_stay_those_of_stored_frames(dtype: torch.dtype
     base.bias.fill_(1 + 2**-8 + 2**-14)
     part = ModelPart.of(nn.Sequential(base.to(dtype), nn.Linear(4, 4)), "trained")
     assert part.digest == digest, "as 69f0b65 computes it"
-    start, told = Start(part.read()), send(part, part).tensors[START]
+    start, told = InitFingerprint(part.read()), send(part, part).tensors[START]
     assert start.is_same(told) and not torch.equal(told, start.describe())

@@ -19,7 +19,7 @@ from torch.nn import functional
 
 import p2pcodistill
 from p2pcodistill.assembly.joining import make_codistiller
-from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.initial_weights import InitFingerprint
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.codistill.ema import MovingAverage
 from p2pcodistill.core.config.codistillation import CodistillationConfig
@@ -75,7 +75,7 @@ def test_nothing_that_travels_depends_on_a_local_tensor(published: Any, frozen: 
             model.get_submodule(frozen).requires_grad_(False)
         classes = [*map(str, range(model.head.out_features))]
         part = ModelPart.of(model, published, HEAD).meaning(classes=classes, vocabulary=None)
-        sent.append(Start(part.read()).mark(part.take_snapshot(1)))
+        sent.append(InitFingerprint(part.read()).mark(part.take_snapshot(1)))
         model.head.weight.data.add_(1)
         part.check_frozen()
     ours, theirs = sent

@@ -6,7 +6,7 @@ import pytest
 import torch
 from torch import Tensor, nn
 
-from p2pcodistill.core.models.copying import leaving_no_trace, same_random_numbers
+from p2pcodistill.core.models.copying import isolated_eval, same_random_numbers
 
 
 class Generator:
@@ -39,6 +39,6 @@ def test_a_gpus_generator_is_rewound_without_reseeding(monkeypatch: pytest.Monke
 
 @pytest.mark.parametrize(("dropout", "keeps_mode"), [(0.5, True), (0.5, False), (0.0, True)])
 def test_cudnn_is_left_out_of_our_passes_only_if_it_would_drop(dropout: float, keeps_mode: bool) -> None:
-    with leaving_no_trace(nn.LSTM(2, 2, 2, dropout=dropout), keeps_hooks=False, keeps_mode=keeps_mode):
+    with isolated_eval(nn.LSTM(2, 2, 2, dropout=dropout), keeps_hooks=False, keeps_mode=keeps_mode):
         assert torch.backends.cudnn.enabled != bool(dropout and keeps_mode)
     assert torch.backends.cudnn.enabled

@@ -28,13 +28,13 @@ from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.initial_weights import InitFingerprint
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.shards import full_tensor, to_local
 from p2pcodistill.core.losses.head_logits import HeadLogits
-from p2pcodistill.core.models.hollow import HollowCopy
 from p2pcodistill.core.models.part import ModelPart, Published
 from p2pcodistill.core.models.sharding import has_shards
+from p2pcodistill.core.models.unallocated import UnallocatedCopy
 from p2pcodistill.core.telemetry.training_events import WeightsAveraged, WeightsKept
 from p2pcodistill.errors import ConfigError
 
@@ -115,7 +115,7 @@ def split(model: Model) -> Model:
 def neighbour(make: Callable[[], Model], published: Published, step: int) -> Reference:
     """The checkpoint of a site with a whole model and the same start."""
     part = ModelPart.of(make(), published)
-    start = Start(part.read())
+    start = InitFingerprint(part.read())
     torch.manual_seed(step)
     with torch.no_grad():
         for parameter in filter(lambda own: own.requires_grad, part.module.parameters()):
@@ -367,7 +367,7 @@ def an_offloaded_teacher_that_gets_its_memory_late_computes_with_its_own_weights
     with mock.patch.multiple(Tensor, pin_memory=pin_memory, is_pinned=is_pinned):
         model = shard(Model(), offload_policy=CPUOffloadPolicy())
         model(tokens := torch.arange(NUM_TOKENS))
-        copy, other = HollowCopy(ModelPart.of(model)), Model()
+        copy, other = UnallocatedCopy(ModelPart.of(model)), Model()
         with torch.no_grad(), copy.runnable():
             copy.part.module(tokens)
         for _ in range(2):
@@ -390,7 +390,7 @@ def the_validation_judges_the_same_means_however_the_model_is_spread() -> None:
     for ratio, outcome in ((1e9, WeightsAveraged), (0.0, WeightsKept)):
         with (
             mock.patch("p2pcodistill.core.validation.time_budget.TIME_SHARE", float("inf")),
-            mock.patch("p2pcodistill.core.strategies.averaging.trials.MAX_DISTANCE_RATIO", ratio),
+            mock.patch("p2pcodistill.core.strategies.averaging.steps.MAX_DISTANCE_RATIO", ratio),
         ):
             sharded, replicated = (
                 Run(prepare, averaging_share="auto", weight=1.0, validate=validate)

@@ -29,7 +29,7 @@ async def test_events_wait_in_memory_at_the_end(tmp_path, monkeypatch, when):
     monkeypatch.setattr(full_log, "WRITE_PATIENCE_S", -1 if when == "for too long" else 1e9)
     state, failures = CoreState(), []
     log = EventLog(path := tmp_path / "events.jsonl", state.update)
-    waiting, disk = full_log.FullLog(log, state, failures.append), Disk(log, 10)
+    waiting, disk = full_log.FullDiskTolerance(log, state, failures.append), Disk(log, 10)
     log.write(StateKept() if when == "in training" else LoopEnded(5, 1.0))
     waiting.retry()
     assert bool(failures) == (when != "at the end") and len(state.warnings) == (when != "in training")

@@ -12,7 +12,7 @@ from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.node import FEATURES
 from p2pcodistill.core.config.site import PeerConfig
 from p2pcodistill.core.gossip import finished_run
-from p2pcodistill.core.gossip.provenance import Standing
+from p2pcodistill.core.gossip.provenance import AttemptStatement
 from p2pcodistill.core.group.link_messages import EventHappened
 from p2pcodistill.core.node import http_server, process
 from p2pcodistill.core.node.process import Node, Outcome
@@ -115,4 +115,4 @@ async def test_only_an_end_before_the_stop_finishes_the_run(
         record = json.loads((node.run_folder / "store" / "site.json").read_text())
         ((_, standing),) = record["attempts"]["own"]
         assert (record["finished_with"] is not None) == has_finished
-        assert Standing.decode(bytes.fromhex(standing)).has_finished == has_finished
+        assert AttemptStatement.decode(bytes.fromhex(standing)).has_finished == has_finished

@@ -3,7 +3,7 @@
 import pytest
 
 from p2pcodistill.assembly.config import NodeConfig
-from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.config.roster import MemberStatus
 from p2pcodistill.core.config.site import PeerConfig
 from p2pcodistill.core.identity import Identity
 from p2pcodistill.core.node.membership.reload import compare
@@ -35,7 +35,7 @@ def test_members_are_revoked_and_restored_and_peers_move():
         update={"revoked": ("tokyo", "tokyo"), "peers": (moved(TOKYO, None), moved(OSLO, "tcp://[::1]:1"))}
     )
     found = compare(OLD, new)
-    assert (found.refused, found.restored) == ({"tokyo": Status.REVOKED}, ("oslo",))
+    assert (found.refused, found.restored) == ({"tokyo": MemberStatus.REVOKED}, ("oslo",))
     assert found.changed == ("revoked", "address of oslo", "address of tokyo")
     assert found.addresses == {"tokyo": None, "oslo": "tcp://[::1]:1"}
     assert found.config.revoked == ("tokyo",)
@@ -61,7 +61,7 @@ def test_of_a_table_the_keys_that_have_changed_are_named():
 
 def test_who_is_listed_no_more_is_revoked_even_if_it_was_revoked_before():
     found = compare(OLD, OLD.model_copy(update={"peers": (PARIS,), "revoked": ()}))
-    assert (found.refused, found.restored) == ({"tokyo": Status.REVOKED}, ())
+    assert (found.refused, found.restored) == ({"tokyo": MemberStatus.REVOKED}, ())
     assert found.config == OLD.model_copy(update={"revoked": ("tokyo", "oslo")})
     assert found.needs_restart == ("peers (list tokyo, oslo under `revoked` instead)",)
     again = compare(found.config, OLD.model_copy(update={"revoked": ()}))
@@ -83,7 +83,7 @@ def test_a_key_that_becomes_known_or_is_replaced_counts_at_once():
     nobody, known, replaced = (
         OLD.model_copy(update={"peers": (peer, OSLO)}) for peer in (keyless, TOKYO, rekeyed)
     )
-    assert nobody.roster.refused == {"tokyo": Status.KEYLESS, "oslo": Status.REVOKED}
+    assert nobody.roster.refused == {"tokyo": MemberStatus.KEYLESS, "oslo": MemberStatus.REVOKED}
 
     added = compare(nobody, known)
     assert (added.refused, added.identities, added.restored) == ({}, {"tokyo": TOKYO.identity}, ("tokyo",))
@@ -92,11 +92,11 @@ def test_a_key_that_becomes_known_or_is_replaced_counts_at_once():
     assert (other.identities, other.restored) == ({"tokyo": new}, ("tokyo",))
     assert (other.config, other.changed) == (replaced, ("public identity of tokyo",))
     gone = compare(known, nobody)
-    assert (gone.refused, gone.identities, gone.restored) == ({"tokyo": Status.KEYLESS}, {}, ())
+    assert (gone.refused, gone.identities, gone.restored) == ({"tokyo": MemberStatus.KEYLESS}, {}, ())
     assert not (added.needs_restart or other.needs_restart or gone.needs_restart)
 
     both = compare(known, replaced.model_copy(update={"revoked": ("tokyo",)}))
-    assert both.refused == {"tokyo": Status.REVOKED}
+    assert both.refused == {"tokyo": MemberStatus.REVOKED}
     assert both.identities == {"tokyo": new} and both.restored == ("oslo",)
 
 
@@ -116,7 +116,9 @@ def test_a_retired_member_can_be_revoked_which_restarts_a_node_with_a_global_mod
 
     found = compare(old, old.model_copy(update={"retired": ("tokyo",), "revoked": ("oslo",)}))
 
-    assert found.refused == {"tokyo": Status.RETIRED, "oslo": Status.REVOKED} and not found.restored
+    assert (
+        found.refused == {"tokyo": MemberStatus.RETIRED, "oslo": MemberStatus.REVOKED} and not found.restored
+    )
     assert (old.roster.withdrawn, found.config.roster.withdrawn) == ((), ("oslo",))
     assert found.restarts == (global_model is not None) and not compare(old, old).restarts
     with pytest.raises(ConfigError, match="both revoked and retired"):

@@ -6,14 +6,14 @@ import pytest
 from core.node.test_site import Berlin
 from core.node.worlds import BERLIN
 
-from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.config.roster import MemberStatus
 from p2pcodistill.core.gossip.codec import decode_message
 from p2pcodistill.core.gossip.messages import ServiceMessage, ServicePiece, Subscribe
 from p2pcodistill.core.gossip.statements import Topic
 from p2pcodistill.core.node.service import Service
-from p2pcodistill.core.node.site import Site
+from p2pcodistill.core.node.site import SiteRuntime
 from p2pcodistill.core.telemetry.node_events import PeerConnected
-from p2pcodistill.core.transport.base import Cause, Rejected
+from p2pcodistill.core.transport.base import RefusalCause, Rejected
 
 BODY_ID = "ab" * 32
 
@@ -38,7 +38,7 @@ class Echo(Service):
 
     def explain(self, rejected):
         self.calls.append(rejected.cause)
-        return None if rejected.cause is Cause.DIGESTS_DIFFER else replace(rejected, why="reworded")
+        return None if rejected.cause is RefusalCause.DIGESTS_DIFFER else replace(rejected, why="reworded")
 
 
 @pytest.fixture
@@ -50,7 +50,7 @@ def berlin(tmp_path):
 
 async def test_a_service_has_its_topic_and_its_messages_beside_one_that_does_nothing(berlin):
     echo = Echo()
-    berlin.site = Site(BERLIN, berlin.world, [Service(), echo])
+    berlin.site = SiteRuntime(BERLIN, berlin.world, [Service(), echo])
 
     await berlin.connect("tokyo")
     await berlin.hear("tokyo", ServiceMessage(b"rain"))
@@ -62,7 +62,7 @@ async def test_a_service_has_its_topic_and_its_messages_beside_one_that_does_not
 
 
 async def test_a_message_that_no_service_takes_is_refused(berlin):
-    berlin.site = Site(BERLIN, berlin.world, [Service()])
+    berlin.site = SiteRuntime(BERLIN, berlin.world, [Service()])
 
     await berlin.connect("tokyo")
     await berlin.hear("tokyo", ServiceMessage(b"rain"))
@@ -75,7 +75,7 @@ async def test_a_message_that_no_service_takes_is_refused(berlin):
 @pytest.mark.parametrize(
     ("other", "cause"),
     [
-        ({"topology_digest": b"t" * 32}, Cause.DIGESTS_DIFFER),
+        ({"topology_digest": b"t" * 32}, RefusalCause.DIGESTS_DIFFER),
         ({"topology_digest": b"t" * 32, "run": "another"}, None),
     ],
 )
@@ -83,7 +83,7 @@ async def test_a_service_tells_refusals_apart_by_their_cause_and_may_keep_them_f
     berlin, other, cause
 ):
     echo = Echo()
-    berlin.site = Site(replace(BERLIN, **other), berlin.world, [echo])
+    berlin.site = SiteRuntime(replace(BERLIN, **other), berlin.world, [echo])
 
     await berlin.connect("tokyo")
     await berlin.site.receive(Rejected("oslo", "malformed", "as the transport says it"))
@@ -93,15 +93,15 @@ async def test_a_service_tells_refusals_apart_by_their_cause_and_may_keep_them_f
     assert logged == [(peer, "reworded") for peer in (["oslo"] if cause else ["tokyo", "oslo"])]
 
 
-@pytest.mark.parametrize("status", [Status.KEYLESS, Status.RETIRED, Status.REVOKED])
+@pytest.mark.parametrize("status", [MemberStatus.KEYLESS, MemberStatus.RETIRED, MemberStatus.REVOKED])
 async def test_a_member_is_refused_until_it_is_active_again_and_services_learn_its_status(berlin, status):
     echo = Echo()
-    berlin.site = Site(BERLIN, berlin.world, [echo])
+    berlin.site = SiteRuntime(BERLIN, berlin.world, [echo])
     await berlin.connect("tokyo")
 
     await berlin.site.change_status("tokyo", status)
     assert ("tokyo", status) in echo.calls and not berlin.site.gossip.peers_ready
 
-    await berlin.site.change_status("tokyo", Status.ACTIVE)
+    await berlin.site.change_status("tokyo", MemberStatus.ACTIVE)
     await berlin.connect("tokyo")
-    assert ("tokyo", Status.ACTIVE) in echo.calls and berlin.site.gossip.peers_ready == ("tokyo",)
+    assert ("tokyo", MemberStatus.ACTIVE) in echo.calls and berlin.site.gossip.peers_ready == ("tokyo",)

@@ -13,9 +13,9 @@ from helpers.patience import GENEROUS_S
 
 from p2pcodistill.core.checkpoint.manifest import MAX_CREDIBLE_INCARNATION, MIN_CHUNK_BYTES, Version
 from p2pcodistill.core.group.link_messages import FrameReady, ReferenceReady
-from p2pcodistill.core.node.copies import Copies
+from p2pcodistill.core.node.local_init import LocalInitialWeights
+from p2pcodistill.core.node.local_keyframes import LocalKeyframes
 from p2pcodistill.core.node.signer import Signer
-from p2pcodistill.core.node.starts import Starts
 
 SCHEMA = b"s" * 32
 
@@ -41,8 +41,8 @@ class Desk(Recorder):
             gossip_lock=self.lock,
             announce=self.announce,
             chunk_bytes=lambda num_bytes: self.chunk_bytes,
-            copies=Copies(self.world, AsyncMock()),
-            starts=Starts(self.world, AsyncMock()),
+            copies=LocalKeyframes(self.world, AsyncMock()),
+            starts=LocalInitialWeights(self.world, AsyncMock()),
             keep_checkpoint=AsyncMock(),
         )
 

@@ -27,7 +27,7 @@ from p2pcodistill.core.group.link_messages import (
     TeachersFinished,
     VersionKnown,
 )
-from p2pcodistill.core.node.site import PRUNE_INTERVAL_S, Site
+from p2pcodistill.core.node.site import PRUNE_INTERVAL_S, SiteRuntime
 from p2pcodistill.core.telemetry.node_events import PeerConnected, PeerDisconnected, Refused, VersionAnnounced
 from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import Closed, Opened, Received
@@ -60,7 +60,7 @@ class Berlin(Recorder):
         self.site = self.open()
 
     def open(self):
-        return Site(BERLIN, self.world)
+        return SiteRuntime(BERLIN, self.world)
 
     async def fetch(self, step, base_step=None, *, incarnation=1):
         """Fetch a frame of tokyo as gossip would, and return the last event that gossip gets."""
@@ -277,7 +277,7 @@ async def test_own_frames_are_renewed_and_keyframes_asked_of_the_ranks(berlin):
         (path := berlin.folder / "frame").write_bytes(bytes(100))
         await berlin.site.signer.take(FrameReady("frame", step, base_step, "x", b"s" * 32, 200), path)
     published = await berlin.site.perform(gossip.RaiseIncarnation(8))
-    assert published == [gossip.FramePublished(stored.signed) for stored in berlin.store.chain("berlin")]
+    assert published == [gossip.OwnFrameStored(stored.signed) for stored in berlin.store.chain("berlin")]
     assert [event.signed.version for event in published] == [(8, 50), (8, 100)]
     assert await berlin.site.perform(gossip.RequestKeyframe()) == []
     assert berlin.ranks.messages[2:] == [KeyframeWanted()]

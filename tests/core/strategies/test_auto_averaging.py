@@ -14,15 +14,15 @@ from torch.nn import functional
 
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.core.checkpoint.manifest import Version
-from p2pcodistill.core.checkpoint.staging import Lane
-from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.checkpoint.staging import CopyStream
+from p2pcodistill.core.codistill.progress import TrainingProgress
 from p2pcodistill.core.codistill.saved_state import pack, unpack
 from p2pcodistill.core.models.batch import Batch
-from p2pcodistill.core.strategies.averaging.batch_norm import FreshStatistics
-from p2pcodistill.core.strategies.averaging.moves import Move
-from p2pcodistill.core.strategies.averaging.origins import Origins
+from p2pcodistill.core.strategies.averaging.arithmetic import AveragingUpdate
+from p2pcodistill.core.strategies.averaging.batch_norm import BatchNormRecalibration
+from p2pcodistill.core.strategies.averaging.own_snapshots import OwnSnapshots
 from p2pcodistill.core.strategies.averaging.rule import Action, decide
-from p2pcodistill.core.teachers.schedule import in_turn
+from p2pcodistill.core.teachers.schedule import round_robin_teacher
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
     FinalMeanTried,
@@ -78,7 +78,7 @@ class Site:
             exchange=board.exchange(name, teachers, on_event=self.events.append),
             teachers=[dict.fromkeys(teachers, 1.0)],
             clock=lambda: self.num_steps + validation_steps * self.num_validations,
-            progress=Progress(length),
+            progress=TrainingProgress(length),
             **{"validate": self.validate} | options,
         )
 
@@ -150,7 +150,7 @@ def test_another_architecture_only_teaches_and_teachers_take_turns() -> None:
     assert (
         site.codistiller.teacher_weights.keys() == {"b", "c"} and site.codistiller.num_running_teachers == 1
     )
-    turns = Counter(name for step in range(100) for name in in_turn({"b": 0.75, "c": 0.25}, step))
+    turns = Counter(name for step in range(100) for name in round_robin_teacher({"b": 0.75, "c": 0.25}, step))
     assert turns.total() == 100 and turns["c"] == pytest.approx(25, abs=2)
 
 
@@ -345,14 +345,14 @@ def test_a_fine_tuning_that_has_diverged_stays_out_although_its_weights_are_of_t
 
 
 def test_a_checkpoint_that_is_many_exchanges_late_counts_and_two_snapshots_do() -> None:
-    origins, state = Origins(["b"], Lane()), {"weight": torch.zeros(1)}
+    origins, state = OwnSnapshots(["b"], CopyStream()), {"weight": torch.zeros(1)}
     for step in range(10, 100, 10):
         state["weight"].fill_(step)
         origins.remember(step, state, 10)
         origins.note_announced({"b": Version(0, step)}, step)
         assert len(origins._snapshots) <= 2
     origin = origins.find("b", Version(0, 30), 90, 10, like_step=30)
-    Move({"weight": torch.tensor([34.0])}, origin, 0.5).add_to(state)
+    AveragingUpdate({"weight": torch.tensor([34.0])}, origin, 0.5).add_to(state)
     assert float(state["weight"]) == pytest.approx(92.0)
 
 
@@ -481,7 +481,7 @@ def test_candidates_cost_a_compiled_part_no_graphs() -> None:
     torch.compiler.reset()
     site = Site(MemoryBoard(), "a", "b", model=compiled())
     site.update()
-    statistics = FreshStatistics(site.codistiller.context)
+    statistics = BatchNormRecalibration(site.codistiller.context)
     for step in range(0, 40, 10):
         statistics.note_batch(Batch(torch.zeros(8, 4), site.inputs[:8], None, None), step)
     num_graphs = len(graphs)

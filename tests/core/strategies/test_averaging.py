@@ -15,14 +15,14 @@ from torch import Tensor, nn
 from p2pcodistill.assembly.joining import Join
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.initial_weights import InitFingerprint
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import START, Snapshot
-from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.losses.criterion import Criterion
 from p2pcodistill.core.models.part import ModelPart
-from p2pcodistill.core.strategies.averaging.moves import Move, Origin, floats_of
+from p2pcodistill.core.strategies.averaging.arithmetic import AveragingUpdate, ReferenceWeights, floats_of
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import (
     Evaluated,
@@ -133,7 +133,7 @@ def started(snapshots: list[Snapshot]) -> Tensor:
 
 def last(snapshots: list[Snapshot]) -> Tensor:
     """What a site with the same start tells of it when its training has ended."""
-    start = Start(snapshots[0])
+    start = InitFingerprint(snapshots[0])
     start.adopt(started(snapshots))
     return start.mark(snapshots[0], is_last=True).tensors[START]
 
@@ -268,7 +268,7 @@ def test_a_student_that_begins_with_its_teachers_weights_does_not_average_with_t
 ) -> None:
     model = classifier(0)
     codistiller = joined(model, exchange)
-    start = Start(ModelPart.of(classifier(0)).read()).describe()
+    start = InitFingerprint(ModelPart.of(classifier(0)).read()).describe()
     exchange.ready = marked(classifier(1), 9, start)
     exchange.offer(9)
     steps = [codistiller.start_from_teacher(last_step=99) for _ in range(3)]
@@ -280,9 +280,9 @@ def test_a_student_that_begins_with_its_teachers_weights_does_not_average_with_t
 
 def test_buffers_stay_in_their_range() -> None:
     state = {"share": torch.tensor(0.9)}
-    move = Move({"share": torch.tensor(0.1)}, Origin({"share": torch.tensor(0.9)}), 0.5, {"share"}).on_host(
-        state, Lane()
-    )
+    move = AveragingUpdate(
+        {"share": torch.tensor(0.1)}, ReferenceWeights({"share": torch.tensor(0.9)}), 0.5, {"share"}
+    ).on_host(state, CopyStream())
     state["share"].fill_(0.2)
     move.add_to(state)
     assert float(state["share"]) == pytest.approx(0.15)
@@ -296,12 +296,12 @@ def test_tied_weights_move_once() -> None:
         return ModelPart.of(model)
 
     student = tied(0.0)
-    Move(floats_of(tied(1.0)), Origin(), 0.5).add_to(floats_of(student))
+    AveragingUpdate(floats_of(tied(1.0)), ReferenceWeights(), 0.5).add_to(floats_of(student))
     assert student.module[0].weight.unique().tolist() == [0.5]  # type: ignore[index, union-attr, operator]
 
 
 def test_ranks_take_over_the_start_of_rank_0() -> None:
-    rank_0, other = (Start(ModelPart.of(classifier(seed)).read()) for seed in (0, 1))
+    rank_0, other = (InitFingerprint(ModelPart.of(classifier(seed)).read()) for seed in (0, 1))
     said: list[Tensor] = []
     rank_0.take_over(lambda numbers: said.append(numbers.clone()))
     assert not other.is_same(rank_0.describe())

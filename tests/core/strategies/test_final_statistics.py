@@ -8,7 +8,7 @@ import torch
 from torch import nn
 
 from p2pcodistill import CodistillationConfig, Codistiller
-from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.codistill.progress import TrainingProgress
 from p2pcodistill.simulation.board import MemoryBoard
 
 
@@ -92,7 +92,7 @@ def test_a_site_that_cannot_judge_renews_statistics_that_lag_behind_its_last_mea
             exchange=board.exchange(name, teacher),
             teachers=[{teacher: 1.0}],
             outputs="numbers",
-            progress=Progress(20),
+            progress=TrainingProgress(20),
         )
         sites.append((site, model, torch.optim.SGD(model.parameters(), 0.01)))
     for step in range(20):

@@ -30,12 +30,12 @@ from p2pcodistill.core.checkpoint import fragments, staging
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
-from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.initial_weights import InitFingerprint
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.series.teachers import TeacherLayout
-from p2pcodistill.core.strategies.averaging import moves, origins, owners, trials
+from p2pcodistill.core.strategies.averaging import arithmetic, own_snapshots, owners, steps
 from p2pcodistill.core.telemetry.training_events import FinalMeanTried, WeightsAveraged
 from p2pcodistill.core.validation import time_budget
 from p2pcodistill.errors import ConfigError
@@ -69,7 +69,7 @@ def validate(model: nn.Module) -> Tensor:
 def neighbour(step: int) -> Reference:
     """Of a site with the same start, which learns faster."""
     part = ModelPart.of(Model())
-    start, optimizer = Start(part.read()), torch.optim.SGD(part.module.parameters(), lr=0.1)
+    start, optimizer = InitFingerprint(part.read()), torch.optim.SGD(part.module.parameters(), lr=0.1)
     for _ in range(step):
         optimizer.zero_grad()
         validate(part.module).backward()
@@ -139,7 +139,7 @@ def assert_same_at_all_ranks(numbers: Tensor) -> None:
 @contextmanager
 def counting_copies() -> Iterator[list[int]]:
     """The numbers in each snapshot that this rank takes."""
-    with mock.patch.object(origins, "copy_of", wraps=origins.copy_of) as spy:
+    with mock.patch.object(own_snapshots, "copy_of", wraps=own_snapshots.copy_of) as spy:
         yield (counts := list[int]())
     counts += [sum(map(torch.numel, call.args[0].values())) for call in spy.call_args_list]
 
@@ -183,16 +183,16 @@ def weights_that_rank_zero_alone_has_loaded_survive_the_last_mean() -> None:
 
 def ranks_whose_models_differ_keep_their_own_weights() -> None:
     part = ModelPart.of(Model().double() if dist.get_rank() == 0 else Model())
-    assert not owners.Owners.of(part, Ranks(dist.group.WORLD)).rank_of
+    assert not owners.TensorOwners.of(part, Ranks(dist.group.WORLD)).rank_of
 
 
 def those_who_publish_a_fragment_own_its_weights() -> None:
     part = ModelPart.of(Model())
     with mock.patch.object(fragments, "MAX_FRAGMENT_WEIGHTS", 1100):
         layout = TeacherLayout(part.schema())
-        assert layout.is_cut and owners.Owners.of(part, Ranks(dist.group.WORLD)).rank_of == layout.by_tensor(
-            fragments.owners_of(layout.sizes, NUM_RANKS)
-        )
+        assert layout.is_cut and owners.TensorOwners.of(
+            part, Ranks(dist.group.WORLD)
+        ).rank_of == layout.by_tensor(fragments.owners_of(layout.sizes, NUM_RANKS))
 
 
 class Recommender(nn.Module):
@@ -235,7 +235,7 @@ def train_own_rows(
     users, table = torch.arange(5) + 1001 + 10 * rank, model.users.weight
     first, part = table.detach().clone(), ModelPart.of(model, "all", local)
     FrameEncoder(FramesConfig(keyframe="fp32")).encode(
-        Start(part.read()).mark(part.take_snapshot(5)), frame := io.BytesIO()
+        InitFingerprint(part.read()).mark(part.take_snapshot(5)), frame := io.BytesIO()
     )
     wrapped = None if joins_first else wrap(model)
     config = {"exchange_interval_steps": INTERVAL_STEPS, "weight": 0.0, "averaging_share": "auto"}
@@ -289,12 +289,12 @@ def ranks_keep_what_ddp_ignores() -> None:
 def rank_main(rank: int, folder: Path) -> None:
     torch.set_num_threads(1)
     dist.init_process_group("gloo", init_method=f"file://{folder}/ranks", rank=rank, world_size=NUM_RANKS)
-    owners._BUCKET_NUMBERS, staging.HOST_PIECE_BYTES, moves._BUCKET_NUMBERS = 100, 4096, 2000
-    time_budget.TIME_SHARE, trials.MAX_DISTANCE_RATIO = float("inf"), 1e9
+    owners._BUCKET_NUMBERS, staging.HOST_PIECE_BYTES, arithmetic._BUCKET_NUMBERS = 100, 4096, 2000
+    time_budget.TIME_SHARE, steps.MAX_DISTANCE_RATIO = float("inf"), 1e9
     owners_change_nothing("rule", averaging_share="auto")
     owners_change_nothing("rule", averaging_share="auto", is_schedule_free=True)
     owners_change_nothing("", averaging_share=0.5, published_average_decay=0.5)
-    with mock.patch.object(trials, "MAX_DISTANCE_RATIO", 0.0):
+    with mock.patch.object(steps, "MAX_DISTANCE_RATIO", 0.0):
         owners_change_nothing("validation", averaging_share="auto")
     site = Site(averaging_share="auto").train(8)
     if rank == 0:

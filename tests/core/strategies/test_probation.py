@@ -10,7 +10,7 @@ import torch
 from torch import nn
 from torch.nn import functional
 
-from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.initial_weights import InitFingerprint
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.strategies.averaging.probation import Probation
@@ -99,7 +99,7 @@ def test_a_neighbour_that_comes_closer_by_itself_does_not_pass_by_a_short_step()
     ("version", "count"), [(Version(1, 60), None), (Version(2, 60), None), (Version(2, 1), 0)]
 )
 def test_a_stored_pass_holds_unless_the_neighbour_has_begun_anew(version: Version, count: int | None) -> None:
-    start = Start(Snapshot(0, {"weight": torch.ones(4, 4)}, {}))
+    start = InitFingerprint(Snapshot(0, {"weight": torch.ones(4, 4)}, {}))
     before, resumed, told = Probation(start), Probation(start), 1.1 * start.describe()
     assert [before.count("b", Version(1, step), told, 1.0) for step in range(5)] == [*range(5)]
     before.note_mean("b", Version(1, 50))

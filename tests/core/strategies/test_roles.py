@@ -13,8 +13,8 @@ from torch import Tensor, nn
 
 from p2pcodistill import CodistillationConfig, Strategy, TeacherLoss
 from p2pcodistill.core.models.batch import Batch
-from p2pcodistill.core.models.hollow import HollowCopy
 from p2pcodistill.core.models.part import ModelPart
+from p2pcodistill.core.models.unallocated import UnallocatedCopy
 from p2pcodistill.core.telemetry.training_events import (
     TeachersIdle,
     TeachersWeighed,
@@ -115,7 +115,7 @@ def test_a_script_gets_a_model_that_follows_the_checkpoints_and_still_does_not_t
 
 @pytest.mark.parametrize("seeds", [(0, 1), (1, 0)])
 def test_sites_that_agree_on_a_start_never_make_a_copy(seeds: tuple[int, int], monkeypatch: Any) -> None:
-    monkeypatch.delattr(HollowCopy, "allocate")
+    monkeypatch.delattr(UnallocatedCopy, "allocate")
     board = MemoryBoard()
     sites = [
         Site(board, *names, model=network(seed), weight="auto")
@@ -245,7 +245,7 @@ class Merging(nn.Linear):
 def test_a_hollow_copy_runs_on_the_students_weights_and_never_changes_them(is_training: bool) -> None:
     model = nn.Sequential(Merging(), nn.BatchNorm1d(3), nn.Dropout(), nn.Linear(3, 3)).train(is_training)
     model[3].weight = model[0].extra
-    hollow, inputs = HollowCopy(ModelPart.of(model)), torch.randn(5, 3)
+    hollow, inputs = UnallocatedCopy(ModelPart.of(model)), torch.randn(5, 3)
     nn.init.normal_(model.train()[0].extra)
     before = copy.deepcopy(model)
     for change in (hollow.allocate, hollow.free, hollow.allocate):

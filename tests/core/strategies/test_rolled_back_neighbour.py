@@ -6,10 +6,10 @@ import pytest
 import torch
 from helpers.marked_sites import UNIT, Run, Script, goes_back, load, overwrite
 
-from p2pcodistill.core.checkpoint.position import Position, mark_rolled_back, rollback_mark
+from p2pcodistill.core.checkpoint.position import RunPosition, mark_rolled_back, rollback_mark
 from p2pcodistill.core.checkpoint.snapshot import METADATA, Snapshot
 from p2pcodistill.core.codistill.saved_state import unpack
-from p2pcodistill.core.teachers.rollbacks import Rollbacks
+from p2pcodistill.core.teachers.rollbacks import RollbackMarks
 from p2pcodistill.core.telemetry.training_events import WeightsAveraged, WeightsKept
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 
@@ -42,7 +42,7 @@ def test_the_neighbour_waits_until_the_site_has_caught_up(wait_s, loop, when, ho
 
 
 def test_without_the_mark_it_would_lose_its_training(monkeypatch):
-    monkeypatch.setattr(Rollbacks, "would_undo", lambda *_: False)
+    monkeypatch.setattr(RollbackMarks, "would_undo", lambda *_: False)
     assert lowest_mark_of_a(Run(Script(goes_back(load, 55), num_steps=100), AVERAGING), 50) < 0.4
 
 
@@ -60,7 +60,7 @@ def test_a_restored_best_epoch_stays_the_result_and_does_not_pull_a_slower_neigh
 
 
 def test_of_two_sites_that_go_back_only_the_one_that_went_further_averages():
-    near, far, level = Rollbacks(), Rollbacks(), Rollbacks()
+    near, far, level = RollbackMarks(), RollbackMarks(), RollbackMarks()
     for site, progress in ((near, 0.6), (far, 0.1), (level, 0.1)):
         site.note_rollback(progress)
         site.note_loaded("near", near.mark)
@@ -70,18 +70,18 @@ def test_of_two_sites_that_go_back_only_the_one_that_went_further_averages():
 
 
 def test_a_checkpoint_tells_how_far_back_the_site_has_gone(monkeypatch):
-    marks, note = [], Rollbacks.note_loaded
-    monkeypatch.setattr(Rollbacks, "note_loaded", lambda *given: (marks.append(given[2]), note(*given)))
+    marks, note = [], RollbackMarks.note_loaded
+    monkeypatch.setattr(RollbackMarks, "note_loaded", lambda *given: (marks.append(given[2]), note(*given)))
     Run(Script(goes_back(load, 35, to=13), num_steps=50), AVERAGING)
     assert {*marks} == {None, 260}
 
 
 def test_the_stored_form_of_a_mark():
     note = torch.tensor([*bytes.fromhex("626b0401 000000000000e03f 000000000000d03f 00")], dtype=torch.uint8)
-    assert rollback_mark(note) == 260 and Position.read_from(note) == (0.5, 0.25, False)
+    assert rollback_mark(note) == 260 and RunPosition.read_from(note) == (0.5, 0.25, False)
     empty = Snapshot(1, {}, {})
-    assert mark_rolled_back(empty, Position.read_from(note), 260).tensors[METADATA].equal(note)
-    assert Position.read_from(mark_rolled_back(empty, None, 260).tensors[METADATA]) is None
+    assert mark_rolled_back(empty, RunPosition.read_from(note), 260).tensors[METADATA].equal(note)
+    assert RunPosition.read_from(mark_rolled_back(empty, None, 260).tensors[METADATA]) is None
 
 
 def test_a_training_checkpoint_keeps_the_mark_and_the_count_of_updates():

@@ -12,12 +12,16 @@ from torch import Tensor, nn
 from p2pcodistill import Codistiller, Strategy
 from p2pcodistill.core.checkpoint import fragments, staging
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
-from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.series.teachers import OwnFragments
-from p2pcodistill.core.strategies.averaging import moves, origins
-from p2pcodistill.core.strategies.averaging.moves import Move, Origin, distance_and_size
-from p2pcodistill.core.strategies.averaging.owners import Owners
+from p2pcodistill.core.strategies.averaging import arithmetic, own_snapshots
+from p2pcodistill.core.strategies.averaging.arithmetic import (
+    AveragingUpdate,
+    ReferenceWeights,
+    distance_and_size,
+)
+from p2pcodistill.core.strategies.averaging.owners import TensorOwners
 from p2pcodistill.core.strategies.base import Context
 
 INPUTS = torch.ones(1, 200)
@@ -29,10 +33,10 @@ def kept(monkeypatch: pytest.MonkeyPatch) -> list[dict[str, Tensor]]:
     found = []
 
     def copy(*arguments: Any) -> Snapshot:
-        found.append((made := moves.copy_of(*arguments)).tensors)
+        found.append((made := arithmetic.copy_of(*arguments)).tensors)
         return made
 
-    monkeypatch.setattr(origins, "copy_of", copy)
+    monkeypatch.setattr(own_snapshots, "copy_of", copy)
     return found
 
 
@@ -90,8 +94,8 @@ def test_what_another_strategy_changes_before_publishing_is_published() -> None:
 
 
 def test_a_backup_shares_the_origin_only_while_that_has_the_present_weights() -> None:
-    state, lane = {"weight": torch.zeros(3), "buffer": torch.ones(3)}, Lane()
-    kept, backup = origins.Origins(["b", "c"], lane), moves.Backup(Owners(), lane)
+    state, lane = {"weight": torch.zeros(3), "buffer": torch.ones(3)}, CopyStream()
+    kept, backup = own_snapshots.OwnSnapshots(["b", "c"], lane), arithmetic.WeightBackup(TensorOwners(), lane)
     origin = kept.remember(5, {"weight": state["weight"]}, 5)
     backup.take(state, state, kept.present(5))
     assert backup.tensors()["weight"] is origin.tensors["weight"] and backup.tensors()["buffer"].all()
@@ -101,7 +105,7 @@ def test_a_backup_shares_the_origin_only_while_that_has_the_present_weights() ->
 
 
 def test_tensors_in_another_order_in_memory_move_like_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(moves, "_BUCKET_NUMBERS", 3000)
+    monkeypatch.setattr(arithmetic, "_BUCKET_NUMBERS", 3000)
     own, theirs, earlier = ({str(i): torch.randn(8, 7, 5, 5) for i in range(5)} for _ in range(3))
     reordered = [
         {
@@ -113,7 +117,7 @@ def test_tensors_in_another_order_in_memory_move_like_the_others(monkeypatch: py
     distances = distance_and_size(own, theirs, [*own], Ranks())
     assert distance_and_size(*reordered, [*own], Ranks()) == pytest.approx(distances)
     expected = {name: each + (theirs[name] - earlier[name]) / 2 for name, each in own.items()}
-    Move(reordered[1], Origin(earlier), 0.5).add_to(reordered[0])
+    AveragingUpdate(reordered[1], ReferenceWeights(earlier), 0.5).add_to(reordered[0])
     torch.testing.assert_close(reordered[0], expected)
     assert not reordered[0]["0"].is_contiguous()
 
@@ -130,5 +134,7 @@ def test_computing_a_few_blocks_at_a_time_changes_no_bit(
     expected = own.clone().add_(theirs.float() - earlier.float().lerp(later.float(), position), alpha=1 / 3)
     exact = [float(each.double().square().mean().sqrt()) for each in (theirs - own, own)]
     assert distance_and_size({"w": own}, {"w": theirs}, ["w"], Ranks()) == pytest.approx(exact)
-    Move({"w": theirs}, Origin({"w": earlier}, {"w": later}, position), 1 / 3).add_to({"w": own})
+    AveragingUpdate({"w": theirs}, ReferenceWeights({"w": earlier}, {"w": later}, position), 1 / 3).add_to(
+        {"w": own}
+    )
     assert torch.equal(own, expected)

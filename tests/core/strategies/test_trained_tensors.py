@@ -11,7 +11,7 @@ from core.codistill.scripted import descend
 from torch import Tensor, nn
 
 from p2pcodistill import CodistillationConfig, Codistiller
-from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.codistill.progress import TrainingProgress
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.averaging.trained import TrainedTensors
@@ -107,7 +107,7 @@ class Site:
             teachers=[{other: 1.0}],
             validate=self.loss,
             outputs="multi-label",
-            progress=Progress(NUM_STEPS),
+            progress=TrainingProgress(NUM_STEPS),
             clock=lambda: 0.0,
         )
 

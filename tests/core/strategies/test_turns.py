@@ -12,7 +12,7 @@ from core.strategies.test_averaging import NUM_STEPS, changes, drift
 from core.strategies.test_waiting import Run
 
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.core.strategies.averaging.turns import Turns, mixing_coefficients
+from p2pcodistill.core.strategies.averaging.mixing import MixingSchedule, mixing_coefficients
 from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.telemetry.training_events import WeightsAdopted, WeightsAveraged
 
@@ -57,17 +57,17 @@ def test_a_weak_link_skips_exchanges_but_no_peer() -> None:
         assert min(taken.values()) >= len(exchanges) / 3
 
 
-def exchanges(schedule: str, steps: Iterable[int], **keys: Any) -> Iterator[tuple[int, Turns]]:
+def exchanges(schedule: str, steps: Iterable[int], **keys: Any) -> Iterator[tuple[int, MixingSchedule]]:
     """A site of 1200 steps after each of its exchanges. Each letter of `schedule` is a table of one neighbour."""
     clock = RunClock(CodistillationConfig(burn_in_steps=0, **keys), lambda _: 1200, lambda: 0.0)
-    turns = Turns([{name: 1.0} for name in schedule], "auto", clock)
+    turns = MixingSchedule([{name: 1.0} for name in schedule], "auto", clock)
     for step in steps:
         clock.note_exchange(step)
         turns.note_exchange(step)
         yield step, turns
 
 
-def counted(turns: Turns, step: int, names: str, like_step: int | None = None) -> str:
+def counted(turns: MixingSchedule, step: int, names: str, like_step: int | None = None) -> str:
     """Those of `names` whose checkpoints count."""
     found = [name for name in names if turns.coefficients(name, step, like_step=like_step or step)]
     for name in found:

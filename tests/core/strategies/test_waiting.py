@@ -19,7 +19,7 @@ from torch.nn import functional
 
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.assembly.joining import Join
-from p2pcodistill.core.checkpoint.position import POSITION_BYTES, Position
+from p2pcodistill.core.checkpoint.position import POSITION_BYTES, RunPosition
 from p2pcodistill.core.checkpoint.snapshot import METADATA, Snapshot
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import FramePublished
@@ -239,10 +239,10 @@ def test_a_request_to_stop_ends_a_wait(exchange: ScriptedExchange) -> None:
 
 def test_a_position_is_no_part_of_the_schema_and_keeps_its_bytes() -> None:
     plain = Snapshot(3, {"weight": torch.ones(2)}, {})
-    placed = Position(0.25, 0.125, True).add_to(plain)
+    placed = RunPosition(0.25, 0.125, True).add_to(plain)
     assert placed.schema == plain.schema
     assert bytes(placed.tensors[METADATA].tolist()).hex() == "706f7331000000000000d03f000000000000c03f01"
-    assert Position.read_from(placed.tensors[METADATA]) == (0.25, 0.125, True)
+    assert RunPosition.read_from(placed.tensors[METADATA]) == (0.25, 0.125, True)
 
 
 @given(st.floats(), st.floats(), st.binary(max_size=2 * POSITION_BYTES))
@@ -250,7 +250,7 @@ def test_a_peer_can_only_tell_a_position_that_a_run_could_have(
     progress: float, interval: float, noise: bytes
 ) -> None:
     for raw in (struct.pack("<4sdd?", b"pos1", progress, interval, False), noise):
-        found = Position.read_from(torch.tensor([*raw], dtype=torch.uint8))
+        found = RunPosition.read_from(torch.tensor([*raw], dtype=torch.uint8))
         assert found is None or (0 <= found.progress < math.inf and 1 <= 1 / found.interval < math.inf)
 
 

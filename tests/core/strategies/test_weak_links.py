@@ -16,11 +16,11 @@ from hypothesis import strategies as st
 from p2pcodistill import CodistillationConfig
 from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncoder
 from p2pcodistill.core.checkpoint.codec.rate import LinkBudget
-from p2pcodistill.core.checkpoint.position import Pace
+from p2pcodistill.core.checkpoint.position import ProgressReport
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
-from p2pcodistill.core.codistill import deliveries
+from p2pcodistill.core.codistill import backpressure
 from p2pcodistill.core.gossip import messages
-from p2pcodistill.core.gossip.fetching.transfers import Transfers
+from p2pcodistill.core.gossip.fetching.transfers import ChunkScheduler
 from p2pcodistill.core.gossip.pacing import Pacing
 from p2pcodistill.core.group.exchange import RankExchange
 from p2pcodistill.core.group.sending import FrameSender
@@ -156,7 +156,7 @@ def test_a_slow_encoder_is_not_blamed_on_the_link(
 def test_a_student_that_confirms_nothing_cannot_end_the_exchange(
     wait_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Transfers, "is_fetching", lambda _self, origin: origin == "a")
+    monkeypatch.setattr(ChunkScheduler, "is_fetching", lambda _self, origin: origin == "a")
     run = Run(PAIR, STEP_S, wait_s=wait_s, exchange_interval_steps=5)
     assert len([step for step in run.published("a") if 30 < step < 150]) >= (10 if wait_s else 2)
     assert run.waited_s("a") <= 2 * wait_s
@@ -164,8 +164,8 @@ def test_a_student_that_confirms_nothing_cannot_end_the_exchange(
 
 @pytest.mark.parametrize("wait_s", [0.0, 6.0])
 def test_nor_can_it_in_a_run_that_stops_early(wait_s: float, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Transfers, "is_fetching", lambda _self, origin: origin == "a")
-    monkeypatch.setattr(deliveries, "OVERDUE_S", 6.0)
+    monkeypatch.setattr(ChunkScheduler, "is_fetching", lambda _self, origin: origin == "a")
+    monkeypatch.setattr(backpressure, "OVERDUE_S", 6.0)
     run = Run(PAIR, STEP_S, plans=100, wait_s=wait_s, exchange_interval_steps=5)
     assert 2 <= len([step for step in run.published("a") if 30 < step < 150]) <= 3
 
@@ -205,7 +205,7 @@ def test_a_run_that_goes_on_far_beyond_its_length_is_told_once() -> None:
 @pytest.mark.parametrize("wait_s", [0.0, 9.0])
 def test_untrained_weights_are_far_behind_however_long_the_run_was_planned(wait_s: float) -> None:
     clock = RunClock(CodistillationConfig(wait_s=wait_s, burn_in_steps=0), lambda _step: 1e6, lambda: 0.0)
-    clock.note_paces({"b": Pace(1e-6, 1e-6, 1e-6, 1e-6, False)} if wait_s else {})
+    clock.note_paces({"b": ProgressReport(1e-6, 1e-6, 1e-6, 1e-6, False)} if wait_s else {})
     assert [clock.is_far("b", clock.lead("b", theirs, 1000), 1000) for theirs in (1, 400, 900)] == [
         True,
         wait_s > 0,
@@ -242,12 +242,16 @@ def test_frames_are_made_for_the_floor_and_not_for_the_time_that_the_site_has_st
 
 def test_a_pace_keeps_its_bytes() -> None:
     raw = bytes.fromhex("000000000000e03f000000000000d03f000000000000c03f000000000000b03f01")
-    assert Pace(0.5, 0.25, 0.125, 0.0625, True).encode() == raw == Pace.decode(raw + b"more").encode()
+    assert (
+        ProgressReport(0.5, 0.25, 0.125, 0.0625, True).encode()
+        == raw
+        == ProgressReport.decode(raw + b"more").encode()
+    )
 
 
 @given(st.tuples(*[st.floats()] * 4), st.binary(max_size=messages.MAX_PACE_BYTES))
 def test_no_pace_of_a_peer_upsets_the_clock(numbers: tuple[float, ...], noise: bytes) -> None:
     clock = RunClock(CodistillationConfig(wait_s=9), lambda _step: 300, lambda: 0.0)
-    for pace in filter(None, map(Pace.decode, (struct.pack("<dddd?", *numbers, False), noise))):
+    for pace in filter(None, map(ProgressReport.decode, (struct.pack("<dddd?", *numbers, False), noise))):
         clock.note_paces({"b": pace})
         assert 1 / 300 <= clock.planned_interval(7) <= 1 / 30 and math.isfinite(clock.interval_with("b", 7))

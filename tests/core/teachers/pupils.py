@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn import functional
 
 from p2pcodistill.codistiller import Codistiller
-from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.initial_weights import InitFingerprint
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.simulation.board import MemoryBoard
@@ -38,7 +38,7 @@ def taught(
 ) -> Codistiller:
     """A codistiller that has loaded `teacher`, which has started from the student's weights."""
     board = MemoryBoard()
-    start = Start(ModelPart.of(student).read())
+    start = InitFingerprint(ModelPart.of(student).read())
     board.exchange("a", []).publish(start.mark(ModelPart.of(teacher or student).take_snapshot(1)))
     config = EACH_STEP.model_copy(update={"loss": "soft-cross-entropy"} | (settings or {}))
     exchange = board.exchange("b", ["a"], on_event=([] if events is None else events).append)

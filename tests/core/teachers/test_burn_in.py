@@ -14,11 +14,11 @@ from torch import nn
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.codistill.progress import TrainingProgress
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import BurnInPlanned, TeachersWeighed
-from p2pcodistill.core.validation.judge import Judge
+from p2pcodistill.core.validation.validator import Validator
 from p2pcodistill.simulation.board import MemoryBoard
 
 
@@ -62,7 +62,7 @@ def test_a_short_run_is_taught_after_a_tenth_and_its_node_knows(length: dict[str
             CodistillationConfig(weight=1.0, agreement_interval_steps=1),
             exchange=board.exchange(name, teacher, on_event=events.append),
             teachers=[{teacher: 1.0}],
-            progress=Progress(**length),
+            progress=TrainingProgress(**length),
         )
         for name, teacher in ("ab", "ba")
     ]
@@ -87,7 +87,7 @@ def _pair_that_logs(events: list[Event], **table: Any) -> list[Codistiller]:
             CodistillationConfig(weight=1.0, gate_margin=0.0, **table),
             exchange=board.exchange(name, teacher, on_event=events.append),
             teachers=[{teacher: 1.0}],
-            progress=Progress(20_000),
+            progress=TrainingProgress(20_000),
         )
         for name, teacher in ("ab", "ba")
     ]
@@ -134,14 +134,14 @@ def test_what_only_the_first_mixture_costs_does_not_put_off_later_fits(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     board, inputs, labels = MemoryBoard(), torch.randn(8, 3), torch.arange(8) % 2
-    model, mixtures, events = nn.Linear(3, 2), Judge.mixtures, list[Event]()
+    model, mixtures, events = nn.Linear(3, 2), Validator.mixtures, list[Event]()
     spent_s = {"training": 0.0}
 
     def slow_at_first(*arguments: Any, **options: Any) -> Any:
         spent_s["importing"] = 1000.0
         return mixtures(*arguments, **options)
 
-    monkeypatch.setattr(Judge, "mixtures", slow_at_first)
+    monkeypatch.setattr(Validator, "mixtures", slow_at_first)
     config = CodistillationConfig(burn_in_steps=0)
     teacher = Codistiller(nn.Linear(3, 2), config, exchange=board.exchange("b", ""), teachers=[])
     teacher.step()

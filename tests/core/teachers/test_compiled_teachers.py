@@ -150,7 +150,7 @@ def test_teachers_stay_compiled_beside_the_scripts_cuda_graphs(
     way: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(
-        "p2pcodistill.core.codistill.codistiller.sparing_outputs", lambda _: only_ours_compiled()
+        "p2pcodistill.core.codistill.codistiller.preserving_graph_outputs", lambda _: only_ours_compiled()
     )
     (compile_, num_calls), backend = WAYS[way], Backend()
     model = compile_(Net(), backend=backend)

@@ -13,7 +13,7 @@ from torch import Tensor
 from torch.nn import functional
 
 from p2pcodistill.core.losses import distillation as losses
-from p2pcodistill.core.losses.batch_checks import MAX_DISTANCE, MAX_LOGIT, keep_sound
+from p2pcodistill.core.losses.batch_checks import MAX_DISTANCE, MAX_LOGIT, mask_invalid_teachers
 from p2pcodistill.core.losses.criterion import IGNORED_CLASS, cross_entropy
 from p2pcodistill.core.losses.distillation import distillation_loss
 from p2pcodistill.core.teachers.gate import (
@@ -21,7 +21,7 @@ from p2pcodistill.core.teachers.gate import (
     PROBE_INTERVAL_ROUNDS,
     SAMPLE_INTERVAL_BATCHES,
     Gate,
-    Verdict,
+    GateDecision,
 )
 from p2pcodistill.core.teachers.gate_stats import NUM_COLUMNS, read_counts
 from tests.core.losses.test_losses import AGGREGATIONS, LOSSES, Operations
@@ -50,7 +50,7 @@ def gate_of(*teachers: str, margin: float = MARGIN, criterion: Any = None, loss:
 
 def one_round(
     gate: Gate, teachers: dict[str, Tensor], *, student: float = 0.5, targets: Any = TARGETS
-) -> list[Verdict]:
+) -> list[GateDecision]:
     gate.watch(logits_with_loss(student), dict(teachers), targets)
     return gate.judge(gate.take_tally())
 
@@ -119,7 +119,7 @@ def test_masked_classes_are_healthy_and_teach_as_without_a_gate(
         if is_gated:
             watched = gate.watch(predictions[0], dict(zip("ab", teachers, strict=True)), TARGETS)
             assert all(one.is_sound for one in watched.values()) and gate.judge(gate.take_tally()) == []
-            weights, factor = keep_sound(weights, [one.is_sound for one in watched.values()])
+            weights, factor = mask_invalid_teachers(weights, [one.is_sound for one in watched.values()])
             teachers = [one.logits for one in watched.values()]
         psi = (
             distillation_loss(predictions[0], teachers, weights, loss=loss, aggregation=aggregation) * factor
@@ -168,18 +168,18 @@ def test_a_student_that_is_not_finite_is_no_measure() -> None:
 def test_weights_of_the_sound_add_up_to_one_and_are_untouched_where_all_are() -> None:
     weights = [0.1, 0.2, 0.7]
     yes, no = torch.tensor(True), torch.tensor(False)
-    kept, is_any = keep_sound(weights, [yes, yes, yes])
+    kept, is_any = mask_invalid_teachers(weights, [yes, yes, yes])
     assert [weight.item() for weight in kept] == torch.tensor(weights).tolist() and is_any
-    kept, is_any = keep_sound(weights, [yes, no, yes])
+    kept, is_any = mask_invalid_teachers(weights, [yes, no, yes])
     assert torch.stack(kept).tolist() == pytest.approx([0.125, 0, 0.875]) and is_any
-    kept, is_any = keep_sound(weights, [no, no, no])
+    kept, is_any = mask_invalid_teachers(weights, [no, no, no])
     assert torch.stack(kept).tolist() == [0, 0, 0] and not is_any
 
 
 @pytest.mark.parametrize("tiny", [1e-310, 1e-60, 1e-9])
 def test_what_is_left_of_the_weights_adds_up_to_one_however_little_it_is(tiny: float) -> None:
     yes, no = torch.tensor(True), torch.tensor(False)
-    kept, is_any = keep_sound([1.0, tiny, 3 * tiny], [no, yes, yes])
+    kept, is_any = mask_invalid_teachers([1.0, tiny, 3 * tiny], [no, yes, yes])
     assert torch.stack(kept).tolist() == pytest.approx([0, 0.25, 0.75]) and is_any
 
 
@@ -189,7 +189,7 @@ def test_a_teacher_without_weight_does_not_replace_unsound_ones(loss: Any, aggre
     student = torch.tensor([[1.0, 2.0], [3.0, 5.0]], requires_grad=True)
     teachers = {"a": torch.full((2, 2), torch.nan), "b": torch.tensor([[2.0, -1.0], [0.0, 1.0]])}
     watched = gate_of("a", "b", loss=loss).watch(student, dict(teachers), None).values()
-    weights, is_any = keep_sound([1.0, 0.0], [one.is_sound for one in watched])
+    weights, is_any = mask_invalid_teachers([1.0, 0.0], [one.is_sound for one in watched])
     logits = [one.logits for one in watched]
     psi = distillation_loss(student, logits, weights, loss=loss, aggregation=aggregation) * is_any
     [gradient] = torch.autograd.grad(psi, student)
@@ -208,7 +208,9 @@ def test_the_others_teach_as_if_the_ruined_were_not_there(loss: Any, aggregation
     def psi(teachers: list[Tensor]) -> Tensor:
         gate = gate_of("a", "b", "c", loss=loss)
         watched = gate.watch(student, dict(zip("abc", teachers, strict=False)), None).values()
-        weights, is_any = keep_sound([1 / len(teachers)] * len(teachers), [w.is_sound for w in watched])
+        weights, is_any = mask_invalid_teachers(
+            [1 / len(teachers)] * len(teachers), [w.is_sound for w in watched]
+        )
         logits = [w.logits for w in watched]
         return distillation_loss(student, logits, weights, loss=loss, aggregation=aggregation) * is_any
 
@@ -233,7 +235,9 @@ def test_whatever_teachers_predict_the_students_gradients_are_finite(
     teachers = {str(index): torch.tensor(values).view(2, 3) for index, values in enumerate(predictions)}
     targets = torch.tensor([0, 2]) if has_targets else None
     watched = gate_of(*teachers, loss=loss).watch(student, dict(teachers), targets).values()
-    weights, is_any = keep_sound([1 / len(teachers)] * len(teachers), [w.is_sound for w in watched])
+    weights, is_any = mask_invalid_teachers(
+        [1 / len(teachers)] * len(teachers), [w.is_sound for w in watched]
+    )
     logits = [w.logits for w in watched]
     psi = distillation_loss(
         student, logits, weights, loss=loss, aggregation=aggregation, temperature=temperature
@@ -253,7 +257,7 @@ def test_nothing_waits_for_the_device(targets: Tensor | None, loss: Any) -> None
     targets = None if targets is None else targets.to("meta")
     with Operations() as operations:
         watched = gate.watch(student, {"a": student, "b": student}, targets)
-        keep_sound([0.5, 0.5], [teacher.is_sound for teacher in watched.values()])
+        mask_invalid_teachers([0.5, 0.5], [teacher.is_sound for teacher in watched.values()])
     assert operations.names
     assert not {"aten::_local_scalar_dense", "aten::nonzero", "aten::lift_fresh"} & set(operations.names)
 
@@ -434,7 +438,7 @@ def test_one_batch_that_is_not_finite_on_one_rank_gates() -> None:
         other_rank.watch(logits_with_loss(0.5), {"a": logits_with_loss(0.5)}, None)
     other_rank.watch(logits_with_loss(0.5), {"a": ruined(float("nan"))}, None)
     [verdict] = gate.judge(gate.take_tally() + other_rank.take_tally())
-    assert verdict == Verdict("a", True, None, None, "its predictions are not finite")
+    assert verdict == GateDecision("a", True, None, None, "its predictions are not finite")
 
 
 def test_sums_are_the_same_in_whatever_order_the_ranks_are_added() -> None:
@@ -530,9 +534,9 @@ def test_without_targets_whoever_is_finite_recovers() -> None:
         gate.renew(name)
     good = logits_with_loss(0.5)
     verdicts = one_round(gate, {"a": good, "b": ruined(float("nan"))}, targets=None)
-    assert verdicts == [Verdict("a", False, None, None)] and gate.gated == {"b"}
+    assert verdicts == [GateDecision("a", False, None, None)] and gate.gated == {"b"}
     gate.renew("b")
-    assert one_round(gate, {"a": good, "b": good}, targets=None) == [Verdict("b", False, None, None)]
+    assert one_round(gate, {"a": good, "b": good}, targets=None) == [GateDecision("b", False, None, None)]
 
 
 def test_a_batch_without_labels_is_no_evidence_for_a_ruined_teacher() -> None:
@@ -541,7 +545,7 @@ def test_a_batch_without_labels_is_no_evidence_for_a_ruined_teacher() -> None:
     assert one_round(gate, {"a": bad})
     gate.renew("a")
     assert one_round(gate, {"a": bad}, targets=no_labels) == [] and gate.probed == {"a"}
-    assert one_round(gate, {"a": logits_with_loss(0.5)}) == [Verdict("a", False, 0.5, 0.5)]
+    assert one_round(gate, {"a": logits_with_loss(0.5)}) == [GateDecision("a", False, 0.5, 0.5)]
 
 
 def test_gated_teachers_stay_gated_after_a_resume() -> None:

@@ -21,8 +21,8 @@ from torch import Tensor, nn
 
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill import CodistillationConfig, Codistiller, Strategy
-from p2pcodistill.core.codistill.progress import Progress
-from p2pcodistill.core.distributed import meeting, transfers
+from p2pcodistill.core.codistill.progress import TrainingProgress
+from p2pcodistill.core.distributed import barriers, transfers
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.models import device_memory
 from p2pcodistill.core.models.part import ModelPart
@@ -52,7 +52,7 @@ class Site:
             exchange=self.exchange,
             teachers=[{"echo": 1.0}],
             outputs="classes",
-            progress=Progress(100),
+            progress=TrainingProgress(100),
             **options,
         )
         self.teacher = self.codistiller.context.teachers.teachers["echo"]
@@ -115,7 +115,7 @@ def all_ranks_teach_or_none(folder: Path, *, is_sharded: bool) -> None:
 
 
 def one_rank_alone_is_told_to_ask_on_all(folder: Path) -> None:
-    site, meeting.PATIENCE_S = Site(folder, is_sharded=False).train(2), 0.0
+    site, barriers.PATIENCE_S = Site(folder, is_sharded=False).train(2), 0.0
     if dist.get_rank() == 0:
         with pytest.raises(ConfigError, match=r"every rank.*fitted"):
             site.codistiller.teacher_models["echo"]
@@ -125,7 +125,7 @@ def one_rank_alone_is_told_to_ask_on_all(folder: Path) -> None:
 def rank_main(rank: int, folder: Path) -> None:
     torch.set_num_threads(1)
     dist.init_process_group("gloo", f"file://{folder}/ranks", rank=rank, world_size=NUM_RANKS)
-    transfers._PIECE_NUMBERS, meeting.PATIENCE_S = 700, 600.0
+    transfers._PIECE_NUMBERS, barriers.PATIENCE_S = 700, 600.0
     for is_sharded in (False, True):
         the_host_serves_like_a_copy(folder, is_sharded=is_sharded)
         with in_fragments(2000):

@@ -5,7 +5,7 @@ from __future__ import annotations
 from core.strategies.test_auto_averaging import Site, network, train
 
 from p2pcodistill.core.telemetry.training_events import TeachersWeighed, WeightsAveraged
-from p2pcodistill.core.validation.weighing import MAX_AVERAGING_WEIGHT
+from p2pcodistill.core.validation.teacher_weights import MAX_AVERAGING_WEIGHT
 from p2pcodistill.simulation.board import MemoryBoard
 
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from helpers.wording import Naming
 
-from p2pcodistill.core.checkpoint.ages import MAX_HEARD_VERSIONS, AgeClock
 from p2pcodistill.core.checkpoint.manifest import MAX_CREDIBLE_INCARNATION, Version
+from p2pcodistill.core.checkpoint.version_ages import MAX_HEARD_VERSIONS, VersionAges
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.core.teachers.staleness import Limits, staleness_steps, weigh_by_age
+from p2pcodistill.core.teachers.staleness import StalenessLimits, staleness_steps, weigh_by_age
 
 
 class Clock:
@@ -46,11 +46,11 @@ def test_staleness_is_what_was_missed_and_never_negative(
     ],
 )
 def test_a_limit_is_over_when_it_is_exceeded(config: dict[str, float], why: str | None) -> None:
-    assert Limits(CodistillationConfig(**config)).note("tokyo", Version(1, 50), 50, 30.0) == why
+    assert StalenessLimits(CodistillationConfig(**config)).note("tokyo", Version(1, 50), 50, 30.0) == why
 
 
 def test_a_revoked_teacher_is_over_every_limit_until_it_is_restored() -> None:
-    limits = Limits(CodistillationConfig())
+    limits = StalenessLimits(CodistillationConfig())
     version = Version(1, 50)
     assert limits.note("tokyo", version, 0, 0.0) is None
     why = limits.note("tokyo", version, 0, 0.0, is_revoked=True)
@@ -79,7 +79,7 @@ def test_only_differences_of_age_count_however_old_all_are() -> None:
 
 def test_an_age_begins_with_the_announcement_and_goes_on_when_nothing_is_heard() -> None:
     clock = Clock()
-    ages = AgeClock(clock)
+    ages = VersionAges(clock)
     ages.hear({"tokyo": Version(0, 50)})
     clock.now_s += 10
     ages.hear({"tokyo": Version(0, 50)})  # the same again
@@ -93,7 +93,7 @@ def test_an_age_begins_with_the_announcement_and_goes_on_when_nothing_is_heard()
 
 def test_a_version_that_was_overtaken_unseen_is_as_old_as_what_overtook_it() -> None:
     clock = Clock()
-    ages = AgeClock(clock)
+    ages = VersionAges(clock)
     ages.hear({"tokyo": Version(0, 150)})
     clock.now_s += 7
     assert ages.age_s("tokyo", Version(0, 100)) == 7
@@ -102,7 +102,7 @@ def test_a_version_that_was_overtaken_unseen_is_as_old_as_what_overtook_it() -> 
 
 def test_a_new_incarnation_is_newer_whatever_its_step() -> None:
     clock = Clock()
-    ages = AgeClock(clock)
+    ages = VersionAges(clock)
     ages.hear({"tokyo": Version(0, 150)})
     clock.now_s += 7
     ages.hear({"tokyo": Version(1, 10)})
@@ -112,12 +112,12 @@ def test_a_new_incarnation_is_newer_whatever_its_step() -> None:
 
 def test_a_restart_keeps_ages_and_its_own_duration_does_not_count() -> None:
     clock = Clock()
-    ages = AgeClock(clock)
+    ages = VersionAges(clock)
     ages.hear({"tokyo": Version(0, 50)})
     clock.now_s += 40
     saved = ages.state_dict()
     restarted_clock = Clock(3.0)  # a rebooted machine starts counting again
-    restarted = AgeClock(restarted_clock)
+    restarted = VersionAges(restarted_clock)
     restarted.load_state_dict(saved)
     restarted.hear({"tokyo": Version(0, 100)})  # arrived while nobody was training
     restarted_clock.now_s += 2
@@ -127,7 +127,7 @@ def test_a_restart_keeps_ages_and_its_own_duration_does_not_count() -> None:
 
 def test_of_two_ages_the_larger_one_counts() -> None:
     clock = Clock()
-    ages = AgeClock(clock)
+    ages = VersionAges(clock)
     ages.load_state_dict({"tokyo": [[0, 50, 10.0], [0, 100, 4.0]]})
     clock.now_s += 1
     heard = {Version(0, 100): 3.0, Version(0, 150): 2.0, Version(0, 200): 0.5}
@@ -141,7 +141,7 @@ def test_of_two_ages_the_larger_one_counts() -> None:
 
 def test_what_is_remembered_is_bounded_and_the_version_in_use_stays_known() -> None:
     clock = Clock(0.0)
-    ages = AgeClock(clock)
+    ages = VersionAges(clock)
     num_versions = 10 * MAX_HEARD_VERSIONS
     for step in range(num_versions):
         clock.now_s = float(step)
@@ -152,7 +152,7 @@ def test_what_is_remembered_is_bounded_and_the_version_in_use_stays_known() -> N
     ages.forget("tokyo", Version(0, num_versions - 2))
     assert [step for _, step, _ in ages.state_dict()["tokyo"]][-1] == num_versions - 1
     assert len(ages.state_dict()["tokyo"]) <= 2
-    few = AgeClock(clock, max_versions=4)
+    few = VersionAges(clock, max_versions=4)
     few.hear({}, {"tokyo": {Version(0, step): 100.0 - step for step in range(100)}})
     assert 2 <= len(few.ages_s("tokyo")) <= 4
     assert (few.age_s("tokyo", Version(0, 0)), few.age_s("tokyo", Version(0, 99))) == (100, 1)
@@ -160,7 +160,7 @@ def test_what_is_remembered_is_bounded_and_the_version_in_use_stays_known() -> N
 
 def test_versions_signed_with_a_stolen_key_do_not_age_a_teacher() -> None:
     clock = Clock()
-    ages = AgeClock(clock)
+    ages = VersionAges(clock)
     ages.hear({"tokyo": Version(MAX_CREDIBLE_INCARNATION + 1, 50)})
     clock.now_s += 100.0
     ages.hear({"tokyo": Version(1, 10)})

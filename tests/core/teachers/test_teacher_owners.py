@@ -19,12 +19,12 @@ from torch import nn
 
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.codistiller import Codistiller
-from p2pcodistill.core.codistill import kept_start
+from p2pcodistill.core.codistill import saved_init
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.distributed import transfers
-from p2pcodistill.core.distributed.shards import cut_like, full_tensor, to_local
+from p2pcodistill.core.distributed.shards import full_tensor, local_shard_like, to_local
 from p2pcodistill.core.models.part import ModelPart
-from p2pcodistill.core.series.teachers import SeriesReader, SpreadTeacher
+from p2pcodistill.core.series.teachers import SeriesReader, ShardedTeacher
 from p2pcodistill.errors import MachineError
 
 NUM_RANKS, NUM_STEPS, WIDTH, MAX_WEIGHTS = 3, 3, 40, 2000
@@ -53,7 +53,9 @@ def make_model() -> nn.Module:
 def walk(model: nn.Module, seed: int) -> None:
     generator = torch.Generator().manual_seed(seed)
     for weight in model.parameters():
-        to_local(weight).add_(cut_like(torch.randn(weight.shape, generator=generator), weight), alpha=0.01)
+        to_local(weight).add_(
+            local_shard_like(torch.randn(weight.shape, generator=generator), weight), alpha=0.01
+        )
 
 
 def run_case(case: str, folder: Path, rank: int = 0, *, is_sharded: bool = False) -> dict[str, Any]:
@@ -78,7 +80,7 @@ def run_case(case: str, folder: Path, rank: int = 0, *, is_sharded: bool = False
     exchange.prepare = lambda offer: references.append(prepare(offer)) or references[-1]
     config = CodistillationConfig(burn_in_steps=0, exchange_interval_steps=1, **CASES.get(case, {}))
     with (
-        mock.patch.object(kept_start, "MIN_WEIGHTS", 0),
+        mock.patch.object(saved_init, "MIN_WEIGHTS", 0),
         mock.patch.object(CodistillationConfig, "shares_start", case.endswith("start")),
     ):
         codistiller = Codistiller(model, config, exchange=exchange, teachers=[{"echo": 1.0}])
@@ -95,7 +97,7 @@ def run_case(case: str, folder: Path, rank: int = 0, *, is_sharded: bool = False
     last = references[-1].result()
     seen["held"] = {name: tensor.numel() for name, tensor in last.tensors.items() if not tensor.is_meta}
     if case == "indices":
-        seen["owner"] = last.owners["1.order"] if isinstance(last, SpreadTeacher) else 0
+        seen["owner"] = last.owners["1.order"] if isinstance(last, ShardedTeacher) else 0
         model[1].order += 1000
         codistiller.step()
         model[1].order -= 1000

@@ -21,9 +21,9 @@ from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.codec import threads
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
-from p2pcodistill.core.checkpoint.fragments import cut_teacher, max_whole_bytes
-from p2pcodistill.core.checkpoint.manifest import Part, Version
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.fragments import max_unfragmented_bytes, split_teacher
+from p2pcodistill.core.checkpoint.manifest import FramePart, Version
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, schema_of
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 from p2pcodistill.core.distributed.rpc import RankRpc
@@ -32,7 +32,7 @@ from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.series.records import CHECKSUMS
 from p2pcodistill.core.series.teachers import (
     SeriesReader,
-    TeacherFollower,
+    TeacherDecoder,
     TeacherFragments,
     TeacherLayout,
 )
@@ -176,7 +176,7 @@ def test_every_checkpoint_teaches_and_new_chains_cost_their_students_nothing() -
     run.go(8.0, "ab")
     assert run.versions("a", "b") == [(1, step) for step in range(4, 32, 4)]
     chain = run.nodes["a"].store.chain("b")
-    assert [each.part for each in chain[:4]] == [Part.FRAGMENT] * NUM_FRAGMENTS + [Part.RECORD]
+    assert [each.part for each in chain[:4]] == [FramePart.FRAGMENT] * NUM_FRAGMENTS + [FramePart.RECORD]
     assert chain[0].signed.manifest.copied and read and not any(each.manifest.copied for each in read)
     assert {event.step for event in run.of(FramePublished, "b")} <= {*range(4, 36, 4)}
     ends = [event for event in run.of(FramePublished, "b") if not event.is_fragment]
@@ -186,20 +186,20 @@ def test_every_checkpoint_teaches_and_new_chains_cost_their_students_nothing() -
 
 def test_fragments_are_decoded_as_they_come_and_only_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Also with the new chains, for whose copies the student has to keep the last version."""
-    apply, prepare = TeacherFollower.apply, FrameReceiver.prepare
+    apply, prepare = TeacherDecoder.apply, FrameReceiver.prepare
     applied: list[tuple[int, Version]] = []
     left_to_prepare = []
 
-    def note_frame(follower: TeacherFollower, version: Version, frame: bytes) -> None:
+    def note_frame(follower: TeacherDecoder, version: Version, frame: bytes) -> None:
         applied.append((id(follower), version))
         apply(follower, version, frame)
 
-    def note_offer(receiver: FrameReceiver, offer: Offer) -> Any:
+    def note_offer(receiver: FrameReceiver, offer: CheckpointOffer) -> Any:
         num_before, prepared = len(applied), prepare(receiver, offer)
         left_to_prepare.append(len(applied) - num_before)
         return prepared
 
-    monkeypatch.setattr(TeacherFollower, "apply", note_frame)
+    monkeypatch.setattr(TeacherDecoder, "apply", note_frame)
     monkeypatch.setattr(FrameReceiver, "prepare", note_offer)
     run = Run().go(8.0, "ab")
     assert run.versions("a", "b") == [(1, step) for step in range(4, 32, 4)]
@@ -220,7 +220,7 @@ def test_a_teacher_that_dies_between_two_fragments_leaves_its_last_version(
         elif not last:
             if (
                 ready.step > 80
-                and Part.FRAGMENT in ready.codec
+                and FramePart.FRAGMENT in ready.codec
                 and ("copies" in ready.codec) == (victim == "copy")
             ):
                 last.append(ready.step)
@@ -309,8 +309,8 @@ def test_a_teacher_just_below_the_cut_is_only_cut_if_it_travels_in_float32(
         run = Run(frames=frames, table=table)
         run.step_size *= scale
         run.go(3.2, "ab")
-        assert max(event.num_bytes for event in run.of(FramePublished, "b")) <= max_whole_bytes()
-    assert (run.nodes["a"].store.chain("b")[-1].part is Part.RECORD) == is_cut
+        assert max(event.num_bytes for event in run.of(FramePublished, "b")) <= max_unfragmented_bytes()
+    assert (run.nodes["a"].store.chain("b")[-1].part is FramePart.RECORD) == is_cut
     assert [event.teacher_step for event in run.of(TeacherSwapped, "a")][:2] == [4, 8]
     assert run.averages or run.versions("a", "b", 0.15)
 
@@ -319,7 +319,7 @@ def test_launches_of_such_a_teacher_may_alternate_between_whole_frames_and_serie
     with in_fragments(NUM_FRAGMENTS * WIDTH**2):
         run = Run(frames=FramesConfig()).go(0.0, "a")
         for incarnation, (run.step_size, part) in enumerate(
-            [(0.01, Part.WHOLE), (1e-6, Part.RECORD), (0.01, Part.WHOLE)], 1
+            [(0.01, FramePart.WHOLE), (1e-6, FramePart.RECORD), (0.01, FramePart.WHOLE)], 1
         ):
             run.go(2.5, "b").nodes["b"].kill()
             assert run.nodes["a"].store.chain("b")[-1].part is part
@@ -332,8 +332,11 @@ def test_in_no_precision_has_a_fragment_of_several_tensors_more_than_the_bound(
     tensors: list[tuple[int, int]],
 ) -> None:
     sizes, itemsizes = ({str(index): each[part] for index, each in enumerate(tensors)} for part in (0, 1))
-    for names in cut_teacher(sizes, itemsizes):
-        assert len(names) == 1 or sum(sizes[name] * itemsizes[name] for name in names) <= max_whole_bytes()
+    for names in split_teacher(sizes, itemsizes):
+        assert (
+            len(names) == 1
+            or sum(sizes[name] * itemsizes[name] for name in names) <= max_unfragmented_bytes()
+        )
 
 
 def test_a_run_that_was_stored_in_whole_frames_goes_on() -> None:
@@ -345,11 +348,11 @@ def test_a_run_that_was_stored_in_whole_frames_goes_on() -> None:
     run.taught.clear()
     run.trusts_stored = True
     run.go(1.0, "a")
-    assert run.versions("a", "b") == [(1, 8)] and run.nodes["a"].store.chain("b")[-1].part is Part.WHOLE
+    assert run.versions("a", "b") == [(1, 8)] and run.nodes["a"].store.chain("b")[-1].part is FramePart.WHOLE
     run.go(3.0, "b")
     assert (
         run.versions("a", "b")[-1].incarnation == 2
-        and run.nodes["a"].store.chain("b")[-1].part is Part.RECORD
+        and run.nodes["a"].store.chain("b")[-1].part is FramePart.RECORD
     )
 
 
@@ -375,7 +378,7 @@ def test_weights_are_averaged_with_those_of_a_teacher_in_fragments(share: float 
 
 def test_a_teacher_in_fragments_tells_its_progress() -> None:
     run = Run(table={"wait_s": 60.0}).go(4.0, "ab")
-    assert run.nodes["a"].store.chain("b")[-1].part is Part.RECORD
+    assert run.nodes["a"].store.chain("b")[-1].part is FramePart.RECORD
     assert [round(120 * event.progress) for event in run.of(ProgressTold, "a")][:3] == [4, 8, 12]
 
 
@@ -409,7 +412,7 @@ def frames_of(folder: Path, num_steps: int, frames: FramesConfig = EXACT) -> dic
 
 def follow(frames: dict[int, bytes]) -> dict[str, Tensor]:
     teachers = TeacherFragments({"b": TeacherLayout(schema_of(make_model()))}, RankRpc())
-    follower = TeacherFollower(teachers, "b", max_bytes=1 << 30)
+    follower = TeacherDecoder(teachers, "b", max_bytes=1 << 30)
     for step, frame in frames.items():
         follower.apply(Version(1, step), frame)
     return follower.reference.tensors
@@ -427,9 +430,9 @@ class Student:
             {"b": TeacherLayout(schema_of(make_model()))}, RankRpc()
         )
 
-    def offer(self, last_step: int) -> Offer:
+    def offer(self, last_step: int) -> CheckpointOffer:
         files = tuple(ChainFile(1, step, f"{step}.frame") for step in self.frames if step <= last_step)
-        return Offer("b", 1, last_step // 8, str(self.folder), files)
+        return CheckpointOffer("b", 1, last_step // 8, str(self.folder), files)
 
     def prepare(self, last_step: int) -> dict[str, Tensor]:
         return self.receiver.prepare(self.offer(last_step)).result(GENEROUS_S).tensors
@@ -477,7 +480,7 @@ def test_a_series_that_has_broken_off_leaves_the_whole_frames_of_a_later_launch_
     student.arrive(17)
     with (student.folder / "whole.frame").open("wb") as file:
         FrameEncoder(EXACT).encode(Snapshot(1, {"weight": torch.ones(4)}, {}), file)
-    offer = Offer("b", 2, 1, str(student.folder), (ChainFile(2, 1, "whole.frame"),))
+    offer = CheckpointOffer("b", 2, 1, str(student.folder), (ChainFile(2, 1, "whole.frame"),))
     student.receiver.prepare(offer).result(GENEROUS_S)
     student.receiver.release("b")
     student.receiver.read(offer, (), print).result(GENEROUS_S)
@@ -499,9 +502,9 @@ def test_a_damaged_fragment_is_only_reported_with_the_offer_that_has_it(student:
 def test_the_threads_of_a_fragment_follow_the_whole_share_of_its_rank(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    in_order, numbers = threads.Threads.in_order, []
+    in_order, numbers = threads.CodecThreads.in_order, []
 
-    def note(self: threads.Threads, jobs: Any) -> Any:
+    def note(self: threads.CodecThreads, jobs: Any) -> Any:
         jobs = [*jobs]
         if any(size == WIDTH**2 for size, _ in jobs):
             numbers.append(self._num_threads)
@@ -509,7 +512,7 @@ def test_the_threads_of_a_fragment_follow_the_whole_share_of_its_rank(
 
     monkeypatch.setattr(threads, "ELEMENTS_PER_THREAD", WIDTH**2)
     monkeypatch.setattr(threads, "usable_cores", lambda _: 8)
-    monkeypatch.setattr(threads.Threads, "in_order", note)
+    monkeypatch.setattr(threads.CodecThreads, "in_order", note)
     frames = frames_of(tmp_path, 2)
     num_encoding = len(numbers)
     follow(frames)

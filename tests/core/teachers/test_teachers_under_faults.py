@@ -24,8 +24,8 @@ from torch.nn.parallel import DistributedDataParallel
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import MAX_CREDIBLE_INCARNATION, Version
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.core.codistill.exchange import NO_VERSION, Inbox
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
+from p2pcodistill.core.codistill.exchange import NO_VERSION, ExchangeInbox
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.losses.distillation import distillation_loss
 from p2pcodistill.core.teachers.gate import MIN_PREDICTIONS, PROBE_INTERVAL_ROUNDS
@@ -56,28 +56,28 @@ class Teachers:
         self.announced: dict[str, Version] = {}
         self.known_ages_s: dict[str, dict[Version, float]] = {}
         self.trusted_from: dict[str, Version] = {}
-        self._offers: dict[str, Offer] = {}
+        self._offers: dict[str, CheckpointOffer] = {}
         self._references: dict[str, Reference] = {}
         for name, model in models.items():
             self.offer(name, model, 10)
 
     def offer(self, name: str, model: nn.Module, step: int, *, incarnation: int = 0) -> None:
         chain = (ChainFile(incarnation, step, ""),)
-        self._offers[name] = Offer(name, incarnation, step, "", chain)
+        self._offers[name] = CheckpointOffer(name, incarnation, step, "", chain)
         self._references[name] = reference_of(model, step)
 
     def publish(self, snapshot: Any) -> None:
         pass
 
-    def inbox(self) -> Inbox:
-        return Inbox(
+    def inbox(self) -> ExchangeInbox:
+        return ExchangeInbox(
             dict(self._offers),
             announced=dict(self.announced),
             known_ages_s=self.known_ages_s,
             trusted_from=dict(self.trusted_from),
         )
 
-    def prepare(self, offer: Offer) -> Future[Reference]:
+    def prepare(self, offer: CheckpointOffer) -> Future[Reference]:
         future: Future[Reference] = Future()
         future.set_result(self._references[offer.teacher])
         return future

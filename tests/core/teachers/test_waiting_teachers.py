@@ -12,14 +12,14 @@ from torch.nn import functional as F
 
 from p2pcodistill import CodistillationConfig, Codistiller
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.core.codistill.progress import Progress
+from p2pcodistill.core.codistill.progress import TrainingProgress
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.losses.outputs import Outputs
+from p2pcodistill.core.losses.outputs import OutputSpec
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.state.ending import _unlearnt, has_declined_all
 from p2pcodistill.core.telemetry.training_events import TrainingEnded, WorkerWarned
-from p2pcodistill.core.validation import need
+from p2pcodistill.core.validation import trigger
 from p2pcodistill.report.site_result import figure_lines
 from p2pcodistill.simulation.board import MemoryBoard
 
@@ -67,7 +67,7 @@ class Student:
             teachers=[{"b": 1.0}],
             validate=self.validate if validation in VALIDATIONS else None,
             outputs="classes",
-            progress=Progress(length),
+            progress=TrainingProgress(length),
             clock=lambda: 0.0,
         )
 
@@ -230,8 +230,8 @@ def test_the_training_loss_of_very_many_logits_is_that_of_a_seventh(
     losses = torch.nn.functional.cross_entropy(logits.flatten(0, 1), labels.flatten(), reduction="none")
     labels = torch.eye(3)[labels] if is_soft else labels
     for least, expected in ((logits.numel() + 1, losses), (logits.numel(), losses[2::7])):
-        monkeypatch.setattr(need, "_MIN_THINNED_LOGITS", least)
-        watching = need.Need(None, Ranks(), applies=True)
-        watching.note_batch(Outputs("classes"), logits, labels, 9)
+        monkeypatch.setattr(trigger, "_MIN_THINNED_LOGITS", least)
+        watching = trigger.DistillationTrigger(None, Ranks(), applies=True)
+        watching.note_batch(OutputSpec("classes"), logits, labels, 9)
         ((_, sums),) = watching.state_dict()["recent"]
         assert sums == pytest.approx([float(expected.sum()), len(expected)], rel=1e-4)

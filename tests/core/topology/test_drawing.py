@@ -12,7 +12,7 @@ from matplotlib.figure import Figure
 from p2pcodistill.core.topology.build import build_topology, default_members
 from p2pcodistill.core.topology.drawing import SITE_COLOUR, draw_topology, save_picture
 from p2pcodistill.core.topology.graph import LinkAttributes, Topology
-from p2pcodistill.core.topology.layout import Layout
+from p2pcodistill.core.topology.layout import GraphLayout
 
 FOLDER = Path(__file__).parents[3] / "topologies"
 READY = ["ring:8", "torus:4x4", "exponential:16", "hypercube:4", "tree:2,3", "star:5", "line:4", "full:12"]
@@ -71,7 +71,7 @@ def test_every_site_has_a_place_of_its_own_and_a_legible_name(spec):
     boxes = [text.get_window_extent() for text in names]
     assert not any(a.overlaps(b) for a, b in itertools.combinations(boxes, 2))
     assert all(text.get_fontsize() >= 7 for text in names)
-    places = list(Layout(topology).places.values())
+    places = list(GraphLayout(topology).places.values())
     assert min(math.dist(a, b) for a, b in itertools.combinations(places, 2)) > 0.1
 
 
@@ -88,7 +88,7 @@ def test_labels_of_links_do_not_cover_each_other(spec):
 def test_arrows_are_for_edges_that_go_one_way():
     edges = [("a", "b", 1.0), ("b", "c", 1.0), ("c", "b", 1.0)]
     topology = Topology(("a", "b", "c"), edges, source="x")
-    axes, places = drawn(topology), Layout(topology).places
+    axes, places = drawn(topology), GraphLayout(topology).places
     heads = axes.collections[1]
     assert num_lines(axes) == 2 and heads.get_offsets().tolist() == [list(places["b"])]
     tip = heads.get_paths()[0].vertices[0]
@@ -140,4 +140,4 @@ def test_many_sites_are_drawn_without_names(tmp_path):
     ],
 )
 def test_the_layout_follows_the_kind_of_graph(spec, kind):
-    assert Layout(named(spec)).kind == kind
+    assert GraphLayout(named(spec)).kind == kind

@@ -11,8 +11,8 @@ from p2pcodistill.core.topology import statistics
 from p2pcodistill.core.topology.build import build_topology, default_members
 from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.core.topology.statistics import (
+    PropagationTime,
     Range,
-    Spread,
     diameter,
     distances_from,
     longest_way_s,
@@ -48,20 +48,20 @@ def test_knowledge_spreads_along_distances(spec):
         assert distances_from(topology, origin) == networkx.single_source_shortest_path_length(graph, origin)
     spread = measure_spread(topology)
     mean = networkx.average_shortest_path_length(graph)
-    assert spread == Spread(diameter(topology), pytest.approx(mean), None)
+    assert spread == PropagationTime(diameter(topology), pytest.approx(mean), None)
 
 
 def test_knowledge_that_goes_one_way():
     topology = Topology(("t", "s", "u"), [("t", "s", 1.0), ("s", "u", 1.0)], source="x")
     assert diameter(topology) is None
     assert distances_from(topology, "s") == {"s": 0, "u": 1}
-    assert measure_spread(topology) == Spread(2, pytest.approx(4 / 3), ("s", "t"))
+    assert measure_spread(topology) == PropagationTime(2, pytest.approx(4 / 3), ("s", "t"))
 
 
 def test_a_site_alone():
     topology = Topology(("a",), [], source="x")
     assert (diameter(topology), spectral_gap(topology)) == (0, 1.0)
-    assert measure_spread(topology) == Spread(0, 0.0, None)
+    assert measure_spread(topology) == PropagationTime(0, 0.0, None)
 
 
 @pytest.mark.parametrize(("count", "num_exchanges"), [(2, 1), (16, 4), (17, 5)])

@@ -9,18 +9,24 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pcodistill.core.transport.bandwidth import Lane
-from p2pcodistill.core.transport.splicing.cells import MAX_PIECE_BYTES, Cell, Order, decode_cell, encode_cell
+from p2pcodistill.core.transport.splicing.cells import (
+    MAX_PIECE_BYTES,
+    Cell,
+    CellCommand,
+    decode_cell,
+    encode_cell,
+)
 from p2pcodistill.errors import MalformedError
 
-PIECE = Cell(Order.DATA, "south", b"12345678", Lane.BULK, data=b"x")
+PIECE = Cell(CellCommand.DATA, "south", b"12345678", Lane.BULK, data=b"x")
 some_cells = st.builds(
     Cell,
-    st.sampled_from(Order),
+    st.sampled_from(CellCommand),
     st.text("abc-", min_size=1, max_size=64),
     st.binary(min_size=8, max_size=8),
     st.sampled_from(Lane),
     st.integers(0, 2**32 - 1),
-).map(lambda cell: replace(cell, data=b"piece") if cell.order is Order.DATA else cell)
+).map(lambda cell: replace(cell, data=b"piece") if cell.order is CellCommand.DATA else cell)
 
 
 @settings(derandomize=True)
@@ -48,7 +54,7 @@ def test_a_cell_survives_the_wire_and_a_damaged_one_is_refused_or_another(
         encode_cell(replace(PIECE, data=b"")),
         encode_cell(replace(PIECE, data=bytes(MAX_PIECE_BYTES + 1))),
         encode_cell(replace(PIECE, lane=Lane.CONTROL)),
-        encode_cell(replace(PIECE, order=Order.CREDIT)),
+        encode_cell(replace(PIECE, order=CellCommand.CREDIT)),
     ],
 )
 def test_cells_of_the_wrong_shape_are_refused(parts: list[bytes]) -> None:

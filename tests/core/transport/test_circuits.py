@@ -21,8 +21,8 @@ from p2pcodistill.core.transport.dialling import PeerEndpoint
 from p2pcodistill.core.transport.shaper import BURST_S, UploadCaps
 from p2pcodistill.core.transport.splicing import cells
 from p2pcodistill.core.transport.splicing import splicer as splicing
-from p2pcodistill.core.transport.splicing.cells import Cell, Order, decode_cell, encode_cell
-from p2pcodistill.core.transport.zeromq import Detours, ZeroMQTransport
+from p2pcodistill.core.transport.splicing.cells import Cell, CellCommand, decode_cell, encode_cell
+from p2pcodistill.core.transport.zeromq import RelayRoutes, ZeroMQTransport
 
 QUICK = replace(TIMING, splice_after_s=0.02)
 _IDENTITIES = sorted(
@@ -54,7 +54,7 @@ class Members:
             for other, key in (KEYS | listed).items()
             if other != name
         }
-        detours = Detours(["hub"], [other for other in peers if other != "hub"])
+        detours = RelayRoutes(["hub"], [other for other in peers if other != "hub"])
         return await self._open(
             ZeroMQTransport(KEYS[name], ANYWHERE, peers, timing=QUICK, proxy=proxy, detours=detours)
         )
@@ -97,9 +97,9 @@ class ByHand(Stranger):
 
     async def call(self, own_name: str, other: ByHand, its_name: str) -> int:
         """Make a circuit, and return its window."""
-        await self.tell(Cell(Order.OPEN, its_name, ID))
+        await self.tell(Cell(CellCommand.OPEN, its_name, ID))
         assert (await other.cell()).other == own_name
-        await other.tell(Cell(Order.ACCEPT, own_name, ID))
+        await other.tell(Cell(CellCommand.ACCEPT, own_name, ID))
         return (await self.cell()).num_bytes
 
 
@@ -191,8 +191,8 @@ async def test_a_member_that_the_relay_denies_loses_its_circuits(members: Member
     assert isinstance(await about(north, "south"), Closed)
     with await members.by_hand("west") as west:
         for other in ("south", "nobody"):
-            await west.tell(Cell(Order.OPEN, other, ID))
-            assert await west.cell() == Cell(Order.CLOSE, other, ID)
+            await west.tell(Cell(CellCommand.OPEN, other, ID))
+            assert await west.cell() == Cell(CellCommand.CLOSE, other, ID)
 
 
 async def test_a_stranger_reaches_no_member(members: Members) -> None:
@@ -200,7 +200,7 @@ async def test_a_stranger_reaches_no_member(members: Members) -> None:
     with await members.by_hand("south") as south, await members.by_hand("west") as west:
         with ByHand(Identity.generate(), members.address, KEYS["hub"].public) as stranger:
             await stranger.say(Lane.CONTROL, *wire.OFFER)
-            await stranger.tell(Cell(Order.OPEN, "south", b"stranger"))
+            await stranger.tell(Cell(CellCommand.OPEN, "south", b"stranger"))
             assert (await next_of(hub, Rejected)).reason == "unknown-peer"
         await west.call("west", south, "south")  # which is the first that south hears
 
@@ -209,24 +209,24 @@ async def test_a_member_that_gives_no_credit_holds_up_one_window_and_nobody_else
     hub = await members.hub()
     with await members.by_hand("west") as west, await members.by_hand("south") as south:
         window_bytes = await west.call("west", south, "south")
-        piece = Cell(Order.DATA, "south", ID, Lane.BULK, data=bytes(cells.MAX_PIECE_BYTES))
+        piece = Cell(CellCommand.DATA, "south", ID, Lane.BULK, data=bytes(cells.MAX_PIECE_BYTES))
         for _ in range(window_bytes // cells.MAX_PIECE_BYTES):
             await west.tell(piece)
             assert await south.cell(Lane.BULK) == replace(piece, other="west")
         await west.tell(piece)
         refused = await next_of(hub, Rejected)
         assert (refused.peer, refused.reason) == ("west", "oversized")
-        assert (await west.cell()).order is (await south.cell()).order is Order.CLOSE
+        assert (await west.cell()).order is (await south.cell()).order is CellCommand.CLOSE
         await west.call("west", south, "south")
 
 
 @pytest.mark.parametrize(
     "cell",
     [
-        Cell(Order.CREDIT, "south", ID, Lane.BULK, cells.MAX_WINDOW_BYTES),
-        Cell(Order.CREDIT, "south", ID, Lane.BULK, 0),
-        Cell(Order.ACCEPT, "south", ID),
-        Cell(Order.OPEN, "west", ID),
+        Cell(CellCommand.CREDIT, "south", ID, Lane.BULK, cells.MAX_WINDOW_BYTES),
+        Cell(CellCommand.CREDIT, "south", ID, Lane.BULK, 0),
+        Cell(CellCommand.ACCEPT, "south", ID),
+        Cell(CellCommand.OPEN, "west", ID),
     ],
 )
 async def test_the_relay_refuses_cells_that_cannot_be_true(members: Members, cell: Cell) -> None:
@@ -244,7 +244,7 @@ async def test_calls_are_limited(members: Members, monkeypatch: pytest.MonkeyPat
     hub = await members.hub()
     with await members.by_hand("west") as west, await members.by_hand("south"):
         for _ in range(4):
-            await west.tell(Cell(Order.OPEN, "south", os.urandom(8)))
+            await west.tell(Cell(CellCommand.OPEN, "south", os.urandom(8)))
         assert (await next_of(hub, Rejected)).reason == "flooding"
 
 
@@ -267,17 +267,19 @@ async def test_control_passes_a_cap_but_only_so_much_of_it(
     hub = await members.hub(UploadCaps(1.0))
     with await members.by_hand("west") as west, await members.by_hand("south") as south:
         await west.call("west", south, "south")
-        control = Cell(Order.DATA, "south", ID, data=bytes(cells.CONTROL_WINDOW_BYTES))
+        control = Cell(CellCommand.DATA, "south", ID, data=bytes(cells.CONTROL_WINDOW_BYTES))
         await west.tell(replace(control, data=b"urgent"))
         assert (await south.cell()).data == b"urgent"
         await west.tell(replace(control, lane=Lane.BULK))
         await west.tell(replace(control, data=control.data[cells.MIN_COST_BYTES :]))
         await south.cell()
-        await south.tell(Cell(Order.CREDIT, "west", ID, num_bytes=cells.CONTROL_WINDOW_BYTES))
+        await south.tell(Cell(CellCommand.CREDIT, "west", ID, num_bytes=cells.CONTROL_WINDOW_BYTES))
         await west.cell()
         await west.tell(control)
-        await west.tell(Cell(Order.OPEN, "nobody", ID))
+        await west.tell(Cell(CellCommand.OPEN, "nobody", ID))
         await west.cell()  # so the relay has got that far
         assert hub.traffic()["south"].num_bytes_sent < 2 * cells.CONTROL_WINDOW_BYTES
-        await west.tell(Cell(Order.CLOSE, "south", ID))
-        assert [(await south.cell()).order for _ in range(2)] == [Order.DATA, Order.CLOSE], "last words pass"
+        await west.tell(Cell(CellCommand.CLOSE, "south", ID))
+        assert [(await south.cell()).order for _ in range(2)] == [CellCommand.DATA, CellCommand.CLOSE], (
+            "last words pass"
+        )

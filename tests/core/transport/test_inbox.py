@@ -8,7 +8,7 @@ import pytest
 
 from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import Closed, Opened, Received
-from p2pcodistill.core.transport.inbox import EVENT_OVERHEAD_BYTES, Inbox
+from p2pcodistill.core.transport.inbox import EVENT_OVERHEAD_BYTES, ReceiveQueue
 
 
 def bulk(peer: str, payload: bytes) -> Received:
@@ -20,7 +20,7 @@ def control(peer: str, payload: bytes) -> Received:
 
 
 async def test_control_comes_before_bulk_and_each_in_order() -> None:
-    inbox = Inbox(1 << 20)
+    inbox = ReceiveQueue(1 << 20)
     events = [Opened("a"), bulk("a", b"1"), control("a", b"2"), bulk("a", b"3"), control("a", b"4")]
     for event in events:
         inbox.put(event)
@@ -29,7 +29,7 @@ async def test_control_comes_before_bulk_and_each_in_order() -> None:
 
 
 async def test_the_end_of_a_session_drops_its_bulk_only() -> None:
-    inbox = Inbox(100)
+    inbox = ReceiveQueue(100)
     for event in (bulk("a", b"1"), bulk("b", b"2"), control("a", b"3"), Closed("a", "gone")):
         inbox.put(event)
     assert [await inbox.get() for _ in range(3)] == [control("a", b"3"), Closed("a", "gone"), bulk("b", b"2")]
@@ -37,7 +37,7 @@ async def test_the_end_of_a_session_drops_its_bulk_only() -> None:
 
 
 async def test_there_is_room_until_it_is_full_and_again_once_it_is_read() -> None:
-    inbox = Inbox(2 * EVENT_OVERHEAD_BYTES + 10)
+    inbox = ReceiveQueue(2 * EVENT_OVERHEAD_BYTES + 10)
     inbox.put(bulk("a", bytes(10)))
     await inbox.room()
     inbox.put(bulk("a", b""))
@@ -51,7 +51,7 @@ async def test_there_is_room_until_it_is_full_and_again_once_it_is_read() -> Non
 
 
 async def test_a_failure_wakes_who_waits_and_the_first_stays() -> None:
-    inbox = Inbox(100)
+    inbox = ReceiveQueue(100)
     waiting = asyncio.create_task(inbox.get())
     await asyncio.sleep(0)
     inbox.fail(ZeroDivisionError())

@@ -10,7 +10,7 @@ from p2pcodistill.core.transport.receipts import (
     MIN_UNDER_WAY_BYTES,
     RECEIPT_INTERVAL_BYTES,
     RECEIPT_INTERVAL_S,
-    Deliveries,
+    InFlightPayloads,
     Receipts,
 )
 from p2pcodistill.errors import MalformedError
@@ -19,7 +19,7 @@ CHUNK = 1 << 18
 
 
 def test_what_is_under_way_is_bounded_until_receipts_come() -> None:
-    deliveries = Deliveries(LinkEstimate())
+    deliveries = InFlightPayloads(LinkEstimate())
     assert deliveries.has_room(10 * MIN_UNDER_WAY_BYTES), "one payload always fits"
     num_sent = 0
     while deliveries.has_room(CHUNK):
@@ -34,7 +34,7 @@ def test_what_is_under_way_is_bounded_until_receipts_come() -> None:
 def test_a_long_fat_link_gets_more_room_and_a_bound_nevertheless() -> None:
     link = LinkEstimate()
     link.observe(0.2, 2 << 20, 0.2, 0.0)
-    deliveries = Deliveries(link)
+    deliveries = InFlightPayloads(link)
     deliveries.send(CHUNK, 0.0)
     assert deliveries.has_room(7 << 20) and not deliveries.has_room(8 << 20)
     link.observe(0.2, 1 << 30, 0.2, 0.0)
@@ -43,7 +43,7 @@ def test_a_long_fat_link_gets_more_room_and_a_bound_nevertheless() -> None:
 
 def test_receipts_show_rate_and_round_trip() -> None:
     link = LinkEstimate()
-    deliveries = Deliveries(link)
+    deliveries = InFlightPayloads(link)
     for index in range(8):  # handed over at once, delivered one a second
         deliveries.send(CHUNK, 0.01 * index)
     for index in range(1, 9):
@@ -54,7 +54,7 @@ def test_receipts_show_rate_and_round_trip() -> None:
 
 def test_a_receipt_for_many_payloads_is_no_burst() -> None:
     link = LinkEstimate()
-    deliveries = Deliveries(link)
+    deliveries = InFlightPayloads(link)
     for index in range(1, 101):  # one a millisecond, and a receipt for every ten of them, at once
         deliveries.send(CHUNK, 0.001 * index)
         if index % 10 == 0:
@@ -63,7 +63,7 @@ def test_a_receipt_for_many_payloads_is_no_burst() -> None:
 
 
 def test_a_receipt_for_what_was_not_sent_is_refused() -> None:
-    deliveries = Deliveries(LinkEstimate())
+    deliveries = InFlightPayloads(LinkEstimate())
     deliveries.send(CHUNK, 0.0)
     with pytest.raises(MalformedError, match="receipt"):
         deliveries.acknowledge(CHUNK + 1, 1.0)

@@ -23,20 +23,20 @@ def test_a_greeting_survives_the_wire(greeting: wire.Greeting) -> None:
 
 @given(st.integers(0, 2**64 - 1))
 def test_a_receipt_survives_the_wire(num_bytes: int) -> None:
-    encoded = wire.encode_receipt(wire.Receipt(num_bytes))
-    assert wire.decode_header(encoded) == wire.Receipt(num_bytes)
+    encoded = wire.encode_receipt(wire.StreamReceipt(num_bytes))
+    assert wire.decode_header(encoded) == wire.StreamReceipt(num_bytes)
 
 
 @pytest.mark.parametrize(
     ("header", "kind"),
     [
-        (wire.PICK, wire.Kind.PICK),
-        (wire.KEEP, wire.Kind.KEEP),
-        (wire.BYE, wire.Kind.BYE),
-        (wire.DATA, wire.Kind.DATA),
+        (wire.PICK, wire.HeaderKind.PICK),
+        (wire.KEEP, wire.HeaderKind.KEEP),
+        (wire.BYE, wire.HeaderKind.BYE),
+        (wire.DATA, wire.HeaderKind.DATA),
     ],
 )
-def test_the_other_headers_are_one_byte(header: bytes, kind: wire.Kind) -> None:
+def test_the_other_headers_are_one_byte(header: bytes, kind: wire.HeaderKind) -> None:
     assert wire.decode_header(header) is kind
 
 
@@ -48,9 +48,9 @@ def test_whatever_decodes_is_what_would_be_encoded(header: bytes) -> None:
         return
     if isinstance(decoded, wire.Greeting):
         assert wire.encode_greeting(decoded) == header
-    elif isinstance(decoded, wire.Receipt):
+    elif isinstance(decoded, wire.StreamReceipt):
         assert wire.encode_receipt(decoded) == header
-    elif isinstance(decoded, wire.Join):
+    elif isinstance(decoded, wire.StreamJoin):
         assert wire.encode_join(decoded) == header
     else:
         assert bytes([decoded]) == header

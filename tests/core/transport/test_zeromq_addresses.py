@@ -270,7 +270,7 @@ async def test_who_takes_no_bulk_is_sent_a_bounded_amount_and_shows_it(
         assert num_sent << 18 == server.traffic()["friend"].num_bytes_under_way == MIN_UNDER_WAY_BYTES
         assert server.send("friend", Lane.CONTROL, [b"control has room"])
         assert server.traffic()["friend"].rate_bytes_per_s is None
-        await friend.say(Lane.CONTROL, wire.encode_receipt(wire.Receipt(3 << 18)))
+        await friend.say(Lane.CONTROL, wire.encode_receipt(wire.StreamReceipt(3 << 18)))
         await friend.say(Lane.CONTROL, wire.DATA, b"after the receipt")
         assert await next_event(server) == Received("friend", Lane.CONTROL, (b"after the receipt",))
         assert server.traffic()["friend"].num_bytes_under_way == MIN_UNDER_WAY_BYTES - (3 << 18)
@@ -292,7 +292,7 @@ async def test_who_lies_about_what_it_took_fills_a_queue_and_no_more(
             num_before = num_sent
             while server.send("friend", Lane.BULK, [bytes(1 << 18)]):
                 num_sent += 1
-            await friend.say(Lane.CONTROL, wire.encode_receipt(wire.Receipt(num_sent << 18)))
+            await friend.say(Lane.CONTROL, wire.encode_receipt(wire.StreamReceipt(num_sent << 18)))
             await friend.say(Lane.CONTROL, wire.DATA, b"after the receipt")
             assert await next_event(server) == Received("friend", Lane.CONTROL, (b"after the receipt",))
         assert server.traffic()["friend"].num_bytes_under_way == 0, "all of it, it says"
@@ -319,8 +319,8 @@ async def test_a_receipt_that_finds_no_room_is_sent_again(
 ) -> None:
     refused: list[object] = []
 
-    def send_now(route: sockets.Route, frames: Sequence[bytes]) -> int | None:
-        is_receipt = frames[0][:1] == wire.encode_receipt(wire.Receipt(0))[:1]
+    def send_now(route: sockets.ConnectionHandle, frames: Sequence[bytes]) -> int | None:
+        is_receipt = frames[0][:1] == wire.encode_receipt(wire.StreamReceipt(0))[:1]
         if is_receipt and len(refused) < 3:
             refused.append(frames)
             return errno.EAGAIN

@@ -55,7 +55,7 @@ async def test_what_does_not_parse_is_rejected_and_the_session_goes_on(
             (bytes(100_000), "no known kind"),
             (wire.encode_greeting(wire.Greeting(Lane.CONTROL, b"s" * 8, b"c" * 8)), "out of place"),
             (b"\x06", "no known kind"),
-            (wire.encode_receipt(wire.Receipt(1)), "of 0 that were sent"),
+            (wire.encode_receipt(wire.StreamReceipt(1)), "of 0 that were sent"),
             (b"\x01" + bytes([wire.WIRE_VERSION]) + b"\x00short", "does not parse"),
             (wire.PICK, None),  # it picks what is in use: nothing happens
         ]
@@ -68,7 +68,7 @@ async def test_what_does_not_parse_is_rejected_and_the_session_goes_on(
             assert await next_event(server) == Received("friend", Lane.CONTROL, (b"well behaved",))
 
 
-@pytest.mark.parametrize("header", [wire.KEEP, wire.encode_receipt(wire.Receipt(0))])
+@pytest.mark.parametrize("header", [wire.KEEP, wire.encode_receipt(wire.StreamReceipt(0))])
 async def test_a_flood_of_messages_that_carry_nothing_is_told_of(
     transports: list[ZeroMQTransport], header: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -28,10 +28,10 @@ from p2pcodistill.core.identity import Identity, excerpt_with
 from p2pcodistill.core.transport import lanes, wire
 from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import (
-    Cause,
     Closed,
     Opened,
     Received,
+    RefusalCause,
     Rejected,
     split_address,
 )
@@ -254,7 +254,7 @@ async def test_a_peer_that_does_not_know_us_is_named_once(transports: list[ZeroM
     dialler = await open_site(transports, HIGH, server=reached_at(LOW, server))
     rejected = await expect(dialler, Rejected)
     assert (rejected.peer, rejected.reason) == ("server", "unknown-peer")
-    assert rejected.cause is Cause.OWN_KEY_UNKNOWN and HIGH.public.abridged in rejected.why
+    assert rejected.cause is RefusalCause.OWN_KEY_UNKNOWN and HIGH.public.abridged in rejected.why
     refused = 0
     while refused < 6:  # at least three dials, a lane each
         at_the_door = await expect(server, Rejected)

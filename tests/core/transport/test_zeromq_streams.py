@@ -20,7 +20,7 @@ from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import Closed, Opened, Received, Rejected
 from p2pcodistill.core.transport.dialling import PeerEndpoint
 from p2pcodistill.core.transport.streams import MAX_STREAMS
-from p2pcodistill.core.transport.zeromq import Detours, ZeroMQTransport
+from p2pcodistill.core.transport.zeromq import RelayRoutes, ZeroMQTransport
 
 pytestmark = pytest.mark.usefixtures("nothing_left_behind")
 CALM = replace(TIMING, keep_alive_s=0.2)
@@ -135,7 +135,9 @@ async def test_the_limit_of_one_site_binds_its_peer(transports):
 async def test_a_stream_that_is_taken_or_over_the_limit_is_refused(transports, number):
     ward, hub = await open_pair(transports)
     with Stranger(LOW, hub.listen_address, HIGH.public) as twin:
-        await twin.say(Lane.BULK, wire.encode_join(wire.Join(number, ward._lanes.peers["peer"].in_use.id)))
+        await twin.say(
+            Lane.BULK, wire.encode_join(wire.StreamJoin(number, ward._lanes.peers["peer"].in_use.id))
+        )
         assert f"stream {number}" in (await expect(hub, Rejected)).why
 
 
@@ -157,7 +159,7 @@ async def test_64_members_get_the_streams_that_fit_the_open_files(
     monkeypatch.setattr(limits, "raise_limit", lambda: max_files)
     peers = {f"far{n}": PeerEndpoint(Identity.generate().public) for n in range(200)}
     near = {f"near{n}": PeerEndpoint(Identity.generate().public, "tcp://127.0.0.1:1") for n in range(63)}
-    site = ZeroMQTransport(LOW, ANYWHERE, peers | near, denied=near, detours=Detours(neighbours=near))
+    site = ZeroMQTransport(LOW, ANYWHERE, peers | near, denied=near, detours=RelayRoutes(neighbours=near))
     await site.open()
     transports.append(site)
     assert site._lanes.max_streams == max_streams

@@ -7,7 +7,7 @@ from core.validation.test_fit import Site, model
 from core.validation.test_own_validation import HELD, LOSSES, WithLoss, taught
 from torch import Tensor, nn
 
-from p2pcodistill.core.validation.weighing import MAX_UNDERCONFIDENT_WEIGHT, MAX_WEIGHT
+from p2pcodistill.core.validation.teacher_weights import MAX_UNDERCONFIDENT_WEIGHT, MAX_WEIGHT
 
 STUDENTS = pytest.mark.parametrize(
     ("skill", "bias", "weight"), [(1, 0, MAX_UNDERCONFIDENT_WEIGHT), (4, 5, MAX_WEIGHT)]

@@ -13,10 +13,10 @@ from torch.utils.data import DataLoader
 
 from p2pcodistill.assembly.joining import check_options
 from p2pcodistill.assembly.validation_sample import ValidationSample
-from p2pcodistill.core.distributed import meeting
+from p2pcodistill.core.distributed import barriers
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.telemetry.training_events import Evaluated
-from p2pcodistill.core.validation.judge import Judge
+from p2pcodistill.core.validation.validator import Validator
 from p2pcodistill.errors import ConfigError
 
 
@@ -41,7 +41,7 @@ def pair(monkeypatch):
 
 def trainers_loss(ranks, divisor):
     alone = Site(model(1), {}).codistiller.context
-    judge = Judge(
+    judge = Validator(
         alone.teachers,
         alone.gate,
         ranks,
@@ -65,7 +65,7 @@ def test_all_ranks_give_up_together_and_can_try_again(pair):
 
 
 def test_a_rank_raises_its_error_if_the_others_are_stuck(pair, monkeypatch):
-    monkeypatch.setattr(meeting, "FAILED_WAIT_S", 0.0)
+    monkeypatch.setattr(barriers, "FAILED_WAIT_S", 0.0)
     with pytest.raises(ZeroDivisionError):
         trainers_loss(pair[1], 0)
 

@@ -17,7 +17,7 @@ from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.losses.head_logits import HeadLogits
-from p2pcodistill.core.losses.outputs import Outputs
+from p2pcodistill.core.losses.outputs import OutputSpec
 from p2pcodistill.core.models.batch import Batch
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.training_events import (
@@ -25,9 +25,9 @@ from p2pcodistill.core.telemetry.training_events import (
     TeachersWeighed,
     WorkerWarned,
 )
-from p2pcodistill.core.validation.predictions import Predictions
-from p2pcodistill.core.validation.repeats import Repeats
-from p2pcodistill.core.validation.weighing import MAX_WEIGHT
+from p2pcodistill.core.validation.predictions import CachedPredictions
+from p2pcodistill.core.validation.repeats import RepeatDetector
+from p2pcodistill.core.validation.teacher_weights import MAX_WEIGHT
 from p2pcodistill.migrations import training_state
 from p2pcodistill.simulation.board import MemoryBoard
 
@@ -222,7 +222,7 @@ def test_batches_that_the_student_may_know_by_heart_do_not_silence_a_teacher() -
 def test_text_is_recognised_wherever_it_is_cut(num_tokens: int, are_fresh: bool) -> None:
     torch.manual_seed(0)
     windows = torch.randint(50, (num_tokens,)).unfold(0, 64, 1)
-    repeats = Repeats()
+    repeats = RepeatDetector()
     for _ in range(20):
         tokens = windows[torch.randint(len(windows), (8,))]
         repeats.add({"mask": torch.ones_like(tokens), "tokens": tokens})
@@ -235,7 +235,7 @@ def test_rows_are_recognised_in_a_reused_buffer_and_before_a_restart(
     dtype: torch.dtype, num_rows: int
 ) -> None:
     rows = torch.randint(1000, (num_rows, 4), generator=torch.Generator().manual_seed(0)).to(dtype)
-    repeats, again, buffer = Repeats(), Repeats(), torch.empty_like(rows[:8])
+    repeats, again, buffer = RepeatDetector(), RepeatDetector(), torch.empty_like(rows[:8])
     for step in range(16):
         repeats.add(buffer.copy_(rows[8 * step % num_rows :][:8]))
     repeats.add(rows[:1, :3])
@@ -407,8 +407,8 @@ def test_the_loss_of_a_mixture_needs_no_whole_logits() -> None:
     labels = torch.randint(5, (3, 20)).masked_fill(torch.rand(3, 20) < 0.5, -100)
     maps = [each.project().transpose(1, 2) for each in (own, theirs)]
     expected = functional.cross_entropy((maps[0].softmax(1) + 2 * maps[1].softmax(1)).log(), labels)
-    for outputs, first, second in ((Outputs(), own, theirs), (Outputs("classes", 1), *maps)):
-        predictions = Predictions(outputs, None, Ranks())
+    for outputs, first, second in ((OutputSpec(), own, theirs), (OutputSpec("classes", 1), *maps)):
+        predictions = CachedPredictions(outputs, None, Ranks())
         predictions.add(Batch(first, None, labels, None), {"a": second})
         assert predictions.loss({"a": 2.0}) == pytest.approx(expected.item())
 

@@ -13,7 +13,7 @@ from torch.nn import functional
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from p2pcodistill.core.models.copying import same_random_numbers
-from p2pcodistill.core.models.noise_probe import guessing
+from p2pcodistill.core.models.noise_probe import injecting_noise
 from p2pcodistill.core.strategies.base import Strategy, unmeasured
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated, TeachersWeighed, WorkerWarned
@@ -147,7 +147,7 @@ def test_the_verdict_goes_by_what_the_ranks_know_and_else_by_all_curves() -> Non
 def test_batch_norm_does_not_learn_the_noise_of_a_guess() -> None:
     net = torch.nn.Sequential(torch.nn.Linear(3, 3), torch.nn.BatchNorm1d(3))
     variance = net[1].running_var
-    with torch.no_grad(), guessing(net, 1, lambda _: None):
+    with torch.no_grad(), injecting_noise(net, 1, lambda _: None):
         net(torch.randn(8, 3))
     assert net[1].running_var is variance and variance.tolist() == [1, 1, 1]
 
@@ -176,7 +176,7 @@ def test_no_noise_reaches_a_kernel_that_would_assert_on_a_gpu(use: Any) -> None:
 
     torch.manual_seed(0)
     layer = torch.nn.Linear(1, 8)
-    with torch.no_grad(), Kernels(), guessing(layer, 1, lambda _: None):
+    with torch.no_grad(), Kernels(), injecting_noise(layer, 1, lambda _: None):
         use(torch.full((8, 8), 2.0))
         with pytest.raises(ValueError, match="range"):
             use(layer(torch.zeros(8, 1)).exp())

@@ -12,8 +12,8 @@ from core.validation.test_fit import Site, model
 from torch import Tensor, nn
 from torch.nn import functional
 
-from p2pcodistill.core.codistill.progress import Progress
-from p2pcodistill.core.models import halving
+from p2pcodistill.core.codistill.progress import TrainingProgress
+from p2pcodistill.core.models import half_precision
 from p2pcodistill.core.telemetry.training_events import Evaluated, TeacherGated, TeachersWeighed, WorkerWarned
 from p2pcodistill.errors import ConfigError
 
@@ -320,7 +320,7 @@ def test_what_a_model_compiles_stays_compiled_and_what_it_replicates_is_its_own(
     class Wrapper(nn.Sequential):
         def forward(self, inputs: Tensor) -> Tensor:
             replica = self[0]._replicate_for_data_parallel()
-            is_tried = isinstance(torch.overrides._get_current_function_mode(), halving._AsIfWide)
+            is_tried = isinstance(torch.overrides._get_current_function_mode(), half_precision._AsIfWide)
             if not (self[0]._forward_hooks or is_tried):  # which make it guess, once
                 seen.add((bool(mark(torch.zeros(()))), getattr(replica.forward, "__self__", None) is replica))
             return self[0](inputs)
@@ -351,7 +351,7 @@ def test_the_extra_passes_last_until_late_in_a_run_whose_length_is_known() -> No
         return LOSSES["classes"](net)
 
     site = Site(
-        model(1), {"a": model(3)}, validate=validate, clock=lambda: seconds[0], progress=Progress(300)
+        model(1), {"a": model(3)}, validate=validate, clock=lambda: seconds[0], progress=TrainingProgress(300)
     )
     for _ in range(300):
         seconds[0] += 1

@@ -8,7 +8,7 @@ import torch
 from helpers.patience import GENEROUS_S
 
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.validation.repeats import Repeats
+from p2pcodistill.core.validation.repeats import RepeatDetector
 
 
 class ThreadRanks(Ranks):
@@ -40,7 +40,7 @@ def verdicts(epochs, num_ranks):
     given = {}
 
     def read(rank):
-        repeats = Repeats(ThreadRanks(rank, barrier, given))
+        repeats = RepeatDetector(ThreadRanks(rank, barrier, given))
         found = []
         for rows in epochs:
             for batch in rows[rank::num_ranks].tensor_split(6):

@@ -14,7 +14,7 @@ pytestmark = pytest.mark.usefixtures("any_confidence")
 @pytest.fixture(autouse=True)
 def few_rows_suffice(monkeypatch: pytest.MonkeyPatch) -> None:
     """A batch of the validation has the size of one of training here, so that only its signs tell them apart."""
-    monkeypatch.setattr("p2pcodistill.core.validation.weighing.MAX_UNCERTAIN_WEIGHT", 2.0)
+    monkeypatch.setattr("p2pcodistill.core.validation.teacher_weights.MAX_UNCERTAIN_WEIGHT", 2.0)
 
 
 class Loop(Site):

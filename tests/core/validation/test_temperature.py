@@ -16,11 +16,11 @@ from torch.nn import functional
 
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.losses.head_logits import HeadLogits
-from p2pcodistill.core.losses.outputs import Outputs
+from p2pcodistill.core.losses.outputs import OutputSpec
 from p2pcodistill.core.models.batch import Batch
-from p2pcodistill.core.validation.predictions import Predictions
+from p2pcodistill.core.validation.predictions import CachedPredictions
+from p2pcodistill.core.validation.teacher_weights import MAX_WEIGHT
 from p2pcodistill.core.validation.temperature import SHARP, SOFT
-from p2pcodistill.core.validation.weighing import MAX_WEIGHT
 
 WORSE_THAN_GUESSING = -0.3
 
@@ -74,7 +74,7 @@ def test_batches_give_the_loss_of_a_mixture_at_each_temperature(form: str) -> No
     )
     labels = (-own.project() / 3).softmax(1).multinomial(1)[:, 0].masked_fill(torch.rand(60) < 0.2, -100)
     shift = torch.randn(5) / 10 if form == "shifted" else None
-    predictions = Predictions(Outputs("classes", 1 if form == "maps" else -1), None, Ranks(), shift)
+    predictions = CachedPredictions(OutputSpec("classes", 1 if form == "maps" else -1), None, Ranks(), shift)
     if form == "maps":
         first, second = (-each.project().view(6, 10, 5).mT for each in (own, theirs))
         predictions.add(Batch(first, None, labels.view(6, 10), None), {"a": second})

@@ -11,15 +11,15 @@ from hypothesis import strategies as st
 from safetensors.torch import load_file
 
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
-from p2pcodistill.core.checkpoint.start_frame import StartFrame, write_start
-from p2pcodistill.core.distributed.whole import PIECE_ELEMENTS, Whole
+from p2pcodistill.core.checkpoint.initial_keyframe import InitialKeyframe, write_initial_keyframe
+from p2pcodistill.core.distributed.full_tensors import PIECE_ELEMENTS, LazyFullTensor
 from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES
 from p2pcodistill.errors import RefusedError
 from p2pcodistill.federated.cross_site.change import rebuild, save_with_change
 from p2pcodistill.federated.cross_site.folder import Guess, Offer, read_note
 from p2pcodistill.federated.cross_site.standing import Standing
 from p2pcodistill.federated.global_model.checkpoints.store import digest_of_file
-from p2pcodistill.results.weights import Header
+from p2pcodistill.results.weights import WeightsHeader
 
 STORED = Path(__file__).parent / "stored/weights.change"
 STORED_START = {"body": torch.arange(4096.0).view(64, 64), "frozen": torch.ones(9), "bias": torch.zeros(2)}
@@ -27,13 +27,13 @@ STORED_KEPT = STORED_START | {"body": STORED_START["body"] - torch.eye(64), "bia
 
 
 def frame_of(tensors):
-    write_start(tensors.items(), frame := io.BytesIO())
+    write_initial_keyframe(tensors.items(), frame := io.BytesIO())
     return frame.getvalue()
 
 
 def offer(folder, start, kept):
     paths = folder / "sent", folder / "change"
-    return save_with_change(kept, Header(digest="0"), StartFrame(frame_of(start)), kept, *paths)
+    return save_with_change(kept, WeightsHeader(digest="0"), InitialKeyframe(frame_of(start)), kept, *paths)
 
 
 def trained(dtype=torch.float32, moved=0.01):
@@ -48,7 +48,7 @@ def trained(dtype=torch.float32, moved=0.01):
 def test_the_same_start_gives_the_same_file_within_the_stated_rounding(tmp_path, dtype):
     start, kept = trained(dtype)
     assert offer(tmp_path, start, kept) and (tmp_path / "change").stat().st_size < 1.5 * 512 * 256
-    rebuild(tmp_path / "change", StartFrame(frame_of(start)), tmp_path / "guess")
+    rebuild(tmp_path / "change", InitialKeyframe(frame_of(start)), tmp_path / "guess")
     assert (tmp_path / "guess").read_bytes() == (tmp_path / "sent").read_bytes()
     sent = load_file(tmp_path / "sent")
     torch.testing.assert_close(sent, kept, atol=0.0105 / 32, rtol=torch.finfo(dtype).eps)
@@ -60,7 +60,7 @@ def test_one_other_number_in_the_start_costs_one_piece(tmp_path, name):
     start, kept = trained()
     offer(tmp_path, start, kept)
     start[name][2, 3] += 1e-6
-    pieces = rebuild(tmp_path / "change", StartFrame(frame_of(start)), tmp_path / "guess")
+    pieces = rebuild(tmp_path / "change", InitialKeyframe(frame_of(start)), tmp_path / "guess")
     assert len(pieces) == (tmp_path / "sent").stat().st_size // PIECE_BYTES
 
 
@@ -73,9 +73,9 @@ def test_a_large_tensor_is_rounded_and_rebuilt_piece_by_piece(tmp_path):
         sizes.append(stop - first)
         return kept.view(-1)[first:stop]
 
-    assert offer(tmp_path, {"a": start}, {"a": Whole(kept.dtype, kept.shape, read)})
+    assert offer(tmp_path, {"a": start}, {"a": LazyFullTensor(kept.dtype, kept.shape, read)})
     assert max(sizes) <= 2 * PIECE_ELEMENTS
-    rebuild(tmp_path / "change", StartFrame(frame_of({"a": start})), tmp_path / "guess")
+    rebuild(tmp_path / "change", InitialKeyframe(frame_of({"a": start})), tmp_path / "guess")
     assert (tmp_path / "guess").read_bytes() == (tmp_path / "sent").read_bytes()
     torch.testing.assert_close(load_file(tmp_path / "sent")["a"], kept, atol=0.0105 / 32, rtol=2**-7)
     parts = decode_frame((tmp_path / "change").read_bytes(), None, max_bytes=1 << 26).tensors  # as 0.9.0 does
@@ -87,7 +87,7 @@ def test_weights_that_have_moved_far_are_sent_as_they_are(tmp_path):
 
 
 def test_a_stored_change_is_read(tmp_path):
-    rebuild(STORED, StartFrame(frame_of(STORED_START)), tmp_path / "guess")
+    rebuild(STORED, InitialKeyframe(frame_of(STORED_START)), tmp_path / "guess")
     torch.testing.assert_close(load_file(tmp_path / "guess"), STORED_KEPT, rtol=0, atol=0)
 
 
@@ -115,4 +115,7 @@ def test_any_other_change_is_refused_or_rebuilt(tmp_path_factory, name, shape, d
         frame_of(parts | ({} if shape is None else {name: torch.ones(shape, dtype=dtype)}))
     )
     with contextlib.suppress(RefusedError):
-        assert rebuild(folder / "change", StartFrame(frame_of(STORED_START)), folder / "guess") in ([], [0])
+        assert rebuild(folder / "change", InitialKeyframe(frame_of(STORED_START)), folder / "guess") in (
+            [],
+            [0],
+        )

@@ -21,7 +21,7 @@ from torch.nn.utils import prune
 
 import p2pcodistill
 from p2pcodistill.assembly.joining import make_codistiller
-from p2pcodistill.core.distributed.whole import Whole
+from p2pcodistill.core.distributed.full_tensors import LazyFullTensor
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ConfigError, RefusedError
@@ -222,7 +222,7 @@ def test_another_architecture_needs_an_instance_and_other_classes_are_refused(tm
 
 def test_a_file_in_a_type_that_pytorch_only_stores_is_left_out(tmp_path, monkeypatch):
     members = [Member(tmp_path, name).train() for name in "abc"]
-    packed = Whole.of(torch.zeros(4, dtype=torch.uint8).view(torch.float4_e2m1fn_x2))
+    packed = LazyFullTensor.of(torch.zeros(4, dtype=torch.uint8).view(torch.float4_e2m1fn_x2))
     send = (odd := members[2].codistiller._cross_site)._send
     monkeypatch.setattr(odd, "_send", lambda sent, *rest: send(sent | {"0.bias": packed}, *rest))
     end(*members)
@@ -458,12 +458,12 @@ def test_sixteen_models_are_read_a_piece_at_a_time(tmp_path, monkeypatch):
             counts.append(len(alive))
             return piece
 
-        return Whole(whole.dtype, whole.shape, read_piece)
+        return LazyFullTensor(whole.dtype, whole.shape, read_piece)
 
     members = [
         Member(tmp_path, name, members=names, test=score if name == "a" else None).train(2) for name in names
     ]
-    monkeypatch.setattr(weights, "stored", counting)
+    monkeypatch.setattr(weights, "file_backed", counting)
     end(*members)
     assert len(members[0].cells) == 17 and max(counts) <= 3
 

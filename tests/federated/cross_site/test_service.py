@@ -18,10 +18,10 @@ from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.config.site import GroupConfig, PeerConfig
 from p2pcodistill.core.gossip import withholding
 from p2pcodistill.core.gossip.codec import encode_message
-from p2pcodistill.core.gossip.events import Declared, RanksReported
+from p2pcodistill.core.gossip.events import RanksReported, StatementDeclared
 from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES
 from p2pcodistill.core.gossip.messages import ServiceMessage
-from p2pcodistill.core.node.site import Site
+from p2pcodistill.core.node.site import SiteRuntime
 from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.core.telemetry.training_events import AttemptBegun
 from p2pcodistill.core.transport.bandwidth import Lane
@@ -70,7 +70,9 @@ class Lab(Recorder):
         )
         role = replace(BERLIN, name=self.name, identity=IDENTITIES[self.name], teachers=[], students=[])
         self.service = CrossSiteService(config, self.folder)
-        self.site = Site(role, self.world, [self.service] * has_flag, StatementStore(self.path / "store"))
+        self.site = SiteRuntime(
+            role, self.world, [self.service] * has_flag, StatementStore(self.path / "store")
+        )
         self.node = Mock(state=SiteState())
         self.node.state.neighbours = [
             name for name in NAMES if abs(NAMES.index(name) - NAMES.index(self.name)) == 1
@@ -170,7 +172,7 @@ async def test_a_member_without_the_flag_gets_nothing_even_if_it_asks(labs, had_
 async def test_nobody_passes_weights_on_to_a_member_that_their_owner_has_revoked(labs):
     berlin, _, oslo, lima = labs
     await begin(labs, offering=labs)
-    await berlin.site.feed(Declared(withholding.TOPIC_NAME, b"lima"))
+    await berlin.site.feed(StatementDeclared(withholding.TOPIC_NAME, b"lima"))
     await run(*labs, seconds=20)
     assert oslo.told[0] == {*NAMES} and lima.told == ({*NAMES[1:]}, set())
     await lima.ask(oslo, berlin)

@@ -15,7 +15,7 @@ from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import METADATA, Metadata
+from p2pcodistill.federated.global_model.contribution import METADATA, ContributionMetadata
 from p2pcodistill.federated.global_model.sparse.entries import read_entry
 from p2pcodistill.simulation.board import MemoryBoard
 
@@ -104,12 +104,12 @@ class Site:
         return [event.why for event in self.events if isinstance(event, WorkerWarned)]
 
     @property
-    def metadata(self) -> Metadata:
+    def metadata(self) -> ContributionMetadata:
         """What the others are told."""
         if self._name in self._board.logs:
             *_, frame = self._board.chains[self._name].values()
             return read_entry(0, frame, keeps_bodies=False).metadata
-        return Metadata.decode(self._board.newest[self._name].tensors[METADATA])
+        return ContributionMetadata.decode(self._board.newest[self._name].tensors[METADATA])
 
 
 def trained_together(

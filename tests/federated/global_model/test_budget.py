@@ -29,7 +29,7 @@ from p2pcodistill.federated.global_model.events import (
     MembersGivenUp,
     TroublesChanged,
 )
-from p2pcodistill.federated.global_model.member import Member
+from p2pcodistill.federated.global_model.member import LocalMember
 from p2pcodistill.federated.global_model.rounds import Rounds
 from p2pcodistill.simulation.link_shape import LinkShape
 
@@ -111,12 +111,12 @@ def test_a_site_that_comes_back_joins_at_the_present(calm: Run, kind: str, steps
 def test_progress_from_a_training_checkpoint_does_not_make_a_site_take_its_link_for_slow(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    def with_running_clock(*arguments: Any) -> Member:
+    def with_running_clock(*arguments: Any) -> LocalMember:
         *others, clock = arguments
         ticks = itertools.count()  # virtual time stands still within a step
-        return Member(*others, lambda: clock() + 1e-6 * next(ticks))
+        return LocalMember(*others, lambda: clock() + 1e-6 * next(ticks))
 
-    monkeypatch.setattr(launching, "Member", with_running_clock)
+    monkeypatch.setattr(launching, "LocalMember", with_running_clock)
     faults = [fault("kill", 3.7), fault("restart", 3.8)]  # after a checkpoint, and before the next exchange
     run = with_budget(num_tokens=BUDGET // 2, late_steps=2.5, faults=faults)
 

@@ -10,21 +10,21 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from p2pcodistill.errors import MalformedError
-from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
-from p2pcodistill.federated.global_model.contribution_sum import ContributionSum
-from p2pcodistill.federated.global_model.history import History
-from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.shares import (
-    Shares,
+from p2pcodistill.federated.global_model.aggregation_weights import (
+    AggregationWeights,
     class_rarities,
     highest_exponent,
     importance_of,
     label_shift,
     root_exponents,
 )
-from p2pcodistill.federated.global_model.vectors import Amounts
-from p2pcodistill.federated.global_model.windows import Window
-from p2pcodistill.federated.global_model.work import Work
+from p2pcodistill.federated.global_model.contribution import Contribution, ContributionMetadata
+from p2pcodistill.federated.global_model.contribution_sum import ContributionSum
+from p2pcodistill.federated.global_model.history import ContributionHistory
+from p2pcodistill.federated.global_model.owners import VectorShards
+from p2pcodistill.federated.global_model.training_stats import TrainingStats
+from p2pcodistill.federated.global_model.vectors import WeightDeltas
+from p2pcodistill.federated.global_model.windows import VectorWindow
 
 
 def as_tensor(data: bytes) -> torch.Tensor:
@@ -32,24 +32,24 @@ def as_tensor(data: bytes) -> torch.Tensor:
 
 
 def contribution(weight: float, importance: list[int] | None = None, **metadata: int) -> Contribution:
-    told = Metadata(weight=weight, has_importance=importance is not None, **metadata)
+    told = ContributionMetadata(weight=weight, has_importance=importance is not None, **metadata)
     return Contribution(
-        told, Amounts(torch.zeros(3).half()), torch.tensor(importance or [0] * 3, dtype=torch.int8), {}
+        told, WeightDeltas(torch.zeros(3).half()), torch.tensor(importance or [0] * 3, dtype=torch.int8), {}
     )
 
 
 def share_of(own: Contribution, others: list[Contribution]) -> torch.Tensor:
-    return Shares(own, others, [], None, Owners([3])).of(Window(slice(0, 3)))
+    return AggregationWeights(own, others, [], None, VectorShards([3])).of(VectorWindow(slice(0, 3)))
 
 
 def test_metadata_survives_its_encoding_and_fields_of_later_versions() -> None:
-    metadata = Metadata(3, 75, 3, 300, 25, 1500.0, 0.02, True, False, b"\x01\x09", "abc")
-    assert Metadata.decode(metadata.encode()) == metadata
-    metadata = replace(metadata, work=Work("orthogonal", 10**9, 5000, 512, 4))
-    assert Metadata.decode(metadata.encode()) == metadata
+    metadata = ContributionMetadata(3, 75, 3, 300, 25, 1500.0, 0.02, True, False, b"\x01\x09", "abc")
+    assert ContributionMetadata.decode(metadata.encode()) == metadata
+    metadata = replace(metadata, work=TrainingStats("orthogonal", 10**9, 5000, 512, 4))
+    assert ContributionMetadata.decode(metadata.encode()) == metadata
     unpacker = msgpack.Unpacker()
     unpacker.feed(metadata.encode().numpy().tobytes())
-    assert Metadata.decode(as_tensor(msgpack.packb([*unpacker.unpack(), "more"]))) == metadata
+    assert ContributionMetadata.decode(as_tensor(msgpack.packb([*unpacker.unpack(), "more"]))) == metadata
 
 
 @pytest.mark.parametrize(
@@ -65,18 +65,20 @@ def test_metadata_survives_its_encoding_and_fields_of_later_versions() -> None:
 )
 def test_absurd_metadata_is_refused(wrong: dict[str, object]) -> None:
     with pytest.raises(MalformedError):
-        Metadata.decode(replace(Metadata(), **wrong).encode())
+        ContributionMetadata.decode(replace(ContributionMetadata(), **wrong).encode())
 
 
 @settings(derandomize=True, max_examples=200)
 @given(st.integers(0, 40), st.binary(min_size=1, max_size=4))
 def test_any_change_of_metadata_gives_metadata_or_a_refusal(place: int, changed: bytes) -> None:
-    data = Metadata().encode().numpy().tobytes()
+    data = ContributionMetadata().encode().numpy().tobytes()
     try:
-        metadata = Metadata.decode(as_tensor(data[:place] + changed + data[place + len(changed) :]))
+        metadata = ContributionMetadata.decode(
+            as_tensor(data[:place] + changed + data[place + len(changed) :])
+        )
     except MalformedError:
         return
-    assert Metadata.decode(metadata.encode()) == metadata
+    assert ContributionMetadata.decode(metadata.encode()) == metadata
 
 
 def test_shares_go_by_size_and_importance_and_add_up_to_one() -> None:
@@ -108,13 +110,16 @@ def test_importance_is_a_power_of_two_within_limits() -> None:
 @pytest.mark.parametrize("moments", [[], [0.0, 0.0], [1.0, torch.inf], [1.0, torch.nan], [1.0, -torch.nan]])
 def test_moments_that_say_nothing_give_no_importance(moments: list[float]) -> None:
     exponents_N = root_exponents(torch.tensor(moments), 1.0)
-    assert highest_exponent(Owners([len(moments)]), exponents_N, [0]) == (math.inf if any(moments) else 0)
+    assert highest_exponent(VectorShards([len(moments)]), exponents_N, [0]) == (
+        math.inf if any(moments) else 0
+    )
 
 
 def test_the_correction_aims_at_the_frequencies_of_all_and_not_at_equal_ones() -> None:
     counts = {1000.0: [990, 10], 100.0: [50, 50]}
     metadata_of = [
-        Metadata(weight=weight, class_rarities=class_rarities(own)) for weight, own in counts.items()
+        ContributionMetadata(weight=weight, class_rarities=class_rarities(own))
+        for weight, own in counts.items()
     ]
     overall = (torch.tensor([0.5, 0.5]).log() - label_shift(counts[100.0], metadata_of)).exp()
     assert overall.tolist() == pytest.approx([1040 / 1100, 60 / 1100], abs=0.01)
@@ -123,16 +128,18 @@ def test_the_correction_aims_at_the_frequencies_of_all_and_not_at_equal_ones() -
 def test_the_sum_does_not_depend_on_the_order_of_arrival() -> None:
     torch.manual_seed(0)
     amounts = {name: (10.0**-index * torch.randn(1000)).half() for index, name in enumerate("abcd")}
-    totals = [ContributionSum(torch.full([1000], 0.1), None, Owners([1000])) for _ in range(2)]
+    totals = [ContributionSum(torch.full([1000], 0.1), None, VectorShards([1000])) for _ in range(2)]
     for total, order in zip(totals, ("abcd", "dcab"), strict=True):
         for name in order:
-            total.put(name, Contribution(Metadata(), Amounts(amounts[name]), torch.zeros(1000), {}))
+            total.put(
+                name, Contribution(ContributionMetadata(), WeightDeltas(amounts[name]), torch.zeros(1000), {})
+            )
     assert totals[0].digest({}) == totals[1].digest({})
 
 
 def test_metadata_in_the_first_version_of_its_format_is_read() -> None:
     written = bytes.fromhex("9b034b03cd012c19cb4097700000000000cb3f947ae147ae147bc3c2c4020109a3616263")
-    assert Metadata.decode(as_tensor(written.ljust(256, b"\0"))) == Metadata(
+    assert ContributionMetadata.decode(as_tensor(written.ljust(256, b"\0"))) == ContributionMetadata(
         3, 75, 3, 300, 25, 1500.0, 0.02, True, False, b"\x01\x09", "abc"
     )
 
@@ -142,13 +149,13 @@ def test_a_history_in_the_first_version_of_its_format_is_read() -> None:
         b'{"stage":2,"without":["west"],"line":"0a1b2c3d","heard":{"south":["9f8e7d6c",12,"5a5a5a5a"]},'
         b'"apart":{"south":[3,2,4,1.5]},"recipe":"","branches":[["0a1b2c3d",0]],"lineage":[[1,"2228e725973f763d"]]}'
     )
-    history = History.decode(written)
+    history = ContributionHistory.decode(written)
     assert (history.without, history.heard["south"].num_exchanges, history.apart["south"].num_met) == (
         ("west",),
         12,
         1.5,
     )
-    assert Metadata.decode(Metadata(history=history).encode()).history == history
+    assert ContributionMetadata.decode(ContributionMetadata(history=history).encode()).history == history
 
 
 @pytest.mark.parametrize(
@@ -156,4 +163,4 @@ def test_a_history_in_the_first_version_of_its_format_is_read() -> None:
 )
 def test_an_absurd_history_is_refused(wrong: bytes) -> None:
     with pytest.raises(MalformedError):
-        History.decode(wrong)
+        ContributionHistory.decode(wrong)

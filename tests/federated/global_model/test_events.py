@@ -11,12 +11,18 @@ from federated.global_model.consortia import NUM_STEPS, SIZES, WAIT_S, Consortiu
 from helpers.wording import Naming
 
 from p2pcodistill.core.telemetry.node_events import ContributionSought
-from p2pcodistill.federated.global_model.absence import Mark, Partitions
-from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
+from p2pcodistill.federated.global_model.contribution import Contribution, ContributionMetadata, FlatLayout
 from p2pcodistill.federated.global_model.events import ContributionLeftOut, TrainingBegunAgain
-from p2pcodistill.federated.global_model.history import Apart, Heard, History, Roster, agreed_without
-from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.vectors import Amounts
+from p2pcodistill.federated.global_model.history import (
+    ContributionHistory,
+    ModelMembers,
+    SeenVersion,
+    UnsyncedExchanges,
+    agreed_without,
+)
+from p2pcodistill.federated.global_model.owners import VectorShards
+from p2pcodistill.federated.global_model.partitions import ContributionMark, PartitionTracker
+from p2pcodistill.federated.global_model.vectors import WeightDeltas
 
 GOOD_LOSS = 1.08
 
@@ -197,12 +203,12 @@ def test_healthy_members_are_not_left_out_for_a_tiny_slow_one(names: str) -> Non
 
 def lie(monkeypatch: pytest.MonkeyPatch, weight: float, tell: Any) -> None:
     """The member of this `weight` publishes what `tell` makes of its contribution."""
-    to_snapshot = Layout.to_snapshot
+    to_snapshot = FlatLayout.to_snapshot
 
-    def told(layout: Layout, own: Contribution, **options: Any) -> Any:
+    def told(layout: FlatLayout, own: Contribution, **options: Any) -> Any:
         return to_snapshot(layout, tell(own) if own.metadata.weight == weight else own, **options)
 
-    monkeypatch.setattr(Layout, "to_snapshot", told)
+    monkeypatch.setattr(FlatLayout, "to_snapshot", told)
 
 
 def test_a_jump_is_refused_whatever_its_member_counts_and_its_last_sound_version_stays(
@@ -214,7 +220,7 @@ def test_a_jump_is_refused_whatever_its_member_counts_and_its_last_sound_version
         return replace(
             own,
             metadata=replace(own.metadata, num_exchanges=10**6),
-            amounts=Amounts(own.amounts.flat_N + 500),
+            amounts=WeightDeltas(own.amounts.flat_N + 500),
         )
 
     lie(monkeypatch, SIZES["d"], jump)
@@ -233,7 +239,7 @@ def test_under_a_cap_a_huge_member_that_sends_noise_costs_little(monkeypatch: py
         )
         return Contribution(
             metadata,
-            Amounts(amounts_N.half()),
+            WeightDeltas(amounts_N.half()),
             torch.full((len(own.amounts),), 127, dtype=torch.int8),
             own.buffers,
         )
@@ -257,20 +263,27 @@ def test_a_member_that_retires_stays_under_the_cap() -> None:
 
 
 def test_under_a_cap_no_claim_to_have_trained_apart_takes_more_than_that_share() -> None:
-    metadata = Metadata(num_exchanges=5, history=History(apart={"d": Apart(5, 5)}))
-    own = Contribution(metadata, Amounts(torch.ones(3).half()), torch.zeros(3), {})
-    partitions = Partitions("a", {"d": Mark(0, 0, torch.zeros(()))}, 0.25, Owners([1]))
+    metadata = ContributionMetadata(
+        num_exchanges=5, history=ContributionHistory(apart={"d": UnsyncedExchanges(5, 5)})
+    )
+    own = Contribution(metadata, WeightDeltas(torch.ones(3).half()), torch.zeros(3), {})
+    partitions = PartitionTracker(
+        "a", {"d": ContributionMark(0, 0, torch.zeros(()))}, 0.25, VectorShards([1])
+    )
     for claimed in (10**9, 10**12):
         own = partitions.meet(
-            own, "d", Metadata(history=History(apart={"a": Apart(claimed)})), dict.fromkeys("abd", 1.0)
+            own,
+            "d",
+            ContributionMetadata(history=ContributionHistory(apart={"a": UnsyncedExchanges(claimed)})),
+            dict.fromkeys("abd", 1.0),
         )
         assert own.amounts.flat_N.tolist() == [0.75] * 3
 
 
 def test_one_members_word_does_not_make_a_site_give_up_its_training() -> None:
-    roster, trained = Roster("a", ["b"]), History(heard={"b": Heard("x", 3)})
+    roster, trained = ModelMembers("a", ["b"]), ContributionHistory(heard={"b": SeenVersion("x", 3)})
     for names, expected in [(("nobody",), ()), (("b",), ()), (("a", "a"), ()), (("a",), ("a",))]:
-        assert agreed_without(roster, trained, (), {"b": History(without=names)}) == expected
+        assert agreed_without(roster, trained, (), {"b": ContributionHistory(without=names)}) == expected
 
 
 def test_a_script_that_makes_no_step_after_a_revocation_gets_no_model(

@@ -10,35 +10,35 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from p2pcodistill.federated.global_model import forks
-from p2pcodistill.federated.global_model.contribution import Metadata
-from p2pcodistill.federated.global_model.forks import Verdict, Versions, decide, reverted
-from p2pcodistill.federated.global_model.history import Heard, History, Revert
-from p2pcodistill.federated.global_model.membership.greeting import Greeting
+from p2pcodistill.federated.global_model.contribution import ContributionMetadata
+from p2pcodistill.federated.global_model.forks import ForkResolution, VersionTree, resolve_fork, reverted
+from p2pcodistill.federated.global_model.history import ContributionHistory, Revert, SeenVersion
+from p2pcodistill.federated.global_model.membership.first_contribution import FirstContribution
 from p2pcodistill.federated.global_model.outer import OuterOptimizer
-from p2pcodistill.federated.global_model.work import Work
+from p2pcodistill.federated.global_model.training_stats import TrainingStats
 
 BUDGET = 1000
 
 
-def side(names: str, *, is_final: bool = False, **model: int) -> dict[str, Metadata]:
+def side(names: str, *, is_final: bool = False, **model: int) -> dict[str, ContributionMetadata]:
     """These members hold a `model` with so many steps of each member. A step has ten tokens."""
-    history = History(
-        heard={name: Heard("x", number) for name, number in model.items()},
+    history = ContributionHistory(
+        heard={name: SeenVersion("x", number) for name, number in model.items()},
         heard_tokens={name: 10 * number for name, number in model.items()},
         recipe=names,
     )
-    told = Metadata(is_final=is_final, digest=names * is_final, history=history)
-    work = Work(budget_tokens=BUDGET, spent_tokens=BUDGET * is_final)
+    told = ContributionMetadata(is_final=is_final, digest=names * is_final, history=history)
+    work = TrainingStats(budget_tokens=BUDGET, spent_tokens=BUDGET * is_final)
     return {
         name: replace(told, num_exchanges=model[name], work=replace(work, num_tokens=10 * model[name]))
         for name in names
     }
 
 
-def verdict_on(told: dict[str, Metadata], **options: Any) -> Verdict:
+def verdict_on(told: dict[str, ContributionMetadata], **options: Any) -> ForkResolution:
     """It must not depend on the order in which a site has heard of the members."""
     first, *others = (
-        decide(dict(order), num_members=len(told), max_late=2, **options)
+        resolve_fork(dict(order), num_members=len(told), max_late=2, **options)
         for order in itertools.permutations(told.items())
     )
     assert all((each.winners, each.model) == (first.winners, first.model) for each in others)
@@ -60,7 +60,7 @@ def verdict_on(told: dict[str, Metadata], **options: Any) -> Verdict:
     ],
     ids=["queues", "late", "fork", "tokens", "members", "name", "three", "confirmed", "built-on"],
 )
-def test_who_gives_way(told: dict[str, Metadata], losers: str) -> None:
+def test_who_gives_way(told: dict[str, ContributionMetadata], losers: str) -> None:
     assert verdict_on(told).losers == {*losers}
 
 
@@ -103,15 +103,17 @@ def test_versions_count_steps_like_sets(exchanges: list[int | None], data: st.Da
     for number, kept in enumerate(exchanges, 1):
         steps.append(steps[-1] | {number} if kept is None else steps[kept % number])
         reverts += [] if kept is None else [Revert(number, kept % number)]
-    versions = Versions([Metadata(history=History(reverts={"a": tuple(reverts)}))])
+    versions = VersionTree([ContributionMetadata(history=ContributionHistory(reverts={"a": tuple(reverts)}))])
     one, other = (data.draw(st.integers(0, len(exchanges))) for _ in range(2))
 
     assert versions.num_beyond("a", one, other) == len(steps[one] - steps[other])
 
 
 def test_stored_histories_open() -> None:
-    assert History.decode(b'{"tokens_apart":{"b":[5,20]}}') == History()
-    history = History.decode(b'{"heard_tokens":{"b":20},"reverts":{"b":[[9,2]]},"followed":{"b":4}}')
+    assert ContributionHistory.decode(b'{"tokens_apart":{"b":[5,20]}}') == ContributionHistory()
+    history = ContributionHistory.decode(
+        b'{"heard_tokens":{"b":20},"reverts":{"b":[[9,2]]},"followed":{"b":4}}'
+    )
     assert (history.heard_tokens, history.reverts, history.followed) == (
         {"b": 20},
         {"b": (Revert(9, 2),)},
@@ -122,16 +124,16 @@ def test_stored_histories_open() -> None:
 def test_a_contribution_that_was_stored_without_its_heard_tokens_goes_on_with_an_estimate(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    trained_on, greet = forks.trained_on, Greeting.greet
-    greetings: list[Metadata] = []
+    trained_on, greet = forks.trained_on, FirstContribution.greet
+    greetings: list[ContributionMetadata] = []
 
-    def watched(greeting: Greeting, *, has_others: bool) -> bool:
+    def watched(greeting: FirstContribution, *, has_others: bool) -> bool:
         if has_greeted := greet(greeting, has_others=has_others):
             greetings.append(greeting._member.own.metadata)
         return has_greeted
 
     monkeypatch.setattr(forks, "trained_on", lambda *told: trained_on(*told).with_history(heard_tokens={}))
-    monkeypatch.setattr(Greeting, "greet", watched)
+    monkeypatch.setattr(FirstContribution, "greet", watched)
     faults = [
         {"kind": kind, "sites": ("c",), "at_s": at_s} for kind, at_s in (("kill", 5.0), ("restart", 5.1))
     ]

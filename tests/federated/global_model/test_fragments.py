@@ -20,14 +20,14 @@ from hypothesis import strategies as st
 
 from benchmarks.sites.as_if_large import as_if_large, in_fragments
 from p2pcodistill.core.checkpoint import fragments
-from p2pcodistill.core.checkpoint.manifest import Part
+from p2pcodistill.core.checkpoint.manifest import FramePart
 from p2pcodistill.core.checkpoint.offer import ChainFile
 from p2pcodistill.core.group.link_messages import FrameReady
 from p2pcodistill.core.series import encoding as series
 from p2pcodistill.core.telemetry.node_events import FrameFetched, FramePublished, VersionAnnounced
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, TeacherSwapped
 from p2pcodistill.federated.global_model.contribution_sum import digest_of
-from p2pcodistill.federated.global_model.training.weights import Weights
+from p2pcodistill.federated.global_model.training.weights import FlatWeights
 from p2pcodistill.simulation.virtual.node import VirtualNode
 
 TWO = ("a", "b")
@@ -49,19 +49,21 @@ def llama_8b() -> dict[str, int]:
 def test_eight_billion_weights_make_small_frames_and_even_shares() -> None:
     with in_fragments(80_000_000):
         sizes = llama_8b()
-        cut = fragments.cut(sizes)
+        cut = fragments.split_into_fragments(sizes)
         assert all(3 * sum(map(sizes.get, names)) < 256e6 or len(names) == 1 for names in cut)
         assert max(fragments.owned_weights(sizes, 8)) / sum(sizes.values()) < 1.05 / 8
         assert len(cut) == 98, "the cut is part of the format"
-        assert fragments.cut({"b": 50_000_000, "a": 30_000_000}) == [["a", "b"]]
+        assert fragments.split_into_fragments({"b": 50_000_000, "a": 30_000_000}) == [["a", "b"]]
 
 
 @settings(max_examples=50)
 @given(st.lists(st.integers(0, 9), min_size=1, max_size=40), st.integers(1, 9))
 def test_every_tensor_has_one_fragment_one_turn_and_one_owner(sizes: list[int], num_ranks: int) -> None:
     named = {f"{index:02}": size for index, size in enumerate(sizes)}
-    assert [name for names in fragments.cut(dict(reversed(named.items()))) for name in names] == [*named]
-    turns = fragments.turns_of(fragments.fragment_sizes(named))
+    assert [
+        name for names in fragments.split_into_fragments(dict(reversed(named.items()))) for name in names
+    ] == [*named]
+    turns = fragments.sync_slots_of(fragments.fragment_sizes(named))
     assert turns == sorted(turns) and {*turns} == {*range(turns[-1] + 1)} and turns[-1] < fragments.MAX_TURNS
     owned = fragments.owned_weights(named, num_ranks)
     assert sum(owned) == sum(sizes) and all(owned[0] <= each for each in owned if each)
@@ -116,7 +118,7 @@ def test_a_member_that_dies_between_two_fragments_leaves_its_last_version(
             take(node, ready, data)
         elif not last:
             words = ready.codec.split()
-            if ready.step > 150 and Part.FRAGMENT in words and (ready.base_step is None) == is_in_copy:
+            if ready.step > 150 and FramePart.FRAGMENT in words and (ready.base_step is None) == is_in_copy:
                 last.append(ready.step)
             take(node, ready, data)
 
@@ -139,9 +141,9 @@ def test_a_run_that_was_stored_in_whole_frames_goes_on() -> None:
         consortium.start("ab")
         consortium.wait(14.0)
         consortium.kill("ab")
-    assert consortium.nodes["a"].store.chain("b")[-1].part is Part.WHOLE and consortium.checkpoints
+    assert consortium.nodes["a"].store.chain("b")[-1].part is FramePart.WHOLE and consortium.checkpoints
     assert consortium.run("ab").agreed("ab").loss < 1.1
-    assert consortium.nodes["a"].store.chain("b")[-1].part is Part.RECORD
+    assert consortium.nodes["a"].store.chain("b")[-1].part is FramePart.RECORD
     assert consortium.num_updates("a") < 90, "it has not begun again"
 
 
@@ -149,7 +151,7 @@ def test_a_run_that_was_stored_in_whole_frames_goes_on() -> None:
 def test_no_keyframe_travels_to_a_member_that_has_the_chain(
     max_weights: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("p2pcodistill.core.series.whole.MAX_PASSED_ON_DELTAS", 3)
+    monkeypatch.setattr("p2pcodistill.core.series.unfragmented.MAX_PASSED_ON_DELTAS", 3)
     monkeypatch.setattr(series, "MAX_SERIES_CHAIN_FRAMES", 24)
     with in_fragments(max_weights):
         run = hospitals.prepare("star", names=("a", "b", "c"))
@@ -223,7 +225,7 @@ def test_importance_is_read_in_every_third_interval_even_if_turns_share_an_excha
         in_fragments(100),
         mock.patch.object(language_sites, "INTERVAL_STEPS", 1),
         mock.patch.object(
-            Weights, "read_exponents", autospec=True, side_effect=Weights.read_exponents
+            FlatWeights, "read_exponents", autospec=True, side_effect=FlatWeights.read_exponents
         ) as read,
     ):
         berlin, _ = language_sites.trained_together(

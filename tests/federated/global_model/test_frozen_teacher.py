@@ -17,7 +17,7 @@ from torch.nn import functional
 
 from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.core.distributed import meeting
+from p2pcodistill.core.distributed import barriers
 from p2pcodistill.core.models import device_memory
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
@@ -128,11 +128,11 @@ def rank_main(rank: int, folder: Path) -> None:
 
     dist.init_process_group("gloo", init_method=f"file://{folder}/store", rank=rank, world_size=2)
     failing = {0, 1}
-    meeting.PATIENCE_S = GENEROUS_S
+    barriers.PATIENCE_S = GENEROUS_S
     site = Site(MemoryBoard(), "berlin", forward=forward).train(TRIAL_UPDATE + 1)
     assert ["no memory" in each for each in site.warnings] == [True] * (rank == 0)  # it speaks for the site
     failing = {1}
-    meeting.PATIENCE_S = 0.1
+    barriers.PATIENCE_S = 0.1
     with pytest.raises(torch.OutOfMemoryError if rank else RuntimeError, match="distillation_weight"):
         Site(MemoryBoard(), "berlin", forward=forward).train(TRIAL_UPDATE)
     os._exit(0)  # which ends the other rank's gather

@@ -17,7 +17,7 @@ from p2pcodistill.core.telemetry.training_events import TeacherSwapped
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.dense import round_stochastically
 from p2pcodistill.federated.global_model.events import ContributionLeftOut
-from p2pcodistill.federated.global_model.vectors import Amounts, StoredVector, pieces
+from p2pcodistill.federated.global_model.vectors import StoredVector, WeightDeltas, pieces
 
 DELAY_STEPS = 3
 
@@ -155,19 +155,19 @@ def test_a_site_that_loads_a_checkpoint_while_an_exchange_is_put_off_still_hears
 
 def test_pieces_are_the_same_however_a_vector_is_divided() -> None:
     values_N = torch.arange(2040).half()
-    amounts = Amounts(*values_N.clone().split_with_sizes([0, 3, 997, 0, 0, 1020, 20, 0]))
+    amounts = WeightDeltas(*values_N.clone().split_with_sizes([0, 3, 997, 0, 0, 1020, 20, 0]))
     assert torch.equal(torch.cat([amounts[piece] for piece in pieces(len(amounts))]), values_N)
     assert torch.equal(amounts.flat_N, values_N)
 
 
 def test_memory_is_used_again_once_nothing_refers_to_it() -> None:
-    first = vectors.empty_halves(777)
+    first = vectors.empty_float16(777)
     address, view = first.data_ptr(), first[5:]
     del first
-    second = vectors.empty_halves(777)
+    second = vectors.empty_float16(777)
     assert second.data_ptr() != address
     del view
-    assert vectors.empty_halves(777).data_ptr() == address
+    assert vectors.empty_float16(777).data_ptr() == address
 
 
 def test_steps_that_are_too_small_for_float16_add_up() -> None:

@@ -25,7 +25,7 @@ from p2pcodistill.errors import (
     RefusedError,
     SchemaMismatchError,
 )
-from p2pcodistill.federated.global_model.arrivals import Arrivals
+from p2pcodistill.federated.global_model.arrivals import ContributionReceiver
 from p2pcodistill.federated.global_model.contribution import Contribution
 from p2pcodistill.federated.global_model.events import (
     ContributionLeftOut,
@@ -33,8 +33,8 @@ from p2pcodistill.federated.global_model.events import (
     MembersAwaited,
     MembersGivenUp,
 )
+from p2pcodistill.federated.global_model.guards.admission import REPAIR_WAIT_S
 from p2pcodistill.federated.global_model.guards.harm import without_absent_classes
-from p2pcodistill.federated.global_model.guards.vetting import REPAIR_WAIT_S
 from p2pcodistill.federated.global_model.training.frozen_teacher import TRIAL_UPDATE
 
 ALL = range(NUM_CLASSES)
@@ -297,14 +297,14 @@ def test_a_member_with_another_start_is_refused_with_the_cause() -> None:
 def test_a_member_is_awaited_briefly_if_its_model_does_not_fit_and_fully_if_its_frames_are_corrupted(
     refusal: type[RefusedError], waits_s: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    read = Arrivals._read
+    read = ContributionReceiver._read
 
-    def refuse_b(arrivals: Arrivals, name: str, reference: Reference) -> Contribution:
+    def refuse_b(arrivals: ContributionReceiver, name: str, reference: Reference) -> Contribution:
         if name == "b":
             raise refusal("it is refused")
         return read(arrivals, name, reference)
 
-    monkeypatch.setattr(Arrivals, "_read", refuse_b)
+    monkeypatch.setattr(ContributionReceiver, "_read", refuse_b)
     run = prepare(names=("a", "b"), wait_s=3 * REPAIR_WAIT_S)
     run.copies.run(until_s=waits_s - 1)
     assert run.students["a"].num_updates == 0

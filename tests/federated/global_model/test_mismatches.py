@@ -9,7 +9,7 @@ import torch
 
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.errors import MalformedError
-from p2pcodistill.federated.global_model.work import FirstUpdates, Work
+from p2pcodistill.federated.global_model.training_stats import FirstUpdates, TrainingStats
 from p2pcodistill.simulation.board import MemoryBoard
 from tests.federated.global_model.language_sites import (
     FREQUENCIES_V,
@@ -121,7 +121,7 @@ def test_batches_are_only_compared_if_both_sites_tell_their_size(telling: str, s
 
 def test_first_updates_that_cannot_be_read_are_refused() -> None:
     with pytest.raises(MalformedError):
-        Work.decode(Work(first=FirstUpdates(4, "7f")).encode())
+        TrainingStats.decode(TrainingStats(first=FirstUpdates(4, "7f")).encode())
 
 
 def test_first_updates_read_as_they_were_first_stored() -> None:
@@ -130,4 +130,4 @@ def test_first_updates_read_as_they_were_first_stored() -> None:
         + b"7f" * 31
         + b'","token_levels":"GxsA","batch_tokens":256}}'
     )
-    assert Work.decode(stored) == Work(first=FirstUpdates(4, "7f" * 31, 256))
+    assert TrainingStats.decode(stored) == TrainingStats(first=FirstUpdates(4, "7f" * 31, 256))

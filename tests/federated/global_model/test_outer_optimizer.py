@@ -14,20 +14,20 @@ from p2pcodistill.core.codistill.saved_state import unpack
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
+from p2pcodistill.federated.global_model.contribution import Contribution, ContributionMetadata, FlatLayout
 from p2pcodistill.federated.global_model.events import GlobalModelFinished, MembersGivenUp
 from p2pcodistill.federated.global_model.matrices import inner_product, orthogonalised
 from p2pcodistill.federated.global_model.outer import OuterOptimizer
-from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.owners import VectorShards
 from p2pcodistill.federated.global_model.stepping import Stepper
-from p2pcodistill.federated.global_model.vectors import Amounts
-from p2pcodistill.federated.global_model.work import Work, interval_sizes
+from p2pcodistill.federated.global_model.training_stats import TrainingStats, interval_sizes
+from p2pcodistill.federated.global_model.vectors import WeightDeltas
 
-LAYOUT = Layout(ModelPart(make_model()).read())
+LAYOUT = FlatLayout(ModelPart(make_model()).read())
 
 
-def optimizer_of(config: GlobalModelConfig, layout: Layout) -> OuterOptimizer:
-    return OuterOptimizer(config, layout, Owners(layout.fragment_sizes))
+def optimizer_of(config: GlobalModelConfig, layout: FlatLayout) -> OuterOptimizer:
+    return OuterOptimizer(config, layout, VectorShards(layout.fragment_sizes))
 
 
 def step_of(outer: OuterOptimizer, progress_N: Tensor, share: float) -> Tensor:
@@ -82,7 +82,7 @@ def test_experts_step_alone_convolutions_whole_and_gains_as_vectors(
     name: str, shape: tuple[int, ...], like: tuple[int, ...]
 ) -> None:
     def step(name: str, pseudo_gradient: Tensor) -> Tensor:
-        layout = Layout(ModelPart(torch.nn.ParameterDict({name: pseudo_gradient})).read())
+        layout = FlatLayout(ModelPart(torch.nn.ParameterDict({name: pseudo_gradient})).read())
         outer = optimizer_of(GlobalModelConfig(outer_optimizer="orthogonal"), layout)
         return step_of(outer, pseudo_gradient.flatten(), share=1.0)
 
@@ -96,7 +96,7 @@ def test_experts_step_alone_convolutions_whole_and_gains_as_vectors(
 def test_a_matrix_that_moves_in_one_direction_gets_as_far_as_by_averaging() -> None:
     matrix = 1 + 0.1 * torch.randn(256, 64, generator=torch.Generator().manual_seed(0))
     assert orthogonalised(matrix)[0].mean() < 0.05
-    layout = Layout(ModelPart(torch.nn.ParameterDict({"weight": matrix})).read())
+    layout = FlatLayout(ModelPart(torch.nn.ParameterDict({"weight": matrix})).read())
     outer = optimizer_of(GlobalModelConfig(outer_optimizer="orthogonal"), layout)
     means = [float(step_of(outer, matrix.flatten(), share=0.5).mean()) for _ in range(10)]
     assert means[0] > 0.4 and means[-1] == pytest.approx(0.5, rel=0.1)
@@ -142,11 +142,13 @@ def test_the_momentum_survives_a_kill_also_if_frames_are_later_than_the_checkpoi
     progress_N = 0.01 * torch.randn(LAYOUT.num_weights, generator=torch.Generator().manual_seed(0))
     alive, own = (
         optimizer_of(config, LAYOUT),
-        Contribution(Metadata(), Amounts(torch.zeros(LAYOUT.num_weights).half()), Tensor(), {}),
+        Contribution(
+            ContributionMetadata(), WeightDeltas(torch.zeros(LAYOUT.num_weights).half()), Tensor(), {}
+        ),
     )
     for index in range(2 + num_lost):
-        amounts = Amounts((own.amounts.flat_N + step_of(alive, progress_N, 0.5)).half())
-        own = replace(own, amounts=amounts, metadata=Metadata(num_exchanges=index + 1))
+        amounts = WeightDeltas((own.amounts.flat_N + step_of(alive, progress_N, 0.5)).half())
+        own = replace(own, amounts=amounts, metadata=ContributionMetadata(num_exchanges=index + 1))
         if index == 1:
             saved, state = own, (alive.velocity().clone(), alive.share)
     resumed = optimizer_of(config, LAYOUT)
@@ -214,9 +216,9 @@ def test_a_run_that_an_earlier_release_has_begun_keeps_its_rate(monkeypatch: pyt
 
 
 def test_sizes_go_by_steps_unless_all_count_their_tokens() -> None:
-    counted, uncounted = Work(last_steps=10, last_tokens=800), Work(last_steps=30)
+    counted, uncounted = TrainingStats(last_steps=10, last_tokens=800), TrainingStats(last_steps=30)
 
-    assert interval_sizes([counted, replace(counted, last_tokens=200), Work()]) == [800, 200, 500]
+    assert interval_sizes([counted, replace(counted, last_tokens=200), TrainingStats()]) == [800, 200, 500]
     assert interval_sizes([counted, uncounted]) == [10, 30]
 
 
@@ -269,11 +271,11 @@ STORED_WORK = (
 
 
 def test_the_work_in_metadata_reads_as_it_was_first_stored() -> None:
-    work = Work("orthogonal", 9600, 320, 160, 10)
+    work = TrainingStats("orthogonal", 9600, 320, 160, 10)
 
-    assert Work.decode(STORED_WORK) == work
-    assert Work.decode(STORED_WORK[:-1] + b',"of_a_later_version":1}') == work
-    assert Metadata.decode(Metadata(work=work).encode()).work == work
+    assert TrainingStats.decode(STORED_WORK) == work
+    assert TrainingStats.decode(STORED_WORK[:-1] + b',"of_a_later_version":1}') == work
+    assert ContributionMetadata.decode(ContributionMetadata(work=work).encode()).work == work
 
 
 @pytest.mark.parametrize(
@@ -281,4 +283,4 @@ def test_the_work_in_metadata_reads_as_it_was_first_stored() -> None:
 )
 def test_work_that_cannot_be_is_refused(data: bytes) -> None:
     with pytest.raises(MalformedError):
-        Work.decode(data)
+        TrainingStats.decode(data)

@@ -13,9 +13,9 @@ from helpers.ranks import run_ranks
 
 from p2pcodistill.core.distributed import calls
 from p2pcodistill.errors import ChecksumError
-from p2pcodistill.federated.global_model.contribution_sum import Term
-from p2pcodistill.federated.global_model.vectors import Amounts
-from p2pcodistill.federated.global_model.windows import Window
+from p2pcodistill.federated.global_model.contribution_sum import ContributionTerm
+from p2pcodistill.federated.global_model.vectors import WeightDeltas
+from p2pcodistill.federated.global_model.windows import VectorWindow
 
 
 @pytest.fixture(scope="module")
@@ -69,14 +69,14 @@ def test_a_sharded_rank_only_gets_its_shard_of_a_correction(ends: dict) -> None:
 
 
 def test_a_call_arrives_with_the_ranks_own_counterpart_in_place_of_a_vector() -> None:
-    own, counterpart = Amounts(torch.ones(2).half()), Amounts(torch.full((3,), 2.0).half())
-    term = calls.decode(calls.encode(Term(own, 0.5), {id(own): 7}), {7: counterpart})
-    assert term.of(Window(slice(0, 3))).tolist() == [1.0] * 3
+    own, counterpart = WeightDeltas(torch.ones(2).half()), WeightDeltas(torch.full((3,), 2.0).half())
+    term = calls.decode(calls.encode(ContributionTerm(own, 0.5), {id(own): 7}), {7: counterpart})
+    assert term.of(VectorWindow(slice(0, 3))).tolist() == [1.0] * 3
     plain = {"sum": 1 << 80, "turns": frozenset({1}), "place": slice(2, 5), 3: (b"frame", None, [0.5])}
     assert calls.decode(calls.encode(plain, {}), {}) == plain
     assert type(calls.decode(calls.encode(ChecksumError("why"), {}), {})) is ChecksumError
     with pytest.raises(TypeError, match="Tensor"):
-        calls.encode(Term(own, 0.5), {})
+        calls.encode(ContributionTerm(own, 0.5), {})
 
 
 @pytest.mark.parametrize(
@@ -90,4 +90,4 @@ def test_a_call_arrives_with_the_ranks_own_counterpart_in_place_of_a_vector() ->
 )
 def test_a_message_can_name_nothing_that_is_not_marked(message: list[Any]) -> None:
     with pytest.raises((TypeError, KeyError)):
-        calls.decode([msgpack.packb(message)], {1: Amounts()})
+        calls.decode([msgpack.packb(message)], {1: WeightDeltas()})

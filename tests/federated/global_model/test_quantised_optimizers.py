@@ -12,7 +12,7 @@ from p2pcodistill.assembly.joining import make_codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.training.optimizer_state import forget_moments
+from p2pcodistill.federated.global_model.training.optimizer_state import reset_moments
 from p2pcodistill.simulation.board import MemoryBoard
 
 
@@ -88,5 +88,5 @@ def test_the_global_model_is_that_of_plain_adam(library: str) -> None:
     assert (moved - expected).norm() < 0.2 * expected.norm()
     (state,) = optimizer.state.values()
     assert type(state["exp_avg_sq"]) is not Tensor and state["exp_avg_sq"].dequantize().any()
-    forget_moments(Optimizers(optimizer))
+    reset_moments(Optimizers(optimizer))
     assert not state["exp_avg"].dequantize().any() and not state["exp_avg_sq"].dequantize().any()

@@ -9,17 +9,17 @@ import pytest
 import torch
 from federated.global_model.hospitals import NUM_STEPS, Run, Site, Student, train
 
-from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
+from p2pcodistill.federated.global_model.contribution import Contribution, ContributionMetadata
 from p2pcodistill.federated.global_model.events import MembersGivenUp
-from p2pcodistill.federated.global_model.member import Member
+from p2pcodistill.federated.global_model.member import LocalMember
 from p2pcodistill.federated.global_model.resuming import resume
-from p2pcodistill.federated.global_model.vectors import Amounts
-from p2pcodistill.federated.global_model.work import Work
+from p2pcodistill.federated.global_model.training_stats import TrainingStats
+from p2pcodistill.federated.global_model.vectors import WeightDeltas
 
 PLANNED_STEPS = 6000
 
 
-def member_of(run: Run, name: str) -> Member:
+def member_of(run: Run, name: str) -> LocalMember:
     return run.students[name].codistiller.exchanging.syncer.coordinator.member
 
 
@@ -107,8 +107,10 @@ def test_members_that_stop_within_an_interval_end_with_the_model_of_a_right_plan
 def test_only_a_longer_plan_than_the_first_reopens_a_finished_run(
     planned: int, expected: tuple[int, bool]
 ) -> None:
-    empty = Contribution(Metadata(num_steps=planned), Amounts(torch.zeros(4).half()), torch.zeros(0), {})
-    work = Work.decode(b'{"first_steps":900}')  # as 0.8.0 stores it
-    ended = Metadata(step=40, num_exchanges=4, num_steps=40, is_final=True, work=work)
+    empty = Contribution(
+        ContributionMetadata(num_steps=planned), WeightDeltas(torch.zeros(4).half()), torch.zeros(0), {}
+    )
+    work = TrainingStats.decode(b'{"first_steps":900}')  # as 0.8.0 stores it
+    ended = ContributionMetadata(step=40, num_exchanges=4, num_steps=40, is_final=True, work=work)
     own, _ = resume("a", empty, None, replace(empty, metadata=ended), num_spent=0)
     assert (own.metadata.num_steps, own.metadata.is_final) == expected

@@ -11,12 +11,12 @@ from torch import Tensor
 from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.federated.global_model import rebalancing
-from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
+from p2pcodistill.federated.global_model.aggregation_weights import AggregationWeights
+from p2pcodistill.federated.global_model.contribution import Contribution, ContributionMetadata, FlatLayout
 from p2pcodistill.federated.global_model.dense import with_step
-from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.shares import Shares
-from p2pcodistill.federated.global_model.vectors import Amounts, rms
-from p2pcodistill.federated.global_model.work import Work
+from p2pcodistill.federated.global_model.owners import VectorShards
+from p2pcodistill.federated.global_model.training_stats import TrainingStats
+from p2pcodistill.federated.global_model.vectors import WeightDeltas, rms
 
 SIZE = 256
 STEP = 0.01
@@ -25,12 +25,15 @@ STEP = 0.01
 def tug(num_rounds: int, takes_part: Callable[[int], bool]) -> tuple[float, float]:
     """Two members pull against each other with all of their steps, and b only moves towards a in the rounds in which it
     `takes_part`. Returns the size of a's contribution and that of the sum, in steps."""
-    owners, layout = Owners([SIZE]), Layout(Snapshot(0, {"weight": torch.zeros(SIZE)}, {}))
+    owners, layout = VectorShards([SIZE]), FlatLayout(Snapshot(0, {"weight": torch.zeros(SIZE)}, {}))
     pull_N = STEP * torch.randn(SIZE, generator=torch.Generator().manual_seed(0)).sign()
     held = dict.fromkeys(
         "ab",
         Contribution(
-            Metadata(work=Work(outer_optimizer="nesterov")), Amounts(torch.zeros(SIZE).half()), Tensor(), {}
+            ContributionMetadata(work=TrainingStats(outer_optimizer="nesterov")),
+            WeightDeltas(torch.zeros(SIZE).half()),
+            Tensor(),
+            {},
         ),
     )
     for index in range(num_rounds):
@@ -40,7 +43,7 @@ def tug(num_rounds: int, takes_part: Callable[[int], bool]) -> tuple[float, floa
             others = {other: before[other]} if name == "a" or takes_part(index) else {}
             moves, ledger = rebalancing.plan(name, own, others, {0: 3 * STEP}, owners)
             metadata = replace(own.metadata, num_exchanges=index + 1).with_history(rebalanced=ledger)
-            whole = Shares(own, [], [], None, owners)
+            whole = AggregationWeights(own, [], [], None, owners)
             amounts = with_step(
                 owners,
                 layout,
@@ -73,10 +76,10 @@ def test_a_member_that_does_not_take_part_costs_one_step_once(takes_part: Callab
 
 @pytest.mark.parametrize(("num_steps", "warns"), [(rebalancing.HORIZON_INTERVALS, False), (2000, True)])
 def test_a_site_says_how_to_fold_a_contribution_that_has_grown_coarse(num_steps: int, warns: bool) -> None:
-    metadata = Metadata(num_exchanges=20 * rebalancing.HORIZON_INTERVALS, largest_progress=STEP)
-    own = Contribution(metadata, Amounts(torch.full([SIZE], num_steps * STEP).half()), Tensor(), {})
+    metadata = ContributionMetadata(num_exchanges=20 * rebalancing.HORIZON_INTERVALS, largest_progress=STEP)
+    own = Contribution(metadata, WeightDeltas(torch.full([SIZE], num_steps * STEP).half()), Tensor(), {})
 
-    assert ("--from" in (rebalancing.age_warning(own, Owners([SIZE])) or "")) == warns
+    assert ("--from" in (rebalancing.age_warning(own, VectorShards([SIZE])) or "")) == warns
 
 
 def test_unequal_sites_train_as_well_through_a_kill(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,7 +10,7 @@ from federated.global_model.consortia import Consortium, back_up
 from helpers.seeds import seeds
 
 from benchmarks.sites.as_if_large import in_fragments
-from p2pcodistill.core.checkpoint.manifest import Part
+from p2pcodistill.core.checkpoint.manifest import FramePart
 from p2pcodistill.core.group.link_messages import FrameReady
 from p2pcodistill.core.node.signer import Signer
 from p2pcodistill.core.series import encoding as series
@@ -98,7 +98,7 @@ def test_a_launch_goes_on_from_fragments_that_lack_their_record_unless_they_begi
         kill_before(
             consortium,
             "b",
-            lambda ready: Part.RECORD in ready.codec and ("copies" in ready.codec) == is_in_copy,
+            lambda ready: FramePart.RECORD in ready.codec and ("copies" in ready.codec) == is_in_copy,
         )
         store = consortium.nodes["b"].store
         assert store.chain("b")[-1].version < store.held("b") == consortium.nodes["a"].store.held("b")
@@ -111,7 +111,7 @@ def test_a_launch_goes_on_from_fragments_that_lack_their_record_unless_they_begi
 def test_however_often_a_site_is_launched_its_chain_stays_short_enough_for_a_newcomer(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("p2pcodistill.core.series.whole.MAX_PASSED_ON_DELTAS", 3)
+    monkeypatch.setattr("p2pcodistill.core.series.unfragmented.MAX_PASSED_ON_DELTAS", 3)
     monkeypatch.setattr(series, "MAX_SERIES_CHAIN_FRAMES", 6)
     consortium, lengths = Consortium({"a": 400, "b": 200}), []
     for _ in range(12):

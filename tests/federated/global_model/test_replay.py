@@ -18,7 +18,7 @@ from helpers.ranks import fork_ranks, run_ranks
 from torch import Tensor
 
 from benchmarks.sites.as_if_large import in_fragments
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.rpc import RankRpc
@@ -27,12 +27,12 @@ from p2pcodistill.core.group.link_messages import FrameReady, FrameTaken, Keyfra
 from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.group.sending import FrameSender
 from p2pcodistill.federated.global_model import vectors
-from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
-from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.replay import Replay
-from p2pcodistill.federated.global_model.series import ContributionEncoder, ContributionFollower
-from p2pcodistill.federated.global_model.vectors import Amounts
-from p2pcodistill.federated.global_model.work import Work
+from p2pcodistill.federated.global_model.contribution import Contribution, ContributionMetadata, FlatLayout
+from p2pcodistill.federated.global_model.owners import VectorShards
+from p2pcodistill.federated.global_model.replay import ContributionReplay
+from p2pcodistill.federated.global_model.series import ContributionDecoder, ContributionEncoder
+from p2pcodistill.federated.global_model.training_stats import TrainingStats
+from p2pcodistill.federated.global_model.vectors import WeightDeltas
 
 SIZE = 4096
 NUM_WEIGHTS = 2 * SIZE
@@ -44,14 +44,14 @@ class Site:
 
     def __init__(self, folder: Path, num_fragments: int, rpc: RankRpc) -> None:
         with in_fragments(NUM_WEIGHTS // num_fragments):
-            self._layout = Layout(Snapshot(0, {name: torch.zeros(SIZE) for name in "vw"}, {}))
-        self._owners = Owners(self._layout.fragment_sizes, rpc, rank=rpc.rank)
+            self._layout = FlatLayout(Snapshot(0, {name: torch.zeros(SIZE) for name in "vw"}, {}))
+        self._owners = VectorShards(self._layout.fragment_sizes, rpc, rank=rpc.rank)
         self._held = rpc.pair(self._layout.held_by(self._owners))
         self._generator = torch.Generator().manual_seed(0)
         self._folder, self._incarnation, self._number = folder, 0, 0
         self._messages: queue.SimpleQueue[object] = queue.SimpleQueue()
         self.exact_N = torch.zeros(NUM_WEIGHTS, dtype=torch.float16)
-        self.metadata = Metadata()
+        self.metadata = ContributionMetadata()
         self.chain: list[ChainFile] = []
         self.launch()
 
@@ -62,7 +62,7 @@ class Site:
         self.sender = FrameSender(self._folder, FramesConfig(), self._messages.put)
         self.exchange = RankExchange(self.sender, self.receiver, time.monotonic)
         parts = self._layout, self._held, self._owners
-        self.exchange.follow_with(functools.partial(ContributionFollower, *parts))
+        self.exchange.follow_with(functools.partial(ContributionDecoder, *parts))
         if self.chain:
             self.exchange.prepare(self.offer()).result(GENEROUS_S)
             self.exchange.continue_chain("a")
@@ -71,21 +71,23 @@ class Site:
     def close(self) -> None:
         self.exchange.close()
 
-    def offer(self) -> Offer:
-        return Offer("a", *self.chain[-1].version, str(self._folder), tuple(self.chain))
+    def offer(self) -> CheckpointOffer:
+        return CheckpointOffer("a", *self.chain[-1].version, str(self._folder), tuple(self.chain))
 
     def train(self, num_exchanges: int) -> dict[int, Tensor]:
         """Returns what a receiver decodes of each new version."""
         received, first = {}, self.metadata.num_exchanges + 1
         for number in range(first, first + num_exchanges):
             self.exact_N = self.exact_N + torch.randn(NUM_WEIGHTS, generator=self._generator).half()
-            self.metadata = replace(self.metadata, num_exchanges=number, work=Work(num_tokens=100 * number))
+            self.metadata = replace(
+                self.metadata, num_exchanges=number, work=TrainingStats(num_tokens=100 * number)
+            )
             received[number] = self.publish(is_exact=False)
         return received
 
     def publish(self, *, is_exact: bool) -> Tensor:
         layout, owners = self._layout, self._owners
-        amounts = owners.make(Amounts, owners.dealt(self.exact_N))
+        amounts = owners.make(WeightDeltas, owners.dealt(self.exact_N))
         own = Contribution(self.metadata, amounts, owners.zeros(torch.int8), {})
         self._number += 1
         self._encoder = self._encoder or ContributionEncoder(
@@ -109,8 +111,8 @@ class Site:
             if "fragment" not in frame.codec.split():
                 return
 
-    def begin_replay(self, number: int) -> Replay:
-        return Replay(self.exchange, self._layout, self.offer(), self.metadata, number)
+    def begin_replay(self, number: int) -> ContributionReplay:
+        return ContributionReplay(self.exchange, self._layout, self.offer(), self.metadata, number)
 
     def await_decoding(self) -> None:
         self.exchange.read(replace(self.offer(), teacher="b"), (), print).result(GENEROUS_S)
@@ -187,7 +189,7 @@ def test_the_versions_of_a_launch_that_has_ended_are_found_in_the_next(site: Sit
 @pytest.mark.parametrize("change", [{"stage": 2}, {"rollback": 1}, {"without": ("c",)}], ids=min)
 def test_versions_from_before_a_new_beginning_are_passed_over(site: Site, change: dict[str, Any]) -> None:
     earlier, keyframe = site.train(3), site.chain[0]
-    site.metadata = Metadata().with_history(**change)
+    site.metadata = ContributionMetadata().with_history(**change)
     later = site.train(2)
 
     assert site.chain[0] == keyframe

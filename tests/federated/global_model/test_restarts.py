@@ -17,7 +17,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import ChecksumError, ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import METADATA, Metadata
+from p2pcodistill.federated.global_model.contribution import METADATA, ContributionMetadata
 from p2pcodistill.federated.global_model.events import ContributionLeftOut, MembersAwaited
 from p2pcodistill.federated.global_model.status import event_in_words
 from p2pcodistill.simulation.board import MemoryBoard
@@ -79,7 +79,7 @@ class Members:
         return [event.why for event in self.events if isinstance(event, WorkerWarned)]
 
     def published_step(self, name: str) -> int:
-        return Metadata.decode(self.board.newest[name].tensors[METADATA]).step
+        return ContributionMetadata.decode(self.board.newest[name].tensors[METADATA]).step
 
 
 def test_a_loop_that_never_calls_wait_contributes_every_step_and_trains_nothing_when_run_again() -> None:

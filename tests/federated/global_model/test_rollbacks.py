@@ -24,14 +24,14 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, WorkerWarned
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.global_model.checkpoints import keeper, tensors
-from p2pcodistill.federated.global_model.checkpoints.retention import setback
+from p2pcodistill.federated.global_model.checkpoints import tensors, writer
+from p2pcodistill.federated.global_model.checkpoints.retention import find_loss_regression
 from p2pcodistill.federated.global_model.checkpoints.store import (
     Checkpoint,
+    CheckpointManifest,
+    CheckpointPosition,
     CheckpointStore,
-    Manifest,
-    Notes,
-    Position,
+    LocalNotes,
 )
 from p2pcodistill.federated.global_model.checkpoints.tensors import read_tensors
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
@@ -54,7 +54,7 @@ BUDGET = 3 * NUM_STEPS * labs.BATCH_ROWS
 
 @pytest.fixture(autouse=True)
 def virtual_time_waits_for_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(keeper, "PATIENCE_S", GENEROUS_S)
+    monkeypatch.setattr(writer, "PATIENCE_S", GENEROUS_S)
 
 
 class Labs(labs.Run):
@@ -254,14 +254,14 @@ def alarms(losses: list[float]) -> list[int]:
     measured = [
         Checkpoint(
             str(step),
-            Manifest(position=Position(num_steps=step), members={}),
-            Notes(val_loss=loss),
+            CheckpointManifest(position=CheckpointPosition(num_steps=step), members={}),
+            LocalNotes(val_loss=loss),
             step,
             False,
         )
         for step, loss in enumerate(losses)
     ]
-    return [step for step in range(len(losses)) if setback(measured[: step + 1])]
+    return [step for step in range(len(losses)) if find_loss_regression(measured[: step + 1])]
 
 
 def test_noisy_validations_are_no_setback() -> None:
@@ -278,15 +278,21 @@ def test_the_advice_to_go_back_ends_if_the_global_model_itself_is_sound(
     final_loss: float, is_advised: bool
 ) -> None:
     notes = [
-        *(Notes(val_loss=loss) for loss in (2.2, 2.1, 2.0, 3.0, 3.0)),
-        Notes(val_loss=final_loss, is_exact=True),
+        *(LocalNotes(val_loss=loss) for loss in (2.2, 2.1, 2.0, 3.0, 3.0)),
+        LocalNotes(val_loss=final_loss, is_exact=True),
     ]
     measured = [
-        Checkpoint(str(step), Manifest(position=Position(num_steps=step), members={}), each, step, False)
+        Checkpoint(
+            str(step),
+            CheckpointManifest(position=CheckpointPosition(num_steps=step), members={}),
+            each,
+            step,
+            False,
+        )
         for step, each in enumerate(notes)
     ]
-    assert setback(measured[:-1]) is not None
-    assert (setback(measured, final="5") is not None) == is_advised
+    assert find_loss_regression(measured[:-1]) is not None
+    assert (find_loss_regression(measured, final="5") is not None) == is_advised
 
 
 def test_a_site_says_when_its_advice_to_go_back_no_longer_holds(tmp_path: Path) -> None:
@@ -307,7 +313,7 @@ def test_training_goes_on_while_the_disk_takes_a_checkpoint(
     run.start("a", 5.0)
     lab = run.launches["a"][-1]
     may_write = threading.Event()
-    monkeypatch.setattr(keeper, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(writer, "PATIENCE_S", 0.0)
     monkeypatch.setattr(tensors, "sync", lambda _: may_write.wait(GENEROUS_S))
     with lab.codistiller.global_weights():
         lab.codistiller.log(val_loss=2.0)
@@ -324,7 +330,7 @@ def test_a_validation_counts_while_the_checkpoint_of_an_exchange_is_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     may_write = threading.Event()
-    monkeypatch.setattr(keeper, "PATIENCE_S", 0.0)
+    monkeypatch.setattr(writer, "PATIENCE_S", 0.0)
     monkeypatch.setattr(tensors, "sync", lambda _: may_write.wait(GENEROUS_S))
     run = Labs(tmp_path)
     run.start("a", 5.0)

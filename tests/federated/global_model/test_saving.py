@@ -24,12 +24,12 @@ from benchmarks.sites.as_if_large import in_fragments
 from p2pcodistill.assembly.joining import join, make_codistiller
 from p2pcodistill.core.codistill.saved_state import unpack
 from p2pcodistill.core.config.codistillation import CodistillationConfig
-from p2pcodistill.core.distributed import meeting
+from p2pcodistill.core.distributed import barriers
 from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.owners import VectorShards
 from p2pcodistill.federated.global_model.training.storages import ReusedStorages
 from p2pcodistill.simulation.board import MemoryBoard
 from p2pcodistill.training.trainer.checkpoints import TrainingCheckpoints
@@ -105,7 +105,7 @@ def load_late_and_evaluate_alone(rank: int, folder: Path) -> None:
             dist.barrier()
         return
     with (
-        mock.patch.multiple(meeting, PATIENCE_S=0.0, MAX_WAIT_S=1.0),
+        mock.patch.multiple(barriers, PATIENCE_S=0.0, MAX_WAIT_S=1.0),
         pytest.raises(GroupError, match="on every rank"),
         site.codistiller.global_weights(),
     ):
@@ -169,33 +169,34 @@ def test_each_sharded_state_has_the_storages_of_the_one_before() -> None:
 
 
 def test_reused_storages_on_the_disk_hold_the_newest_values(tmp_path: Path) -> None:
-    storages = ReusedStorages(Owners([2, 1], folder=tmp_path))
+    storages = ReusedStorages(VectorShards([2, 1], folder=tmp_path))
     with mock.patch.object(vectors, "LARGE", 0):
-        (first,) = storages.pieces_of([vectors.Joined(torch.ones(3))])
+        (first,) = storages.pieces_of([vectors.ConcatenatedVector(torch.ones(3))])
         storages.release()
         assert torch.cat(first).tolist() == [1, 1, 1]
         storage = first[1].untyped_storage()
         del first
-        (second,) = storages.pieces_of([vectors.Joined(torch.arange(3.0))])
+        (second,) = storages.pieces_of([vectors.ConcatenatedVector(torch.arange(3.0))])
     assert [each.tolist() for each in second] == [[0, 1], [2]]
     assert storage is second[1].untyped_storage()
 
 
 @pytest.mark.parametrize("large", [0, 100])
 def test_a_sharded_state_that_is_still_held_keeps_its_values(tmp_path: Path, large: int) -> None:
-    storages = ReusedStorages(Owners([2, 1], folder=tmp_path))
+    storages = ReusedStorages(VectorShards([2, 1], folder=tmp_path))
     with mock.patch.object(vectors, "LARGE", large):
         held = [
-            storages.pieces_of([vectors.Joined(torch.full((3,), each))])[0][1].numpy() for each in (1.0, 2.0)
+            storages.pieces_of([vectors.ConcatenatedVector(torch.full((3,), each))])[0][1].numpy()
+            for each in (1.0, 2.0)
         ]
     assert [each.tolist() for each in held] == [[1], [2]]
 
 
 def test_a_state_that_went_to_another_process_leaves_no_stale_values() -> None:
-    storages = ReusedStorages(Owners([2]))
+    storages = ReusedStorages(VectorShards([2]))
     velocity_N = torch.zeros(2)
     for value in (1.0, 2.0):
-        saved = [velocity_N.fill_(value), vectors.Joined(velocity_N.clone())]
+        saved = [velocity_N.fill_(value), vectors.ConcatenatedVector(velocity_N.clone())]
         sent = [piece.share_memory_().tolist() for (piece,) in storages.pieces_of(saved)]  # as a queue does
         assert sent == [[value, value]] * 2
 

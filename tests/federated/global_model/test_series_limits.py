@@ -11,17 +11,17 @@ from p2pcodistill.core.checkpoint.snapshot import METADATA, Snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.series.records import CHECKSUMS
 from p2pcodistill.errors import OversizedError, SchemaMismatchError
-from p2pcodistill.federated.global_model.contribution import Layout, Metadata
-from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.series import ContributionFollower
+from p2pcodistill.federated.global_model.contribution import ContributionMetadata, FlatLayout
+from p2pcodistill.federated.global_model.owners import VectorShards
+from p2pcodistill.federated.global_model.series import ContributionDecoder
 
 
 @pytest.mark.parametrize(("name", "refusal"), [("other", SchemaMismatchError), (CHECKSUMS, OversizedError)])
 def test_a_frame_of_many_zeros_is_refused_by_its_header(name: str, refusal: type[Exception]) -> None:
-    layout = Layout(Snapshot(0, {f"w{i}": torch.empty(10**7, device="meta") for i in range(9)}, {}))
-    owners, frame = Owners(layout.fragment_sizes), io.BytesIO()
-    follower = ContributionFollower(layout, layout.held_by(owners), owners, max_bytes=16 * layout.num_weights)
-    tensors = {METADATA: Metadata().encode(), name: torch.zeros(20 << 20, dtype=torch.uint8)}
+    layout = FlatLayout(Snapshot(0, {f"w{i}": torch.empty(10**7, device="meta") for i in range(9)}, {}))
+    owners, frame = VectorShards(layout.fragment_sizes), io.BytesIO()
+    follower = ContributionDecoder(layout, layout.held_by(owners), owners, max_bytes=16 * layout.num_weights)
+    tensors = {METADATA: ContributionMetadata().encode(), name: torch.zeros(20 << 20, dtype=torch.uint8)}
     FrameEncoder(FramesConfig()).encode(Snapshot(5, tensors, {}, frozenset(tensors)), frame)
 
     with pytest.raises(refusal):

@@ -14,7 +14,7 @@ from p2pcodistill.core.series import encoding
 from p2pcodistill.core.telemetry.node_events import FramePublished, SumFetched
 from p2pcodistill.federated.global_model.events import BudgetSpent, GlobalModelFinished, TroublesChanged
 from p2pcodistill.federated.global_model.rounds import Rounds
-from p2pcodistill.federated.global_model.work import Work
+from p2pcodistill.federated.global_model.training_stats import TrainingStats
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.link_shape import LinkShape
 
@@ -72,7 +72,9 @@ def rounds_with(
 def test_the_interval_only_grows_for_a_slow_member_that_will_not_sit_out() -> None:
     assert rounds_with([9] * 6, ("c",), ()).interval_steps == 10
     assert rounds_with([9] * 6, (), ()).interval_steps == 27, "nobody else finds it slow"
-    assert rounds_with([9] * 6, ("c",), Work.decode(b"{}").slow).interval_steps == 27, "it has no budget"
+    assert rounds_with([9] * 6, ("c",), TrainingStats.decode(b"{}").slow).interval_steps == 27, (
+        "it has no budget"
+    )
 
 
 def test_one_late_frame_does_not_make_a_member_slow_and_one_timely_frame_clears_it() -> None:

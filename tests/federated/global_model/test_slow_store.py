@@ -3,18 +3,18 @@
 import pytest
 from federated.global_model.consortia import Consortium
 
-from p2pcodistill.federated.global_model.membership.publishing import Publisher
+from p2pcodistill.federated.global_model.membership.publishing import ContributionPublisher
 
 
-def slow_at_c(monkeypatch: pytest.MonkeyPatch, method: str) -> list[Publisher]:
-    asked, usual = [], getattr(Publisher, method)
+def slow_at_c(monkeypatch: pytest.MonkeyPatch, method: str) -> list[ContributionPublisher]:
+    asked, usual = [], getattr(ContributionPublisher, method)
 
-    def take(publisher: Publisher) -> bool:
+    def take(publisher: ContributionPublisher) -> bool:
         is_slow = publisher._member.roster.site == "c"
         asked.extend([publisher] * is_slow)
         return not is_slow and usual(publisher)
 
-    monkeypatch.setattr(Publisher, method, take)
+    monkeypatch.setattr(ContributionPublisher, method, take)
     return asked
 
 

@@ -23,21 +23,21 @@ from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.node.prometheus import metrics_of, render
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.errors import MalformedError
-from p2pcodistill.federated.global_model.contribution import Metadata
-from p2pcodistill.federated.global_model.contribution_sum import Sum
+from p2pcodistill.federated.global_model.contribution import ContributionMetadata
+from p2pcodistill.federated.global_model.contribution_sum import ModelSum
 from p2pcodistill.federated.global_model.events import (
     ContributionLeftOut,
     GlobalModelFinished,
     TroublesChanged,
 )
 from p2pcodistill.federated.global_model.guards import spikes
-from p2pcodistill.federated.global_model.guards.intervals import Judgement
-from p2pcodistill.federated.global_model.guards.spikes import MAX_DROPPED, Verdict, _floor
-from p2pcodistill.federated.global_model.guards.waste import Waste
-from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.guards.dropped_tokens import DroppedTokens
+from p2pcodistill.federated.global_model.guards.intervals import IntervalDecision
+from p2pcodistill.federated.global_model.guards.spikes import MAX_DROPPED, ClipDecision, _floor
+from p2pcodistill.federated.global_model.owners import VectorShards
 from p2pcodistill.federated.global_model.status import shortfalls_of
 from p2pcodistill.federated.global_model.training.optimizer_state import clear_states
-from p2pcodistill.federated.global_model.work import Interval, Work
+from p2pcodistill.federated.global_model.training_stats import IntervalStats, TrainingStats
 from p2pcodistill.simulation.board import MemoryBoard
 
 
@@ -332,25 +332,25 @@ def test_a_broken_buffer_is_named_and_restored(
 
 def test_stored_metadata_opens() -> None:
     stored = bytearray(Path(__file__).with_name("stored-metadata.bin").read_bytes())
-    metadata = Metadata.decode(torch.frombuffer(stored, dtype=torch.uint8))
+    metadata = ContributionMetadata.decode(torch.frombuffer(stored, dtype=torch.uint8))
 
     assert metadata.history.rebalanced == {"b": (65536, 0)}
     told = {"num_outliers": 2, "last_speeds": (0.03, 0.02), "usual_speeds": (0.002, 0.001)}
     assert metadata.work == replace(metadata.work, **told)
-    assert Work.decode(b'{"cosine_floors":["30a",""]}').cosine_floors == ("30a", "")
+    assert TrainingStats.decode(b'{"cosine_floors":["30a",""]}').cosine_floors == ("30a", "")
 
 
 @pytest.mark.parametrize("speeds", ["[NaN]", "[-1.0]", "[1e300]", str([1.0] * 9)])
 def test_impossible_speeds_are_refused(speeds: str) -> None:
     with pytest.raises(MalformedError):
-        Work.decode(f'{{"usual_speeds": {speeds}}}'.encode())
+        TrainingStats.decode(f'{{"usual_speeds": {speeds}}}'.encode())
 
 
 def test_an_interval_that_a_slow_link_has_stretched_counts_as_one_drop() -> None:
-    waste = Waste(num_turns=1, interval_steps=5)
+    waste = DroppedTokens(num_turns=1, interval_steps=5)
     stops = []
-    for verdict in [Verdict(0.0, "spike")] * 15 + [Verdict()] + [Verdict(0.0, "spike")] * 16:
-        waste.count(Interval(80, 800), [0], Judgement(verdict, 1.0, {0: 1.0}, 1.0))
+    for verdict in [ClipDecision(0.0, "spike")] * 15 + [ClipDecision()] + [ClipDecision(0.0, "spike")] * 16:
+        waste.count(IntervalStats(80, 800), [0], IntervalDecision(verdict, 1.0, {0: 1.0}, 1.0))
         stops.append(bool(waste.why_stop))
     assert stops == [False] * 31 + [True]
 
@@ -364,7 +364,7 @@ def test_the_first_rows_of_a_wide_matrix_do_not_speak_for_all() -> None:
 
     def cosine(of_VD: torch.Tensor) -> float:
         return spikes._cosines(
-            Owners([size]), held, Sum(weights_VD.flatten(), {}), of_VD.flatten(), 0, "head"
+            VectorShards([size]), held, ModelSum(weights_VD.flatten(), {}), of_VD.flatten(), 0, "head"
         )["head"]
 
     assert abs(cosine(change_VD)) < 0.05 and cosine(change_VD - weights_VD) < -0.6

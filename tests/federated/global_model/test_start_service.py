@@ -8,22 +8,27 @@ from unittest.mock import Mock
 import pytest
 from core.node.worlds import BERLIN, IDENTITIES, Recorder
 
-from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.config.roster import MemberStatus
 from p2pcodistill.core.gossip.codec import decode_message, encode_message
 from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES
 from p2pcodistill.core.gossip.messages import ServiceMessage, ServicePiece, Statement
-from p2pcodistill.core.node.site import Site
+from p2pcodistill.core.node.site import SiteRuntime
 from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import Closed, Opened, Received
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.global_model.checkpoints import download
-from p2pcodistill.federated.global_model.checkpoints.service import MARK, TOPIC_NAME, Holding, StartService
+from p2pcodistill.federated.global_model.checkpoints.service import (
+    MARK,
+    TOPIC_NAME,
+    StartService,
+    StartStatement,
+)
 from p2pcodistill.federated.global_model.checkpoints.store import (
+    CheckpointManifest,
+    CheckpointPosition,
     CheckpointStore,
-    File,
-    Manifest,
-    Notes,
-    Position,
+    FileDigest,
+    LocalNotes,
     digest_of_file,
 )
 from p2pcodistill.federated.global_model.checkpoints.transfers import REQUEST
@@ -39,9 +44,9 @@ def add_checkpoint(store, seed=0):
     def write(folder):
         for name, size in SIZES.items():
             (folder / name).write_bytes(random.Random(f"{seed}{name}").randbytes(size))
-        return {name: File(size, digest_of_file(folder / name)) for name, size in SIZES.items()}
+        return {name: FileDigest(size, digest_of_file(folder / name)) for name, size in SIZES.items()}
 
-    return store.add(Manifest(position=Position(), members={}), write)
+    return store.add(CheckpointManifest(position=CheckpointPosition(), members={}), write)
 
 
 class Lab(Recorder):
@@ -67,7 +72,7 @@ class Lab(Recorder):
         self.service = StartService(
             GlobalModelConfig(rollback=1, checkpoint=checkpoint, **keys), self.checkpoints
         )
-        self.site = Site(role, self.world, [self.service])
+        self.site = SiteRuntime(role, self.world, [self.service])
         self.node = Mock()
         await self.service.run(self.node)
 
@@ -128,11 +133,11 @@ async def test_initial_weights_travel_along_a_line_without_the_notes(labs):
     assert berlin.service.awaited is None and "initial weights of berlin" in oslo.service.awaited
 
     berlin.checkpoints.set_initial(digest := add_checkpoint(berlin.checkpoints))
-    berlin.checkpoints.note(digest, Notes(val_loss=2.0))
+    berlin.checkpoints.note(digest, LocalNotes(val_loss=2.0))
     await run(*labs[:3])
 
     assert tokyo.holds(digest) and oslo.holds(digest) and len(oslo.pieces) == NUM_PIECES
-    assert oslo.checkpoints.initial == digest and tokyo.checkpoints.find(digest).notes == Notes()
+    assert oslo.checkpoints.initial == digest and tokyo.checkpoints.find(digest).notes == LocalNotes()
     assert [(item.kind, item.recipients) for item in items_of(berlin.records)] == [(Kind.START, ("tokyo",))]
     assert len(berlin.site.uploads.delivered("berlin")) == NUM_PIECES, "a finished node lingers for these"
     assert not [record for lab in labs for record in lab.names("refused")]
@@ -237,7 +242,7 @@ async def test_only_the_start_is_served_and_only_to_members_that_train(labs, ask
     await run(berlin, peer, seconds=3)
     assert berlin.site.gossip.peers_ready
     if asking in ("revoked", "retired"):
-        await berlin.site.change_status(peer.name, Status[asking.upper()])
+        await berlin.site.change_status(peer.name, MemberStatus[asking.upper()])
     request = REQUEST.pack(MARK + bytes.fromhex(other if asking == "for another" else start), 0)
     for data in (request, request[:-1], request[:-4] + b"\xff" * 4):
         peer.sent["berlin"].append(encode_message(ServiceMessage(data)))
@@ -265,7 +270,7 @@ async def test_without_the_key_a_site_only_serves_what_its_user_has_chosen(labs,
 
 def test_a_statement_reads_as_it_was_first_stored():
     stored = Statement(TOPIC_NAME, "berlin", 1, b"0123456789abcdef\x00\x00\x01\x02\x01", b"")
-    assert Holding.read(stored) == (b"0123456789abcdef", 258, True)
+    assert StartStatement.read(stored) == (b"0123456789abcdef", 258, True)
     for body in (b"", bytes(21), b"\xff" * 21):
         with pytest.raises(MalformedError):
-            Holding.read(replace(stored, body=body))
+            StartStatement.read(replace(stored, body=body))

@@ -12,7 +12,7 @@ from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Metadata
+from p2pcodistill.federated.global_model.contribution import ContributionMetadata
 from p2pcodistill.federated.global_model.events import ContributionLeftOut, MembersGivenUp
 from p2pcodistill.federated.global_model.unequal_steps import common_interval, rare_exchanges_warning
 from p2pcodistill.simulation.copies import Copies
@@ -66,14 +66,14 @@ def warnings_of(run: Run, site: str, key: str = "num_steps") -> list[str]:
 def test_the_interval_follows_the_lengths_of_all_runs(
     num_steps: tuple[int, ...], intervals: list[int]
 ) -> None:
-    members = [Metadata(num_steps=count) for count in num_steps]
+    members = [ContributionMetadata(num_steps=count) for count in num_steps]
     assert [common_interval(own, members, 50, 30) for own in members] == intervals
     assert {common_interval(own, members, 50, 0) for own in members} == {50}
 
 
 def test_a_member_that_only_comes_for_the_end_changes_no_interval() -> None:
-    others = [Metadata(num_steps=780), Metadata(is_final=True)]
-    assert common_interval(Metadata(num_steps=120), others, 50, 30) == 4
+    others = [ContributionMetadata(num_steps=780), ContributionMetadata(is_final=True)]
+    assert common_interval(ContributionMetadata(num_steps=120), others, 50, 30) == 4
 
 
 @pytest.mark.parametrize("min_exchanges", [0, 30])
@@ -108,7 +108,9 @@ def test_without_consent_members_keep_their_interval_and_hear_once_of_the_key() 
     ids=["equal runs", "enough exchanges", "equally many exchanges", "an untold length"],
 )
 def test_the_key_is_not_advised_where_it_is_not_needed(own: tuple[int, int], other: tuple[int, int]) -> None:
-    first, second = (Metadata(num_steps=count, interval_steps=steps) for count, steps in (own, other))
+    first, second = (
+        ContributionMetadata(num_steps=count, interval_steps=steps) for count, steps in (own, other)
+    )
     assert rare_exchanges_warning(first, [second]) is None
 
 

@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 from p2pcodistill.core.models.part import ModelPart, Published
-from p2pcodistill.federated.global_model.contribution import Layout
-from p2pcodistill.federated.global_model.training.weights import Weights
+from p2pcodistill.federated.global_model.contribution import FlatLayout
+from p2pcodistill.federated.global_model.training.weights import FlatWeights
 
 
 def half_frozen(published: Published) -> ModelPart:
@@ -18,9 +18,9 @@ def half_frozen(published: Published) -> ModelPart:
 @pytest.mark.parametrize(("published", "num_weights"), [("all", 13), ("trained", 9)])
 def test_what_arrives_is_added_to_a_model_that_has_been_moved(published: Published, num_weights: int) -> None:
     part = half_frozen(published)
-    layout = Layout(part.read())
+    layout = FlatLayout(part.read())
     weights, ones, found_N = (
-        Weights(part, layout),
+        FlatWeights(part, layout),
         layout.split(torch.ones(num_weights)),
         torch.empty(num_weights),
     )
@@ -34,8 +34,8 @@ def test_what_arrives_is_added_to_a_model_that_has_been_moved(published: Publish
 
 def test_writing_searches_the_modules_once_and_subtracting_not_at_all() -> None:
     part = half_frozen("trained")
-    layout = Layout(part.read())
-    weights, ones = Weights(part, layout), layout.split(torch.ones(9))
+    layout = FlatLayout(part.read())
+    weights, ones = FlatWeights(part, layout), layout.split(torch.ones(9))
     with mock.patch.object(part.module, "named_modules", wraps=part.module.named_modules) as search:
         weights.write(ones.items())
         weights.subtract(torch.ones(layout.num_weights))

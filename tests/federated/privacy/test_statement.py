@@ -14,7 +14,7 @@ from scipy.stats import norm
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.federated.privacy.accounting import epsilon_of_change
-from p2pcodistill.federated.privacy.ledger import Balance, Header
+from p2pcodistill.federated.privacy.ledger import Balance, LedgerHeader
 from p2pcodistill.federated.privacy.rules import privacy_spec_of
 from p2pcodistill.federated.privacy.statement import describe
 
@@ -23,7 +23,7 @@ def statement(folder: Path, **tables: Any) -> str:
     config = parse_model(NodeConfig, site_table(folder, "north", seed=1, **tables), source="north.toml")
     spec = privacy_spec_of(config, folder / "north.key")
     assert spec is not None
-    own = Balance("run", Header(plan=spec.plan, noise_multiplier=1.7), 0)
+    own = Balance("run", LedgerHeader(plan=spec.plan, noise_multiplier=1.7), 0)
     return " ".join(text for _, texts in describe(config, own, [own]) for text in texts)
 
 

@@ -12,14 +12,14 @@ from helpers.seeds import seeds
 
 from p2pcodistill.federated.sums.asking import UNTIL_OVERDUE
 from p2pcodistill.federated.sums.events import SumAwaited, sum_in_words
-from p2pcodistill.federated.sums.records import Part
+from p2pcodistill.federated.sums.records import MaskedPart
 from p2pcodistill.federated.sums.store import FolderSumStore
 
 
 def completed(net):
     """The sets of members whose total somebody could add up who has seen all messages of all links."""
     signers = {}
-    for record in records_of(net, Part):
+    for record in records_of(net, MaskedPart):
         signers.setdefault((record.sum, record.says.proposal), set()).add(record.signer)
     return {"".join(key[1].members) for key, names in signers.items() if names == {*key[1].members}}
 

@@ -36,7 +36,7 @@ from p2pcodistill.federated.global_model.events import GlobalModelFinished
 from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.federated.sums.discriminant import Moments, OneOfClasses, SeveralLabels
 from p2pcodistill.federated.sums.events import RowsLacking, StepsJudged, SumTaken
-from p2pcodistill.federated.sums.head import Rows, fit_head
+from p2pcodistill.federated.sums.head import HeadExamples, fit_head
 from p2pcodistill.federated.sums.last_layer import LastLayer
 from p2pcodistill.simulation.copies import Copies
 from p2pcodistill.simulation.lockstep_sums import sum_in_lockstep
@@ -102,7 +102,7 @@ class Site:
         self.codistiller, inputs_ND = join(self.model), features_ND.float()
         layer = LastLayer(self.model, lambda: self.model(inputs_ND[:1]))
         layer.remove_dropout()
-        rows = Rows(labels_N, lambda indices_B: self.model(inputs_ND[indices_B]), 256)
+        rows = HeadExamples(labels_N, lambda indices_B: self.model(inputs_ND[indices_B]), 256)
         self._steps = fit_head(self.codistiller.sums, layer, rows)
 
     def update(self):

@@ -14,7 +14,7 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.sums.config import SumsConfig
 from p2pcodistill.federated.sums.discriminant import Moments, OneOfClasses
 from p2pcodistill.federated.sums.events import SumTaken
-from p2pcodistill.federated.sums.head import Method, Rows, fit_head
+from p2pcodistill.federated.sums.head import HeadExamples, Method, fit_head
 from p2pcodistill.federated.sums.head_thresholds import rows_in_a_crowd
 from p2pcodistill.federated.sums.last_layer import LastLayer
 from p2pcodistill.federated.sums.summing import Sums
@@ -43,8 +43,10 @@ class Site:
 
     def fit(self, sums):
         layer = LastLayer(self.model, lambda: self.model(self.features_ND[:1]))
-        rows = Rows(self.labels_N, lambda rows_B: self.model(self.features_ND[rows_B]), 512, self.groups)
-        validation = Rows(self.held_out_N, lambda rows_B: self.model(self.held_out_ND[rows_B]), 512)
+        rows = HeadExamples(
+            self.labels_N, lambda rows_B: self.model(self.features_ND[rows_B]), 512, self.groups
+        )
+        validation = HeadExamples(self.held_out_N, lambda rows_B: self.model(self.held_out_ND[rows_B]), 512)
         return fit_head(sums, layer, rows, validation, **self.options)
 
 

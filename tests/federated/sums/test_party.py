@@ -16,7 +16,7 @@ from p2pcodistill.federated.sums import masks, numbers, records
 from p2pcodistill.federated.sums.asking import UNTIL_OVERDUE
 from p2pcodistill.federated.sums.events import SCORES_SUM, SumAwaited, SumTaken, sum_in_words
 from p2pcodistill.federated.sums.own_parts import LONG_WAIT_S
-from p2pcodistill.federated.sums.records import Entry, MaskKey, Part, Proposal, SumId, Total, Wanted
+from p2pcodistill.federated.sums.records import Entry, MaskedPart, MaskKey, Proposal, SumId, Total, Wanted
 from p2pcodistill.federated.sums.store import FolderSumStore
 from p2pcodistill.simulation.virtual.run import seeded_identity
 
@@ -80,7 +80,7 @@ def test_masks_are_new_in_another_run_of_the_same_name_with_the_same_keys():
     for _ in range(2):
         net = asked()
         net.run()
-        bodies.append({each.says.body for each in records_of(net, Part)})
+        bodies.append({each.says.body for each in records_of(net, MaskedPart)})
     assert len(bodies[0]) == 3 and not bodies[0] & bodies[1]
 
 
@@ -114,7 +114,7 @@ def test_a_missing_member_is_awaited_once_takes_the_totals_later_and_is_awaited_
         net.ask("c", PARTS["c"], number=number)
         net.run()
         assert net.total("c", ONE, number=number) == ([11], "ab")
-    assert {each.signer for each in records_of(net, Part)} == {"a", "b"}
+    assert {each.signer for each in records_of(net, MaskedPart)} == {"a", "b"}
     for name in "abc":
         net.ask(name, PARTS[name], number=2)
         net.run()
@@ -129,18 +129,21 @@ def test_a_sum_with_a_limited_wait_is_made_again_without_a_member_whose_part_sta
         net.ask(name, PARTS[name], patience=UNTIL_OVERDUE)
     net.run(WAIT_S + 5)
     assert totals(net, "ab") == [([11], "ab")] * 2
-    assert {each.says.proposal.members for each in records_of(net, Part)} == {("a", "b", "c"), ("a", "b")}
+    assert {each.says.proposal.members for each in records_of(net, MaskedPart)} == {
+        ("a", "b", "c"),
+        ("a", "b"),
+    }
     net.start("c")
     net.ask("c", PARTS["c"])
     net.run()
     assert net.total("c", ONE) == ([11], "ab")
-    assert "c" not in {each.signer for each in records_of(net, Part)}
+    assert "c" not in {each.signer for each in records_of(net, MaskedPart)}
 
 
 def test_a_site_on_its_own_publishes_no_part_and_then_waits_for_all_who_come_together():
     net = asked(asking="a")
     net.run(5 * WAIT_S)
-    assert not records_of(net, Part) and net.events["a"] == [SumAwaited("x", ["b", "c"], None, [])]
+    assert not records_of(net, MaskedPart) and net.events["a"] == [SumAwaited("x", ["b", "c"], None, [])]
     for name in "bc":
         net.ask(name, PARTS[name])
         net.run(10)
@@ -246,7 +249,7 @@ def test_members_that_may_not_add_only_receive_the_total(min_members, adding, ex
         net.ask(name, PARTS[name], adds=name in adding, is_private=name == "b" and name not in adding)
     net.run()
     assert totals(net, "abc") == [expected] * 3
-    assert {each.signer for each in records_of(net, Part)} == set(expected[1])
+    assert {each.signer for each in records_of(net, MaskedPart)} == set(expected[1])
     assert net.answers["a"]["x", 0].private == ("" if "b" in adding else "b")
 
 
@@ -301,14 +304,14 @@ def test_no_part_is_masked_with_a_key_that_its_member_has_not_signed():
     own, false = (MaskKey(name, 9, masks.public_key(name.encode() * 32)) for name in "cb")
     says = [
         Entry(own, "int64 [1]", 2),
-        Part(Proposal(5, (mask_keys["a"], false, own)), records.Body.of([bytes(8)])),
+        MaskedPart(Proposal(5, (mask_keys["a"], false, own)), records.Body.of([bytes(8)])),
     ]
     signed = [
         records.sign_record(net.identities["c"].sign, "run", SumId("1", "x", 0), "c", each) for each in says
     ]
     net.up["a"].hear("c", next(records.encode_records(signed)), 0.0)
     net.act("a")
-    assert "a" not in {each.signer for each in records_of(net, Part)}
+    assert "a" not in {each.signer for each in records_of(net, MaskedPart)}
 
 
 def test_forged_records_wrong_pieces_and_useless_keys_are_refused():
@@ -373,7 +376,7 @@ def test_members_that_come_as_the_wait_runs_out_cause_no_second_total(seed):
     found = totals(net, "abcde")
     assert found[0] is not None and found == found[:1] * 5
     signers = {}
-    for each in records_of(net, Part):
+    for each in records_of(net, MaskedPart):
         signers.setdefault(each.says.proposal, set()).add(each.signer)
     assert sum(set(proposal.members) == names for proposal, names in signers.items()) == 1
 
@@ -439,7 +442,7 @@ def test_a_lone_survivor_keeps_its_totals_and_shows_them_to_nobody():
 
 def test_a_site_whose_min_rows_is_raised_publishes_its_part_no_more():
     net = asked()
-    while "a" not in {record.signer for record in records_of(net, Part)}:
+    while "a" not in {record.signer for record in records_of(net, MaskedPart)}:
         net.deliver(1)
     for name in "abc":
         net.kill(name)
@@ -447,7 +450,7 @@ def test_a_site_whose_min_rows_is_raised_publishes_its_part_no_more():
     for name in "abc":
         net.ask(name, PARTS[name], adds=name != "a")
     net.run(10)
-    assert "a" not in {record.signer for record in records_of(net, Part)}
+    assert "a" not in {record.signer for record in records_of(net, MaskedPart)}
     assert totals(net, "abc") == [([110], "bc")] * 3
 
 

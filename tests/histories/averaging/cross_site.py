@@ -18,7 +18,7 @@ from histories.averaging.playing import Launch
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.core.config.site import GroupConfig, PeerConfig
 from p2pcodistill.core.gossip.role import Role
-from p2pcodistill.core.node.site import Site
+from p2pcodistill.core.node.site import SiteRuntime
 from p2pcodistill.core.node.world import World
 from p2pcodistill.core.statement_store import StatementStore
 from p2pcodistill.federated.cross_site.folder import CrossSiteFolder, CrossSiteSpec
@@ -56,13 +56,16 @@ class Play(playing.Play):
     def _play(self) -> None:
         play = self
 
-        class WithCrossSite(Site):
+        class WithCrossSite(SiteRuntime):
             def __init__(self, role: Role, world: World, services: list[Any]) -> None:
                 kept = StatementStore(play._folder / role.name / "store")
                 super().__init__(role, world, [*services, play._make_service(role)], kept)
 
         self._services: dict[str, CrossSiteService] = {}
-        with tempfile.TemporaryDirectory() as folder, mock.patch.object(virtual, "Site", WithCrossSite):
+        with (
+            tempfile.TemporaryDirectory() as folder,
+            mock.patch.object(virtual, "SiteRuntime", WithCrossSite),
+        ):
             self._folder = Path(folder)
             super()._play()
 

@@ -20,8 +20,8 @@ import torch.nn.functional as F
 from histories.averaging.drawing import ROUND_S, Abort, Again, History
 from histories.injecting import Injector, without_needless_work
 
-from p2pcodistill.core.checkpoint.position import Pace
-from p2pcodistill.core.codistill.kept_start import MIN_WEIGHTS
+from p2pcodistill.core.checkpoint.position import ProgressReport
+from p2pcodistill.core.codistill.saved_init import MIN_WEIGHTS
 from p2pcodistill.core.config.codistillation import CodistillationConfig
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.errors import SecondTrainingError, UserError
@@ -179,7 +179,7 @@ class _Script:
         launch, now_s = self._launch, self._play.clock.now_s
         before, num_events = self._weight.copy(), len(launch.events)
         for name, data in self._site._exchange.links().paces.items():
-            if pace := Pace.decode(data):
+            if pace := ProgressReport.decode(data):
                 launch.paces.append((now_s, name, pace.progress))
         self._is_watched = True
         try:

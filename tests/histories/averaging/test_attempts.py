@@ -8,7 +8,7 @@ from histories.averaging.drawing import ROUND_S, Abort, History, Site, draw_atte
 from histories.averaging.playing import Launch, Play
 from histories.drawing import Fault
 
-from p2pcodistill.core.codistill.attempt import Attempt
+from p2pcodistill.core.codistill.attempt import TrainingAttempt
 from p2pcodistill.core.gossip.provenance import Provenance
 from p2pcodistill.core.group.exchange import RankExchange
 from p2pcodistill.core.telemetry.node_events import EarlierTrainingFound
@@ -199,7 +199,7 @@ def test_who_may_begin_at_step_0_in_a_global_model(aborts: tuple[Abort, ...], re
 def test_a_wrong_claim_in_a_global_model_is_found(
     claim: str, check: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Attempt, "claim", lambda *_, **__: claim)
+    monkeypatch.setattr(TrainingAttempt, "claim", lambda *_, **__: claim)
     aborts = STOPS if claim == "kept" else (Abort("a", 3, 1),)
 
     assert check in attempts.broken_in_global_model(Play(GLOBAL._replace(aborts=aborts)))

@@ -12,12 +12,12 @@ from histories.drawing import Fault
 
 from p2pcodistill.core.codistill import waiting
 from p2pcodistill.core.codistill.teacher_rounds import TeacherRounds
-from p2pcodistill.core.codistill.waiting import Waiting
+from p2pcodistill.core.codistill.waiting import TeacherWait
 from p2pcodistill.core.config import codistillation
-from p2pcodistill.core.gossip.fetching.transfers import Transfers
-from p2pcodistill.core.strategies.averaging import trials
-from p2pcodistill.core.strategies.averaging.moves import Origin
-from p2pcodistill.core.strategies.averaging.origins import Origins
+from p2pcodistill.core.gossip.fetching.transfers import ChunkScheduler
+from p2pcodistill.core.strategies.averaging import steps
+from p2pcodistill.core.strategies.averaging.arithmetic import ReferenceWeights
+from p2pcodistill.core.strategies.averaging.own_snapshots import OwnSnapshots
 from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.errors import SecondTrainingError
@@ -70,26 +70,26 @@ def test_the_histories_for_seeded_faults_hold_without_them(history: History, rea
 def test_a_wait_that_outlasts_its_limit_is_found(
     factor: float, check: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    create = Waiting.__init__
+    create = TeacherWait.__init__
 
-    def too_patient(self: Waiting, *arguments: Any) -> None:
+    def too_patient(self: TeacherWait, *arguments: Any) -> None:
         create(self, *arguments)
         self._wait_s *= factor
 
-    monkeypatch.setattr(Waiting, "__init__", too_patient)
+    monkeypatch.setattr(TeacherWait, "__init__", too_patient)
     assert check in broken(Play(LEAVER))
 
 
 def test_a_second_wait_for_a_site_that_is_gone_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    training = Waiting.training
+    training = TeacherWait.training
 
-    def forgetful(self: Waiting) -> list[str]:
+    def forgetful(self: TeacherWait) -> list[str]:
         if self._absent and self._clock.published == 1 and self._phase != "end":
             self._absent.clear()
             self._silences.clear()
         return training(self)
 
-    monkeypatch.setattr(Waiting, "training", forgetful)
+    monkeypatch.setattr(TeacherWait, "training", forgetful)
     assert "limit" in broken(Play(LEAVER))
 
 
@@ -101,13 +101,13 @@ def test_a_deadlock_is_found_although_the_limit_ends_it(monkeypatch: pytest.Monk
 
 
 def test_a_receipt_that_never_comes_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Transfers, "is_fetching", lambda *_: True)
+    monkeypatch.setattr(ChunkScheduler, "is_fetching", lambda *_: True)
 
     assert "deadlock" in broken(Play(THIN))
 
 
 def test_a_site_that_runs_ahead_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Waiting, "behind", lambda *_: [])
+    monkeypatch.setattr(TeacherWait, "behind", lambda *_: [])
 
     assert [*broken(Play(PAIR))] == ["pace"]
 
@@ -119,14 +119,14 @@ def test_checkpoints_that_show_single_batches_are_found(monkeypatch: pytest.Monk
 
 
 def test_a_checkpoint_that_counts_twice_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Origins, "settle", lambda *_: None)
-    monkeypatch.setattr(Origins, "find", lambda *_, **__: Origin())
+    monkeypatch.setattr(OwnSnapshots, "settle", lambda *_: None)
+    monkeypatch.setattr(OwnSnapshots, "find", lambda *_, **__: ReferenceWeights())
     monkeypatch.setattr(RunClock, "exchange_of", lambda *_: None)
 
     assert "once" in broken(Play(LEAVER))
 
 
-@pytest.mark.parametrize(("module", "event"), [(waiting, "TeachersAwaited"), (trials, "WeightsAveraged")])
+@pytest.mark.parametrize(("module", "event"), [(waiting, "TeachersAwaited"), (steps, "WeightsAveraged")])
 def test_what_a_site_does_not_report_is_found(
     module: object, event: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -4,7 +4,7 @@ import pytest
 from histories.averaging import cross_site
 from histories.averaging.drawing import Abort, History, Site
 
-from p2pcodistill.core.codistill.attempt import Attempt
+from p2pcodistill.core.codistill.attempt import TrainingAttempt
 from p2pcodistill.federated.cross_site.standing import Standings
 
 UNEQUAL = History(
@@ -21,7 +21,7 @@ def test_a_history(history: History) -> None:
 
 
 def test_a_site_that_recalls_aborted_weights_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Attempt, "repeats_last", True)
+    monkeypatch.setattr(TrainingAttempt, "repeats_last", True)
 
     assert "recalled" in cross_site.broken(cross_site.Play(CORRECTED))
 

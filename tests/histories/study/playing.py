@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 
 from p2pcodistill.consortium.members import Member, MemberList
 from p2pcodistill.consortium.study.config import Parameter, StudyConfig
-from p2pcodistill.consortium.study.decisions import OVER, Terms
-from p2pcodistill.consortium.study.documents import QUEUE, Entry, Queue
+from p2pcodistill.consortium.study.decisions import OVER, AgreedTerms
+from p2pcodistill.consortium.study.documents import QUEUE, Queue, QueueEntry
 from p2pcodistill.consortium.study.follower import Follower
 from p2pcodistill.core.gossip.codec import decode_message
 from p2pcodistill.core.gossip.events import SendPayload
@@ -86,7 +86,7 @@ class Play:
         ]
         self.fired: Counter[str] = Counter()
         self.now, self.queue, self.old_queues = 0, Queue(), []
-        self.submit(*(Entry(values={"fold": fold}, members=names) for fold in range(4)))
+        self.submit(*(QueueEntry(values={"fold": fold}, members=names) for fold in range(4)))
 
     def run(self) -> dict[int, str]:
         """Returns the states in which the runs have ended."""
@@ -129,7 +129,7 @@ class Play:
                 assert states[number] != "incomplete" or board.failures(number), "the lead sees no reason"
         return states
 
-    def trainers_of(self, entry: Entry) -> list[Site]:
+    def trainers_of(self, entry: QueueEntry) -> list[Site]:
         return [self.sites[name] for name in entry.members if name != TESTER]
 
     # --- the lead and the faults
@@ -162,7 +162,7 @@ class Play:
             self.change_members(TESTER)
         return True
 
-    def submit(self, *entries: Entry, cancelled: tuple[int, ...] = ()) -> None:
+    def submit(self, *entries: QueueEntry, cancelled: tuple[int, ...] = ()) -> None:
         lead = self.sites["berlin"]
         self.queue = Queue(entries=self.queue.entries + entries, cancelled=self.queue.cancelled + cancelled)
         (lead.follower or self.follower_of(lead)).submit(self.queue, KEYS["berlin"])
@@ -183,13 +183,13 @@ class Play:
         elif kind == "repeat":
             members = tuple(name for name in self.names if name != site.name or len(self.trainers) == 2)
             self.submit(
-                Entry(values=self.queue.numbered[number].values, members=members), cancelled=(number,)
+                QueueEntry(values=self.queue.numbered[number].values, members=members), cancelled=(number,)
             )
         elif kind == "illegal":
             values = rng.choice([{"fold": 5}, {"fold": "0"}, {"fold": 0.5}, {}, {"fold": 0, "out": "x"}])
-            self.submit(Entry(values=values, members=self.names))
+            self.submit(QueueEntry(values=values, members=self.names))
         elif kind == "too many":
-            self.submit(*[Entry(values={"fold": 4}, members=self.names)] * 4)
+            self.submit(*[QueueEntry(values={"fold": 4}, members=self.names)] * 4)
         elif site.follower is None:
             return False
         elif kind == "old queue":
@@ -263,7 +263,7 @@ class Play:
                 follower.hear(statement)
         trains, names = site.name != TESTER, [one.name for one in self.listed.members]
         is_near = (site.name, TESTER) in self.links and self.sites[TESTER].running == site.running
-        terms = Terms(
+        terms = AgreedTerms(
             site.name,
             STUDY,
             self.listed.digest,

@@ -15,7 +15,7 @@ from p2pcodistill.errors import UserError
 from p2pcodistill.training.regression.cohort import describe_cohort
 from p2pcodistill.training.regression.columns import Columns
 from p2pcodistill.training.regression.design import Design
-from p2pcodistill.training.regression.likelihood import Sample
+from p2pcodistill.training.regression.likelihood import LikelihoodData
 from p2pcodistill.training.regression.study import Question, study
 from p2pcodistill.training.regression.summing import Array, SumAnewError, symmetric
 
@@ -62,7 +62,7 @@ def followed(totals: Totals, own: pd.DataFrame) -> tuple[list[Array], list[Array
     nothing, sample_of = rows.take(slice(0)), Question.sample
     moments, products = [], []
 
-    def note(self: Question, design: Design, of: Columns) -> Sample:
+    def note(self: Question, design: Design, of: Columns) -> LikelihoodData:
         designs.append(design)
         return sample_of(self, design, of)
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.training.regression.cohort import OTHER, Cohort, describe_cohort, describe_site
-from p2pcodistill.training.regression.design import Terms, design_of
+from p2pcodistill.training.regression.design import DesignTerms, design_of
 from p2pcodistill.training.regression.labels import Labels
 from p2pcodistill.training.regression.summing import Part, alone
 from p2pcodistill.training.regression.table_one import table_one, without
@@ -121,7 +121,12 @@ def test_what_few_rows_have_is_never_summed() -> None:
     assert all(name.endswith(("-padded", "-terms")) for name in differing)  # which are under pads
     assert [*cohort.categories["ward"]] == ["east", "north", "süd 🏥", OTHER]
     design, changes = design_of(
-        cohort, "binomial", ["dose", "rare"], "y", {}, Terms.of(cohort, ["dose", "rare"], by_class=False)
+        cohort,
+        "binomial",
+        ["dose", "rare"],
+        "y",
+        {},
+        DesignTerms.of(cohort, ["dose", "rare"], by_class=False),
     )
     assert [term.name for term in design.terms if term.unit] == ["(Intercept)", "ward=east", "ward=süd 🏥"]
     assert [*changes] == ["dose", "rare", "ward"]

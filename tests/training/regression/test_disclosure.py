@@ -14,9 +14,9 @@ from training.regression.curious import random_table, recovered
 
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.regression.cohort import OTHER, Cohort, describe_cohort
-from p2pcodistill.training.regression.design import Design, Terms, design_of
-from p2pcodistill.training.regression.likelihood import Quadratic, Sample
-from p2pcodistill.training.regression.study import Study
+from p2pcodistill.training.regression.design import Design, DesignTerms, design_of
+from p2pcodistill.training.regression.likelihood import LikelihoodData, Quadratic
+from p2pcodistill.training.regression.study import RegressionStudy
 from p2pcodistill.training.regression.summing import Part
 from p2pcodistill.training.regression.thresholds import Thresholds
 from p2pcodistill.training.tasks.table.exact_model import moments_of
@@ -29,7 +29,7 @@ def cohort_of(frame: pd.DataFrame, log: list[Part] | None = None) -> Cohort:
     )[0]
 
 
-def study_of(frame: pd.DataFrame, family: str = "binomial", **options: object) -> Study:
+def study_of(frame: pd.DataFrame, family: str = "binomial", **options: object) -> RegressionStudy:
     return studies_of(frame, family, **options)["berlin"]
 
 
@@ -113,7 +113,9 @@ def test_the_model_has_no_count_that_table_one_withholds() -> None:
     frame = plain_table()
     frame.loc[250, "ward"], frame.loc[[105, 106], "age"] = "prison", np.nan
     cohort = cohort_of(frame)
-    design, _ = design_of(cohort, "binomial", ["age"], "y", {}, Terms.of(cohort, ["age"], by_class=False))
+    design, _ = design_of(
+        cohort, "binomial", ["age"], "y", {}, DesignTerms.of(cohort, ["age"], by_class=False)
+    )
     counts = {level: share * 300 for level, share in design.categories["ward"]}
     assert counts == pytest.approx(
         {level: cohort.categories["ward"][level][0] for level in ("east", "north")}
@@ -206,13 +208,13 @@ def test_near_separation_leaves_nobody_alone_in_a_hessian(
     frame.loc[[*at_berlin, 250], "age"] = 60.5
     frame.loc[[0, 1], "y"] = 0, 1
     points = []
-    expand = Sample.expand
+    expand = LikelihoodData.expand
 
-    def note(sample: Sample, point_P: np.ndarray) -> Quadratic:
+    def note(sample: LikelihoodData, point_P: np.ndarray) -> Quadratic:
         points.append(point_P.copy())
         return expand(sample, point_P)
 
-    monkeypatch.setattr(Sample, "expand", note)
+    monkeypatch.setattr(LikelihoodData, "expand", note)
     for min_rows in (5, 1):
         found = study_of(frame, min_rows=min_rows, rule=rule)
         odds = np.exp(-np.abs(found.design.matrix(columns_of(frame[100:], 2)) @ np.transpose(points)))

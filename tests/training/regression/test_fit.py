@@ -23,7 +23,7 @@ from p2pcodistill.training.regression.estimates import (
     plain_coefficients,
 )
 from p2pcodistill.training.regression.likelihood import means_of
-from p2pcodistill.training.regression.study import Study
+from p2pcodistill.training.regression.study import RegressionStudy
 from p2pcodistill.training.regression.summing import Part
 
 TERMS = ["age", "ph", "ward=east", "ward=west"]
@@ -70,7 +70,7 @@ def pooled(frame: pd.DataFrame, family: str, terms: pd.DataFrame) -> Any:
     return model(frame["y"], terms).fit(**({} if family == "gaussian" else {"disp": 0}))
 
 
-def assert_like(found: Study, expected: Any, names: list[str], checked: list[str]) -> None:
+def assert_like(found: RegressionStudy, expected: Any, names: list[str], checked: list[str]) -> None:
     estimated = [
         each for each in coefficients_of(found) if each.term.name in checked and each.error is not None
     ]
@@ -87,7 +87,7 @@ def assert_like(found: Study, expected: Any, names: list[str], checked: list[str
         assert each.p_value == pytest.approx(p_value, abs=1e-5)
 
 
-def first(studies: dict[str, Study]) -> Study:
+def first(studies: dict[str, RegressionStudy]) -> RegressionStudy:
     return next(iter(studies.values()))
 
 

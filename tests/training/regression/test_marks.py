@@ -13,7 +13,7 @@ from helpers.lockstep import columns_of, studies_of, together
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.regression.cohort import describe_cohort
 from p2pcodistill.training.regression.grids import Grid
-from p2pcodistill.training.regression.study import Study
+from p2pcodistill.training.regression.study import RegressionStudy
 from p2pcodistill.training.regression.summing import Part, symmetric
 
 VICTIM = 250
@@ -29,13 +29,13 @@ def table(step: float = 1.0, origin: float = 0.0) -> pd.DataFrame:
     return frame
 
 
-def fitted(frame: pd.DataFrame, family: str = "binomial", **options: Any) -> Study:
+def fitted(frame: pd.DataFrame, family: str = "binomial", **options: Any) -> RegressionStudy:
     return studies_of(frame, family, **{"rule": "terms", "penalty": 0.0, "may_change": (), **options})[
         "berlin"
     ]
 
 
-def fitted_and_read(frame: pd.DataFrame, **options: Any) -> tuple[Study, float]:
+def fitted_and_read(frame: pd.DataFrame, **options: Any) -> tuple[RegressionStudy, float]:
     """Also the total of x over the other sites' patients with HIV, as Berlin reads it from the first Hessian."""
     log = list[Part]()
     found = fitted(frame, log=log, **options)
@@ -45,7 +45,7 @@ def fitted_and_read(frame: pd.DataFrame, **options: Any) -> tuple[Study, float]:
     return found, products[1, 2] - frame[:100].eval("x * hiv").sum()
 
 
-def assert_like(found: Study, expected: Any) -> None:
+def assert_like(found: RegressionStudy, expected: Any) -> None:
     coefficients = found.design.coefficients(found.fit.parameters_P[None])[0]
     assert coefficients == pytest.approx(expected.fit(disp=0).params.to_numpy(), rel=1e-6)
 

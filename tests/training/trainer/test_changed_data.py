@@ -21,7 +21,7 @@ from p2pcodistill.core.gossip.provenance import Provenance
 from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.errors import GroupError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.results.weights import Header
+from p2pcodistill.results.weights import WeightsHeader
 from p2pcodistill.training.data.inventory import Inventory, digest_of_data
 from p2pcodistill.training.trainer.corrected_data import read_by
 from p2pcodistill.training.trainer.loop import Training
@@ -168,7 +168,7 @@ def test_what_0_12_0_has_stored_of_an_attempt_and_its_data(tmp_path: Path) -> No
         and own.standing.folders == {"berlin": "0123abcd"}
     )
     assert state.update(stored["event"]) and state.is_fixed
-    assert Header.model_validate(stored["header"]).attempt == 3
+    assert WeightsHeader.model_validate(stored["header"]).attempt == 3
     (tmp_path / "rows.csv").write_text(ROWS)
     (tmp_path / "notes.md").write_text("none")
     saved = stored["data"] | {"marks": torch.tensor(stored["data"]["marks"])}

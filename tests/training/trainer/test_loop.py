@@ -23,7 +23,7 @@ from p2pcodistill.assembly.config import GroupSpec
 from p2pcodistill.assembly.config.training import TrainingConfig
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.checkpoint.snapshot import take_snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, GroupConfig
@@ -66,7 +66,9 @@ from p2pcodistill.training.trainer.model_file import save_model_file
 Launch = Callable[[GroupSpec], Path]
 
 
-def write_frame(folder: Path, spec: GroupSpec, origin: str = "tokyo", *, is_ruined: bool = False) -> Offer:
+def write_frame(
+    folder: Path, spec: GroupSpec, origin: str = "tokyo", *, is_ruined: bool = False
+) -> CheckpointOffer:
     """Write a teacher's keyframe of step 100, and return the offer of it. A ruined teacher is sure of all its
     predictions."""
     model = LSTMModel(spec.task)
@@ -75,7 +77,7 @@ def write_frame(folder: Path, spec: GroupSpec, origin: str = "tokyo", *, is_ruin
             model.readout.weight.mul_(1000)
     with (folder / f"{origin}.frame").open("wb") as file:
         FrameEncoder(FramesConfig()).encode(take_snapshot(model, 100), file)
-    return Offer(origin, 1, 100, str(folder), (ChainFile(1, 100, f"{origin}.frame"),))
+    return CheckpointOffer(origin, 1, 100, str(folder), (ChainFile(1, 100, f"{origin}.frame"),))
 
 
 def with_training(spec: GroupSpec, **changes: Any) -> GroupSpec:

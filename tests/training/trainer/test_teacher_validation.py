@@ -8,7 +8,7 @@ from simulation.test_virtual_scenario import scenario
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.core.config.strict import parse_model
-from p2pcodistill.core.validation.repeats import Repeats, tensors_in
+from p2pcodistill.core.validation.repeats import RepeatDetector, tensors_in
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.simulation.data import prepare_data
 from p2pcodistill.simulation.files import write_scenario
@@ -76,19 +76,19 @@ def test_the_first_pass_over_a_text_is_known_although_its_short_windows_recur(tm
     table["training"] |= {"batch_size": 200, "num_steps": 100}  # a pass takes 50 steps
     config = parse_model(ScenarioConfig, table, source="test")
     config = write_scenario(config, prepare_data(config), tmp_path)
-    found, are_fresh = set(), Repeats.are_fresh
+    found, are_fresh = set(), RepeatDetector.are_fresh
 
     def noting(repeats):
         found.add((repeats.told_passes < 1, is_fresh := are_fresh(repeats)))
         return is_fresh
 
-    monkeypatch.setattr(Repeats, "are_fresh", noting)
+    monkeypatch.setattr(RepeatDetector, "are_fresh", noting)
     run_job(*make_jobs(config), config, tmp_path)
     assert found == {(True, True), (False, False)}
 
 
 def test_a_site_whose_teacher_rests_ends_with_the_bits_of_a_lone_site(tmp_path, monkeypatch):
-    monkeypatch.setattr("p2pcodistill.core.validation.weighing.ODDS", (1e-9,))
+    monkeypatch.setattr("p2pcodistill.core.validation.teacher_weights.ODDS", (1e-9,))
     monkeypatch.setattr(torch, "set_num_threads", lambda _: None)
     task = {
         "name": "text-classification",

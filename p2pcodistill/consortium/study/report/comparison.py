@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from statistics import fmean
 
 from p2pcodistill.cards.overview import UNTESTED, verdict_of
-from p2pcodistill.consortium.study.report.results import Replicates, Spread, StudyResults
+from p2pcodistill.consortium.study.report.results import MeanAndRange, Replicates, StudyResults
 from p2pcodistill.core.telemetry.state.scores import MAIN_METRICS
 from p2pcodistill.core.words import counted
 from p2pcodistill.report.columns import Column, FittedTable
@@ -25,14 +25,14 @@ _IS_HIGHER_BETTER = (
 
 
 @dataclass(frozen=True, slots=True)
-class Comparison:
+class StudyComparison:
     """Of one `figure`, such as `test_auc`, in the `groups` of a study. Views number these from 1, as *settings*."""
 
     figure: str
     groups: list[Replicates]
 
     @classmethod
-    def all_of(cls, results: StudyResults) -> list[Comparison]:
+    def all_of(cls, results: StudyResults) -> list[StudyComparison]:
         """One for each test figure, the most widely told first, and one for the validation loss."""
         told: Counter[str] = Counter()
         for result in (result for group in results.groups for result in group.complete):
@@ -92,7 +92,7 @@ class Comparison:
         cells = [site if site in group.trainers else f"{site} (only tests)"]
         for prefix in MODELS:
             values = [*group.told(prefix + self.figure, site).values()]
-            spread = Spread.of(values)
+            spread = MeanAndRange.of(values)
             few = f" ({counted(len(values), 'run')})" if len(values) < len(group.complete) else ""
             cells.append(figure_in_words(spread.mean if spread else None) + few if values else ABSENT)
         if not (differences := self._differences(group, site)):

@@ -15,8 +15,8 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 
 from p2pcodistill.cards.model_table import ModelTable
-from p2pcodistill.consortium.study.report.comparison import MODELS, Comparison
-from p2pcodistill.consortium.study.report.results import Spread
+from p2pcodistill.consortium.study.report.comparison import MODELS, StudyComparison
+from p2pcodistill.consortium.study.report.results import MeanAndRange
 from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.core.files.private import FOLDER_MODE
 from p2pcodistill.report.html.figures import FAINT_INK, SITE_COLOURS, new_figure, style, to_svg
@@ -30,7 +30,7 @@ _HERE = Path(__file__).parent
 
 
 def write_page(
-    out: Path, comparisons: Sequence[Comparison], models: Mapping[str, ModelTable], **texts: Any
+    out: Path, comparisons: Sequence[StudyComparison], models: Mapping[str, ModelTable], **texts: Any
 ) -> list[str]:
     """Write the page and its pictures into `out`. Returns the line that says where these are."""
     with style(), warnings.catch_warnings():
@@ -62,7 +62,7 @@ def _defined(table: ModelTable) -> ModelTable:
     return replace(table, metrics=tuple(filter(table.shades, table.metrics)))
 
 
-def draw(of: Comparison) -> Figure:
+def draw(of: StudyComparison) -> Figure:
     """A panel for each site. They are side by side as far as their settings leave room."""
     sites = [*dict.fromkeys(site for group in of.groups for site in group.members)]
     num_rows = math.ceil(len(sites) / min(8, max(1, 20 // len(of.groups))))
@@ -91,7 +91,7 @@ def draw(of: Comparison) -> Figure:
     return figure
 
 
-def _draw_site(axes: Axes, of: Comparison, site: str) -> None:
+def _draw_site(axes: Axes, of: StudyComparison, site: str) -> None:
     count = len(of.groups)
     for place, ((prefix, name), (colour, marker)) in enumerate(zip(MODELS.items(), _LOOKS, strict=True), -1):
         points, means = [], {}
@@ -102,7 +102,7 @@ def _draw_site(axes: Axes, of: Comparison, site: str) -> None:
                 for at, y in enumerate(values)
                 if y is not None
             ]
-            if spread := Spread.of(values):
+            if spread := MeanAndRange.of(values):
                 means[x] = spread.mean
         if points:
             size = 5 if count < 4 else 2.5

@@ -89,7 +89,7 @@ class RunResult:
         """Over these `sites`, or all that tell it; None if the run is not complete, or a value is lacking or undefined."""
         is_whole = self.run.state == "complete" and {*self.outstanding} <= {*self.run.testers}
         told = self.figures.get(figure, {})
-        spread = Spread.of([*(told.values() if sites is None else map(told.get, sites))])
+        spread = MeanAndRange.of([*(told.values() if sites is None else map(told.get, sites))])
         return spread.mean if spread and is_whole else None
 
     @property
@@ -150,7 +150,7 @@ def _figures_on(card: Card) -> Iterator[tuple[str, float | None]]:
 
 
 @dataclass(frozen=True, slots=True)
-class Spread:
+class MeanAndRange:
     """The mean and the range of some values."""
 
     mean: float
@@ -158,7 +158,7 @@ class Spread:
     max: float
 
     @classmethod
-    def of(cls, values: Sequence[float | None]) -> Spread | None:
+    def of(cls, values: Sequence[float | None]) -> MeanAndRange | None:
         """None if any is lacking: the mean of the others would pass for that of all."""
         known = [value for value in values if value is not None]
         return cls(fmean(known), min(known), max(known)) if known and len(known) == len(values) else None
@@ -204,11 +204,11 @@ class Replicates:
         """The sites that have told it in all runs."""
         return [site for site in self.members if len(self.told(figure, site)) == len(self.complete)]
 
-    def spread(self, figure: str, sites: str | Sequence[str]) -> Spread | None:
+    def spread(self, figure: str, sites: str | Sequence[str]) -> MeanAndRange | None:
         """At one site, or of the means over several."""
         if isinstance(sites, str):
-            return Spread.of([result.figures.get(figure, {}).get(sites) for result in self.complete])
-        return Spread.of([result.mean(figure, sites) for result in self.complete])
+            return MeanAndRange.of([result.figures.get(figure, {}).get(sites) for result in self.complete])
+        return MeanAndRange.of([result.mean(figure, sites) for result in self.complete])
 
     @property
     def model_table(self) -> ModelTable | None:

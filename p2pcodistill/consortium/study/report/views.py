@@ -14,7 +14,7 @@ from typing import TextIO
 from rich.console import Console
 
 from p2pcodistill.consortium.study.decisions import pause_in_words
-from p2pcodistill.consortium.study.report.comparison import Comparison
+from p2pcodistill.consortium.study.report.comparison import StudyComparison
 from p2pcodistill.consortium.study.report.results import Replicates, StudyResults
 from p2pcodistill.consortium.study.runs import StudyRun
 from p2pcodistill.core.files.private import make_folder
@@ -55,7 +55,7 @@ def show_study(results: StudyResults, *, as_json: bool, stream: TextIO) -> None:
     for table in _tables(results, [*filter(None, firsts)]):
         console.print(table)
     findings: list[str] = []
-    for comparison in Comparison.all_of(results)[:1]:
+    for comparison in StudyComparison.all_of(results)[:1]:
         console.print(comparison.table())
         findings += comparison.findings()
     print(*map(escaped, [*findings, *_notes(results), *_alerts(results)]), sep="\n", file=stream)
@@ -67,7 +67,7 @@ def report_study(results: StudyResults, out: Path, stream: TextIO) -> None:
 
     make_folder(out)
     models = {_group_in_words(group): table for group in results.groups if (table := group.model_table)}
-    comparisons = Comparison.all_of(results)[:MAX_PICTURES]
+    comparisons = StudyComparison.all_of(results)[:MAX_PICTURES]
     pictures = write_page(
         out,
         comparisons,

@@ -1,4 +1,4 @@
-"""The few-bit codes of a delta frame, made or applied on a `Lane` for all of its segments at once.
+"""The few-bit codes of a delta frame, made or applied on a `CopyStream` for all of its segments at once.
 
 A *segment* is a part of one large tensor, or several small ones that are joined. The host only sees its scales and its
 packed symbols.
@@ -22,7 +22,7 @@ from p2pcodistill.core.checkpoint.codec.quantize import (
     encode_codes,
 )
 from p2pcodistill.core.checkpoint.slabs import HOST
-from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.checkpoint.staging import CopyStream
 
 type Segment = Sequence[Tensor]
 """Its flat tensors."""
@@ -46,7 +46,7 @@ class SegmentCodes(NamedTuple):
 class Codes:
     """Room for the codes that move these segments of a `reference`."""
 
-    def __init__(self, reference: Sequence[Segment], alphabet: Alphabet, lane: Lane) -> None:
+    def __init__(self, reference: Sequence[Segment], alphabet: Alphabet, lane: CopyStream) -> None:
         self._reference, self._alphabet, self._lane = [*chain.from_iterable(reference)], alphabet, lane
         counts = [sum(num_blocks(part.numel()) for part in segment) for segment in reference]
         self._scales_B = lane.table(sum(counts), dtype=torch.bfloat16)

@@ -42,7 +42,7 @@ from p2pcodistill.core.checkpoint.codec.reference import Reference, checksum_ten
 from p2pcodistill.core.checkpoint.codec.threads import Job
 from p2pcodistill.core.checkpoint.snapshot import Schema
 from p2pcodistill.core.checkpoint.stacks import copy_each
-from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.core.distributed.allocation import empty_tensor
 from p2pcodistill.core.distributed.shards import Cut
 from p2pcodistill.errors import ChecksumError, MalformedError, NonFiniteError
@@ -59,7 +59,7 @@ def decode_frame(
     *,
     max_bytes: int,
     schema: Schema | None = None,
-    lane: Lane | None = None,
+    lane: CopyStream | None = None,
     into: Mapping[str, Tensor] | None = None,
 ) -> Reference:
     """The reference that `frame` leads to: a new one for a keyframe, or `base` itself for a delta frame.
@@ -75,7 +75,7 @@ def decode_frame(
     """
     view = memoryview(frame).cast("B")
     header = read_header(view, max_bytes=max_bytes)
-    lane = lane or Lane(None, sum(entry.num_elements for entry in header.entries))
+    lane = lane or CopyStream(None, sum(entry.num_elements for entry in header.entries))
     if header.base is None and schema is not None:
         schema.check(header.schema, is_header=True)
     with torch.profiler.record_function(_PHASE):
@@ -95,24 +95,24 @@ def decode_shards(
     *,
     max_bytes: int,
     schema: Schema,
-    lane: Lane | None = None,
+    lane: CopyStream | None = None,
 ) -> Reference:
     """Like `decode_frame`, but of the tensors in `cuts`, only these shards are decoded and kept.
 
     The checksum is that of whole tensors, and is taken on trust. So is that the shards are finite. One rank
     has to call `decode_frame` with the same frames, and the others must not use what that rank refuses. `cuts` have to fit
-    the `schema`, and to be `worth_cutting`.
+    the `schema`, and to be `can_decode_shard`.
     """
     view = memoryview(frame).cast("B")
     header = read_header(view, max_bytes=max_bytes)
     if header.base is None:
         schema.check(header.schema, is_header=True)
-    lane = lane or Lane(None, sum(entry.num_elements for entry in header.entries))
+    lane = lane or CopyStream(None, sum(entry.num_elements for entry in header.entries))
     with torch.profiler.record_function(_PHASE):
         return _decode(view, header, base, cuts, lane)
 
 
-def worth_cutting(tensor: Tensor) -> bool:
+def can_decode_shard(tensor: Tensor) -> bool:
     """Whether `decode_shards` can take a shard of this tensor. Smaller ones may share their pieces with others."""
     return tensor.is_floating_point() and tensor.numel() >= SMALL_SIZE
 
@@ -122,7 +122,7 @@ def _decode(
     header: FrameHeader,
     base: Reference | None,
     cuts: Mapping[str, Cut],
-    lane: Lane,
+    lane: CopyStream,
     into: Mapping[str, Tensor] | None = None,
 ) -> Reference:
     """With the header's checksum. Exact tensors are always replaced, not overwritten: others may keep them."""
@@ -159,7 +159,7 @@ class _Work:
     """What some bundles of a frame with this format `version` ask for. The host decompresses and checks their pieces, and
     the `lane` applies their codes."""
 
-    def __init__(self, version: int, lane: Lane) -> None:
+    def __init__(self, version: int, lane: CopyStream) -> None:
         self._version, self._lane = version, lane
         self._jobs: list[Job[object]] = []
         self._coded: dict[str, list[tuple[TensorEntry, Sequence[memoryview], Segment, Segment]]] = (

@@ -49,17 +49,17 @@ from p2pcodistill.core.checkpoint.codec.quantize import SEGMENT_ELEMENTS, hides_
 from p2pcodistill.core.checkpoint.codec.rate import (
     MIN_SAMPLES,
     NUM_SAMPLES,
-    Plan,
+    DeltaSample,
+    QuantizationPlan,
     RateControl,
-    Sample,
     sample_differences,
     sample_places,
     sample_rows,
 )
 from p2pcodistill.core.checkpoint.codec.reference import Reference, checksum_tensors, raw_bytes
 from p2pcodistill.core.checkpoint.snapshot import DRAFT_ROUNDING, Snapshot
-from p2pcodistill.core.checkpoint.stacks import alike, copy_each, rows
-from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.checkpoint.stacks import copy_each, stack_flattened, stackable_groups
+from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.core.config.codistillation import FramesConfig
 from p2pcodistill.core.distributed.allocation import empty_tensor
 
@@ -100,9 +100,9 @@ class FrameEncoder:
     error occurs after something has been written for a frame, the chain starts again with a keyframe.
     """
 
-    def __init__(self, config: FramesConfig, lane: Lane | None = None) -> None:
+    def __init__(self, config: FramesConfig, lane: CopyStream | None = None) -> None:
         """Encoders that take turns may share a `lane`."""
-        self._config, self._lane, self._own_lane = config, lane or Lane(), lane is None
+        self._config, self._lane, self._own_lane = config, lane or CopyStream(), lane is None
         self._reference: Reference | None = None
         self._rate = RateControl(config) if config.delta not in ("lossless", "off") else None
         self._num_keyframe_bytes = 0
@@ -176,7 +176,7 @@ class FrameEncoder:
     def _choose_lane(self, tensors: Mapping[str, Tensor], gpu: torch.device | None) -> None:
         """Unless one has been given. One with a GPU stays: PyTorch keeps memory for each stream that has been used."""
         if self._own_lane and (gpu is None or gpu != self._lane.gpu):
-            self._lane = Lane(gpu, sum(map(torch.numel, tensors.values())))
+            self._lane = CopyStream(gpu, sum(map(torch.numel, tensors.values())))
 
     def _copies(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
         copies = self._lane.empty_like(tensors)
@@ -239,7 +239,7 @@ class FrameEncoder:
         """The tensors of the `start` as they travel, and the pieces of those that are compressed already."""
         tensors, written = {}, {}
         usual = self._wire_dtypes(first, dict.fromkeys(first.tensors, 0.0))
-        for names in alike(first.tensors):
+        for names in stackable_groups(first.tensors):
             befores = {name: start.before(name, first.tensors[name]) for name in names}
             for name, largest in require_finite({name: each for name, (each, _) in befores.items()}).items():
                 (before, pieces), tensor, dtype = befores[name], first.tensors[name], usual[name]
@@ -334,18 +334,20 @@ class FrameEncoder:
 
     def _plan(
         self, snapshot: Snapshot, reference: Reference, coded: list[str], num_whole_bytes: int
-    ) -> tuple[Plan | None, dict[str, float]]:
+    ) -> tuple[QuantizationPlan | None, dict[str, float]]:
         """Plan how coarse the codes are. Also returns the rms of each coded tensor's difference. Without codes, there is no
         plan."""
         if self._rate is None or not coded:
             return None, {}
         weights, held = {name: snapshot.tensors[name] for name in coded}, reference.tensors
         num_elements = sum(map(torch.numel, weights.values()))
-        found: dict[str, Sample] = {}
-        for names in alike(weights, lambda name: held[name].dtype):
+        found: dict[str, DeltaSample] = {}
+        for names in stackable_groups(weights, lambda name: held[name].dtype):
             num_samples = math.ceil(NUM_SAMPLES * weights[names[0]].numel() / num_elements)
             tolerances = [*map(snapshot.tolerances.get, names)]
-            of_rows = sample_differences(rows(weights, names), rows(held, names), num_samples, tolerances)
+            of_rows = sample_differences(
+                stack_flattened(weights, names), stack_flattened(held, names), num_samples, tolerances
+            )
             found.update(zip(names, of_rows, strict=True))
         samples = {name: found[name] for name in coded}
         plan = self._rate.plan(list(samples.values()), num_whole_bytes)
@@ -369,7 +371,7 @@ class FrameEncoder:
         bundles: Iterable[Bundle],
         snapshot: Snapshot,
         reference: Reference,
-        plan: Plan,
+        plan: QuantizationPlan,
         rms: Mapping[str, float],
         largest: Mapping[str, float],
     ) -> dict[str, list[PieceJob]]:
@@ -438,7 +440,7 @@ class FrameEncoder:
 
 
 @contextlib.contextmanager
-def _encoding(lane: Lane) -> Iterator[None]:
+def _encoding(lane: CopyStream) -> Iterator[None]:
     with torch.profiler.record_function("p2pcodistill.encode"), lane.entered():
         yield
 
@@ -448,7 +450,7 @@ def _entry(name: str, dtype: torch.dtype, wire: Tensor, encoding: str) -> Tensor
 
 
 def _find_coded(
-    snapshot: Snapshot, reference: Reference, largest: Mapping[str, float], lane: Lane
+    snapshot: Snapshot, reference: Reference, largest: Mapping[str, float], lane: CopyStream
 ) -> list[str]:
     """The tensors that a delta frame moves by codes, or by lossless differences if it has no codes."""
     held = {
@@ -471,8 +473,8 @@ def _find_too_coarse(snapshot: Snapshot, names: Iterable[str], dtype: torch.dtyp
         return set()
     limited = {name: snapshot.tensors[name] for name in names if snapshot.tolerances.get(name)}
     found = set()
-    for group in alike(limited):
-        weights_TS = sample_rows(rows(limited, group), MIN_SAMPLES).float()
+    for group in stackable_groups(limited):
+        weights_TS = sample_rows(stack_flattened(limited, group), MIN_SAMPLES).float()
         rounding = (weights_TS - weights_TS.to(dtype).float()).square().mean(1).sqrt().tolist()
         found |= {name for name, rms in zip(group, rounding, strict=True) if rms > snapshot.tolerances[name]}
     return found
@@ -493,7 +495,7 @@ def encode_reference_keyframe(
     sink: BinaryIO,
     *,
     start_pieces: Mapping[str, Sequence[memoryview]] | None = None,
-    lane: Lane | None = None,
+    lane: CopyStream | None = None,
 ) -> EncodedFrame:
     """Write a reference as a keyframe, bit for bit. If it is a start, `start_pieces` has what is compressed already."""
     writer, written = FrameWriter(sink), start_pieces or {}
@@ -502,7 +504,7 @@ def encode_reference_keyframe(
         copying_jobs(written[name]) if name in written else exact_jobs(wire)
         for name, wire in reference.tensors.items()
     ]
-    lane = lane or Lane(None, sum(entry.num_elements for entry in entries))
+    lane = lane or CopyStream(None, sum(entry.num_elements for entry in entries))
     with _encoding(lane):
         write_entries(writer, entries, jobs, lane.threads)
     num_body_bytes = writer.num_bytes
@@ -526,12 +528,12 @@ def is_codable(snapshot: Snapshot, name: str) -> bool:
 def _find_unchanged(held: Mapping[str, Tensor], tensors: Mapping[str, Tensor]) -> set[str]:
     """Those of `held` for which `_is_unchanged` holds."""
     found = set()
-    for names in alike(held, lambda name: tensors[name].dtype):
+    for names in stackable_groups(held, lambda name: tensors[name].dtype):
         if len(names) == 1:
             are_same = [_is_unchanged(held[names[0]], tensors[names[0]])]
         else:
-            old_TN = rows(held, names)
-            old, new = raw_bytes(old_TN), raw_bytes(rows(tensors, names).to(old_TN.dtype))
+            old_TN = stack_flattened(held, names)
+            old, new = raw_bytes(old_TN), raw_bytes(stack_flattened(tensors, names).to(old_TN.dtype))
             are_same = (old == new).view(len(names), -1).all(1).tolist()
         found |= {*itertools.compress(names, are_same)}
     return found

@@ -1,6 +1,6 @@
 """What has to be known of a tensor before it travels: its largest magnitude, its size, and its checksum.
 
-All are computed for each block, on a `Lane`. The host only adds up the blocks of each tensor.
+All are computed for each block, on a `CopyStream`. The host only adds up the blocks of each tensor.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.blocks import BLOCK_ELEMENTS, flat, num_blocks
-from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.errors import NonFiniteError
 
 MIX = 0x9E3779B97F4A7C15
@@ -23,9 +23,9 @@ _ROW_WORDS = 128
 _ROW_BYTES = 8 * _ROW_WORDS
 
 
-def largest_of_each(tensors: Iterable[Tensor], lane: Lane | None = None) -> list[float]:
+def largest_of_each(tensors: Iterable[Tensor], lane: CopyStream | None = None) -> list[float]:
     """The largest magnitude of each contiguous tensor: 0 for integers and empty ones, NaN or infinite if any value is."""
-    lane = lane or Lane()
+    lane = lane or CopyStream()
     reals = [torch.view_as_real(each) if each.is_complex() else each for each in tensors]
     found = [0.0] * len(reals)
     for indices, group, counts in _by_dtype(reals):
@@ -51,7 +51,7 @@ def _largest_of_blocks(values_BE: Tensor) -> tuple[Tensor]:
     return ((wide_BE.view(words) & torch.iinfo(words).max).amax(1).view(wide_BE.dtype),)
 
 
-def require_finite(tensors: Mapping[str, Tensor], lane: Lane | None = None) -> dict[str, float]:
+def require_finite(tensors: Mapping[str, Tensor], lane: CopyStream | None = None) -> dict[str, float]:
     """The largest magnitude of each. Raises NonFiniteError, naming the tensor, if a value is NaN or infinite."""
     found = dict(zip(tensors, largest_of_each(tensors.values(), lane), strict=True))
     for name, largest in found.items():
@@ -60,9 +60,9 @@ def require_finite(tensors: Mapping[str, Tensor], lane: Lane | None = None) -> d
     return found
 
 
-def squares_of_each(tensors: Iterable[Tensor], lane: Lane | None = None) -> list[float]:
+def squares_of_each(tensors: Iterable[Tensor], lane: CopyStream | None = None) -> list[float]:
     """The sum of the squares of each contiguous tensor, which has floats of at most 32 bits."""
-    lane, tensors = lane or Lane(), [*tensors]
+    lane, tensors = lane or CopyStream(), [*tensors]
     found = [0.0] * len(tensors)
     for indices, group, counts in _by_dtype(tensors):
         lane.run(_norms_of_blocks, [group], [norms_B := lane.table(sum(counts), dtype=torch.float32)])
@@ -76,13 +76,15 @@ def _norms_of_blocks(values_BE: Tensor) -> tuple[Tensor]:
     return (torch.linalg.vector_norm(values_BE.float(), dim=1),)
 
 
-def checksum_each(tensors: Iterable[Tensor], lane: Lane | None = None, first_byte: int = 0) -> list[int]:
+def checksum_each(
+    tensors: Iterable[Tensor], lane: CopyStream | None = None, first_byte: int = 0
+) -> list[int]:
     """The sum s of `reference.checksum_tensors` for each contiguous tensor.
 
     They may be the parts of larger ones that begin at `first_byte`, a multiple of 1024: the sums of all parts add up to
     that of the whole.
     """
-    lane, tensors = lane or Lane(), [*tensors]
+    lane, tensors = lane or CopyStream(), [*tensors]
     found = [0] * len(tensors)
     for indices, group, counts in _by_dtype(tensors):
         block_rows = BLOCK_ELEMENTS * group[0].itemsize // _ROW_BYTES

@@ -30,14 +30,17 @@ from p2pcodistill.core.checkpoint.codec.quantize import (
     encode_lossless,
 )
 from p2pcodistill.core.checkpoint.codec.reference import host_bytes
-from p2pcodistill.core.checkpoint.codec.threads import Job, Threads
+from p2pcodistill.core.checkpoint.codec.threads import CodecThreads, Job
 
 PieceJob: TypeAlias = Job[list[bytes]]
 """Its result is the next pieces of the frame."""
 
 
 def write_entries(
-    writer: FrameWriter, entries: Sequence[TensorEntry], jobs: Sequence[Iterable[PieceJob]], threads: Threads
+    writer: FrameWriter,
+    entries: Sequence[TensorEntry],
+    jobs: Sequence[Iterable[PieceJob]],
+    threads: CodecThreads,
 ) -> list[int]:
     """Write each entry with the pieces of its jobs, while later ones are being made. Returns the bytes of each."""
     groups, sizes_bytes = [list(group) for group in jobs], []

@@ -96,7 +96,7 @@ class LinkBudget:
         return max(min_bytes, int(_LINK_SHARE * self.rate_bytes_per_s * max(interval_s, _MIN_INTERVAL_S)))
 
 
-class Sample(NamedTuple):
+class DeltaSample(NamedTuple):
     """Some of a tensor's differences and their `rms`, the rms of the weights at the same places, and the tensor's total
     number of elements. `tolerance` is the rms error that receivers may have, besides the target; None: any."""
 
@@ -108,7 +108,7 @@ class Sample(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class QuantizationPlan:
     """How to encode: `step` is in units of each tensor's rms. The other fields are predictions from the sample."""
 
     alphabet: Alphabet
@@ -144,7 +144,7 @@ def sample_rows(values_TN: Tensor, num_samples: int) -> Tensor:
 
 def sample_differences(
     weights_TN: Tensor, reference_TN: Tensor, num_samples: int, tolerances: Sequence[float | None]
-) -> list[Sample]:
+) -> list[DeltaSample]:
     """For each row, which is a tensor with elements: `num_samples` of weights - reference, or `MIN_SAMPLES` if that is more,
     or all."""
     weights_TS, held_TS = (
@@ -155,7 +155,7 @@ def sample_differences(
     values_TS = weights_TS - held_TS.float()
     rms, weights_rms = torch.stack([values_TS, weights_TS]).square().mean(2).sqrt().tolist()
     sizes = [weights_TN.shape[1]] * len(weights_TN)
-    return [*map(Sample, values_TS.cpu().numpy(), rms, weights_rms, sizes, tolerances, strict=True)]
+    return [*map(DeltaSample, values_TS.cpu().numpy(), rms, weights_rms, sizes, tolerances, strict=True)]
 
 
 class RateControl:
@@ -170,7 +170,7 @@ class RateControl:
         """What the links can carry for one frame. If a frame would need more, its quality is reduced."""
         self._correction = 1.0
 
-    def plan(self, samples: Sequence[Sample], num_other_bytes: int) -> Plan:
+    def plan(self, samples: Sequence[DeltaSample], num_other_bytes: int) -> QuantizationPlan:
         """How to encode the sampled tensors, given that about `num_other_bytes` of the frame belong to other tensors.
 
         Budgets and limits are kept as far as the estimates are right. The estimate of the other bytes is never corrected.
@@ -182,7 +182,7 @@ class RateControl:
             plans += [best, *pool.predict(alphabet, [best.step * ratio for ratio in _FINER_RATIOS])]
         return self._choose(plans, num_other_bytes)
 
-    def _choose(self, plans: Sequence[Plan], num_other_bytes: int) -> Plan:
+    def _choose(self, plans: Sequence[QuantizationPlan], num_other_bytes: int) -> QuantizationPlan:
         limit = math.inf if self.limit_bytes is None else self.limit_bytes
         if self._budget_bytes is None:
             good = [plan for plan in plans if self._is_good(plan)]
@@ -200,13 +200,13 @@ class RateControl:
         following = [plan for plan in plans if plan.left_share <= MAX_LEFT_SHARE]
         return min(following, key=_cost) if following else min(plans, key=_error)
 
-    def learn(self, plan: Plan, num_bytes: int) -> None:
+    def learn(self, plan: QuantizationPlan, num_bytes: int) -> None:
         """Correct later estimates, given what the codes and scales of `plan` really took."""
         if plan.num_bytes > 0:
             seen = min(max(num_bytes / plan.num_bytes, 1 / _MAX_CORRECTION), _MAX_CORRECTION)
             self._correction += _CORRECTION_WEIGHT * (seen - self._correction)
 
-    def _is_good(self, plan: Plan) -> bool:
+    def _is_good(self, plan: QuantizationPlan) -> bool:
         return (
             plan.error <= self._target_error
             and plan.left_share <= MAX_LEFT_SHARE
@@ -221,11 +221,11 @@ def _steps(alphabet: Alphabet) -> list[float]:
     return [coarsest / _STEP_RATIO**index for index in range(num_steps)]
 
 
-def _cost(plan: Plan) -> tuple[float, float]:
+def _cost(plan: QuantizationPlan) -> tuple[float, float]:
     return plan.num_bytes, plan.error
 
 
-def _error(plan: Plan) -> tuple[float, float]:
+def _error(plan: QuantizationPlan) -> tuple[float, float]:
     return plan.error, plan.num_bytes
 
 
@@ -236,7 +236,7 @@ class _Pool:
     where each of its levels begins. (Sums from the beginning would lose the few largest differences to rounding.)
     """
 
-    def __init__(self, samples: Sequence[Sample]) -> None:
+    def __init__(self, samples: Sequence[DeltaSample]) -> None:
         # Only weights that move count: frozen ones would hide how far behind the others are.
         moving = [(sample, rms) for sample in samples if (rms := sample.rms) > 0]
         self._weights_energy = sum(sample.num_elements * sample.weights_rms**2 for sample, _ in moving)
@@ -260,10 +260,10 @@ class _Pool:
         self._sums = np.zeros((len(moments), len(order) + 1))
         np.cumsum(moments[:, ::-1], axis=1, out=self._sums[:, -2::-1])
 
-    def predict(self, alphabet: Alphabet, steps: Sequence[float]) -> list[Plan]:
+    def predict(self, alphabet: Alphabet, steps: Sequence[float]) -> list[QuantizationPlan]:
         """Predict the remaining error and the size for each step (in units of each tensor's rms)."""
         if not len(self._magnitudes):
-            return [Plan(alphabet, step, 0.0, 0.0, 0.0, 0.0) for step in steps]
+            return [QuantizationPlan(alphabet, step, 0.0, 0.0, 0.0, 0.0) for step in steps]
         is_ternary = alphabet.num_levels == 1
         levels = np.arange(alphabet.num_levels + 1.0)
         distances = np.array(steps)[:, None]
@@ -287,4 +287,6 @@ class _Pool:
         tolerance_ratios = np.sqrt(left / max(self._tolerated_energy, 1e-30))
         num_bytes = num_bits / 8 * num_elements[:, 0]
         predicted = np.stack([errors, left_shares, tolerance_ratios, num_bytes], axis=1).tolist()
-        return [Plan(alphabet, step, *values) for step, values in zip(steps, predicted, strict=True)]
+        return [
+            QuantizationPlan(alphabet, step, *values) for step, values in zip(steps, predicted, strict=True)
+        ]

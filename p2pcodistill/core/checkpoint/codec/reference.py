@@ -17,7 +17,7 @@ from torch import Tensor
 from p2pcodistill.core.checkpoint.base_tag import BaseTag
 from p2pcodistill.core.checkpoint.codec.measure import MIX, checksum_each
 from p2pcodistill.core.checkpoint.snapshot import START, Schema, dtype_name, num_fp16_bytes
-from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.core.distributed.shards import Cut
 
 
@@ -70,7 +70,7 @@ class Reference:
         return sum(num_fp16_bytes(tensor) for tensor in self.tensors.values())
 
 
-def checksum_tensors(tensors: Iterable[Tensor], lane: Lane | None = None) -> int:
+def checksum_tensors(tensors: Iterable[Tensor], lane: CopyStream | None = None) -> int:
     """A 64-bit checksum of the tensors' bytes, in order. It detects accidents, not malice, which is what signatures are for.
 
     A tensor's bytes, padded with zeros, are rows of 128 little-endian 64-bit words w. Let m = w + (w >> 32) (an arithmetic

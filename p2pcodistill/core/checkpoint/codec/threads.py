@@ -40,7 +40,7 @@ def choose_num_threads(num_elements: int) -> int:
     return min(math.ceil(num_elements / ELEMENTS_PER_THREAD), MAX_THREADS, num_cores)
 
 
-class Pace:
+class ConcurrencyLimit:
     """How many threads may work at a time. If they get less than most of a core each, then training or another rank wants
     the same cores, and some of them pause. After a calm while, one more tries again."""
 
@@ -64,13 +64,13 @@ class Pace:
             self.num_threads, self._num_calm_rounds = min(self.num_threads + 1, self._max_threads), 0
 
 
-class Threads:
+class CodecThreads:
     """Does jobs on the calling thread and on helpers, which last for one call. `num_elements` are those of a whole frame,
     or of all fragments that a rank owns. Helpers use the caller's stream on the `gpu`."""
 
     def __init__(self, num_elements: int = 0, gpu: torch.device | None = None) -> None:
         self._num_threads, self._gpu = choose_num_threads(num_elements), gpu
-        self._pace = Pace(self._num_threads)
+        self._pace = ConcurrencyLimit(self._num_threads)
 
     def run[T](self, jobs: Iterable[Job[T]]) -> list[T]:
         """Their results; see `in_order`."""
@@ -165,7 +165,7 @@ def _without_openmp() -> Iterator[None]:
 class _Work[T]:
     """Batches of calls, which threads take in order. Few results wait, as each may be megabytes."""
 
-    def __init__(self, batches: list[list[Callable[[], T]]], pace: Pace) -> None:
+    def __init__(self, batches: list[list[Callable[[], T]]], pace: ConcurrencyLimit) -> None:
         self.num_batches = len(batches)
         self._batches, self._pace = batches, pace
         self._changed = threading.Condition()

@@ -18,7 +18,7 @@ from p2pcodistill.core.checkpoint.codec.encoder import FrameEncoder
 from p2pcodistill.core.checkpoint.codec.measure import squares_of_each
 from p2pcodistill.core.checkpoint.slabs import HOST
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, copy_state
-from p2pcodistill.core.checkpoint.staging import Lane
+from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.core.config.codistillation import FramesConfig
 
 _SIZES = 3, 3, 5, 8, BLOCK_ELEMENTS + 1, BLOCK_ELEMENTS + 1, 32 * BLOCK_ELEMENTS
@@ -27,7 +27,7 @@ _SIZES = 3, 3, 5, 8, BLOCK_ELEMENTS + 1, BLOCK_ELEMENTS + 1, 32 * BLOCK_ELEMENTS
 
 def warm_up(dtypes: Collection[torch.dtype], gpu: torch.device, *, on_device: bool) -> None:
     """Send and receive tiny frames of each kind, with tensors of these `dtypes`. With `on_device`, snapshots stay there."""
-    lane, snapshots = Lane(gpu), []
+    lane, snapshots = CopyStream(gpu), []
     for step in (1, 2):
         tensors = {
             str(index): (torch.arange(size, device=HOST) * step % 7).to(dtype).to(gpu)

@@ -9,12 +9,12 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from p2pcodistill.core.checkpoint.manifest import Part, SignedManifest, Version
-from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.checkpoint.manifest import FramePart, SignedManifest, Version
+from p2pcodistill.core.checkpoint.offer import CheckpointOffer
 
 
 @dataclass(frozen=True, slots=True)
-class Frame:
+class FrameRecord:
     """A complete frame. `is_local` marks a local keyframe (see `store`). Each medium adds where the bytes are."""
 
     signed: SignedManifest
@@ -36,7 +36,7 @@ class Frame:
         return self.signed.num_bytes
 
     @property
-    def part(self) -> Part:
+    def part(self) -> FramePart:
         """What the frame holds of a checkpoint."""
         return self.signed.part
 
@@ -46,7 +46,7 @@ class Frame:
         return self.signed.log_length
 
 
-class Partial(Protocol):
+class FrameInProgress(Protocol):
     """A frame that is being fetched."""
 
     signed: SignedManifest
@@ -65,10 +65,10 @@ class Partial(Protocol):
         """Make the chunks durable."""
 
     def close(self) -> None:
-        """Release what it holds open. The chunks stay, for `Medium.open_partial` to find."""
+        """Release what it holds open. The chunks stay, for `StorageBackend.open_partial` to find."""
 
 
-class Medium[F: Frame, Source](Protocol):
+class StorageBackend[F: FrameRecord, Source](Protocol):
     """Any method may raise OSError. A frame is written with `stage` or `open_partial`, made durable together with its
     manifest, and then admitted. A `Source` is a whole frame as this site's ranks hand it over."""
 
@@ -87,7 +87,7 @@ class Medium[F: Frame, Source](Protocol):
     def stage(self, signed: SignedManifest, source: Source) -> None:
         """Take over `source` as the frame of `signed`, and make both durable."""
 
-    def open_partial(self, signed: SignedManifest, *, is_new: bool) -> Partial:
+    def open_partial(self, signed: SignedManifest, *, is_new: bool) -> FrameInProgress:
         """Begin a frame, or else continue it with those chunks of an earlier process that are sound."""
 
     def flush(self, frame_id: str) -> None:
@@ -105,7 +105,7 @@ class Medium[F: Frame, Source](Protocol):
     def read_chunk(self, stored: F, index: int, *, verify: bool) -> bytes | None:
         """A chunk that the frame has; None if it turns out to be damaged. With `verify`, it is hashed in any case."""
 
-    def describe(self, chain: Sequence[F]) -> Offer:
+    def describe(self, chain: Sequence[F]) -> CheckpointOffer:
         """How the ranks find a chain."""
 
     def unlink(self, frame_id: str) -> None:

@@ -29,8 +29,8 @@ from p2pcodistill.core.checkpoint.manifest import (
     digest_chunks,
     verify_manifest,
 )
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
-from p2pcodistill.core.checkpoint.store.backend import Frame
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
+from p2pcodistill.core.checkpoint.store.backend import FrameRecord
 from p2pcodistill.core.checkpoint.store.partial import PartialFrame
 from p2pcodistill.core.files.atomic import move, sync, write_whole
 from p2pcodistill.core.files.private import make_folder
@@ -49,14 +49,14 @@ _STAMP_AGE_NS = 10**9
 
 
 @dataclass(frozen=True, slots=True)
-class StoredFrame(Frame):
+class StoredFrame(FrameRecord):
     """A complete frame, and the file that holds its bytes."""
 
     path: Path
 
 
 class FrameFiles:
-    """The files in one store's folder: the `Medium` of a real site. All methods raise OSError."""
+    """The files in one store's folder: the `StorageBackend` of a real site. All methods raise OSError."""
 
     def __init__(self, folder: Path) -> None:
         """Create missing folders."""
@@ -70,19 +70,19 @@ class FrameFiles:
     # --- frames that the ranks hand over -----------------------------------------------------------------------------
 
     def size_of(self, source: Path) -> int:
-        """See `Medium`."""
+        """See `StorageBackend`."""
         return source.stat().st_size
 
     def sync_source(self, source: Path) -> None:
-        """See `Medium`."""
+        """See `StorageBackend`."""
         sync(source)
 
     def discard(self, source: Path) -> None:
-        """See `Medium`."""
+        """See `StorageBackend`."""
         source.unlink(missing_ok=True)
 
     def duplicate(self, stored: StoredFrame) -> Path:
-        """See `Medium`."""
+        """See `StorageBackend`."""
         copy = stored.path.with_suffix(".again.tmp")
         copy.unlink(missing_ok=True)
         try:
@@ -94,7 +94,7 @@ class FrameFiles:
     # --- writing -----------------------------------------------------------------------------------------------------
 
     def stage(self, signed: SignedManifest, source: Path) -> None:
-        """See `Medium`. Moves the file, or copies it from another file system."""
+        """See `StorageBackend`. Moves the file, or copies it from another file system."""
         staged = self._staged_path(signed.frame_id)
         move(source, staged)
         self._write_manifest(signed)
@@ -102,7 +102,7 @@ class FrameFiles:
         sync(staged)
 
     def open_partial(self, signed: SignedManifest, *, is_new: bool) -> PartialFrame:
-        """See `Medium`."""
+        """See `StorageBackend`."""
         partial = PartialFrame(self._part_path(signed.frame_id), signed)
         try:
             if is_new:
@@ -115,16 +115,16 @@ class FrameFiles:
         return partial
 
     def flush(self, frame_id: str) -> None:
-        """See `Medium`. Uses its own descriptor, as each descriptor reports an error only once."""
+        """See `StorageBackend`. Uses its own descriptor, as each descriptor reports an error only once."""
         sync(self._part_path(frame_id))
 
     def sync_manifest(self, frame_id: str) -> None:
-        """See `Medium`."""
+        """See `StorageBackend`."""
         sync(self._manifest_path(frame_id))
         sync(self._manifests_folder)
 
     def admit(self, signed: SignedManifest, *, is_staged: bool, is_local: bool) -> StoredFrame:
-        """See `Medium`."""
+        """See `StorageBackend`."""
         staged = (self._staged_path if is_staged else self._part_path)(signed.frame_id)
         stored = StoredFrame(signed, is_local, self._frame_path(signed.frame_id))
         stamp_ns = staged.stat().st_mtime_ns - _STAMP_AGE_NS
@@ -135,11 +135,11 @@ class FrameFiles:
         return stored
 
     def sync_frames(self) -> None:
-        """See `Medium`."""
+        """See `StorageBackend`."""
         sync(self._frames_folder)
 
     def unlink(self, frame_id: str) -> None:
-        """See `Medium`."""
+        """See `StorageBackend`."""
         self._stamps_ns.pop(frame_id, None)
         for path_of in (self._frame_path, self._part_path, self._staged_path, self._manifest_path):
             path_of(frame_id).unlink(missing_ok=True)
@@ -147,8 +147,8 @@ class FrameFiles:
     # --- reading -----------------------------------------------------------------------------------------------------
 
     def read_chunk(self, stored: StoredFrame, index: int, *, verify: bool) -> bytes | None:
-        """See `Medium`. If this process has hashed a frame and nobody has touched its file since, the chunk is not hashed
-        again unless `verify`: the receiver checks it anyway."""
+        """See `StorageBackend`. If this process has hashed a frame and nobody has touched its file since, the chunk is not
+        hashed again unless `verify`: the receiver checks it anyway."""
         manifest = stored.signed.manifest
         offset, num_bytes = manifest.chunk_range(index)
         try:
@@ -166,10 +166,12 @@ class FrameFiles:
         is_sound = (is_untouched and not verify) or digest_chunk(data) == manifest.chunk_digests[index]
         return data if is_sound else None
 
-    def describe(self, chain: Sequence[StoredFrame]) -> Offer:
-        """See `Medium`."""
+    def describe(self, chain: Sequence[StoredFrame]) -> CheckpointOffer:
+        """See `StorageBackend`."""
         files = tuple(ChainFile(*stored.version, stored.path.name) for stored in chain)
-        return Offer(chain[-1].signed.manifest.origin, *chain[-1].version, str(self._frames_folder), files)
+        return CheckpointOffer(
+            chain[-1].signed.manifest.origin, *chain[-1].version, str(self._frames_folder), files
+        )
 
     def heal(
         self,

@@ -28,15 +28,15 @@ from typing import Any, Generic, TypeAlias, TypeVar
 from p2pcodistill.core.checkpoint.chain import max_chain_frames, reachable, shortest_chain
 from p2pcodistill.core.checkpoint.fragments import MAX_TURNS
 from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED
-from p2pcodistill.core.checkpoint.manifest import Part, SignedManifest, Version
-from p2pcodistill.core.checkpoint.store.backend import Frame, Medium, Partial
+from p2pcodistill.core.checkpoint.manifest import FramePart, SignedManifest, Version
+from p2pcodistill.core.checkpoint.store.backend import FrameInProgress, FrameRecord, StorageBackend
 from p2pcodistill.core.checkpoint.store.frame_files import FrameFiles, StoredFrame
-from p2pcodistill.core.checkpoint.store.room import DEFAULT_MAX_STORE_BYTES, beside_own_series_bytes
+from p2pcodistill.core.checkpoint.store.quota import DEFAULT_MAX_STORE_BYTES, beside_own_series_bytes
 from p2pcodistill.core.checkpoint.store.site_record import SiteRecord
 from p2pcodistill.core.identity import PublicIdentity
 from p2pcodistill.errors import ChecksumError, OversizedError
 
-F_co = TypeVar("F_co", bound=Frame, covariant=True)
+F_co = TypeVar("F_co", bound=FrameRecord, covariant=True)
 Source = TypeVar("Source")
 
 
@@ -53,7 +53,7 @@ class Store(Generic[F_co, Source]):  # noqa: UP046 (mypy would not infer that it
     def __init__(
         self,
         site: str,
-        medium: Medium[F_co, Source],
+        medium: StorageBackend[F_co, Source],
         record: SiteRecord,
         *,
         max_bytes: int,
@@ -71,7 +71,7 @@ class Store(Generic[F_co, Source]):  # noqa: UP046 (mypy would not infer that it
         self._of_origin: dict[str, dict[str, F_co]] = {}
         self._chains: dict[str, tuple[F_co, ...]] = {}  # by origin, as far as they have been worked out
         self._newest: dict[str, Version] = {}  # by origin, of all frames that were ever here
-        self._partials: dict[str, Partial] = {}
+        self._partials: dict[str, FrameInProgress] = {}
         self._leftovers = {signed.frame_id: signed for signed in leftovers}
         self._evicted: dict[str, None] = {}  # frames removed to make room since the last `prune`
         self.is_prunable = True
@@ -259,7 +259,7 @@ class Store(Generic[F_co, Source]):  # noqa: UP046 (mypy would not infer that it
         with self._lock:
             chain = self._chain(origin)
             frames = self._of_origin.get(origin, {}).values()
-            if len(frames) > len(chain) and any(stored.part is Part.FRAGMENT for stored in frames):
+            if len(frames) > len(chain) and any(stored.part is FramePart.FRAGMENT for stored in frames):
                 return reachable(self._frames(origin))
             return chain[-1].version if chain else None
 
@@ -381,7 +381,7 @@ class Store(Generic[F_co, Source]):  # noqa: UP046 (mypy would not infer that it
         # The first series is no chain before its record.
         own = self._chain(self._site) or self._frames(self._site)
         manifests = [stored.signed.manifest for stored in own]
-        fragments = itertools.takewhile(lambda manifest: manifest.part is Part.FRAGMENT, manifests)
+        fragments = itertools.takewhile(lambda manifest: manifest.part is FramePart.FRAGMENT, manifests)
         num_fp16_bytes = sum(manifest.num_fp16_bytes for manifest in fragments)
         if own and own[-1].log_length:  # a version stands for the fragments of one turn
             num_fp16_bytes = MAX_TURNS * max(manifest.num_fp16_bytes for manifest in manifests)
@@ -419,7 +419,7 @@ class Store(Generic[F_co, Source]):  # noqa: UP046 (mypy would not infer that it
         is_newest = origin not in self._newest or signed.version > self._newest[origin]
         if is_newest:  # no other frame can build on it yet, so its chain usually needs no search
             self._newest[origin] = signed.version
-            if signed.part is Part.FRAGMENT:
+            if signed.part is FramePart.FRAGMENT:
                 if chain is not None:
                     self._chains[origin] = chain
                 return
@@ -442,7 +442,7 @@ class Store(Generic[F_co, Source]):  # noqa: UP046 (mypy would not infer that it
             del self._of_origin[origin]
 
 
-AnyStore: TypeAlias = Store[Frame, Any]
+AnyStore: TypeAlias = Store[FrameRecord, Any]
 
 
 class FrameStore(Store[StoredFrame, Path]):
@@ -479,5 +479,5 @@ class FrameStore(Store[StoredFrame, Path]):
         )
 
 
-def _order(stored: Frame) -> tuple[Version, bool, str]:
+def _order(stored: FrameRecord) -> tuple[Version, bool, str]:
     return stored.signed.version, stored.signed.base is None, stored.signed.frame_id

@@ -22,8 +22,8 @@ from blake3 import blake3
 
 from p2pcodistill.core.gossip.codec import send
 from p2pcodistill.core.gossip.events import Action
-from p2pcodistill.core.gossip.fetching.pace import RECOVERED_RATIO, Pace, find_slow
-from p2pcodistill.core.gossip.fetching.plan import Download
+from p2pcodistill.core.gossip.fetching.delivery_time import RECOVERED_RATIO, DeliveryTime, find_slow
+from p2pcodistill.core.gossip.fetching.plan import FrameDownload
 from p2pcodistill.core.gossip.messages import Route
 
 PROBE_INTERVAL_FRAMES = 16
@@ -41,10 +41,10 @@ _MAX_TRIAL_FRAMES = 8
 """So many have to be slow in a row if the needless announcements of a frame would be as large as the frame."""
 
 
-class Detour:
+class SlowOriginBypass:
     """How `site` gets the frames of one `origin`. The `paces` of its ready peers change outside."""
 
-    def __init__(self, site: str, origin: str, paces: Mapping[str, Pace]) -> None:
+    def __init__(self, site: str, origin: str, paces: Mapping[str, DeliveryTime]) -> None:
         self._site = site
         self._origin = origin
         self._paces = paces
@@ -83,7 +83,7 @@ class Detour:
         self.routes.pop(peer, None)
         self._told.pop(peer, None)
 
-    def begin(self, download: Download) -> None:
+    def begin(self, download: FrameDownload) -> None:
         """The next frame is about to be fetched."""
         self._num_slow_frames = self._num_slow_frames + 1 if self._seems_slow else 0
         self._num_resting_frames = max(0, self._num_resting_frames - 1)
@@ -97,12 +97,12 @@ class Detour:
         self._helpers = {}
         self.share = None
 
-    def receive(self, download: Download, now_s: float) -> None:
+    def receive(self, download: FrameDownload, now_s: float) -> None:
         """A new chunk has arrived, from anybody."""
         if self.share is not None and self._origin in self._paces:
             self._reached_s = min(now_s, self._reached_s + self._chunk_s(download, now_s) / RECOVERED_RATIO)
 
-    def review(self, download: Download | None, fellows: Collection[str], now_s: float) -> None:
+    def review(self, download: FrameDownload | None, fellows: Collection[str], now_s: float) -> None:
         """Decide anew who is `slow`, and on the `share` of the download."""
         paces = {peer: self._paces[peer] for peer in (self._origin, *fellows) if peer in self._paces}
         was_slow = self._origin in self.slow
@@ -149,7 +149,7 @@ class Detour:
             peer: route for peer, route in self.routes.items() if route.passes_on and peer not in self.slow
         }
 
-    def _choose_share(self, download: Download, helpers: Mapping[str, Route]) -> int:
+    def _choose_share(self, download: FrameDownload, helpers: Mapping[str, Route]) -> int:
         if all(route.is_slow for route in helpers.values()):
             lots = zip(*(_draw_lots(name, download) for name in (self._site, *helpers)), strict=True)
             return sum(1 << index for index, of_chunk in enumerate(lots) if of_chunk[0] == min(of_chunk))
@@ -162,13 +162,13 @@ class Detour:
         self._paces[self._origin].outdate()
         return download.all_chunks
 
-    def _chunk_s(self, download: Download, now_s: float) -> float:
+    def _chunk_s(self, download: FrameDownload, now_s: float) -> float:
         """How long the origin would take for a chunk."""
         num_bytes = download.frame.signed.manifest.chunk_range(0)[1]
         return self._paces[self._origin].duration_s(num_bytes, now_s) or 0.0
 
 
-def _draw_lots(member: str, download: Download) -> tuple[int, ...]:
+def _draw_lots(member: str, download: FrameDownload) -> tuple[int, ...]:
     """A number for each chunk, as in rendezvous hashing."""
     hashed = blake3(f"{download.frame_id}{member}".encode()).digest(4 * download.num_chunks)
     return struct.unpack(f">{download.num_chunks}I", hashed)

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable
 
-from p2pcodistill.core.gossip.fetching.window import Window
+from p2pcodistill.core.gossip.fetching.window import FlowControlWindow
 from p2pcodistill.core.gossip.protocol import DEFAULT_STALL_TIMEOUT_S, DEFAULT_WINDOW_BYTES
 
 PIECE_BYTES = 256 << 10
@@ -23,8 +23,10 @@ class PieceRequests:
     """The pieces that each peer has been asked for. They may arrive in any order."""
 
     def __init__(self) -> None:
-        self._windows: defaultdict[str, Window] = defaultdict(
-            lambda: Window(window_bytes=DEFAULT_WINDOW_BYTES, stall_timeout_s=DEFAULT_STALL_TIMEOUT_S)
+        self._windows: defaultdict[str, FlowControlWindow] = defaultdict(
+            lambda: FlowControlWindow(
+                window_bytes=DEFAULT_WINDOW_BYTES, stall_timeout_s=DEFAULT_STALL_TIMEOUT_S
+            )
         )
 
     def ask(

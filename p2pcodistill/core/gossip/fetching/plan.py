@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 
 from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES, max_chain_frames
 from p2pcodistill.core.checkpoint.manifest import (
-    Part,
+    FramePart,
     SignedManifest,
     Version,
     digest_chunk,
@@ -29,7 +29,7 @@ MAX_BAD_CHUNKS = 3
 
 
 @dataclass(slots=True)
-class Source:
+class ChunkSource:
     """Which chunks of a frame a peer can be asked for: `held`, or all of them if that is None."""
 
     held: int | None = None
@@ -48,7 +48,7 @@ class PlannedFrame:
     """A frame that is to be fetched, and the peers known to hold all or part of it."""
 
     signed: SignedManifest
-    sources: dict[str, Source]
+    sources: dict[str, ChunkSource]
     lost: list[str] = field(default_factory=list)
     """Peers that have said that they no longer hold it."""
     frame_id: str = field(init=False)
@@ -63,7 +63,7 @@ class PlannedFrame:
 
     def add(self, peer: str, *, has_all: bool = True) -> None:
         """`peer` holds the whole frame, or (`has_all=False`) will say which chunks it holds as they arrive."""
-        source = self.sources.setdefault(peer, Source(held=None if has_all else 0))
+        source = self.sources.setdefault(peer, ChunkSource(held=None if has_all else 0))
         source.is_stale = False
         if has_all:
             source.held = None
@@ -93,7 +93,7 @@ class PlannedFrame:
 
 
 @dataclass(slots=True)
-class Download:
+class FrameDownload:
     """One frame on its way into the store. Chunks are asked for in order, from `first_index` on, wrapping around.
 
     Sets of chunks are bitmaps (bit i: chunk i), so that "missing here and held there" is a single operation. A broken
@@ -220,7 +220,7 @@ def _lowest(chunks: int) -> int:
     return (chunks & -chunks).bit_length() - 1
 
 
-class Plan:
+class FetchPlan:
     """The plan for one origin. `held` is the version that delta frames may build on; None: only a keyframe helps.
 
     A plan is a list of frames, oldest first, that lead from what the store holds to the newest version announced. The head
@@ -245,7 +245,7 @@ class Plan:
         self.held = held
         self.is_for_others = is_for_others
         self.frames: list[PlannedFrame] = []
-        self.download: Download | None = None
+        self.download: FrameDownload | None = None
         self.holders: dict[str, None] = {}
         """The peers other than the origin that have announced frames of it in their current session."""
         self.asked: CatchUp | None = None
@@ -450,12 +450,12 @@ class Plan:
         if head.is_lost(ready):
             self.lose_head()
             return True
-        if head.signed.part is not Part.WHOLE and not head.has_source_among(ready):
+        if head.signed.part is not FramePart.WHOLE and not head.has_source_among(ready):
             for start, frame in enumerate(self.frames):
                 if frame.base is None and frame.has_source_among(ready):
                     del self.frames[:start]  # nobody can finish the series, but a later chain is to be had
                     return True
-        if head.signed.part is Part.RECORD or not self.is_head_skippable:
+        if head.signed.part is FramePart.RECORD or not self.is_head_skippable:
             return False
         # Peers that stalled may still send what they were asked for. On a link that takes longer than the stall timeout for
         # one chunk, starting again with each version would mean never completing any.
@@ -518,7 +518,7 @@ class Plan:
         num_kept = max(1 + max(starts, default=0), len(self._fetched_head()))
         waiting = self.frames[num_kept:]
         num_bytes = sum(frame.signed.num_bytes for frame in waiting if not frame.signed.manifest.copied)
-        is_dear = newest.part is Part.WHOLE and num_bytes > newest.manifest.num_fp16_bytes
+        is_dear = newest.part is FramePart.WHOLE and num_bytes > newest.manifest.num_fp16_bytes
         is_large = sum(len(frame.signed.body) for frame in self.frames) > max_manifest_bytes(newest)
         if len(waiting) >= max_chain_frames(newest) or is_dear or is_large:
             self.frames = self.frames[:num_kept]
@@ -536,7 +536,7 @@ class Plan:
         for index, frame in enumerate(self.frames):
             if index and frame.base != self.frames[index - 1].version:
                 break
-            if frame.signed.part is not Part.FRAGMENT:
+            if frame.signed.part is not FramePart.FRAGMENT:
                 return self.frames[: index + 1]
         return self.frames[:1]
 

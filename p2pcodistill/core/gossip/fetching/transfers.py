@@ -29,10 +29,10 @@ from p2pcodistill.core.gossip.events import (
     Report,
     StoreChunk,
 )
-from p2pcodistill.core.gossip.fetching.detour import Detour
-from p2pcodistill.core.gossip.fetching.pace import Pace
-from p2pcodistill.core.gossip.fetching.plan import Download, Plan
-from p2pcodistill.core.gossip.fetching.window import Window
+from p2pcodistill.core.gossip.fetching.delivery_time import DeliveryTime
+from p2pcodistill.core.gossip.fetching.detour import SlowOriginBypass
+from p2pcodistill.core.gossip.fetching.plan import FetchPlan, FrameDownload
+from p2pcodistill.core.gossip.fetching.window import FlowControlWindow
 from p2pcodistill.core.gossip.messages import MAX_WANT_INDICES, CatchUp, Chunk, Have, Route, Want
 from p2pcodistill.core.telemetry import node_events
 from p2pcodistill.core.transport.bandwidth import LinkEstimate
@@ -46,7 +46,7 @@ FIRST_RETRY_S, MAX_RETRY_S = 5.0, 60.0
 """A frame that a full disk has refused is asked for again after a pause that doubles within these limits."""
 
 
-class Transfers:
+class ChunkScheduler:
     """All downloads of one site, and its credit with every ready peer.
 
     After every change, `next_actions` says what follows from it.
@@ -65,17 +65,18 @@ class Transfers:
         fellow takes a detour through it."""
         self._passes_on = passes_on
         self._site, self._window_bytes, self._stall_timeout_s = site, window_bytes, stall_timeout_s
-        self.downloads: dict[str, Download] = {}
+        self.downloads: dict[str, FrameDownload] = {}
         """The downloads that are under way, by frame."""
         self.links: dict[str, LinkEstimate] = {}
         """What downloads and pings have shown of the links with peers."""
         self.fellows: dict[str, dict[str, None]] = {}
-        """By origin: the ready peers that fetch its frames too, and with which they are shared. `Sharing` keeps this."""
-        self._windows: dict[str, Window] = {}  # of the ready peers
-        self._paces: dict[str, Pace] = {}  # likewise
-        self._detours: dict[str, Detour] = {}  # by origin
+        """By origin: the ready peers that fetch its frames too, and with which they are shared. `FrameForwarder` keeps
+        this."""
+        self._windows: dict[str, FlowControlWindow] = {}  # of the ready peers
+        self._paces: dict[str, DeliveryTime] = {}  # likewise
+        self._detours: dict[str, SlowOriginBypass] = {}  # by origin
         self._late_bytes: dict[str, int] = {}  # what peers that are not ready may still send
-        self._plans = {origin: Plan(version) for origin, version in held.items()}
+        self._plans = {origin: FetchPlan(version) for origin, version in held.items()}
         self._retries: dict[
             str, tuple[float, float]
         ] = {}  # by origin: when to ask again, and after what pause
@@ -91,13 +92,13 @@ class Transfers:
     def open(self, peer: str) -> None:
         """`peer` became ready."""
         link = self.links.setdefault(peer, LinkEstimate())
-        self._windows[peer] = Window(
+        self._windows[peer] = FlowControlWindow(
             window_bytes=self._window_bytes,
             stall_timeout_s=self._stall_timeout_s,
             link=link,
             num_late_bytes=self._late_bytes.pop(peer, 0),
         )
-        self._paces[peer] = Pace(self._windows[peer])
+        self._paces[peer] = DeliveryTime(self._windows[peer])
         self._unreviewed[peer] = None
         self._eager[peer] = None
         if peer in self._plans:
@@ -152,9 +153,9 @@ class Transfers:
         """Whether `origin` delivers much more slowly than its other students."""
         return origin in self._detour(origin).slow
 
-    def _detour(self, origin: str) -> Detour:
+    def _detour(self, origin: str) -> SlowOriginBypass:
         if origin not in self._detours:
-            self._detours[origin] = Detour(self._site, origin, self._paces)
+            self._detours[origin] = SlowOriginBypass(self._site, origin, self._paces)
         return self._detours[origin]
 
     def _review(self, origin: str, now_s: float) -> list[Action]:
@@ -258,12 +259,12 @@ class Transfers:
 
     def disown(self, origin: str) -> None:
         """`origin`, of which nothing is being fetched, has new keys: forget what was planned or held."""
-        self._plans[origin] = Plan(None)
+        self._plans[origin] = FetchPlan(None)
 
     def relay(self, origin: str, held: Version | None) -> None:
         """Fetch the frames of `origin` for somebody who claims to hold `held`."""
         before = self._plans.get(origin)  # from an earlier relay: requests made then may still be answered
-        self._plans[origin] = Plan(held, is_for_others=True)
+        self._plans[origin] = FetchPlan(held, is_for_others=True)
         if before is not None:
             self._plans[origin].late.update(before.late)
 
@@ -279,7 +280,7 @@ class Transfers:
         if plan is None:
             return []
         plan.stop_waiting()  # but the peer that was asked will answer
-        self._plans[origin] = Plan(plan.held)
+        self._plans[origin] = FetchPlan(plan.held)
         self._plans[origin].late.update(plan.late)
         if plan.download is None:
             return []
@@ -298,11 +299,11 @@ class Transfers:
         plan = self._plans.get(origin)
         return plan is not None and bool(plan.frames or plan.asked)
 
-    def plan(self, origin: str) -> Plan:
+    def plan(self, origin: str) -> FetchPlan:
         """The plan for one origin."""
         plan = self._plans.get(origin)
         if plan is None:
-            plan = self._plans[origin] = Plan(None)
+            plan = self._plans[origin] = FetchPlan(None)
         return plan
 
     # --- downloads ---------------------------------------------------------------------------------------------------
@@ -358,7 +359,7 @@ class Transfers:
                 self._moved[origin] = None
         self._want_again(peer, self._windows[peer].void(frame_id))
 
-    def store(self, frame_id: str, held: Version | None) -> Download | None:
+    def store(self, frame_id: str, held: Version | None) -> FrameDownload | None:
         """A frame is complete in the store, whose chain of its origin now leads to `held`.
 
         Returns its download, which is over, or None if it had been given up.
@@ -374,7 +375,7 @@ class Transfers:
         self._moved[download.origin] = None
         return download
 
-    def give_up(self, frame_id: str) -> Download | None:
+    def give_up(self, frame_id: str) -> FrameDownload | None:
         """The store does not accept a frame. Returns its download, which is over."""
         download = self.downloads.get(frame_id)
         if download is not None:
@@ -423,14 +424,14 @@ class Transfers:
         asked = [d for d in self.downloads.values() if peer in d.asked_of.values()]
         return all(not download.wanted and self._has_other(download, peer, now_s) for download in asked)
 
-    def _has_other(self, download: Download, peer: str, now_s: float) -> bool:
+    def _has_other(self, download: FrameDownload, peer: str, now_s: float) -> bool:
         """Whether somebody other than `peer`, who is not slow, can be asked for the frame."""
         others = [
             other for other, window in self._windows.items() if other != peer and not window.is_slow(now_s)
         ]
         return download.frame.has_source_among(others)
 
-    def _note_hunger(self, download: Download, now_s: float) -> None:
+    def _note_hunger(self, download: FrameDownload, now_s: float) -> None:
         """Once a download has been waiting for long, do not wait for those who have nothing for it."""
         if download.asked_of or not download.wanted:
             download.hungry_s = None
@@ -451,7 +452,7 @@ class Transfers:
                 download.want_again(index, peer)
                 self._moved[download.origin] = None
 
-    def _end(self, download: Download) -> None:
+    def _end(self, download: FrameDownload) -> None:
         """A download is over: nothing of it is under way any more."""
         self.downloads.pop(download.frame_id, None)
         for peer in dict.fromkeys((*download.frame.sources, *download.asked_of.values())):
@@ -492,7 +493,7 @@ class Transfers:
                 self._windows[peer].rest()
         return actions
 
-    def _advance(self, origin: str, plan: Plan, now_s: float) -> list[Action]:
+    def _advance(self, origin: str, plan: FetchPlan, now_s: float) -> list[Action]:
         """What to give up, complete and begin of one plan."""
         actions: list[Action] = []
         download = plan.download
@@ -508,7 +509,7 @@ class Transfers:
         while (head := plan.head) is not None and head.is_lost(self._windows):
             plan.lose_head()
         if head is not None:
-            download = plan.download = self.downloads[head.frame_id] = Download(head, now_s)
+            download = plan.download = self.downloads[head.frame_id] = FrameDownload(head, now_s)
             if download.num_chunks > 1 and (fellows := self.fellows.get(origin)):
                 # Every student begins with a different chunk, so that they soon have something for each other.
                 place = sum(peer < self._site for peer in fellows)
@@ -516,7 +517,7 @@ class Transfers:
             actions.append(BeginFetch(head.signed))
         return actions
 
-    def _ask_for_path(self, origin: str, plan: Plan, now_s: float) -> list[Action]:
+    def _ask_for_path(self, origin: str, plan: FetchPlan, now_s: float) -> list[Action]:
         """A request for a path, if one is due and there is somebody to ask."""
         head, download = plan.head, plan.download
         is_stranded = head is not None and not head.has_source_among(self._windows)
@@ -534,14 +535,14 @@ class Transfers:
 
     # --- whom to ask for which chunks --------------------------------------------------------------------------------
 
-    def _is_open(self, download: Download) -> bool:
+    def _is_open(self, download: FrameDownload) -> bool:
         """Whether there may be something to ask for."""
         if download.wanted:
             return True
         slow = self._detour(download.origin).slow
         return bool(slow) and not slow.isdisjoint(download.asked_of.values())
 
-    def _ask_for_chunks(self, download: Download, now_s: float) -> list[Action]:
+    def _ask_for_chunks(self, download: FrameDownload, now_s: float) -> list[Action]:
         """Ask for what a download wants, as far as credit allows: first the fast sources, then the slow, then the late."""
         origin, sources, windows = download.origin, download.frame.sources, self._windows
         peers = [peer for peer, source in sources.items() if peer in windows and source.is_usable]
@@ -581,7 +582,7 @@ class Transfers:
         return actions
 
     def _ask_sparingly(
-        self, download: Download, peers: list[str], claimed: int, now_s: float
+        self, download: FrameDownload, peers: list[str], claimed: int, now_s: float
     ) -> list[Action]:
         """Ask the origin for no more than its part. `peers` are the fast sources; the others hold the chunks `claimed`."""
         origin = download.origin
@@ -605,7 +606,7 @@ class Transfers:
                 return self._ask(origin, download, download.wanted, now_s, max_chunks=num_due)
         return [] if num_asked else self._ask(origin, download, 1 << download.last_of(download.wanted), now_s)
 
-    def _is_outrun(self, peer: str, download: Download) -> bool:
+    def _is_outrun(self, peer: str, download: FrameDownload) -> bool:
         """Whether `peer` would hold everything up, as far as links are known: the origin could send all that is wanted long
         before one more chunk came from the peer."""
         window = self._windows[peer]
@@ -617,7 +618,7 @@ class Transfers:
         return peer_s > OUTRUN_FACTOR * download.wanted.bit_count() * chunk_bytes / of_origin
 
     def _ask(
-        self, peer: str, download: Download, chunks: int, now_s: float, *, max_chunks: int | None = None
+        self, peer: str, download: FrameDownload, chunks: int, now_s: float, *, max_chunks: int | None = None
     ) -> list[Action]:
         """Ask `peer` for those of `chunks` that it holds, as far as its window and any detour allow."""
         held = download.frame.sources[peer].held

@@ -40,7 +40,7 @@ class _Asked:
     of_probe: bool
 
 
-class Window:
+class FlowControlWindow:
     """What one peer has been asked for in this session and has not sent: at most `window_bytes`, less on a thinner link.
 
     Credit is counted in bytes: at most a window's worth is asked of a peer and not yet received, so that nothing queues up

@@ -100,7 +100,7 @@ def _checked(link: JobLink, spec_type: type[CoreSpec]) -> str:
 
 
 @contextlib.contextmanager
-def told_in_one_line() -> Iterator[None]:
+def without_traceback() -> Iterator[None]:
     """If a UserError from this context ends the script, it is shown without a traceback: the script is not at fault."""
     try:
         yield

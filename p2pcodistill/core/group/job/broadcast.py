@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 import torch.distributed as dist
 
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.distributed.background import BackgroundGroup
 from p2pcodistill.core.group.job.link import JobLink
 from p2pcodistill.core.group.receiving import NotDeliveredError, require_frame_size
@@ -49,7 +49,10 @@ class FrameBroadcast:
         self._is_stopped = True
 
     def deliver(
-        self, offer: Offer, files: Sequence[ChainFile], apply: Callable[[ChainFile, memoryview], None]
+        self,
+        offer: CheckpointOffer,
+        files: Sequence[ChainFile],
+        apply: Callable[[ChainFile, memoryview], None],
     ) -> None:
         """See `FrameSource`. A rank that needs fewer frames than another, or has refused one, still takes part."""
         end = len(offer.frames)
@@ -67,7 +70,7 @@ class FrameBroadcast:
         if refusal is not None:
             raise refusal
 
-    def sizes_bytes(self, offer: Offer) -> list[int]:
+    def sizes_bytes(self, offer: CheckpointOffer) -> list[int]:
         """See `FrameSource`."""
         assert self._link is not None, "only rank 0 asks"
         known = self._sizes_bytes.get(offer.teacher, {})

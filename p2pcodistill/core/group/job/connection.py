@@ -19,7 +19,7 @@ from zmq.utils.monitor import recv_monitor_message
 
 from p2pcodistill.core.config.site import NODE_VARIABLE
 from p2pcodistill.core.group.job import messages as job_messages
-from p2pcodistill.core.group.job.key import Job
+from p2pcodistill.core.group.job.key import JobCredentials
 from p2pcodistill.core.group.job.messages import (
     MAX_JOB_MESSAGE_BYTES,
     AnyMessage,
@@ -64,7 +64,7 @@ class JobConnection:
     take the key, and GroupError if it turns the job away.
     """
 
-    def __init__(self, job: Job, attach: Attach, goes_on: Callable[[], bool]) -> None:
+    def __init__(self, job: JobCredentials, attach: Attach, goes_on: Callable[[], bool]) -> None:
         self._job = job
         for attempt in itertools.takewhile(lambda _: goes_on(), itertools.count()):
             if (address := _resolved(job.address, attempt)) and self._dial(address, attach, goes_on):

@@ -106,7 +106,7 @@ class JobKey:
 
 
 @dataclass(frozen=True, slots=True)
-class Job:
+class JobCredentials:
     """What a job is told by whoever launches it: where its node listens, and the key."""
 
     address: str
@@ -118,7 +118,7 @@ def is_in_job() -> bool:
     return NODE_VARIABLE in os.environ or JOB_KEY_VARIABLE in os.environ
 
 
-def read_job() -> Job:
+def read_job() -> JobCredentials:
     """The job that this process belongs to, if it `is_in_job`. Raises UserError."""
     address, path = os.environ.get(NODE_VARIABLE), os.environ.get(JOB_KEY_VARIABLE)
     if not address or not path:
@@ -134,4 +134,4 @@ def read_job() -> Job:
         raise AddressError(
             f"{NODE_VARIABLE} is {address!r}: write tcp://HOST:PORT, with the node's machine and the port of its job.listen"
         ) from None
-    return Job(address, JobKey.load(Path(path)))
+    return JobCredentials(address, JobKey.load(Path(path)))

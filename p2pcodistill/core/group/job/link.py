@@ -23,7 +23,7 @@ import zmq
 
 from p2pcodistill.core.diagnostics import note, warn
 from p2pcodistill.core.group.job.connection import JobConnection, attach_message
-from p2pcodistill.core.group.job.key import Job
+from p2pcodistill.core.group.job.key import JobCredentials
 from p2pcodistill.core.group.job.messages import (
     ALIVE_INTERVAL_S,
     PART_BYTES,
@@ -60,7 +60,7 @@ class JobLink:
     `send` may be called from any thread and never blocks. `size_of` and `fetch` are for one other thread.
     """
 
-    def __init__(self, job: Job, num_ranks: int, timeout_s: float) -> None:
+    def __init__(self, job: JobCredentials, num_ranks: int, timeout_s: float) -> None:
         self._job, self._attach = job, attach_message(num_ranks)
         deadline_s = time.monotonic() + timeout_s
         self._connection = JobConnection(job, self._attach, lambda: time.monotonic() < deadline_s)

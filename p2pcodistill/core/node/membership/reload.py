@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from p2pcodistill.core.config.roster import Status
+from p2pcodistill.core.config.roster import MemberStatus
 from p2pcodistill.core.config.site import CoreConfig, PeerConfig
 from p2pcodistill.core.config.strict import StrictModel
 from p2pcodistill.core.identity import PublicIdentity
@@ -31,7 +31,7 @@ class Reload[ConfigT: CoreConfig]:
     """
 
     config: ConfigT
-    refused: dict[str, Status]
+    refused: dict[str, MemberStatus]
     """The members that have another status now, other than ACTIVE."""
     replaced: tuple[str, ...]
     """The members that stay ACTIVE, with another key. What the old key has signed is void."""
@@ -67,7 +67,7 @@ def compare[ConfigT: CoreConfig](old: ConfigT, new: ConfigT) -> Reload[ConfigT]:
     rekeyed = {now.name: now.identity for was, now in changes if now.identity != was.identity}
     statuses = {now.name: now.status for was, now in changes if now.status is not was.status}
     replaced = tuple(
-        name for name in rekeyed if before[name].status is Status.ACTIVE and name not in statuses
+        name for name in rekeyed if before[name].status is MemberStatus.ACTIVE and name not in statuses
     )
     others = [key for key in type(old).model_fields if key not in ("peers", "revoked", "retired")]
     ignored = [key for name in others for key in _changed_keys(name, getattr(old, name), getattr(new, name))]
@@ -79,10 +79,10 @@ def compare[ConfigT: CoreConfig](old: ConfigT, new: ConfigT) -> Reload[ConfigT]:
     changed += [f"address of {name}" for name in addresses]
     return Reload(
         config,
-        refused={name: status for name, status in statuses.items() if status is not Status.ACTIVE},
+        refused={name: status for name, status in statuses.items() if status is not MemberStatus.ACTIVE},
         replaced=replaced,
         identities={name: identity for name, identity in rekeyed.items() if identity is not None},
-        restored=(*(name for name, status in statuses.items() if status is Status.ACTIVE), *replaced),
+        restored=(*(name for name, status in statuses.items() if status is MemberStatus.ACTIVE), *replaced),
         addresses=addresses,
         changed=tuple(changed),
         needs_restart=tuple(ignored),

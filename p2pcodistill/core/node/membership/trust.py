@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from p2pcodistill.core.checkpoint.store.store import FrameStore
-from p2pcodistill.core.config.roster import Roster, Status
+from p2pcodistill.core.config.roster import MemberStatus, Roster
 from p2pcodistill.core.config.site import CoreConfig
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip import withholding
@@ -20,7 +20,7 @@ from p2pcodistill.core.gossip.statements import sign_statement
 from p2pcodistill.core.group.link_messages import TrustChanged
 from p2pcodistill.core.node.membership.reload import Reload, compare
 from p2pcodistill.core.node.plan import CorePlan
-from p2pcodistill.core.node.site import Site
+from p2pcodistill.core.node.site import SiteRuntime
 from p2pcodistill.core.node.world import RankZero
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import ConfigReloaded, Refused
@@ -39,7 +39,7 @@ class Trust[ConfigT: CoreConfig]:
     config: ConfigT
     base_folder: Path
     plan: CorePlan[ConfigT]
-    site: Site
+    site: SiteRuntime
     transport: ZeroMQTransport
     store: FrameStore
     ranks: RankZero
@@ -95,9 +95,9 @@ class Trust[ConfigT: CoreConfig]:
         self.has_stopped = True
         self.stop.set()
 
-    async def distrust(self, name: str, status: Status, why: str | None = None) -> None:
-        """Refuse the peer `name`, which has this `status` now. See `Site.change_status` for `why`."""
-        is_retired = status is Status.RETIRED
+    async def distrust(self, name: str, status: MemberStatus, why: str | None = None) -> None:
+        """Refuse the peer `name`, which has this `status` now. See `SiteRuntime.change_status` for `why`."""
+        is_retired = status is MemberStatus.RETIRED
         await self.site.change_status(name, status, why)
         self.transport.deny(name)  # after the last messages of gossip to it
         if not is_retired or self.site.offers.has(name):
@@ -108,7 +108,7 @@ class Trust[ConfigT: CoreConfig]:
         self.config = found.config
         await declare_revoked(self.site, self.config, self.plan)
         for name in found.replaced:
-            await self.distrust(name, Status.REVOKED, "its public identity was replaced")
+            await self.distrust(name, MemberStatus.REVOKED, "its public identity was replaced")
         for name, status in found.refused.items():
             await self.distrust(name, status)
         for name, public in found.identities.items():
@@ -118,7 +118,7 @@ class Trust[ConfigT: CoreConfig]:
             self.plan.keys.update(found.identities)
             await asyncio.to_thread(self.store.record.save_keys, self.plan.keys)
         for name in found.restored:
-            await self.site.change_status(name, Status.ACTIVE)
+            await self.site.change_status(name, MemberStatus.ACTIVE)
             self.transport.admit(name)
             # Otherwise it has a new key, and what the old one signed no longer teaches.
             if self.site.offers.has(name):
@@ -129,9 +129,11 @@ class Trust[ConfigT: CoreConfig]:
         self.report(ConfigReloaded(list(found.changed), list(found.needs_restart)))
 
 
-async def declare_revoked[ConfigT: CoreConfig](site: Site, config: ConfigT, plan: CorePlan[ConfigT]) -> None:
+async def declare_revoked[ConfigT: CoreConfig](
+    site: SiteRuntime, config: ConfigT, plan: CorePlan[ConfigT]
+) -> None:
     """Have all members keep this site's frames from the students that its own file revokes."""
-    names = set(config.roster.having(Status.REVOKED)).intersection(plan.revocable_students)
+    names = set(config.roster.having(MemberStatus.REVOKED)).intersection(plan.revocable_students)
     body = withholding.encode_names(names)
     held = site.gossip.statements.newest(withholding.TOPIC_NAME).get(config.name)
     if body != (held.body if held else b""):

@@ -21,7 +21,7 @@ import zmq
 import zmq.asyncio
 from zmq.utils import z85
 
-from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.checkpoint.offer import CheckpointOffer
 from p2pcodistill.core.config.site import CoreConfig
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.files.private import private
@@ -78,7 +78,7 @@ from p2pcodistill.core.telemetry.node_events import (
 )
 from p2pcodistill.core.transport.rate_limit import TokenBucket
 from p2pcodistill.core.transport.sockets import (
-    Route,
+    ConnectionHandle,
     answer_zap,
     bind_socket,
     has_arrivals,
@@ -100,7 +100,7 @@ _MAX_QUEUED_RECEIVES = 16
 class _Job:
     """A connection, and what was said on it."""
 
-    route: Route
+    route: ConnectionHandle
     attach: Attach
     heard_s: float = field(default_factory=time.monotonic)
     stepped_s: float = field(default_factory=time.monotonic)
@@ -194,7 +194,7 @@ class AttachedWorkers:
         while not self._has_finished:
             if await router.poll(round(1000 * ALIVE_INTERVAL_S)):
                 sender, *parts = await router.recv_multipart()
-                await self._receive(Route(router, (sender,)), parts[0] if len(parts) == 1 else b"")
+                await self._receive(ConnectionHandle(router, (sender,)), parts[0] if len(parts) == 1 else b"")
                 await asyncio.sleep(0)  # while a frame arrives, none of this gives other tasks their turn
             now_s = time.monotonic()
             if now_s - looked_s >= ALIVE_INTERVAL_S:
@@ -226,7 +226,7 @@ class AttachedWorkers:
             self._events.write(GroupStalled(now_s - job.stepped_s, ""))
             job.stall_told_s *= 2
 
-    async def _receive(self, route: Route, data: bytes) -> None:
+    async def _receive(self, route: ConnectionHandle, data: bytes) -> None:
         try:
             message = decode_job_message(data, self._node.event_types)
             if isinstance(message, Attach):
@@ -357,7 +357,7 @@ class AttachedWorkers:
                 raise
             self._refuse(f"{part.file_name} of the job: {FULL_DISK}", NoRoomError.reason)
 
-    def _note(self, offer: Offer) -> None:
+    def _note(self, offer: CheckpointOffer) -> None:
         self._folders[offer.teacher] = offer.folder
 
     def _read(self, wanted: PartWanted) -> PartSent:
@@ -371,7 +371,7 @@ class AttachedWorkers:
             return PartSent(wanted.request, error.errno or errno.EIO, 0, b"")
 
 
-def _tell(route: Route, message: AnyMessage) -> bool:
+def _tell(route: ConnectionHandle, message: AnyMessage) -> bool:
     """Send a message without waiting. False if the connection has gone."""
     return send_now(route, [encode_job_message(message)]) is None
 

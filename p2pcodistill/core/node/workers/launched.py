@@ -17,7 +17,7 @@ from p2pcodistill.core.group.link_messages import (
     StopRequested,
 )
 from p2pcodistill.core.group.orphans import adopt_orphans
-from p2pcodistill.core.node.attempts import Attempts
+from p2pcodistill.core.node.attempts import AttemptCounter
 from p2pcodistill.core.node.plan import CorePlan
 from p2pcodistill.core.node.workers.base import NodeHooks
 from p2pcodistill.core.node.workers.supervise import StopSwitch, Supervisor, first_of
@@ -51,7 +51,7 @@ class LaunchedWorkers:
             config.group, events, folder.group_spec, folder.group_log, stop, has_to_join
         )
         self._left = asyncio.Event()
-        self._attempts = Attempts(folder)
+        self._attempts = AttemptCounter(folder)
 
     @property
     def is_heard(self) -> bool:

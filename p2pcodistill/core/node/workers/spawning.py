@@ -10,7 +10,7 @@ _MAX_BUSY_SHARE = 0.02
 """Of one core. Processes that import or prepare data take more, also on a crowded machine."""
 
 
-class SpawnWatch:
+class SpawnDetector:
     """Watches the `num_ranks` ranks that torchrun has started below the guard process `pid`."""
 
     def __init__(self, pid: int, num_ranks: int) -> None:

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from p2pcodistill.core.config.site import GroupConfig, LaunchSpec
 from p2pcodistill.core.group.orphans import kill_descendants
 from p2pcodistill.core.node.workers.group_process import Group, restart_delay_s, shorten_log
-from p2pcodistill.core.node.workers.spawning import SpawnWatch
+from p2pcodistill.core.node.workers.spawning import SpawnDetector
 from p2pcodistill.core.node.workers.traceback_type import exception_in, library_error_in
 from p2pcodistill.core.run_state import RunState, after_exit
 from p2pcodistill.core.telemetry.log import EventLog, EventTail
@@ -376,7 +376,7 @@ class Supervisor:
     async def _warn_of_spawning(self, group: Group) -> None:
         if self._config.num_ranks == 1 or self._config.program is None:
             return
-        watch, has_warned = SpawnWatch(group.pid, self._config.num_ranks), False
+        watch, has_warned = SpawnDetector(group.pid, self._config.num_ranks), False
         while not self._has_joined:
             if not has_warned and await asyncio.to_thread(watch.is_stuck, HANG_CHECK_INTERVAL_S):
                 self._events.write(WorkerWarned(watch.warning))

@@ -13,11 +13,11 @@ import torch
 from torch import Tensor
 from torch.nn.modules.batchnorm import _NormBase
 
-from p2pcodistill.core.distributed.meeting import has_any_failed
+from p2pcodistill.core.distributed.barriers import has_any_failed
 from p2pcodistill.core.distributed.shards import is_sharded
-from p2pcodistill.core.models.batch import Batch, KeptBatch
+from p2pcodistill.core.models.batch import Batch, CachedBatch
 from p2pcodistill.core.models.compilation import compiler_stance
-from p2pcodistill.core.models.copying import leaving_no_trace, same_random_numbers
+from p2pcodistill.core.models.copying import isolated_eval, same_random_numbers
 from p2pcodistill.core.models.sharding import reshard
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.strategies.divergence import norm_statistics
@@ -30,7 +30,7 @@ _STALE_SHARE = 0.01
 """Statistics have caught up with a mean once what was measured before it counts less than this."""
 
 
-class FreshStatistics:
+class BatchNormRecalibration:
     """Keeps a training batch of each exchange interval on the host, if the student of `context` measures statistics."""
 
     def __init__(self, context: Context) -> None:
@@ -41,7 +41,7 @@ class FreshStatistics:
             if isinstance(each, _NormBase) and each.track_running_stats
         ]
         self._live: list[_NormBase] = []  # those that were not frozen in the last training batch
-        self._batches: list[tuple[KeptBatch, int]] = []  # each with its rows, the newest first
+        self._batches: list[tuple[CachedBatch, int]] = []  # each with its rows, the newest first
         self._next_step = 0.0
         self._num_batches = 0
         self._stale_share = 0.0  # of the running statistics, what was measured before the last mean
@@ -64,7 +64,7 @@ class FreshStatistics:
         return bool(self._live) and step >= self._next_step
 
     def _keep(self, batch: Batch) -> None:
-        kept = KeptBatch(batch.inputs, None, None, self._context.teachers.device)
+        kept = CachedBatch(batch.inputs, None, None, self._context.teachers.device)
         self._batches.insert(0, (kept, max(1, batch.logits.shape[0]) if batch.logits.ndim else 1))
         num_rows = num_bytes = 0
         for count, (each, rows) in enumerate(self._batches, 1):
@@ -102,7 +102,7 @@ class FreshStatistics:
             return False
         for buffer, value in zip(self.buffers(), fresh, strict=True):
             buffer.copy_(value)
-        share_statistics(self._context)
+        broadcast_statistics(self._context)
         self.note_weights(is_stale=False)
         return True
 
@@ -130,7 +130,7 @@ class FreshStatistics:
             with (
                 compiler_stance("force_eager"),  # each momentum would cost one of Dynamo's eight graphs
                 same_random_numbers(context.teachers.device),
-                leaving_no_trace(context.model, keeps_hooks=has_shards),
+                isolated_eval(context.model, keeps_hooks=has_shards),
             ):
                 for count, (batch, _) in enumerate(batches, 1):
                     for norm in norms:
@@ -150,7 +150,7 @@ class FreshStatistics:
             )
 
 
-def share_statistics(context: Context) -> None:
+def broadcast_statistics(context: Context) -> None:
     """On every rank: take the running statistics of rank 0, which the kept model's file gets. A figure that the ranks
     compute together would otherwise be of several models."""
     for each in norm_statistics(context.model) if context.ranks.world_size > 1 else ():

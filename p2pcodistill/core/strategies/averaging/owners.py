@@ -25,7 +25,7 @@ _BUCKET_NUMBERS = 1 << 18
 
 
 @dataclass(frozen=True, slots=True)
-class Owners:
+class TensorOwners:
     """The owning one of the `ranks`, by tensor. Every rank works on its own values of a tensor that is not listed."""
 
     rank_of: dict[str, int] = field(default_factory=dict)
@@ -34,7 +34,7 @@ class Owners:
     """The weights that DDP is known to ignore."""
 
     @classmethod
-    def of(cls, part: ModelPart, ranks: Ranks, ignored: Iterable[str] = ()) -> Owners:
+    def of(cls, part: ModelPart, ranks: Ranks, ignored: Iterable[str] = ()) -> TensorOwners:
         """On all ranks. Whoever publishes a fragment also owns its weights, so that one snapshot serves for both.
 
         Some weights may be known as `ignored` from a wrapper that no longer exists."""

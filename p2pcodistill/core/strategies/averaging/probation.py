@@ -7,7 +7,7 @@ from typing import Any
 
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.initial_weights import InitFingerprint
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.strategies.averaging.rule import MIN_PROBATION
 
@@ -18,7 +18,7 @@ CATCHING_UP = 0.8
 class Probation:
     """Of the teachers of a site with this `start`; see the `rule`. All ranks have to make the same calls."""
 
-    def __init__(self, start: Start) -> None:
+    def __init__(self, start: InitFingerprint) -> None:
         self._start = start
         self._counts: dict[str, int] = {}
         self._distances: dict[str, list[float]] = {}  # of each teacher's first checkpoints

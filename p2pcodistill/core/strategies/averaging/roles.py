@@ -5,7 +5,7 @@ Beside averaging, a teacher's predictions gain next to nothing, and cost a forwa
 
 from __future__ import annotations
 
-from p2pcodistill.core.strategies.averaging.trials import MeanTrials
+from p2pcodistill.core.strategies.averaging.steps import AveragingSteps
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.teachers.bank import ADVICE_ON_ROOM
 from p2pcodistill.core.telemetry.training_events import TeachersIdle
@@ -15,10 +15,10 @@ _RETRY_STEPS = 50
 """After so many steps, a teacher that had no room is tried again: other processes may have left the GPU."""
 
 
-class Roles:
+class TeacherRoles:
     """Says which teachers in the bank of `context` teach, and gives these their memory. All ranks make the same calls."""
 
-    def __init__(self, context: Context, trials: MeanTrials) -> None:
+    def __init__(self, context: Context, trials: AveragingSteps) -> None:
         self._context, self._bank, self._trials = context, context.teachers, trials
         self._retry_steps: dict[str, int] = {}
         self._told: dict[str, str] = {}

@@ -16,10 +16,10 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
-from p2pcodistill.core.strategies.averaging.final_mean import FinalMean
-from p2pcodistill.core.strategies.averaging.moves import floats_of, running_statistics
-from p2pcodistill.core.strategies.averaging.roles import Roles
-from p2pcodistill.core.strategies.averaging.trials import MeanTrials
+from p2pcodistill.core.strategies.averaging.arithmetic import floats_of, running_statistics
+from p2pcodistill.core.strategies.averaging.final_average import FinalAverage
+from p2pcodistill.core.strategies.averaging.roles import TeacherRoles
+from p2pcodistill.core.strategies.averaging.steps import AveragingSteps
 from p2pcodistill.core.strategies.base import Batch, Context, Strategy
 
 
@@ -38,9 +38,9 @@ class Averaging(Strategy):
     def setup(self, context: Context) -> None:
         self._context = context
         has_teachers = context.link is not None and bool(context.teachers.teachers)
-        self._trials = MeanTrials(context) if has_teachers else None
-        self._roles = Roles(context, self._trials) if self._trials and self.replaces_teaching else None
-        self._final_mean: FinalMean | None = None
+        self._trials = AveragingSteps(context) if has_teachers else None
+        self._roles = TeacherRoles(context, self._trials) if self._trials and self.replaces_teaching else None
+        self._final_mean: FinalAverage | None = None
         self._has_updated = False
 
     def loss(self, batch: Batch, step: int) -> None:
@@ -99,7 +99,7 @@ class Averaging(Strategy):
             self._trials.stop()
             self._trials.after_training(step)
             self._trials.origins.forget_snapshots()
-            self._final_mean = FinalMean(self._context, self._trials, num_steps=step)
+            self._final_mean = FinalAverage(self._context, self._trials, num_steps=step)
         return self._final_mean.poll(evaluate)
 
     def finish_unjudged(self) -> bool:

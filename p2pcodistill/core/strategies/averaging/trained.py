@@ -15,9 +15,9 @@ from torch import Tensor
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.models.part import ModelPart
-from p2pcodistill.core.models.updates import Turns, Updates, checksums
-from p2pcodistill.core.strategies.averaging.moves import floats_of
-from p2pcodistill.core.strategies.averaging.owners import Owners
+from p2pcodistill.core.models.updates import TrainedTensorDetector, UpdateRecency, checksums
+from p2pcodistill.core.strategies.averaging.arithmetic import floats_of
+from p2pcodistill.core.strategies.averaging.owners import TensorOwners
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.training_events import TensorsLeftOut
@@ -36,11 +36,11 @@ class TrainedTensors:
         part: ModelPart,
         ranks: Ranks,
         report: Callable[[Event], None] = lambda _: None,
-        owners: Owners | None = None,
+        owners: TensorOwners | None = None,
     ) -> None:
         self._part, self._ranks, self._report = part, ranks, report
-        self._owners = owners or Owners()
-        self._updates = Updates(part)
+        self._owners = owners or TensorOwners()
+        self._updates = TrainedTensorDetector(part)
         self._updates.watch()
         state = part.read()
         self._buffers = state.buffers - self._updates.statistics
@@ -51,7 +51,7 @@ class TrainedTensors:
             tuple[list[str], Tensor, bool]
         ] = []  # newer ones, and whether a change was training
         self._changed: set[str] = set()  # since the last look
-        self._changes = Turns()
+        self._changes = UpdateRecency()
         self._trained = {name for name, weight in part.parameters().items() if weight.requires_grad}
         self._steady: set[str] | None = None  # those of them that need no gradient for that
         self._saved: set[str] = set()
@@ -211,5 +211,5 @@ class TrainedTensors:
         """Continue from `state`, whose weights the script loads."""
         if "trained" in state:
             self._trained, self._saved = {*state["trained"]}, {*state["trained"]}
-        self._first_step, self._checksums, self._changed, self._changes = None, {}, set(), Turns()
+        self._first_step, self._checksums, self._changed, self._changes = None, {}, set(), UpdateRecency()
         self._unread = []

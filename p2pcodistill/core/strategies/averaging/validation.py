@@ -13,18 +13,23 @@ from dataclasses import replace
 
 from torch import Tensor
 
-from p2pcodistill.core.strategies.averaging.batch_norm import FreshStatistics
-from p2pcodistill.core.strategies.averaging.moves import Backup, Move, Origin, floats_of
+from p2pcodistill.core.strategies.averaging.arithmetic import (
+    AveragingUpdate,
+    ReferenceWeights,
+    WeightBackup,
+    floats_of,
+)
+from p2pcodistill.core.strategies.averaging.batch_norm import BatchNormRecalibration
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.validation.time_budget import Purpose
 
 
-class MoveValidation:
+class AveragingValidator:
     """Asks the judge of `context`. All ranks have to make the same calls."""
 
-    def __init__(self, context: Context, backup: Backup) -> None:
+    def __init__(self, context: Context, backup: WeightBackup) -> None:
         self._judge, self._student, self._backup = context.judge, context.teachers.student, backup
-        self.statistics = FreshStatistics(context)
+        self.statistics = BatchNormRecalibration(context)
 
     @property
     def is_available(self) -> bool:
@@ -40,7 +45,7 @@ class MoveValidation:
             loss = self._judge.loss()
         return loss if math.isfinite(loss) else None
 
-    def losses(self, move: Move, purpose: Purpose | None) -> tuple[float, float] | None:
+    def losses(self, move: AveragingUpdate, purpose: Purpose | None) -> tuple[float, float] | None:
         """The loss with the move, which may be NaN, and without it. The student's own weights wait in the backup.
 
         None if the validation cannot tell, as when it reads a moving average in place of the student."""
@@ -55,7 +60,7 @@ class MoveValidation:
                 if not (math.isfinite(own_loss) and self._judge.is_available):
                     return None
                 with self._opened() as state:
-                    replace(move, origin=Origin()).add_to(state)
+                    replace(move, origin=ReferenceWeights()).add_to(state)
                 with self.statistics.measured():
                     loss = self._judge.candidate_loss()
             finally:

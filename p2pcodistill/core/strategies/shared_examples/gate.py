@@ -19,7 +19,7 @@ from torch.nn import functional
 from p2pcodistill.core.losses.criterion import IGNORED_CLASS, are_classes
 from p2pcodistill.core.strategies.shared_examples.predictions import SharedPredictions
 from p2pcodistill.core.teachers.bank import TeacherBank
-from p2pcodistill.core.teachers.gate import Verdict
+from p2pcodistill.core.teachers.gate import GateDecision
 
 MIN_CORRELATION = 0.05
 """Sites with the same classes have 0.25 or more after burn-in; those that mostly know different ones, 0.06 to 0.2."""
@@ -31,7 +31,7 @@ MIN_LABELS = 50
 """With fewer labels, or only those of one class, the student's predictions say more."""
 
 
-class TableJudge:
+class PredictionGate:
     """Judges the tables in `bank`. `margin` is how much more than the student's their loss on labels may be; 0: any."""
 
     def __init__(self, own: SharedPredictions, bank: TeacherBank, margin: float) -> None:
@@ -41,14 +41,14 @@ class TableJudge:
             labels = torch.full((own.examples.num_examples,), IGNORED_CLASS, device="cpu")
         self._labelled = are_classes(labels, own.table.logits_NC).nonzero().flatten()
         self._labels = labels[self._labelled]
-        self._verdicts: dict[str, Verdict] = {}
+        self._verdicts: dict[str, GateDecision] = {}
 
     def admits(self, teacher: str) -> bool:
         """Whether the table of this teacher may teach."""
         verdict = self._verdicts.get(teacher)
         return verdict is not None and not verdict.is_gated
 
-    def judge(self, teacher: str) -> Verdict | None:
+    def judge(self, teacher: str) -> GateDecision | None:
         """Judge the table that the teacher has now. Returns what has changed."""
         if not self._own.is_renewed:
             return None
@@ -62,7 +62,7 @@ class TableJudge:
         was_gated = before is not None and before.is_gated
         return None if verdict.is_gated == was_gated else verdict
 
-    def _compare(self, teacher: str, theirs_NC: Tensor, own_NC: Tensor) -> Verdict:
+    def _compare(self, teacher: str, theirs_NC: Tensor, own_NC: Tensor) -> GateDecision:
         loss = student_loss = None
         what, least, reference_NC, compared_NC = "this site's", MIN_CORRELATION, own_NC, theirs_NC
         if len(self._labels):
@@ -83,7 +83,7 @@ class TableJudge:
             )
         elif loss is not None and student_loss is not None and 0 < self._margin < loss - student_loss:
             why = f"its loss on labelled shared examples is {loss:.3f}, the student's {student_loss:.3f}"
-        return Verdict(teacher, bool(why), loss, student_loss, why)
+        return GateDecision(teacher, bool(why), loss, student_loss, why)
 
 
 def correlate(theirs_NC: Tensor, reference_NC: Tensor) -> float:

@@ -26,7 +26,7 @@ from p2pcodistill.core.losses.outputs import are_probabilities
 from p2pcodistill.core.models.copying import device_of, in_eval_mode, to_device
 from p2pcodistill.core.models.forward import Forward, forward_stateless, map_tensors
 from p2pcodistill.core.models.part import ModelPart
-from p2pcodistill.core.models.subclasses import call_plainly, plain
+from p2pcodistill.core.models.subclasses import call_and_strip_metadata, strip_metadata
 from p2pcodistill.core.models.trial_runs import in_one_line
 from p2pcodistill.errors import ConfigError
 
@@ -84,7 +84,7 @@ class Shared:
             lengths.add(len(tensor) if tensor.ndim else 0)
             if made_from is None:
                 hashed.update(f"{tensor.dtype}{tuple(tensor.shape)}".encode())
-                hashed.update(raw_bytes(plain(tensor).detach().cpu().contiguous()).numpy().tobytes())
+                hashed.update(raw_bytes(strip_metadata(tensor).detach().cpu().contiguous()).numpy().tobytes())
             return tensor
 
         if not callable(inputs):
@@ -111,7 +111,7 @@ class Shared:
             hashed.update(hashlib.sha256(name.encode()).digest())
         self.num_examples = num_examples
         """N."""
-        self.labels = None if labels is None else plain(labels).long().cpu()
+        self.labels = None if labels is None else strip_metadata(labels).long().cpu()
         """The classes of those that have one; -100 for the others."""
         self.batch_size = min(batch_size, num_examples)
         """B."""
@@ -186,7 +186,7 @@ class SharedPredictions:
     def predict(self, rows_B: Tensor) -> Tensor:
         """The model's logits_BC for these examples, in its present mode."""
         inputs = map_tensors(lambda tensor: to_device(tensor, self._device), self.examples.read(rows_B))
-        logits_BC, _ = call_plainly(self._forward, self.student, inputs, None)
+        logits_BC, _ = call_and_strip_metadata(self._forward, self.student, inputs, None)
         return torch.maximum(logits_BC, logits_BC.detach().amax(-1, keepdim=True) + _LOWEST_LOGIT)
 
     def renew(self, ranks: Ranks, clock: Callable[[], float]) -> bool:

@@ -13,9 +13,9 @@ from typing import Any
 
 from torch import Tensor
 
-from p2pcodistill.core.strategies.base import Batch, Context, StandIn
-from p2pcodistill.core.strategies.distillation import Distillation, Rows
-from p2pcodistill.core.strategies.shared_examples.gate import TableJudge
+from p2pcodistill.core.strategies.base import Batch, Context, WeightSubstitute
+from p2pcodistill.core.strategies.distillation import Distillation, TeacherBatch
+from p2pcodistill.core.strategies.shared_examples.gate import PredictionGate
 from p2pcodistill.core.strategies.shared_examples.predictions import SharedPredictions
 
 
@@ -28,12 +28,12 @@ class SharedDistillation(Distillation):
         super().__init__()
         self._own = own
         self._tried: Batch | None = None
-        self.stand_in = StandIn(own.student, own.part)
+        self.stand_in = WeightSubstitute(own.student, own.part)
 
     def setup(self, context: Context) -> None:
         super().setup(context)
         self._context = context
-        self._tables_judge = TableJudge(self._own, context.teachers, context.config.gate_margin)
+        self._tables_judge = PredictionGate(self._own, context.teachers, context.config.gate_margin)
         self._own.seed(context.ranks.rank)
 
     def _admits(self, teacher: str) -> bool:
@@ -47,7 +47,7 @@ class SharedDistillation(Distillation):
             return None
         return super().loss(tried or self._draw(), step)
 
-    def trial_rows(self, batch: Batch) -> Rows:
+    def trial_rows(self, batch: Batch) -> TeacherBatch:
         self._tried = self._draw()
         return super().trial_rows(self._tried)
 

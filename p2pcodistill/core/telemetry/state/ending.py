@@ -35,7 +35,7 @@ _MIN_MEAN_WEIGHT = 0.05
 
 
 @dataclass(frozen=True, slots=True)
-class Ending:
+class ExchangeOutcome:
     """What came of the exchange. `is_fault`: the node ends with the status of what the user has to correct."""
 
     shortfalls: tuple[str, ...] = ()
@@ -112,15 +112,15 @@ def _has_rested(state: CoreState, name: str) -> bool:
     )
 
 
-def ending_of(state: CoreState) -> Ending:
+def ending_of(state: CoreState) -> ExchangeOutcome:
     """What came of the exchange of a site whose training has finished; nothing is missing before that.
 
     Logs that do not say who was to teach whom have no shortfalls.
     """
     if not state.has_finished:
-        return Ending()
+        return ExchangeOutcome()
     ending, others = _of_exchange(state), state.other_shortfalls()
-    return Ending(
+    return ExchangeOutcome(
         (*(shortfall.text for shortfall in others), *ending.shortfalls),
         ending.is_fault or any(shortfall.is_fault for shortfall in others),
     )
@@ -137,11 +137,11 @@ def _has_given_weights(state: CoreState, name: str) -> bool:
     return teacher.has_given_weights or (mean is not None and mean.is_kept and name in mean.teachers)
 
 
-def _of_exchange(state: CoreState) -> Ending:
+def _of_exchange(state: CoreState) -> ExchangeOutcome:
     if not (state.teachers or state.students):
-        return Ending()
+        return ExchangeOutcome()
     if not state.has_joined:
-        return Ending(
+        return ExchangeOutcome(
             (
                 "its training never joined the exchange, so it neither learnt from anybody nor taught anybody: call "
                 "p2pcodistill.join(model) in the training script",
@@ -151,7 +151,9 @@ def _of_exchange(state: CoreState) -> Ending:
     if state.only_teaches:
         return _of_teaching(state)
     if (found := state.exchange_shortfalls()) is not None:
-        return Ending(tuple(whole(each.text) for each in found), any(each.is_fault for each in found))
+        return ExchangeOutcome(
+            tuple(whole(each.text) for each in found), any(each.is_fault for each in found)
+        )
     unlearnt = [lack for teacher in state.teachers if (lack := _unlearnt(state, teacher)) is not None]
     learnt_nothing = bool(state.teachers) and len(unlearnt) == len(state.teachers)
     burn_in_steps = state.learning.burn_in_steps
@@ -174,21 +176,23 @@ def _of_exchange(state: CoreState) -> Ending:
         advice = "" if has_reason else ": call step() after every update, and finish() at the end"
         told.append(f"it published nothing for {', '.join(state.students)}{why}{advice}")
     is_fault = learnt_nothing or taught_nothing or any(shortfall.is_fault for shortfall in unlearnt)
-    return Ending(tuple(map(whole, told)), is_fault)
+    return ExchangeOutcome(tuple(map(whole, told)), is_fault)
 
 
-def _of_teaching(state: CoreState) -> Ending:
+def _of_teaching(state: CoreState) -> ExchangeOutcome:
     """Of a site that only teaches."""
     if not state.students:
-        return Ending(("the topology gives it no student, so it taught nobody",))
+        return ExchangeOutcome(("the topology gives it no student, so it taught nobody",))
     if not state.num_published:
         why = f": the attempt failed at {state.unpublished}" if state.unpublished else ""
-        return Ending((whole(f"it published nothing for {', '.join(state.students)}{why}"),), is_fault=True)
+        return ExchangeOutcome(
+            (whole(f"it published nothing for {', '.join(state.students)}{why}"),), is_fault=True
+        )
     if lacking := ", ".join(map(named, state.awaited_students)):
-        return Ending(
+        return ExchangeOutcome(
             (whole(f"its model may not have reached {lacking}: start this node again to offer it anew"),)
         )
-    return Ending()
+    return ExchangeOutcome()
 
 
 def _unlearnt(state: CoreState, name: str) -> Shortfall | None:

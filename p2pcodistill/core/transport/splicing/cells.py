@@ -45,7 +45,7 @@ _HEAD = struct.Struct(f">BB{ID_BYTES}sI")
 MAX_CELL_BYTES = _HEAD.size + MAX_NAME_CHARS
 
 
-class Order(IntEnum):
+class CellCommand(IntEnum):
     """What a cell says."""
 
     OPEN = 1
@@ -59,7 +59,7 @@ class Order(IntEnum):
 class Cell:
     """An `order` for the circuit `circuit_id` with the member `other`. Only DATA has `data`."""
 
-    order: Order
+    order: CellCommand
     other: str
     circuit_id: bytes
     lane: Lane = Lane.CONTROL
@@ -69,7 +69,7 @@ class Cell:
     @property
     def carrier(self) -> Lane:
         """The lane that this cell travels on."""
-        return self.lane if self.order is Order.DATA else Lane.CONTROL
+        return self.lane if self.order is CellCommand.DATA else Lane.CONTROL
 
 
 class CellHandler(Protocol):
@@ -102,7 +102,7 @@ def cost_bytes(piece: bytes) -> int:
 def encode_cell(cell: Cell) -> list[bytes]:
     """The parts of `cell`."""
     head = _HEAD.pack(cell.order, cell.lane, cell.circuit_id, cell.num_bytes) + cell.other.encode()
-    return [head, cell.data] if cell.order is Order.DATA else [head]
+    return [head, cell.data] if cell.order is CellCommand.DATA else [head]
 
 
 def decode_cell(lane: Lane, parts: list[bytes]) -> Cell:
@@ -112,10 +112,12 @@ def decode_cell(lane: Lane, parts: list[bytes]) -> Cell:
     head, data = bytes(parts[0]), parts[1] if len(parts) == 2 else b""
     order, its_lane, circuit_id, num_bytes = _HEAD.unpack_from(head)
     try:
-        cell = Cell(Order(order), head[_HEAD.size :].decode(), circuit_id, Lane(its_lane), num_bytes, data)
+        cell = Cell(
+            CellCommand(order), head[_HEAD.size :].decode(), circuit_id, Lane(its_lane), num_bytes, data
+        )
     except ValueError:
         raise MalformedError("a cell that does not parse") from None
-    is_whole = 0 < len(data) <= MAX_PIECE_BYTES if cell.order is Order.DATA else len(parts) == 1
+    is_whole = 0 < len(data) <= MAX_PIECE_BYTES if cell.order is CellCommand.DATA else len(parts) == 1
     if not is_whole or cell.carrier is not lane:
         raise MalformedError("a cell of the wrong size, or on the wrong lane")
     return cell

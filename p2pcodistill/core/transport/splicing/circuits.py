@@ -24,7 +24,7 @@ from p2pcodistill.core.transport.lanes import LEAVE_WITHIN_S, Lanes
 from p2pcodistill.core.transport.rate_limit import TokenBucket
 from p2pcodistill.core.transport.sockets import Timing, accept_one
 from p2pcodistill.core.transport.splicing import cells
-from p2pcodistill.core.transport.splicing.cells import Cell, Order
+from p2pcodistill.core.transport.splicing.cells import Cell, CellCommand
 from p2pcodistill.errors import FloodedError, MalformedError, OversizedError, UnansweredError
 
 _Connect = Callable[[], Awaitable[socket.socket]]
@@ -95,7 +95,7 @@ class Circuits:
         """
         circuit = self._add(Circuit(relay, peer, os.urandom(wire.ID_BYTES)))
         try:
-            self._tell(circuit, Order.OPEN)
+            self._tell(circuit, CellCommand.OPEN)
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(self._timing.silence_timeout_s):
                     await circuit.answered.wait()
@@ -145,7 +145,7 @@ class Circuits:
         """See `CellHandler`."""
         if peer not in self._circuits:
             raise MalformedError("a cell, but is no relay here")
-        if cell.order is Order.OPEN:
+        if cell.order is CellCommand.OPEN:
             self._answer(peer, cell)
             return True
         circuit = self._circuits[peer].get(cell.other)
@@ -171,18 +171,18 @@ class Circuits:
         circuit = Circuit(relay, cell.other, cell.circuit_id)
         circuit.accept(cell.num_bytes)
         if self._is_closing or cell.other not in self._lanes.peers:  # the relay may have a newer list
-            self._tell(circuit, Order.CLOSE)
+            self._tell(circuit, CellCommand.CLOSE)
         elif not self._calls[relay, cell.other].take(time.monotonic()):
-            self._tell(circuit, Order.CLOSE)
+            self._tell(circuit, CellCommand.CLOSE)
             raise FloodedError(f"too many calls in the name of {cell.other}")
         else:
-            self._tell(self._add(circuit), Order.ACCEPT)
+            self._tell(self._add(circuit), CellCommand.ACCEPT)
             self._called.put_nowait(circuit)
 
     def _obey(self, circuit: Circuit, cell: Cell) -> None:
         stream = circuit.streams[cell.lane]
         match cell.order:
-            case Order.DATA:
+            case CellCommand.DATA:
                 stream.num_arrived_bytes += cells.cost_bytes(cell.data)
                 if stream.num_arrived_bytes > stream.window_bytes:
                     raise OversizedError(
@@ -190,12 +190,12 @@ class Circuits:
                     )
                 stream.arrived.append(cell.data)
                 stream.has_arrivals.set()
-            case Order.CREDIT:
+            case CellCommand.CREDIT:
                 if not 0 < cell.num_bytes <= stream.num_sent_bytes:
                     raise MalformedError(f"credit for {cell.num_bytes} bytes, of {stream.num_sent_bytes}")
                 stream.num_sent_bytes -= cell.num_bytes
                 stream.has_credit.set()
-            case Order.ACCEPT:
+            case CellCommand.ACCEPT:
                 circuit.accept(cell.num_bytes)
             case _:
                 self._forget(circuit)
@@ -208,14 +208,19 @@ class Circuits:
         return circuit
 
     def _tell(
-        self, circuit: Circuit, order: Order, lane: Lane = Lane.CONTROL, num_bytes: int = 0, data: bytes = b""
+        self,
+        circuit: Circuit,
+        order: CellCommand,
+        lane: Lane = Lane.CONTROL,
+        num_bytes: int = 0,
+        data: bytes = b"",
     ) -> bool:
         """Send a cell. False if it has to be tried again; those of a circuit that is over go nowhere."""
         cell = Cell(order, circuit.peer, circuit.id, lane, num_bytes, data)
         return circuit.over.is_set() or self._lanes.put_cell(circuit.relay, cell)
 
     def _close(self, circuit: Circuit) -> None:
-        self._tell(circuit, Order.CLOSE)
+        self._tell(circuit, CellCommand.CLOSE)
         self._forget(circuit)
 
     def _forget(self, circuit: Circuit) -> None:
@@ -262,7 +267,7 @@ class Circuits:
             piece = await loop.sock_recv(near, min(room_bytes, max_piece_bytes))
             if not piece:
                 return
-            while not self._tell(circuit, Order.DATA, lane, data=piece):  # noqa: ASYNC110 (libzmq has no event)
+            while not self._tell(circuit, CellCommand.DATA, lane, data=piece):  # noqa: ASYNC110 (libzmq has no event)
                 await asyncio.sleep(cells.RETRY_S)
             stream.num_sent_bytes += cells.cost_bytes(piece)
             await asyncio.sleep(0)  # receiving what is already there never yields; others need a turn
@@ -280,7 +285,7 @@ class Circuits:
                 await loop.sock_sendall(near, piece)
                 num_taken_bytes += cells.cost_bytes(piece)
                 if num_taken_bytes >= stream.window_bytes // cells.CREDITS_PER_WINDOW:
-                    self._tell(circuit, Order.CREDIT, lane, num_taken_bytes)
+                    self._tell(circuit, CellCommand.CREDIT, lane, num_taken_bytes)
                     stream.num_arrived_bytes -= num_taken_bytes
                     num_taken_bytes = 0
             if lane is Lane.CONTROL:

@@ -18,7 +18,7 @@ from p2pcodistill.core.transport.lanes import Lanes
 from p2pcodistill.core.transport.rate_limit import TokenBucket
 from p2pcodistill.core.transport.shaper import Shaper, UploadCaps
 from p2pcodistill.core.transport.splicing import cells
-from p2pcodistill.core.transport.splicing.cells import Cell, Order
+from p2pcodistill.core.transport.splicing.cells import Cell, CellCommand
 from p2pcodistill.errors import FloodedError, MalformedError, OversizedError
 
 MAX_HELD_BYTES = 32 << 20
@@ -88,7 +88,7 @@ class Splicer:
         """See `CellHandler`. A member that breaks the rules of a circuit loses it."""
         if peer not in self._circuits or cell.other == peer:
             raise MalformedError("a cell out of place")
-        if cell.order is Order.OPEN:
+        if cell.order is CellCommand.OPEN:
             self._call(peer, cell)
             return True
         circuit = self._circuits[peer].get(cell.other)
@@ -128,10 +128,10 @@ class Splicer:
     def _call(self, caller: str, cell: Cell) -> None:
         called = cell.other
         if called not in self._circuits:
-            self._lanes.put_cell(caller, Cell(Order.CLOSE, called, cell.circuit_id))
+            self._lanes.put_cell(caller, Cell(CellCommand.CLOSE, called, cell.circuit_id))
             return
         if not self._calls[caller, called].take(time.monotonic()):
-            self._lanes.put_cell(caller, Cell(Order.CLOSE, called, cell.circuit_id))
+            self._lanes.put_cell(caller, Cell(CellCommand.CLOSE, called, cell.circuit_id))
             raise FloodedError(f"more than {60 * cells.MAX_CALLS_PER_S:.0f} calls a minute for {called}")
         if called in self._circuits[caller]:
             self._close(caller, called, told=(caller, called))
@@ -143,18 +143,20 @@ class Splicer:
         }
         circuit = _Circuit(cell.circuit_id, called, streams)
         self._circuits[caller][called] = self._circuits[called][caller] = circuit
-        self._lanes.put_cell(called, Cell(Order.OPEN, caller, circuit.id, num_bytes=self._window_bytes))
+        self._lanes.put_cell(called, Cell(CellCommand.OPEN, caller, circuit.id, num_bytes=self._window_bytes))
 
     def _obey(self, peer: str, circuit: _Circuit, cell: Cell) -> None:
         other = cell.other
-        if cell.order is Order.CLOSE:
+        if cell.order is CellCommand.CLOSE:
             self._close(peer, other, told=(other,))
-        elif cell.order is Order.ACCEPT and circuit.awaited == peer:
+        elif cell.order is CellCommand.ACCEPT and circuit.awaited == peer:
             circuit.awaited = None
-            self._lanes.put_cell(other, Cell(Order.ACCEPT, peer, circuit.id, num_bytes=self._window_bytes))
-        elif cell.order is Order.ACCEPT or circuit.awaited is not None:
+            self._lanes.put_cell(
+                other, Cell(CellCommand.ACCEPT, peer, circuit.id, num_bytes=self._window_bytes)
+            )
+        elif cell.order is CellCommand.ACCEPT or circuit.awaited is not None:
             raise MalformedError("a cell out of place")
-        elif cell.order is Order.DATA:
+        elif cell.order is CellCommand.DATA:
             self._take(peer, circuit.streams[peer, cell.lane], replace(cell, other=peer))
         else:
             stream = circuit.streams[other, cell.lane]
@@ -203,5 +205,5 @@ class Splicer:
             if lane is Lane.CONTROL and stream.receiver in told:
                 while stream.waiting and self._pass_on(stream):
                     pass
-                self._lanes.put_cell(stream.receiver, Cell(Order.CLOSE, sender, circuit.id))
+                self._lanes.put_cell(stream.receiver, Cell(CellCommand.CLOSE, sender, circuit.id))
             self._shaper.finish(stream.receiver, stream)

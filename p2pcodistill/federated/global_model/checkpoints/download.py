@@ -21,9 +21,9 @@ from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES, piece_bytes
 from p2pcodistill.errors import ChecksumError, MalformedError, NoRoomError, OversizedError
 from p2pcodistill.federated.global_model.checkpoints.store import (
     MANIFEST_FILE,
+    CheckpointManifest,
     CheckpointStore,
-    File,
-    Manifest,
+    FileDigest,
     digest_of_file,
 )
 
@@ -38,13 +38,13 @@ def read_piece(path: Path, index: int) -> bytes:
         return file.read(PIECE_BYTES)
 
 
-def require_room(folder: Path, num_bytes: int) -> None:
+def require_disk_space(folder: Path, num_bytes: int) -> None:
     """Raise NoRoomError unless so much is free there."""
     if num_bytes > shutil.disk_usage(folder).free:
         raise NoRoomError(f"it needs {num_bytes:,} free bytes in {folder}: make room there")
 
 
-class Rebuilt(NamedTuple):
+class CopiedPieces(NamedTuple):
     """These `pieces` of the file at `path` are copied instead of fetched."""
 
     path: Path
@@ -57,7 +57,12 @@ class FileDownload:
     _hash_in_words = "its hash"
 
     def __init__(
-        self, name: str, file: File, path: Path, partial: Path | None = None, rebuilt: Rebuilt | None = None
+        self,
+        name: str,
+        file: FileDigest,
+        path: Path,
+        partial: Path | None = None,
+        rebuilt: CopiedPieces | None = None,
     ) -> None:
         self.file, self._name, self._path, self._partial = file, name, path, partial or path
         self.is_done = False
@@ -82,7 +87,7 @@ class FileDownload:
         )
         return [*itertools.islice(lacking, max_pieces)]
 
-    def wanted(self, max_pieces: int = 0) -> Iterator[tuple[File, list[int]]]:
+    def wanted(self, max_pieces: int = 0) -> Iterator[tuple[FileDigest, list[int]]]:
         """The file, with the pieces that may be asked for: of the next so many, or of `MAX_PIECES_AHEAD`."""
         yield (
             self.file,
@@ -131,7 +136,7 @@ class CheckpointDownload:
     def __init__(self, store: CheckpointStore, digest: str, max_bytes: int) -> None:
         self._store, self._digest, self._max_bytes = store, digest, max_bytes
         self._folder = store.incoming(digest)
-        self._manifest: Manifest | None = None
+        self._manifest: CheckpointManifest | None = None
         self._missing: list[FileDownload] = []
 
     @property
@@ -150,11 +155,11 @@ class CheckpointDownload:
         """Go on with another peer, which says that the manifest has this size."""
         if self._manifest is None:
             (path := self._folder / MANIFEST_FILE).unlink(missing_ok=True)
-            self._missing = [FileDownload(MANIFEST_FILE, File(manifest_bytes, self._digest), path)]
+            self._missing = [FileDownload(MANIFEST_FILE, FileDigest(manifest_bytes, self._digest), path)]
         for each in self._missing:
             each.forget_early()
 
-    def wanted(self) -> Iterator[tuple[File, list[int]]]:
+    def wanted(self) -> Iterator[tuple[FileDigest, list[int]]]:
         """The next files, each with the pieces that may be asked for."""
         room = MAX_PIECES_AHEAD
         for each in self._missing:
@@ -171,13 +176,13 @@ class CheckpointDownload:
         if self._missing:
             return
         if self._manifest is None:
-            self._plan(Manifest.decode((self._folder / MANIFEST_FILE).read_bytes(), self._digest))
+            self._plan(CheckpointManifest.decode((self._folder / MANIFEST_FILE).read_bytes(), self._digest))
         if not self._missing:
             sync(self._folder)
             self._store.commit(self._folder, self._digest)
             self._store.pin(self._digest)
 
-    def _plan(self, manifest: Manifest) -> None:
+    def _plan(self, manifest: CheckpointManifest) -> None:
         if manifest.num_bytes > self._max_bytes:
             raise OversizedError(
                 f"it has {manifest.num_bytes:,} bytes, over the cap of this site's store: set max_frame_bytes = "
@@ -190,10 +195,10 @@ class CheckpointDownload:
             for name, file in manifest.files.items()
             if not self._find(name, file)
         ]
-        require_room(self._store.folder, sum(each.num_left_bytes for each in missing))
+        require_disk_space(self._store.folder, sum(each.num_left_bytes for each in missing))
         self._manifest, self._missing = manifest, missing
 
-    def _find(self, name: str, file: File) -> bool:
+    def _find(self, name: str, file: FileDigest) -> bool:
         """Whether an earlier download has left this file whole, or a damaged copy of the checkpoint has it. Any other file
         that has its full length is wrong, and begins again."""
         path = self._folder / name

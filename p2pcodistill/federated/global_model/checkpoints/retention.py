@@ -37,7 +37,7 @@ def always_kept(checkpoints: Sequence[Checkpoint]) -> set[str]:
     return {each.digest for each in kept}
 
 
-def surplus(checkpoints: Sequence[Checkpoint], max_bytes: float) -> list[Checkpoint]:
+def checkpoints_to_prune(checkpoints: Sequence[Checkpoint], max_bytes: float) -> list[Checkpoint]:
     """Those that have to go. Each leaves the smallest gap for its age, so gaps grow in proportion to age."""
     kept = always_kept(checkpoints)
     left = sorted(checkpoints, key=lambda each: each.time_unix_s)
@@ -56,7 +56,9 @@ def surplus(checkpoints: Sequence[Checkpoint], max_bytes: float) -> list[Checkpo
     return removed
 
 
-def setback(checkpoints: Sequence[Checkpoint], final: str = "") -> tuple[Checkpoint, Checkpoint] | None:
+def find_loss_regression(
+    checkpoints: Sequence[Checkpoint], final: str = ""
+) -> tuple[Checkpoint, Checkpoint] | None:
     """The best checkpoint and the last that was measured, if the loss has been far above its best twice in a row. Once is
     enough if it is not finite, or for the run's `final` checkpoint. A later loss of the global model itself that is not
     far above that best ends the setback, however that was measured."""

@@ -21,7 +21,7 @@ from p2pcodistill.core.gossip.protocol import DEFAULT_STALL_TIMEOUT_S
 from p2pcodistill.core.gossip.statements import Topic
 from p2pcodistill.core.node.process import Node
 from p2pcodistill.core.node.service import Service
-from p2pcodistill.core.node.site import Site
+from p2pcodistill.core.node.site import SiteRuntime
 from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import AdmissionAwaited, PeerDisconnected, StartServed
@@ -42,7 +42,7 @@ _HOLDING = struct.Struct(">16sI?")
 _MAX_PAUSE_S = 600.0
 
 
-class Holding(NamedTuple):
+class StartStatement(NamedTuple):
     """What a member states of its start. It `is_initial` if these are the initial weights that one member gives to all."""
 
     digest: bytes
@@ -50,7 +50,7 @@ class Holding(NamedTuple):
     is_initial: bool
 
     @classmethod
-    def read(cls, statement: Statement) -> Holding:
+    def read(cls, statement: Statement) -> StartStatement:
         """Raises MalformedError."""
         with contextlib.suppress(struct.error):
             holding = cls(*_HOLDING.unpack(statement.body))
@@ -86,7 +86,7 @@ class StartService(Service[NodeConfig, SiteState]):
     @property
     def topics(self) -> Mapping[str, Topic]:
         """See `Service`."""
-        return {TOPIC_NAME: Topic("name of a start", _HOLDING.size, check=Holding.read)}
+        return {TOPIC_NAME: Topic("name of a start", _HOLDING.size, check=StartStatement.read)}
 
     @property
     def awaited(self) -> str | None:
@@ -101,7 +101,7 @@ class StartService(Service[NodeConfig, SiteState]):
             "and start again"
         )
 
-    def attach(self, site: Site) -> None:
+    def attach(self, site: SiteRuntime) -> None:
         """See `Service`."""
         super().attach(site)
         self._transfers = FileTransfers[CheckpointDownload](
@@ -121,7 +121,9 @@ class StartService(Service[NodeConfig, SiteState]):
         if isinstance(event, PeerDisconnected):
             self._transfers.drop(event.peer)
 
-    async def hear_peer(self, peer: str, message: ServiceMessage | ServicePiece) -> list[gossip.Event] | None:
+    async def hear_peer(
+        self, peer: str, message: ServiceMessage | ServicePiece
+    ) -> list[gossip.ProtocolEvent] | None:
         """Take what has the MARK. Revoked and retired members have no session, and so do not get here."""
         if not self._transfers.concerns(message):
             return None
@@ -157,14 +159,17 @@ class StartService(Service[NodeConfig, SiteState]):
             self._holding = _HOLDING.pack(bytes.fromhex(start), manifest_bytes, start == store.initial)
         stated = statements.newest(TOPIC_NAME).get(self.site.role.name)
         if stated is None or stated.body != self._holding:
-            await self.site.feed_locked(gossip.Declared(TOPIC_NAME, self._holding))
+            await self.site.feed_locked(gossip.StatementDeclared(TOPIC_NAME, self._holding))
 
     # --- fetching ----------------------------------------------------------------------------------------------------
 
     async def _fetch(self) -> None:
         """Choose a peer, unless one is delivering."""
         site = self.site
-        held = {name: Holding.read(each) for name, each in site.gossip.statements.newest(TOPIC_NAME).items()}
+        held = {
+            name: StartStatement.read(each)
+            for name, each in site.gossip.statements.newest(TOPIC_NAME).items()
+        }
         if self._start is None:
             given = held.get(self._config.initial_weights_from or "")
             if given is None or not given.is_initial:

@@ -16,13 +16,13 @@ from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.errors import BeginAgainError, ConfigError, MalformedError
-from p2pcodistill.federated.global_model.checkpoints.store import CheckpointStore, Manifest
+from p2pcodistill.federated.global_model.checkpoints.store import CheckpointManifest, CheckpointStore
 from p2pcodistill.federated.global_model.checkpoints.tensors import read_tensors, require_fit
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.events import RolledBack
-from p2pcodistill.federated.global_model.history import History, Roster
+from p2pcodistill.federated.global_model.history import ContributionHistory, ModelMembers
 from p2pcodistill.federated.global_model.training.optimizer_state import clear_states, unwrapped
-from p2pcodistill.federated.global_model.training.weights import Weights
+from p2pcodistill.federated.global_model.training.weights import FlatWeights
 
 
 class RunStart:
@@ -32,7 +32,7 @@ class RunStart:
     """
 
     def __init__(
-        self, folder: Path | None, config: GlobalModelConfig, roster: Roster, context: Context
+        self, folder: Path | None, config: GlobalModelConfig, roster: ModelMembers, context: Context
     ) -> None:
         self._config = config
         self._context = context
@@ -45,7 +45,7 @@ class RunStart:
     def enter(
         self,
         saved_history: str | None,
-        weights: Weights,
+        weights: FlatWeights,
         optimizers: Optimizers | None,
         *,
         has_budget: bool,
@@ -67,7 +67,7 @@ class RunStart:
             )
         if not (config.rollback or self._digest):
             return False
-        saved = -1 if saved_history is None else History.decode(saved_history.encode()).rollback
+        saved = -1 if saved_history is None else ContributionHistory.decode(saved_history.encode()).rollback
         saved = context.ranks.min_max(saved)[1]
         if saved >= config.rollback:
             return False
@@ -113,7 +113,7 @@ def _open_store(
     return store
 
 
-def _open_start(store: CheckpointStore, digest: str, roster: Roster) -> Manifest:
+def _open_start(store: CheckpointStore, digest: str, roster: ModelMembers) -> CheckpointManifest:
     """The manifest of the checkpoint from which the run starts, which is kept from now on. Raises ConfigError."""
     try:
         manifest = store.manifest(digest)

@@ -1,10 +1,10 @@
 """The checkpoints of the global model on a site's disk. This needs no torch.
 
 checkpoints/
-  DIGEST/manifest.json          a `Manifest`; its hash is the digest, and it has the hashes of the weights
+  DIGEST/manifest.json          a `CheckpointManifest`; its hash is the digest, and it has the hashes of the weights
          weights-N.safetensors  the trained weights of one fragment in float32, written by its owning rank
          buffers.safetensors
-         notes.json             the site's `Notes`, which never leave it
+         notes.json             the site's `LocalNotes`, which never leave it
          pinned                 there if the checkpoint has been chosen as a start
   DIGEST.part/                  one that is being fetched
   writing/                      one that is being written
@@ -46,14 +46,14 @@ _FileName = Annotated[str, Field(pattern=r"^(buffers|weights-[0-9]{4})\.safetens
 _Word = Annotated[str, Field(max_length=400, pattern=r"^[\x21-\x7e]*$")]
 
 
-class File(NamedTuple):
+class FileDigest(NamedTuple):
     """The size and the hash of a file."""
 
     num_bytes: _Count
     digest: CheckpointDigest
 
 
-class Position(NamedTuple):
+class CheckpointPosition(NamedTuple):
     """Where in a run a checkpoint lies. Positions compare across sites, which clocks do not."""
 
     rollback: _Count = 0
@@ -63,7 +63,7 @@ class Position(NamedTuple):
     num_steps: _Count = 0
     """Those of all members together, in that stage."""
 
-    def leads_to(self, later: Position) -> bool:
+    def leads_to(self, later: CheckpointPosition) -> bool:
         """Whether training has gone from here to `later` without beginning again."""
         return self[:2] == later[:2] and self <= later
 
@@ -75,21 +75,21 @@ class MemberVersion(NamedTuple):
     num_exchanges: _Count = 0
 
 
-class Manifest(StrictModel):
+class CheckpointManifest(StrictModel):
     """What a checkpoint is. It holds nothing about a site that the members have not told each other anyway."""
 
     format: Literal[1] = 1
-    position: Position
-    ancestors: tuple[Position, ...] = ()
+    position: CheckpointPosition
+    ancestors: tuple[CheckpointPosition, ...] = ()
     """The checkpoints to which the run was rolled back on its way here."""
     num_tokens: _Count = 0
     """Those of all members together, in the stage."""
     members: dict[_Word, MemberVersion]
     """All to whom the weights owe something. A name has a prime for each revoked member that had it before."""
-    files: dict[_FileName, File] = Field(default_factory=dict)
+    files: dict[_FileName, FileDigest] = Field(default_factory=dict)
 
     @classmethod
-    def decode(cls, data: bytes, digest: str) -> Manifest:
+    def decode(cls, data: bytes, digest: str) -> CheckpointManifest:
         """The manifest with this `digest`, from untrusted bytes. Raises MalformedError."""
         if len(data) > MAX_MANIFEST_BYTES or _digest_of(data) != digest:
             raise MalformedError(f"the manifest of the checkpoint {digest} does not match that digest")
@@ -119,7 +119,7 @@ class Manifest(StrictModel):
         return sorted({name for alias, name in names.items() if alias.count("'") < withdrawals.count(name)})
 
 
-class Notes(StrictModel):
+class LocalNotes(StrictModel):
     """What only this site knows of a checkpoint."""
 
     val_loss: float | None = None
@@ -132,8 +132,8 @@ class Checkpoint:
     """One that the site has had since `time_unix_s`."""
 
     digest: str
-    manifest: Manifest
-    notes: Notes
+    manifest: CheckpointManifest
+    notes: LocalNotes
     time_unix_s: float
     is_pinned: bool
 
@@ -163,9 +163,9 @@ class CheckpointStore:
         """Whether that checkpoint is here. It may be `damaged`."""
         return (self.path(digest) / MANIFEST_FILE).is_file()
 
-    def manifest(self, digest: str) -> Manifest:
+    def manifest(self, digest: str) -> CheckpointManifest:
         """Raises OSError or MalformedError."""
-        return Manifest.decode(_read(self.path(digest) / MANIFEST_FILE), digest)
+        return CheckpointManifest.decode(_read(self.path(digest) / MANIFEST_FILE), digest)
 
     def damaged(self, digest: str) -> list[str]:
         """The files of a checkpoint that are missing or do not match their hashes. This reads all of it."""
@@ -184,9 +184,9 @@ class CheckpointStore:
         """All whose manifests can be read, oldest first."""
         found = []
         for path in self.folder.glob("?" * _DIGEST_CHARACTERS):
-            notes = Notes()
+            notes = LocalNotes()
             with contextlib.suppress(OSError, ValidationError):
-                notes = Notes.model_validate_json(_read(path / _NOTES_FILE))
+                notes = LocalNotes.model_validate_json(_read(path / _NOTES_FILE))
             with contextlib.suppress(OSError, MalformedError):
                 time_s = (path / MANIFEST_FILE).stat().st_mtime
                 is_pinned = (path / _PINNED_FILE).exists()
@@ -248,7 +248,7 @@ class CheckpointStore:
         make_folder(folder)
         return folder
 
-    def add(self, manifest: Manifest, write: Callable[[Path], dict[str, File]]) -> str:
+    def add(self, manifest: CheckpointManifest, write: Callable[[Path], dict[str, FileDigest]]) -> str:
         """Add a checkpoint with the files that `write` flushes into a folder, and return its digest."""
         folder = self.folder / "writing"
         _make_empty(folder)
@@ -269,7 +269,7 @@ class CheckpointStore:
         folder.rename(self.path(digest))
         sync(self.folder)
 
-    def note(self, digest: str, notes: Notes) -> None:
+    def note(self, digest: str, notes: LocalNotes) -> None:
         """Replace the notes of a checkpoint."""
         write_whole(self.path(digest) / _NOTES_FILE, notes.model_dump_json().encode())
 

@@ -19,35 +19,35 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.checkpoints.store import (
     BUFFERS_FILE,
     CheckpointStore,
-    File,
+    FileDigest,
     digest_of_file,
 )
-from p2pcodistill.federated.global_model.contribution import Layout
-from p2pcodistill.federated.global_model.contribution_sum import Sum
-from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.contribution import FlatLayout
+from p2pcodistill.federated.global_model.contribution_sum import ModelSum
+from p2pcodistill.federated.global_model.owners import VectorShards
 
 _SPARE_COPIES = 2
 
 remote(spare_bytes)
 
 
-def can_stage(owners: Owners) -> bool:
+def can_stage(owners: VectorShards) -> bool:
     """On rank 0: whether the owners have the memory for a copy of the model."""
     return min(owners.each(spare_bytes)) >= _SPARE_COPIES * 4 * owners.num_weights
 
 
-def staged(owners: Owners, model: Sum) -> Sum | None:
+def staged(owners: VectorShards, model: ModelSum) -> ModelSum | None:
     """On rank 0: a copy of `model` in the owners' memory, which another thread may read. None if memory is short."""
     if not can_stage(owners):
         return None
     vector_N = owners.new_vector()
     owners.each(model.fill, owners, vector_N)
-    return Sum(vector_N, {})
+    return ModelSum(vector_N, {})
 
 
 def write_tensors(
-    owners: Owners, held: Layout, model: Sum, buffers: Mapping[str, Tensor], folder: Path
-) -> dict[str, File]:
+    owners: VectorShards, held: FlatLayout, model: ModelSum, buffers: Mapping[str, Tensor], folder: Path
+) -> dict[str, FileDigest]:
     """On rank 0: have each rank write the fragments of `model` that it owns into `folder`. Raises OSError."""
     try:
         write_whole(folder / BUFFERS_FILE, save({name: each.clone() for name, each in buffers.items()}))
@@ -56,11 +56,13 @@ def write_tensors(
     files = {BUFFERS_FILE: _flushed(folder / BUFFERS_FILE)}
     for of_rank in owners.each(_write_fragments, owners, held, model, str(folder)):
         files |= of_rank
-    return {name: File(*file) for name, file in files.items()}
+    return {name: FileDigest(*file) for name, file in files.items()}
 
 
 @remote
-def _write_fragments(owners: Owners, held: Layout, model: Sum, folder: str) -> dict[str, tuple[int, str]]:
+def _write_fragments(
+    owners: VectorShards, held: FlatLayout, model: ModelSum, folder: str
+) -> dict[str, tuple[int, str]]:
     """The sum goes to the disk piece by piece. The library's writer would need a whole fragment in memory."""
     files = {}
     for index, place in owners.places.items():

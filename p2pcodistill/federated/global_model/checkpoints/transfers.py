@@ -14,7 +14,7 @@ from pathlib import Path
 from p2pcodistill.core.gossip.codec import send
 from p2pcodistill.core.gossip.fetching.pieces import PieceRequests
 from p2pcodistill.core.gossip.messages import ServiceMessage, ServicePiece
-from p2pcodistill.core.node.site import Site
+from p2pcodistill.core.node.site import SiteRuntime
 from p2pcodistill.federated.global_model.checkpoints.download import (
     CheckpointDownload,
     FileDownload,
@@ -28,7 +28,7 @@ REQUEST = struct.Struct(">32sI")
 class FileTransfers[DownloadT: FileDownload | CheckpointDownload]:
     """Those of the service with this `mark` at `site`. `paths_of` says where the file with a hash may lie."""
 
-    def __init__(self, site: Site, mark: bytes, paths_of: Callable[[str], Iterable[Path]]) -> None:
+    def __init__(self, site: SiteRuntime, mark: bytes, paths_of: Callable[[str], Iterable[Path]]) -> None:
         self._site, self._mark, self._paths_of = site, mark, paths_of
         self.downloads: dict[str, DownloadT] = {}
         """What is under way, by peer."""

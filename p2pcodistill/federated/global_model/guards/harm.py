@@ -14,9 +14,9 @@ from torch import Tensor
 
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model.contribution_sum import ContributionSum
-from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.vectors import Amounts
-from p2pcodistill.federated.global_model.windows import total
+from p2pcodistill.federated.global_model.owners import VectorShards
+from p2pcodistill.federated.global_model.vectors import WeightDeltas
+from p2pcodistill.federated.global_model.windows import sum_windows
 
 MAX_SUSPECTS = 3
 """Each costs an evaluation."""
@@ -42,14 +42,16 @@ def suspects_of(site: str, known: ContributionSum) -> list[str]:
     return sorted(suspects, key=alignment.__getitem__)[:MAX_SUSPECTS]
 
 
-def _cosine(own: Amounts, other: Amounts, owners: Owners) -> float:
+def _cosine(own: WeightDeltas, other: WeightDeltas, owners: VectorShards) -> float:
     product = sum(owners.each(_product, owners, own, other))
     return product and product / (owners.num_weights * owners.rms(own, owners.all_turns) * other.rms)
 
 
 @remote
-def _product(owners: Owners, one: Amounts, other: Amounts) -> float:
-    return total(owners.lane, owners.turns, lambda window: window.floats(one).mul_(window.floats(other)))
+def _product(owners: VectorShards, one: WeightDeltas, other: WeightDeltas) -> float:
+    return sum_windows(
+        owners.lane, owners.turns, lambda window: window.floats(one).mul_(window.floats(other))
+    )
 
 
 def without_absent_classes(class_counts: Sequence[float]) -> Tensor:

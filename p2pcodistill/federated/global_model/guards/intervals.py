@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 from torch import Tensor
 
-from p2pcodistill.federated.global_model.contribution import Metadata
-from p2pcodistill.federated.global_model.guards.soundness import MAX_UNVETTED_RATIO, progress_limit
-from p2pcodistill.federated.global_model.guards.spikes import SpikeGuard, Verdict
-from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.contribution import ContributionMetadata
+from p2pcodistill.federated.global_model.guards.norm_limits import MAX_UNVETTED_RATIO, progress_limit
+from p2pcodistill.federated.global_model.guards.spikes import ClipDecision, SpikeGuard
+from p2pcodistill.federated.global_model.owners import VectorShards
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,10 +26,10 @@ class PseudoGradient:
     exponents_N: Tensor | None = None
 
 
-class Judgement(NamedTuple):
+class IntervalDecision(NamedTuple):
     """The `verdict` on a pseudo-gradient of this `size` (rms), which has these `lengths` in its turns."""
 
-    verdict: Verdict
+    verdict: ClipDecision
     size: float
     lengths: Mapping[int, float]
     unvetted_factor: float
@@ -47,11 +47,11 @@ class Judgement(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class IntervalJudge:
+class PseudoGradientGuard:
     """For a site that has begun at `first_step`, from weights of the size `start_rms`. Outer steps are up to `gain` times
     as long as a pseudo-gradient. Without a guard against `spikes`, only what has diverged outright is dropped."""
 
-    owners: Owners
+    owners: VectorShards
     first_step: int
     start_rms: float
     gain: float
@@ -60,13 +60,13 @@ class IntervalJudge:
     def judge(
         self,
         gradient: PseudoGradient,
-        metadata: Metadata,
-        others: Mapping[str, Metadata],
+        metadata: ContributionMetadata,
+        others: Mapping[str, ContributionMetadata],
         along: Collection[str],
         *,
         room: float,
         clips_unvetted: bool,
-    ) -> Judgement:
+    ) -> IntervalDecision:
         """`along` names those of the `others` that train at the same time. No weight's step may exceed `room`."""
         values_N = gradient.values_N
         lengths = {turn: self.owners.rms(values_N, [turn]) for turn in sorted(gradient.turns)}
@@ -82,18 +82,18 @@ class IntervalJudge:
         if clips_unvetted and is_unvetted and 0 < MAX_UNVETTED_RATIO * self.start_rms < size < math.inf:
             factor = MAX_UNVETTED_RATIO * self.start_rms / size
 
-        verdict = Verdict()
+        verdict = ClipDecision()
         broken = [name for name, buffer in gradient.buffers.items() if not buffer.isfinite().all()]
         if not (math.isfinite(size) and self._fits(gradient, size, room / (factor * self.gain))):
-            verdict = Verdict(0.0, "its weights are no longer finite, or huge")
+            verdict = ClipDecision(0.0, "its weights are no longer finite, or huge")
         elif broken:
-            verdict = Verdict(0.0, f"its buffer {broken[0]} is no longer finite")
+            verdict = ClipDecision(0.0, f"its buffer {broken[0]} is no longer finite")
         elif size > limit:
-            verdict = Verdict(0.0, f"its weights moved {size / limit:.1f} times as far as training can")
+            verdict = ClipDecision(0.0, f"its weights moved {size / limit:.1f} times as far as training can")
         elif self.spikes is not None:
             works = [others[name].work for name in along]
             verdict = min(self.spikes.judge(values_N, *each, metadata, works) for each in lengths.items())
-        return Judgement(verdict, size, lengths, factor)
+        return IntervalDecision(verdict, size, lengths, factor)
 
     def _fits(self, gradient: PseudoGradient, size: float, room: float) -> bool:
         owners = self.owners

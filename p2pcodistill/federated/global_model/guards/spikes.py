@@ -21,10 +21,10 @@ from typing import NamedTuple
 from torch import Tensor
 
 from p2pcodistill.core.distributed.calls import remote
-from p2pcodistill.federated.global_model.contribution import Layout, Metadata
-from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, Sum
-from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.work import Work
+from p2pcodistill.federated.global_model.contribution import ContributionMetadata, FlatLayout
+from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, ModelSum
+from p2pcodistill.federated.global_model.owners import VectorShards
+from p2pcodistill.federated.global_model.training_stats import TrainingStats
 
 CLIP_RATIO = 1.5
 """A pseudo-gradient is clipped to this many times the usual length."""
@@ -48,7 +48,7 @@ _SAMPLE = 1 << 15
 embedding may be a few rare tokens, whose weights do little but decay."""
 
 
-class Verdict(NamedTuple):
+class ClipDecision(NamedTuple):
     """The `factor` by which a pseudo-gradient goes in, and `why` if it is an outlier. With 0, it is dropped."""
 
     factor: float = 1.0
@@ -96,7 +96,7 @@ class _Turn:
 class SpikeGuard:
     """The recent intervals of a site that knows the global model `known`, and whose ranks have `held` these tensors."""
 
-    def __init__(self, known: ContributionSum, held: Layout, output_layer: str | None) -> None:
+    def __init__(self, known: ContributionSum, held: FlatLayout, output_layer: str | None) -> None:
         self._known = known
         self._held = held
         self._output_layer = output_layer
@@ -113,7 +113,7 @@ class SpikeGuard:
         """Whether most intervals of this launch were sound, and no fault lasts."""
         return self._sound_surplus > 0 and self.num_outliers <= MAX_DROPPED
 
-    def resume(self, told: Work) -> None:
+    def resume(self, told: TrainingStats) -> None:
         """Keep the norm that an earlier launch has `told`, since a restart may bring a wrong learning rate or wrong data."""
         for turn, floors in zip(self._turns, told.cosine_floors, strict=False):
             turn.floors = floors
@@ -130,12 +130,17 @@ class SpikeGuard:
             turn.num_steps += num_steps
 
     def judge(
-        self, pseudo_gradient_N: Tensor, index: int, length: float, own: Metadata, others: Sequence[Work]
-    ) -> Verdict:
+        self,
+        pseudo_gradient_N: Tensor,
+        index: int,
+        length: float,
+        own: ContributionMetadata,
+        others: Sequence[TrainingStats],
+    ) -> ClipDecision:
         """The verdict on the turn with this `index`, whose pseudo-gradient has this `length`. The `others` train along."""
         turn = self._turns[index]
         if not (length and turn.num_steps):
-            return Verdict()
+            return ClipDecision()
         turn.last_speed = speed = _rounded(length / turn.num_steps**_STEPS_EXPONENT)
         is_lasting = turn.num_outliers >= MAX_DROPPED
         ratio = speed / (turn.usual_speed or speed)
@@ -146,7 +151,7 @@ class SpikeGuard:
         )
         too_far = f"its weights moved {ratio:.1f} times as far as in its recent intervals"
         if is_too_fast and not is_familiar:
-            return Verdict(DAMPED_RATIO * is_lasting / ratio, too_far)
+            return ClipDecision(DAMPED_RATIO * is_lasting / ratio, too_far)
         owners = self._known.owners
         of_ranks = owners.each(
             _cosines, owners, self._held, self._known.sum(), pseudo_gradient_N, index, self._output_layer
@@ -155,16 +160,16 @@ class SpikeGuard:
         if unlearnt := turn.unlearnt(cosines):
             if not (is_lasting and statistics.median_low([work.num_outliers for work in others] or [1])):
                 why = f"it has begun to unlearn {unlearnt}, as on garbage data"
-                return Verdict(DAMPED_RATIO * is_lasting / max(1.0, ratio), why)
+                return ClipDecision(DAMPED_RATIO * is_lasting / max(1.0, ratio), why)
             turn.cosines.clear()  # most members have gone on to other data
             turn.floors = ""
         if is_too_fast:
-            return Verdict(1 / ratio, too_far)
+            return ClipDecision(1 / ratio, too_far)
         turn.cosines.append([*cosines.values()])
         turn.speeds.extend([speed] * (3 if ratio > OUTLIER_RATIO else 1))
-        return Verdict(min(1.0, CLIP_RATIO / ratio))
+        return ClipDecision(min(1.0, CLIP_RATIO / ratio))
 
-    def close(self, turns: frozenset[int], verdict: Verdict, work: Work) -> Work:
+    def close(self, turns: frozenset[int], verdict: ClipDecision, work: TrainingStats) -> TrainingStats:
         """End the interval of these `turns`. Returns `work` with what the site tells of it."""
         self._sound_surplus += -1 if verdict.why else 1
         for index, turn in enumerate(self._turns):
@@ -182,7 +187,7 @@ class SpikeGuard:
         )
 
 
-def _is_common(speed: float, index: int, others: Sequence[Work], *, with_outliers: bool) -> bool:
+def _is_common(speed: float, index: int, others: Sequence[TrainingStats], *, with_outliers: bool) -> bool:
     """Whether most `others` move about as fast. Unless `with_outliers`, that has to be usual for them."""
     told = [work.last_speeds if with_outliers else work.usual_speeds for work in others]
     speeds = [of_turns[index] for of_turns in told if index < len(of_turns)]
@@ -208,7 +213,12 @@ def _short(speeds: Sequence[float]) -> tuple[float, ...]:
 
 @remote
 def _cosines(
-    owners: Owners, held: Layout, model: Sum, pseudo_gradient_N: Tensor, turn: int, output_layer: str | None
+    owners: VectorShards,
+    held: FlatLayout,
+    model: ModelSum,
+    pseudo_gradient_N: Tensor,
+    turn: int,
+    output_layer: str | None,
 ) -> dict[str, float]:
     """At one rank: between the pseudo-gradient and the weights, for the output layer and each large matrix of this
     `turn`."""

@@ -1,4 +1,5 @@
-"""The jobs that rank 0 does for a `Member`. The `Coordinator` makes one object for each, which only calls those above it:
+"""The jobs that rank 0 does for a `LocalMember`. The `Coordinator` makes one object for each, which only calls those above
+it:
 
 publishing     sends the site's contribution
 greeting       begins a launch with what earlier ones have left

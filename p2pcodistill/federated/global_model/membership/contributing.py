@@ -9,19 +9,23 @@ from dataclasses import replace
 from torch.profiler import record_function
 
 from p2pcodistill.federated.global_model.events import ContributionLeftOut
-from p2pcodistill.federated.global_model.guards.intervals import IntervalJudge, Judgement, PseudoGradient
+from p2pcodistill.federated.global_model.guards.intervals import (
+    IntervalDecision,
+    PseudoGradient,
+    PseudoGradientGuard,
+)
 from p2pcodistill.federated.global_model.guards.spikes import MAX_DROPPED
-from p2pcodistill.federated.global_model.member import Member
-from p2pcodistill.federated.global_model.membership.giving_way import GivingWay
-from p2pcodistill.federated.global_model.membership.greeting import Greeting
-from p2pcodistill.federated.global_model.membership.pauses import Pauses
-from p2pcodistill.federated.global_model.membership.publishing import Publisher
-from p2pcodistill.federated.global_model.pace import Pace
+from p2pcodistill.federated.global_model.member import LocalMember
+from p2pcodistill.federated.global_model.membership.first_contribution import FirstContribution
+from p2pcodistill.federated.global_model.membership.partition_recovery import PartitionRecovery
+from p2pcodistill.federated.global_model.membership.pauses import PauseController
+from p2pcodistill.federated.global_model.membership.publishing import ContributionPublisher
 from p2pcodistill.federated.global_model.rebalancing import age_warning
-from p2pcodistill.federated.global_model.resuming import Unpublished
-from p2pcodistill.federated.global_model.states import State, Trigger
-from p2pcodistill.federated.global_model.steps import Peers
-from p2pcodistill.federated.global_model.work import Interval
+from p2pcodistill.federated.global_model.resuming import UnpublishedUpdate
+from p2pcodistill.federated.global_model.states import MemberState, MemberTrigger
+from p2pcodistill.federated.global_model.steps import PeerContributions
+from p2pcodistill.federated.global_model.sync_policy import SyncPolicy
+from p2pcodistill.federated.global_model.training_stats import IntervalStats
 
 
 class Contributor:
@@ -29,21 +33,21 @@ class Contributor:
 
     def __init__(
         self,
-        member: Member,
-        pace: Pace,
-        publisher: Publisher,
-        greeting: Greeting,
-        giving_way: GivingWay,
-        pauses: Pauses,
+        member: LocalMember,
+        pace: SyncPolicy,
+        publisher: ContributionPublisher,
+        greeting: FirstContribution,
+        giving_way: PartitionRecovery,
+        pauses: PauseController,
     ) -> None:
         self._member, self._pace, self._publisher = member, pace, publisher
         self._greeting, self._giving_way, self._pauses = greeting, giving_way, pauses
         spikes = member.guard if member.guards_spikes else None
         first_step, gain = member.origin.empty.metadata.step, member.config.outer_gain
-        self._intervals = IntervalJudge(member.owners, first_step, member.start_rms, gain, spikes)
+        self._intervals = PseudoGradientGuard(member.owners, first_step, member.start_rms, gain, spikes)
         self._open_turns: frozenset[int] = frozenset()  # those with steps that have not been contributed
 
-    def contribute(self, gradient: PseudoGradient, interval: Interval, *, is_final: bool) -> None:
+    def contribute(self, gradient: PseudoGradient, interval: IntervalStats, *, is_final: bool) -> None:
         """An outer step: judge, step, publish, apply. The `interval` has the updates since the last exchange of any turn."""
         member = self._member
         turns = gradient.turns
@@ -78,16 +82,16 @@ class Contributor:
         self._pace.end_exchange(turns)
         self._pauses.report_troubles()
 
-    def take_unpublished(self) -> Unpublished | None:
+    def take_unpublished(self) -> UnpublishedUpdate | None:
         """What a training checkpoint has yet to contribute, once the members are known with whom it is shared."""
         member = self._member
-        if member.unpublished is None or member.state is not State.TRAINING:
+        if member.unpublished is None or member.state is not MemberState.TRAINING:
             return None
         saved, member.unpublished = member.unpublished, None
         self._open_turns = member.owners.all_turns
         return saved
 
-    def catch_up(self, saved: Unpublished) -> None:
+    def catch_up(self, saved: UnpublishedUpdate) -> None:
         """Contribute that at once."""
         member = self._member
         turns = member.owners.all_turns
@@ -98,7 +102,7 @@ class Contributor:
         if member.owners.num_turns > 1:  # later exchanges only replace one turn at a time
             member.partitions.set_aside()
 
-    def _close_turns(self, turns: frozenset[int], interval: Interval) -> frozenset[int]:
+    def _close_turns(self, turns: frozenset[int], interval: IntervalStats) -> frozenset[int]:
         """Returns those of the `turns` that have had updates since their last exchange."""
         if interval.num_steps:
             self._open_turns = self._member.owners.all_turns
@@ -106,7 +110,7 @@ class Contributor:
         self._open_turns -= turns
         return updated
 
-    def _count(self, interval: Interval) -> None:
+    def _count(self, interval: IntervalStats) -> None:
         """The site has made these updates, whatever becomes of them."""
         member = self._member
         member.note_training()
@@ -116,7 +120,7 @@ class Contributor:
         member.tell(step=step, digest="", weight=now.weight, class_rarities=now.class_rarities)
         member.guard.add_steps(interval.num_steps)
 
-    def _judge(self, gradient: PseudoGradient, *, is_final: bool) -> Judgement:
+    def _judge(self, gradient: PseudoGradient, *, is_final: bool) -> IntervalDecision:
         member = self._member
         others = member.others
         along = [name for name in others if self._pace.is_present(name)]
@@ -127,16 +131,16 @@ class Contributor:
             gradient, member.own.metadata, others, along, room=room, clips_unvetted=clips_unvetted
         )
 
-    def _drop(self, judgement: Judgement) -> None:
+    def _drop(self, judgement: IntervalDecision) -> None:
         """The last sound version of the contribution stays."""
         member = self._member
-        member.fire(Trigger.INTERVAL_DROPPED)
+        member.fire(MemberTrigger.INTERVAL_DROPPED)
         member.report(
             ContributionLeftOut(member.own.metadata.step, member.roster.site, judgement.verdict.why)
         )
         member.tell(discarded_progress=judgement.size if math.isfinite(judgement.size) else 0.0)
 
-    def _step(self, gradient: PseudoGradient, judgement: Judgement, level: Sequence[str]) -> None:
+    def _step(self, gradient: PseudoGradient, judgement: IntervalDecision, level: Sequence[str]) -> None:
         """The members that are `level` with this site hold its contribution as it is before the step."""
         member = self._member
         absent = self._pace.absent
@@ -154,6 +158,8 @@ class Contributor:
             member.warn(warning)
         own = replace(member.own, metadata=member.partitions.count(member.own, absent, level))
         with record_function("p2pcodistill.outer_step"):
-            member.own = member.stepper.step(own, gradient, judgement, Peers(counted, present, gone))
+            member.own = member.stepper.step(
+                own, gradient, judgement, PeerContributions(counted, present, gone)
+            )
         if member.known.is_separable and (advice := age_warning(member.own, member.owners)):
             member.warn(advice)

@@ -4,19 +4,25 @@ from __future__ import annotations
 
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.events import TroublesChanged
-from p2pcodistill.federated.global_model.member import Member
-from p2pcodistill.federated.global_model.membership.greeting import Greeting
-from p2pcodistill.federated.global_model.membership.publishing import Publisher
-from p2pcodistill.federated.global_model.pace import Pace
-from p2pcodistill.federated.global_model.states import State, Trigger
+from p2pcodistill.federated.global_model.member import LocalMember
+from p2pcodistill.federated.global_model.membership.first_contribution import FirstContribution
+from p2pcodistill.federated.global_model.membership.publishing import ContributionPublisher
+from p2pcodistill.federated.global_model.states import MemberState, MemberTrigger
+from p2pcodistill.federated.global_model.sync_policy import SyncPolicy
+from p2pcodistill.federated.global_model.training_stats import IntervalStats
 from p2pcodistill.federated.global_model.unequal_steps import why_weight_is_needed
-from p2pcodistill.federated.global_model.work import Interval
 
 
-class Pauses:
+class PauseController:
     """Moves the `member` between training and waiting."""
 
-    def __init__(self, member: Member, pace: Pace, publisher: Publisher, greeting: Greeting) -> None:
+    def __init__(
+        self,
+        member: LocalMember,
+        pace: SyncPolicy,
+        publisher: ContributionPublisher,
+        greeting: FirstContribution,
+    ) -> None:
         self._member, self._pace, self._publisher, self._greeting = member, pace, publisher, greeting
         self._troubles: dict[str, str] = {}
 
@@ -24,20 +30,22 @@ class Pauses:
         """Stop training if this site cannot keep up with the run. Returns whether it has; the open interval is then void."""
         member = self._member
         # At a stop, the open interval is still contributed, unless another model has just replaced its weights.
-        if (member.stop_requested and not member.correction.replaces) or member.state is not State.TRAINING:
+        if (
+            member.stop_requested and not member.correction.replaces
+        ) or member.state is not MemberState.TRAINING:
             return False
         if self._pace.sits_out():
-            member.fire(Trigger.LINK_TOO_SLOW)
+            member.fire(MemberTrigger.LINK_TOO_SLOW)
             if self._pace.on_sitting_out():
                 self._publisher.publish(is_exact=False)
             self.report_troubles()
         elif self._pace.is_far_behind:
-            member.fire(Trigger.LEFT_BEHIND)
+            member.fire(MemberTrigger.LEFT_BEHIND)
         else:
             return False
         return True
 
-    def must_wait(self, interval: Interval) -> bool:
+    def must_wait(self, interval: IntervalStats) -> bool:
         """Whether the update after this `interval` has to wait for other members.
 
         Raises ConfigError if the site needs a weight, or if a run with an outer optimizer cannot end with a model at
@@ -62,11 +70,11 @@ class Pauses:
             raise ConfigError(why)
         if member.waste.why_stop:
             raise ConfigError(member.waste.why_stop)
-        if member.state is State.SITTING_OUT and not self._pace.sits_out():
-            member.fire(Trigger.WAIT_OVER)
-        if member.state is State.JOINING and self._pace.try_join():
-            member.fire(Trigger.WAIT_OVER)
-        return member.state not in (State.TRAINING, State.DIVERGED) or self._pace.must_pause()
+        if member.state is MemberState.SITTING_OUT and not self._pace.sits_out():
+            member.fire(MemberTrigger.WAIT_OVER)
+        if member.state is MemberState.JOINING and self._pace.try_join():
+            member.fire(MemberTrigger.WAIT_OVER)
+        return member.state not in (MemberState.TRAINING, MemberState.DIVERGED) or self._pace.must_pause()
 
     def report_troubles(self) -> None:
         """If they have changed."""

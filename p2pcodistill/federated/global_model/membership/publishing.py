@@ -4,16 +4,16 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from p2pcodistill.federated.global_model.member import Member
-from p2pcodistill.federated.global_model.pace import Pace
-from p2pcodistill.federated.global_model.states import State, Trigger
-from p2pcodistill.federated.global_model.vectors import Amounts
+from p2pcodistill.federated.global_model.member import LocalMember
+from p2pcodistill.federated.global_model.states import MemberState, MemberTrigger
+from p2pcodistill.federated.global_model.sync_policy import SyncPolicy
+from p2pcodistill.federated.global_model.vectors import WeightDeltas
 
 
-class Publisher:
+class ContributionPublisher:
     """Numbers the versions of the `member`'s contribution as its `pace` says."""
 
-    def __init__(self, member: Member, pace: Pace) -> None:
+    def __init__(self, member: LocalMember, pace: SyncPolicy) -> None:
         self._member, self._pace = member, pace
 
     def publish(self, *, is_exact: bool) -> None:
@@ -27,8 +27,8 @@ class Publisher:
         member.steps.publish(
             member.own, member.last_number, readers, is_exact=is_exact, fits_links=self._pace.fits_links
         )
-        if member.state is State.RESUMING:
-            member.fire(Trigger.PUBLISHED)
+        if member.state is MemberState.RESUMING:
+            member.fire(MemberTrigger.PUBLISHED)
 
     def repeat(self, digest: str | None = None, recipe: str = "") -> None:
         """Publish the contribution again without compression; if given, with the `digest` and the `recipe` of the model that
@@ -53,7 +53,7 @@ class Publisher:
         """The same once that frame has been encoded, whether the node has it or not."""
         return self._member.steps.take_encoded(self._member.last_number, self._adopt)
 
-    def _adopt(self, amounts: Amounts) -> None:
+    def _adopt(self, amounts: WeightDeltas) -> None:
         member = self._member
         member.own = replace(member.own, amounts=amounts)
         member.steps.apply(member.roster.site, member.own)

@@ -33,7 +33,7 @@ _DENSE = -1
 _MAX_ITEMS = 1 << 20
 
 
-class Change(NamedTuple):
+class SparseUpdate(NamedTuple):
     """What is added to a flat tensor: `size` times the `multiples`. With `places`, which rise, the multiples are signs.
     Without, there is one for each weight."""
 
@@ -92,10 +92,10 @@ def whole(value: float) -> int:
     return round(min(value / UNIT, MAX_WHOLE))
 
 
-def rounded(values: NDArray[np.float32], resolution: float) -> Change:
+def rounded(values: NDArray[np.float32], resolution: float) -> SparseUpdate:
     """All `values`, rounded to this share of their root mean square."""
     size = max(1, whole(resolution * float(np.linalg.norm(values)) / max(1, len(values)) ** 0.5))
-    return Change(size, np.rint(values / np.float32(size * UNIT)).astype(np.int32))
+    return SparseUpdate(size, np.rint(values / np.float32(size * UNIT)).astype(np.int32))
 
 
 def unpacked[T](data: bytes | memoryview, form: TypeAdapter[T]) -> T:
@@ -108,7 +108,7 @@ def unpacked[T](data: bytes | memoryview, form: TypeAdapter[T]) -> T:
         raise MalformedError("one of its steps cannot be read") from None
 
 
-def encode_body(changes: Sequence[Change]) -> bytes:
+def encode_body(changes: Sequence[SparseUpdate]) -> bytes:
     """The body with a change for each tensor of a fragment, in their order."""
     none = np.empty(0, np.int32)
     gaps = [np.diff(each.places, prepend=-1) - 1 for each in changes if each.places is not None]
@@ -124,7 +124,7 @@ def encode_body(changes: Sequence[Change]) -> bytes:
     return bytes(msgpack.packb(body))
 
 
-def decode_body(data: bytes, lengths: Sequence[int]) -> list[Change]:
+def decode_body(data: bytes, lengths: Sequence[int]) -> list[SparseUpdate]:
     """The inverse of `encode_body`, for tensors with so many weights. Raises RefusedError."""
     body = unpacked(data, _BODY)
     if not len(body.sizes) == len(body.counts) == len(lengths):
@@ -146,10 +146,10 @@ def decode_body(data: bytes, lengths: Sequence[int]) -> list[Change]:
     changes = []
     for size, (count, length) in zip(body.sizes, counted, strict=True):
         if count == _DENSE:
-            changes.append(Change(size, multiples[:length]))
+            changes.append(SparseUpdate(size, multiples[:length]))
             multiples = multiples[length:]
         else:
-            changes.append(Change(size, signs[:count], _places(gaps[:count], length)))
+            changes.append(SparseUpdate(size, signs[:count], _places(gaps[:count], length)))
             signs = signs[count:]
             gaps = gaps[count:]
     if any(each.largest > MAX_WHOLE for each in changes):

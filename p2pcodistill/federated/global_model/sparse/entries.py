@@ -23,7 +23,7 @@ from p2pcodistill.core.checkpoint.codec.reference import raw_bytes
 from p2pcodistill.core.checkpoint.log import MAGIC
 from p2pcodistill.core.checkpoint.snapshot import Schema
 from p2pcodistill.errors import ChecksumError, MalformedError, NonFiniteError, SchemaMismatchError
-from p2pcodistill.federated.global_model.contribution import Metadata
+from p2pcodistill.federated.global_model.contribution import ContributionMetadata
 from p2pcodistill.federated.global_model.sparse.coding import unpacked
 
 MAX_SHARED_BYTES = 64 << 20
@@ -36,21 +36,21 @@ Bodies: TypeAlias = Mapping[int, bytes]
 Step: TypeAlias = Annotated[int, Field(ge=-1, lt=2**62)]
 
 
-class Link(NamedTuple):
+class LogLink(NamedTuple):
     """Names a frame of a log by its hash. The default stands for the beginning of the log."""
 
     id: StrictBytes = b""
     step: Step = -1
 
 
-class Outline(NamedTuple):
+class ModelSignature(NamedTuple):
     """What members have to agree in: the schema of the model, and the float32 bytes of the tensor `START`."""
 
     tensors: list[tuple[str, str, tuple[int, ...]]]
     start: StrictBytes
 
     @classmethod
-    def of(cls, schema: Schema, start: Tensor) -> Outline:
+    def of(cls, schema: Schema, start: Tensor) -> ModelSignature:
         """That of this site."""
         tagged = start if schema.base_tag is None else schema.base_tag.write_into(start)
         return cls([(name, *spec) for name, spec in schema.tensors.items()], tagged.numpy().tobytes())
@@ -63,13 +63,13 @@ class Outline(NamedTuple):
 
 
 class _Head(NamedTuple):
-    parent: Link
-    parts: list[Link]
+    parent: LogLink
+    parts: list[LogLink]
     metadata: StrictBytes
-    outline: Outline | None
+    outline: ModelSignature | None
 
 
-class Frame(NamedTuple):
+class LogFrameContent(NamedTuple):
     """What a frame holds. Only a record has a `head`."""
 
     head: StrictBytes
@@ -78,25 +78,25 @@ class Frame(NamedTuple):
 
 
 _HEAD = TypeAdapter(_Head)
-_FRAME = TypeAdapter(Frame)
+_FRAME = TypeAdapter(LogFrameContent)
 
 
 @dataclass(slots=True, eq=False)
-class Entry:
+class LogEntry:
     """One version of a member. It has the `buffers` that have changed, and now and then the `outline`."""
 
-    frames: Sequence[Link]
+    frames: Sequence[LogLink]
     """The record comes last."""
-    parent: Link
+    parent: LogLink
     has_step: bool
-    metadata: Metadata
+    metadata: ContributionMetadata
     buffers: Mapping[str, bytes]
-    outline: Outline | None
+    outline: ModelSignature | None
     bodies: Bodies | None
     """None if they are not in memory."""
 
     @property
-    def tip(self) -> Link:
+    def tip(self) -> LogLink:
         """The member's last step with this entry."""
         return self.frames[-1] if self.has_step else self.parent
 
@@ -127,34 +127,34 @@ def unsealed(data: bytes | memoryview) -> memoryview:
     return packed
 
 
-def read_frame(data: bytes | memoryview) -> Frame:
+def read_frame(data: bytes | memoryview) -> LogFrameContent:
     """Raises RefusedError."""
     return unpacked(unsealed(data), _FRAME)
 
 
 def write_entry(
     step: int,
-    parent: Link,
-    metadata: Metadata,
+    parent: LogLink,
+    metadata: ContributionMetadata,
     buffers: Mapping[str, bytes],
-    outline: Outline | None,
+    outline: ModelSignature | None,
     bodies: Bodies,
-) -> tuple[Entry, list[bytes]]:
+) -> tuple[LogEntry, list[bytes]]:
     """An entry whose record has this `step`, and its frames. Those before the record have the steps just below."""
     groups: list[list[tuple[int, bytes]]] = [[]]
     for index, body in sorted(bodies.items()):
         if groups[-1] and len(body) + sum(len(each) for _, each in groups[-1]) > MAX_SHARED_BYTES:
             groups.append([])
         groups[-1].append((index, body))
-    frames = [sealed(Frame(b"", {}, group)) for group in groups[:-1]]
-    parts = [Link(id_of(data), number) for number, data in enumerate(frames, step - len(frames))]
+    frames = [sealed(LogFrameContent(b"", {}, group)) for group in groups[:-1]]
+    parts = [LogLink(id_of(data), number) for number, data in enumerate(frames, step - len(frames))]
     head = zlib.compress(msgpack.packb(_Head(parent, parts, metadata.to_bytes(), outline)))
-    frames.append(sealed(Frame(head, dict(buffers), groups[-1])))
-    links = [*parts, Link(id_of(frames[-1]), step)]
-    return Entry(links, parent, bool(bodies), metadata, buffers, outline, bodies), frames
+    frames.append(sealed(LogFrameContent(head, dict(buffers), groups[-1])))
+    links = [*parts, LogLink(id_of(frames[-1]), step)]
+    return LogEntry(links, parent, bool(bodies), metadata, buffers, outline, bodies), frames
 
 
-def read_entry(step: int, data: bytes | memoryview, *, keeps_bodies: bool) -> Entry | None:
+def read_entry(step: int, data: bytes | memoryview, *, keeps_bodies: bool) -> LogEntry | None:
     """The entry of the frame with this `step`; None if that is no record. Raises RefusedError."""
     frame = read_frame(data)
     if not frame.head:
@@ -163,26 +163,28 @@ def read_entry(step: int, data: bytes | memoryview, *, keeps_bodies: bool) -> En
         head = unpacked(zlib.decompressobj().decompress(frame.head, _MAX_HEAD_BYTES), _HEAD)
     except zlib.error:
         raise MalformedError("one of its steps cannot be read") from None
-    return Entry(
-        frames=[*head.parts, Link(id_of(data), step)],
+    return LogEntry(
+        frames=[*head.parts, LogLink(id_of(data), step)],
         parent=head.parent,
         has_step=bool(frame.bodies),
-        metadata=Metadata.from_bytes(head.metadata),
+        metadata=ContributionMetadata.from_bytes(head.metadata),
         buffers=frame.buffers,
         outline=head.outline,
         bodies=dict(frame.bodies) if keeps_bodies and not head.parts else None,
     )
 
 
-class Route(NamedTuple):
+class LogPath(NamedTuple):
     """The steps that are `undone`, and then those that are `added`, on the way to a `target`. The default stays put."""
 
-    undone: Sequence[Entry] = ()
-    added: Sequence[Entry] = ()
-    target: Entry | None = None
+    undone: Sequence[LogEntry] = ()
+    added: Sequence[LogEntry] = ()
+    target: LogEntry | None = None
 
 
-def route(entries: Sequence[Entry], tip: Link, target: Entry | None = None) -> Route | Link:
+def find_log_path(
+    entries: Sequence[LogEntry], tip: LogLink, target: LogEntry | None = None
+) -> LogPath | LogLink:
     """From `tip` to a `target` among the `entries`, by default the last. If they have no such route, this returns the
     newest step before the target that is missing, or else the beginning of the log."""
     by_id = {entry.tip.id: entry for entry in entries if entry.has_step}
@@ -199,7 +201,7 @@ def route(entries: Sequence[Entry], tip: Link, target: Entry | None = None) -> R
             return wanted
         undone.append(entry)
         tip = entry.parent
-    return Route(undone, added[: num_added[tip.id]][::-1], target)
+    return LogPath(undone, added[: num_added[tip.id]][::-1], target)
 
 
 def changed_buffers(buffers: Mapping[str, Tensor], before: Mapping[str, Tensor]) -> dict[str, bytes]:

@@ -9,35 +9,35 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 
-from p2pcodistill.core.checkpoint.log import FETCHED, Index
+from p2pcodistill.core.checkpoint.log import FETCHED, LogCoverage
 from p2pcodistill.core.group.receiving import NotDeliveredError
 from p2pcodistill.errors import GroupError, RefusedError
-from p2pcodistill.federated.global_model.absence import has_rejoined
-from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
-from p2pcodistill.federated.global_model.forks import num_heard
-from p2pcodistill.federated.global_model.guards.vetting import told_in_stage
-from p2pcodistill.federated.global_model.member import Member
+from p2pcodistill.federated.global_model.contribution import Contribution, ContributionMetadata
+from p2pcodistill.federated.global_model.forks import seen_version_number
+from p2pcodistill.federated.global_model.guards.admission import metadata_in_stage
+from p2pcodistill.federated.global_model.member import LocalMember
+from p2pcodistill.federated.global_model.partitions import has_rejoined
 from p2pcodistill.federated.global_model.sparse.checkpoint import StoredCheckpoint, epoch_of
-from p2pcodistill.federated.global_model.sparse.entries import Entry, Link, Route, route
-from p2pcodistill.federated.global_model.sparse.logs import Logged
+from p2pcodistill.federated.global_model.sparse.entries import LogEntry, LogLink, LogPath, find_log_path
+from p2pcodistill.federated.global_model.sparse.logs import LoggedContribution
 from p2pcodistill.federated.global_model.sparse.steps import PrunedError, SparseSteps
-from p2pcodistill.federated.global_model.sparse.storing import Storing
-from p2pcodistill.federated.global_model.sparse.total import Cursor, Total, add
+from p2pcodistill.federated.global_model.sparse.storing import SumCheckpointer
+from p2pcodistill.federated.global_model.sparse.total import Cursor, SumShard, add
 
 
-class Gaps:
+class LogCatchUp:
     """For a `member` with these `steps`, at rank 0."""
 
-    def __init__(self, member: Member, steps: SparseSteps) -> None:
+    def __init__(self, member: LocalMember, steps: SparseSteps) -> None:
         self._member = member
         self._sides = member.sides
         self._steps = steps
         self._site = member.roster.site
         self.needed: dict[str, int] = {}
         """While the site waits for a checkpoint: the step to which that has to reach in each log."""
-        self._logs: dict[str, Logged] = {}
+        self._logs: dict[str, LoggedContribution] = {}
         self._lacks_own_sum = False
-        self._storing = Storing(member, steps)
+        self._storing = SumCheckpointer(member, steps)
 
     @property
     def awaited(self) -> Collection[str]:
@@ -58,7 +58,7 @@ class Gaps:
 
     def defers(self, name: str, arrived: Contribution) -> bool:
         """Whether the steps that have `arrived` of the member `name` cannot be added now."""
-        assert isinstance(arrived, Logged)
+        assert isinstance(arrived, LoggedContribution)
         own = self._member.own.metadata
         cursor = self._steps.cursor_of(name)
         self._logs.pop(name, None)
@@ -70,10 +70,10 @@ class Gaps:
             return False
         self._logs[name] = arrived
         return self._may_be_discarded(name, arrived.metadata) or isinstance(
-            route(arrived.entries, cursor.tip), Link
+            find_log_path(arrived.entries, cursor.tip), LogLink
         )
 
-    def _may_be_discarded(self, name: str, told: Metadata) -> bool:
+    def _may_be_discarded(self, name: str, told: ContributionMetadata) -> bool:
         """After a long time apart, only the end of a member's backlog tells whether a mean can be taken."""
         member = self._member
         ours = member.own.metadata.apart_from(name)
@@ -82,27 +82,31 @@ class Gaps:
         is_back = has_rejoined(self._site, member.own.metadata, name, told)
         return member.arrivals.is_newer_coming(name) and not is_back and name not in member.vetting.lost()
 
-    def _route(self, name: str, cursor: Cursor) -> Route | Link:
+    def _route(self, name: str, cursor: Cursor) -> LogPath | LogLink:
         """From this `cursor` to the version of a member that has to count; see `route`."""
         entries = self._steps.own_entries if name == self._site else self._logs[name].entries
         if name not in self._sides.verdict.losers:
-            return Route() if not entries or _is_behind(entries[-1], cursor) else route(entries, cursor.tip)
+            return (
+                LogPath()
+                if not entries or _is_behind(entries[-1], cursor)
+                else find_log_path(entries, cursor.tip)
+            )
         kept = self._sides.verdict.model.get(name, 0)
         if cursor.metadata.num_exchanges == kept:
-            return Route()
+            return LogPath()
         target = _entry_of(entries, kept)
-        found = Link() if target is None else route(entries, cursor.tip, target)
+        found = LogLink() if target is None else find_log_path(entries, cursor.tip, target)
         # A stored sum may have steps that the site made before it had its log back, or steps of its own losing side.
         if not self._member.has_greeted or self._sides.is_losing:
             return found
-        return Route() if isinstance(found, Link) and self._sides.fits(name, cursor.metadata) else found
+        return LogPath() if isinstance(found, LogLink) and self._sides.fits(name, cursor.metadata) else found
 
-    def winners_version(self, name: str) -> Logged | None:
+    def winners_version(self, name: str) -> LoggedContribution | None:
         """The version of a loser that is in the winners' model, if the sum has another one and the log leads there."""
         if self._sides.is_losing or name not in self._sides.verdict.losers or name not in self._logs:
             return None
         found = self._route(name, self._steps.cursor_of(name))
-        if isinstance(found, Link) or found.target is None:
+        if isinstance(found, LogLink) or found.target is None:
             return None
         return replace(self._logs[name], metadata=found.target.metadata, target=found.target)
 
@@ -112,12 +116,12 @@ class Gaps:
         verdict = self._sides.verdict
         for name in (self._site, *self._logs):
             found = self._route(name, cursors.get(name, self._steps.no_cursor))
-            if not isinstance(found, Link):
+            if not isinstance(found, LogLink):
                 continue
             source = name
             if name in verdict.losers:  # any later sum of the winners has the right version
                 source = next((each for each in verdict.winners if each != self._site), name)
-                found = Link()
+                found = LogLink()
             elif name != self._site and not self._is_obtainable(name):
                 continue
             needs[source] = max(
@@ -171,16 +175,18 @@ class Gaps:
     def begin_again(self) -> None:
         """All steps so far are void, and so is the stored sum."""
         owners = self._member.owners
-        self._steps.replace_sum(owners.make(Total, self._member.origin.held, owners), {})
+        self._steps.replace_sum(owners.make(SumShard, self._member.origin.held, owners), {})
         self._steps.own_entries = []
         self._storing.covered = None
 
     @property
-    def summed(self) -> list[Metadata]:
+    def summed(self) -> list[ContributionMetadata]:
         """The versions that are in the sum for good, also those of members that have been revoked since."""
         return [cursor.metadata for cursor in self._steps.known.cursors.values()]
 
-    def restore(self, published: Contribution | None, saved: Metadata | None = None) -> Contribution | None:
+    def restore(
+        self, published: Contribution | None, saved: ContributionMetadata | None = None
+    ) -> Contribution | None:
         """At a launch: take the stored sum, and the site's own steps after it. Returns the site's last version, if it has
         one. Call it again while a checkpoint is `needed`. A training checkpoint may have `saved` a version, but no steps."""
         self.needed = {}
@@ -192,7 +198,7 @@ class Gaps:
             return None
         if saved is None or self._member.vetting.without(saved) != saved.history.without:
             return restored
-        held = Metadata(history=saved.history) if restored is None else restored.metadata
+        held = ContributionMetadata(history=saved.history) if restored is None else restored.metadata
         num_lacking = saved.num_exchanges - held.num_exchanges
         if epoch_of(saved) == epoch_of(held) and num_lacking > self._sides.max_late:
             warning = (
@@ -203,7 +209,7 @@ class Gaps:
         return restored
 
     def _restore(self, published: Contribution | None) -> Contribution | None:
-        if isinstance(published, Logged):
+        if isinstance(published, LoggedContribution):
             self._steps.own_entries = [*published.entries]
             if self._member.vetting.without(published.metadata) != published.metadata.history.without:
                 return published  # all steps are void
@@ -242,8 +248,8 @@ class Gaps:
                 needs = self._needs(stored.cursors)
                 kept = stored.cursors.get(self._site, self._steps.no_cursor)
                 found = self._route(self._site, kept)
-                is_stranded = isinstance(found, Link) and self._is_stranded(kept)
-                if (is_stranded or not isinstance(found, Link)) and len(needs) - is_stranded < max(
+                is_stranded = isinstance(found, LogLink) and self._is_stranded(kept)
+                if (is_stranded or not isinstance(found, LogLink)) and len(needs) - is_stranded < max(
                     1, len(self.needed)
                 ):
                     return self._take(stored, own)
@@ -260,7 +266,7 @@ class Gaps:
                 self._storing.reject(stored.offer, error)
             self.needed = {self._site: 0}  # the next call tries again
             return None
-        self._storing.ask(Index(epoch=epoch, steps=wanted))
+        self._storing.ask(LogCoverage(epoch=epoch, steps=wanted))
         return None
 
     def _is_stranded(self, kept: Cursor) -> bool:
@@ -270,7 +276,7 @@ class Gaps:
             return False
         told = self._member.vetting.told
         return all(
-            num_heard(told[name], self._site) <= kept.metadata.num_exchanges
+            seen_version_number(told[name], self._site) <= kept.metadata.num_exchanges
             for name in winners[: winners.index(self._site)]
         )
 
@@ -283,20 +289,20 @@ class Gaps:
         cursor = cursors.get(self._site, steps.no_cursor)
         last_step = cursor.step
         found = self._route(self._site, cursor)
-        total = member.owners.make(Total, member.origin.held, member.owners)
+        total = member.owners.make(SumShard, member.origin.held, member.owners)
         if stored is not None:
             stored.add_to(total)
         elif cursors:
             member.owners.each(total.copy_from, steps.known.total)
-        if isinstance(found, Route) and found.target is not None:
+        if isinstance(found, LogPath) and found.target is not None:
             for sign, entries in ((-1, found.undone), (1, found.added)):
                 for entry in entries:
                     add(member.owners, total, steps.own_bodies(entry), sign)
             cursor = steps.cursor_after(
                 cursor, steps.own_entries[: steps.own_entries.index(found.target) + 1]
             )
-        if self._sides.is_losing or isinstance(found, Link):
-            kept = told_in_stage(cursor.metadata, member.config.stage)
+        if self._sides.is_losing or isinstance(found, LogLink):
+            kept = metadata_in_stage(cursor.metadata, member.config.stage)
             cursor = cursor._replace(
                 metadata=self._sides.give_way(own.metadata, kept.num_exchanges, kept.work.num_tokens)
             )
@@ -317,14 +323,14 @@ class Gaps:
         return steps.contribution_at(cursor)
 
 
-def _entry_of(entries: Sequence[Entry], num_exchanges: int) -> Entry | None:
+def _entry_of(entries: Sequence[LogEntry], num_exchanges: int) -> LogEntry | None:
     """The first of a log's `entries` that has this version."""
     epoch = epoch_of(entries[-1].metadata)
     fitting = (entry for entry in entries if entry.metadata.num_exchanges == num_exchanges)
     return next((entry for entry in fitting if epoch_of(entry.metadata) == epoch), None)
 
 
-def _is_behind(entry: Entry, cursor: Cursor) -> bool:
+def _is_behind(entry: LogEntry, cursor: Cursor) -> bool:
     """Whether a sum has a later version than `entry`, from a checkpoint."""
     is_same_log = entry.metadata.history.line in ("", cursor.metadata.history.line)
     has_other_steps = entry.tip != cursor.tip or entry.metadata.num_exchanges < cursor.metadata.num_exchanges

@@ -8,10 +8,10 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.federated.global_model.contribution import Contribution
-from p2pcodistill.federated.global_model.sparse.entries import Bodies, Entry, id_of, read_entry, read_frame
+from p2pcodistill.federated.global_model.sparse.entries import Bodies, LogEntry, id_of, read_entry, read_frame
 
 if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import MemberExchange
@@ -21,11 +21,11 @@ _NUM_IN_MEMORY = 4
 
 
 @dataclass(frozen=True, slots=True)
-class Logged(Contribution):
+class LoggedContribution(Contribution):
     """A contribution that has arrived as the `entries` of a log. It has neither amounts nor buffers."""
 
-    entries: Sequence[Entry]
-    target: Entry | None = None
+    entries: Sequence[LogEntry]
+    target: LogEntry | None = None
     """The one with this version, unless that is the last."""
 
 
@@ -34,9 +34,9 @@ class LogReader:
 
     def __init__(self, exchange: MemberExchange) -> None:
         self._exchange = exchange
-        self._read: dict[ChainFile, Entry | None] = {}
+        self._read: dict[ChainFile, LogEntry | None] = {}
 
-    def prepare(self, offer: Offer) -> Future[None]:
+    def prepare(self, offer: CheckpointOffer) -> Future[None]:
         """Read what is new of an `offer` beside training."""
         self._read = {file: self._read[file] for file in offer.frames if file in self._read}
         newest = offer.frames[-_NUM_IN_MEMORY:]
@@ -49,14 +49,14 @@ class LogReader:
 
         return self._exchange.read(offer, [file for file in offer.frames if file not in self._read], take)
 
-    def entries(self, offer: Offer) -> list[Entry]:
+    def entries(self, offer: CheckpointOffer) -> list[LogEntry]:
         """Those of the `offer` that has been prepared. Raises MalformedError."""
         if self._read[offer.frames[-1]] is None:
             raise MalformedError("its frames end without a record")
         return [entry for file in offer.frames if (entry := self._read[file]) is not None]
 
 
-def bodies_of(exchange: MemberExchange, name: str, entry: Entry) -> Bodies:
+def bodies_of(exchange: MemberExchange, name: str, entry: LogEntry) -> Bodies:
     """The step of an `entry` of the member `name`. This may wait for the node. Raises RefusedError or OSError."""
     if entry.bodies is not None:
         return entry.bodies

@@ -31,13 +31,13 @@ from p2pcodistill.core.checkpoint.codec.rate import NUM_SAMPLES, sample_places
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.federated.global_model import windows
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Layout
+from p2pcodistill.federated.global_model.contribution import FlatLayout
 from p2pcodistill.federated.global_model.matrices import as_matrices, orthogonalised
-from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.sparse.coding import UNIT, Change, encode_body, rounded, whole
-from p2pcodistill.federated.global_model.sparse.total import Total
-from p2pcodistill.federated.global_model.vectors import Amounts, Joined, pieces, zeros
-from p2pcodistill.federated.global_model.windows import Window
+from p2pcodistill.federated.global_model.owners import VectorShards
+from p2pcodistill.federated.global_model.sparse.coding import UNIT, SparseUpdate, encode_body, rounded, whole
+from p2pcodistill.federated.global_model.sparse.total import SumShard
+from p2pcodistill.federated.global_model.vectors import ConcatenatedVector, WeightDeltas, pieces, zeros
+from p2pcodistill.federated.global_model.windows import VectorWindow
 
 LOOKAHEAD = {"orthogonal": 1.5, "nesterov": 0.6}
 """The multiple of its error by which a site trains ahead of the global model."""
@@ -91,12 +91,12 @@ def _shortened_orthogonal(matrix: Tensor) -> Tensor:
 class SparseOptimizer:
     """The error of one rank, in float16 on the host."""
 
-    def __init__(self, config: GlobalModelConfig, layout: Layout, owners: Owners) -> None:
+    def __init__(self, config: GlobalModelConfig, layout: FlatLayout, owners: VectorShards) -> None:
         assert config.density is not None
         self._layout, self._owners, self._lane = layout, owners, owners.lane
         self._density, self._learning_rate = config.density, config.outer_settings[0]
         self._decay = 1 - _DECAY_PER_DENSITY * config.density
-        self._error = Amounts(zeros(layout.num_weights, torch.float16))
+        self._error = WeightDeltas(zeros(layout.num_weights, torch.float16))
         self._matrices = {
             name: stacked for name, shape in layout.shapes.items() if (stacked := as_matrices(name, shape))
         }
@@ -118,7 +118,7 @@ class SparseOptimizer:
         for index, fragment in self._owners.places.items():
             if self._owners.turn_of[index] not in turns:
                 continue
-            names, changes = self._layout.fragments[index], dict[str, Change]()
+            names, changes = self._layout.fragments[index], dict[str, SparseUpdate]()
             error_N = self._error.replaced(fragment, *self._layout.empty(names, torch.float16, self._lane))
             with torch.profiler.record_function("p2pcodistill.select"):
                 for group, direction_N in self._directions(pseudo_gradient_N, names):
@@ -139,24 +139,28 @@ class SparseOptimizer:
 
     def _directions(
         self, pseudo_gradient_N: Tensor, names: Sequence[str]
-    ) -> Iterator[tuple[Sequence[str], Tensor | Joined]]:
+    ) -> Iterator[tuple[Sequence[str], Tensor | ConcatenatedVector]]:
         """Some neighbours among these tensors, and a vector that has their directions until the next ones come."""
         if (direction_T := self._direction_T) is None:
             yield [name for name in names if math.prod(self._layout.shapes[name])], pseudo_gradient_N
             return
 
-        def orthogonalise(shape: Sequence[int], start: int, window: Window) -> None:
+        def orthogonalise(shape: Sequence[int], start: int, window: VectorWindow) -> None:
             matrix = window.load(pseudo_gradient_N).view(shape)
             window.store(direction_T, _shortened_orthogonal(matrix).view(-1), start)
 
         for name in filter(self._matrices.__contains__, names):
             place, shape = self._layout.places[name], self._matrices[name][1:]
             matrices = [(name, each) for each in pieces(place, math.prod(shape))]
-            windows.whole(self._lane, matrices, functools.partial(orthogonalise, shape, place.start))
-            yield [name], Joined(pseudo_gradient_N[: place.start], direction_T)
+            windows.map_parameters(self._lane, matrices, functools.partial(orthogonalise, shape, place.start))
+            yield [name], ConcatenatedVector(pseudo_gradient_N[: place.start], direction_T)
 
     def _select(
-        self, names: Sequence[str], direction_N: Tensor | Joined, factor: float, error_N: Amounts
+        self,
+        names: Sequence[str],
+        direction_N: Tensor | ConcatenatedVector,
+        factor: float,
+        error_N: WeightDeltas,
     ) -> Iterator[tuple[str, Tensor, Tensor]]:
         """Write the new error of these neighbours into `error_N`. Yields the places and values of the largest numbers of
         each matrix."""
@@ -165,7 +169,7 @@ class SparseOptimizer:
         borders = [self._layout.places[names[0]].start, *(self._layout.places[name].stop for name in names)]
         thresholds = [self._threshold(name, direction_N, factor) for name in names]
 
-        def select(window: Window) -> tuple[Tensor, Tensor]:
+        def select(window: VectorWindow) -> tuple[Tensor, Tensor]:
             start, stop = window.place.start, window.place.stop
             first, end = bisect.bisect_right(borders, start), bisect.bisect_left(borders, stop)
             sizes = [high - low for low, high in itertools.pairwise([start, *borders[first:end], stop])]
@@ -174,14 +178,14 @@ class SparseOptimizer:
             window.store(error_N, error_P)
             return window.fetch(places_K + start), window.fetch(error_P.index_select(0, places_K))
 
-        found = windows.over(self._lane, [slice(borders[0], borders[-1])], select)
+        found = windows.map_windows(self._lane, [slice(borders[0], borders[-1])], select)
         places_K, values_K = map(torch.cat, zip(*found, strict=True))
         cuts = itertools.pairwise(np.searchsorted(places_K.numpy(), borders).tolist())
         for name, border, (low, high) in zip(names, borders, cuts, strict=False):
             if name in self._matrices:
                 yield name, places_K[low:high].sub_(border), values_K[low:high]
 
-    def _threshold(self, name: str, direction_N: Tensor | Joined, factor: float) -> float:
+    def _threshold(self, name: str, direction_N: Tensor | ConcatenatedVector, factor: float) -> float:
         if name not in self._matrices:
             return math.inf
         place = self._layout.places[name]
@@ -193,39 +197,41 @@ class SparseOptimizer:
         """Let the error decay for so many intervals."""
         self.resume(self._error, num_intervals)
 
-    def error(self) -> Amounts:
+    def error(self) -> WeightDeltas:
         """No later step changes what is returned."""
         return copy.copy(self._error)
 
-    def resume(self, error_N: Tensor | Joined, num_intervals: float) -> None:
+    def resume(self, error_N: Tensor | ConcatenatedVector, num_intervals: float) -> None:
         """Go on from an error that is so many intervals old."""
         decay, fragments = self._decay ** max(0, num_intervals), self._owners.places
         empty = functools.partial(self._layout.empty, dtype=torch.float16, lane=self._lane)
-        decayed_N = Amounts(*(part for index in fragments for part in empty(self._layout.fragments[index])))
-        windows.over(
+        decayed_N = WeightDeltas(
+            *(part for index in fragments for part in empty(self._layout.fragments[index]))
+        )
+        windows.map_windows(
             self._lane,
             fragments.values(),
             lambda window: window.store(decayed_N, window.floats(error_N).mul_(decay)),
         )
         self._error = decayed_N
 
-    def forget_staged(self, total: Total) -> None:
+    def forget_staged(self, total: SumShard) -> None:
         """Right after `resume`: the step that `total` has staged was sent since, and is not to be sent again."""
         for _, name, change in total.take_staged():
             self._error[self._layout.places[name]].numpy()[change.where] = 0
 
 
-def _take_largest(error_T: Tensor, places_K: Tensor, values_K: Tensor, scale: float) -> Change:
+def _take_largest(error_T: Tensor, places_K: Tensor, values_K: Tensor, scale: float) -> SparseUpdate:
     """Take what is sent of these values from `error_T`, and return `scale` times that."""
     places, values = places_K.numpy(), values_K.numpy()
     signs = np.sign(values)
     size = whole(scale * float(np.abs(values).mean())) if len(values) else 0
     if size:
         error_T.numpy()[places] = values - signs * np.float32(size * UNIT / scale)
-    return Change(size, signs.astype(np.int32), places)
+    return SparseUpdate(size, signs.astype(np.int32), places)
 
 
-def _take_all(error_T: Tensor, scale: float) -> Change:
+def _take_all(error_T: Tensor, scale: float) -> SparseUpdate:
     change = rounded(error_T.numpy() * np.float32(scale), _RESOLUTION)
     if scale:
         error_T.sub_(torch.from_numpy(change.multiples).float(), alpha=change.size * UNIT / scale)

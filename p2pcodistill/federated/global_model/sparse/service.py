@@ -19,8 +19,14 @@ import msgpack
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.checkpoint.fragments import MAX_FRAGMENTS
-from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED, Index
-from p2pcodistill.core.checkpoint.manifest import Manifest, Part, SignedManifest, codec_words, digest_chunk
+from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED, LogCoverage
+from p2pcodistill.core.checkpoint.manifest import (
+    FramePart,
+    Manifest,
+    SignedManifest,
+    codec_words,
+    digest_chunk,
+)
 from p2pcodistill.core.gossip import events as gossip
 from p2pcodistill.core.gossip.codec import send
 from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES, PieceRequests
@@ -88,7 +94,7 @@ class SparseSumService(Service[NodeConfig, SiteState]):
         self._serves = serves
         self._uploads: dict[str, _Upload] = {}
         self._questions = defaultdict[str, TokenBucket](lambda: TokenBucket(MAX_QUESTIONS_PER_S, _MAX_FRAMES))
-        self._needed: Index | None = None
+        self._needed: LogCoverage | None = None
         self._wanted_s = -math.inf
         self._waiting_s = 0.0
         self._has_warned = False
@@ -109,7 +115,9 @@ class SparseSumService(Service[NodeConfig, SiteState]):
         """The service of a member with this `table`, if it needs one."""
         return None if table is None or table.density is None else cls(serves=table.serves_checkpoints)
 
-    async def hear_peer(self, peer: str, message: ServiceMessage | ServicePiece) -> list[gossip.Event] | None:
+    async def hear_peer(
+        self, peer: str, message: ServiceMessage | ServicePiece
+    ) -> list[gossip.ProtocolEvent] | None:
         """Take what has the MARK. Revoked and retired members have no session, and so do not get here."""
         marked = bytes.fromhex(message.body_id) if isinstance(message, ServicePiece) else message.data
         if not marked.startswith(MARK):
@@ -150,7 +158,7 @@ class SparseSumService(Service[NodeConfig, SiteState]):
             case ["done"]:
                 self._release(peer)
             case ["have", bytes(index), *bodies] if bodies and all(map(_is_body_id, bodies)):
-                await self._consider(peer, Index.decode(index), bodies)
+                await self._consider(peer, LogCoverage.decode(index), bodies)
             case ["manifest", str(body_id), bytes(manifest)]:
                 await self._begin_frame(peer, body_id, manifest)
             case _:
@@ -211,7 +219,7 @@ class SparseSumService(Service[NodeConfig, SiteState]):
             self._has_warned = False
         self._wanted_s = now_s
         with contextlib.suppress(MalformedError):
-            self._needed = Index.decode(message.index)
+            self._needed = LogCoverage.decode(message.index)
         if not site.compaction.offers_all:  # the logs may do, once the ranks see all of them
             site.compaction.offers_all = True
             await site.offer_checkpoint(FETCHED)
@@ -246,7 +254,7 @@ class SparseSumService(Service[NodeConfig, SiteState]):
         least_s = self._silence_s if download.peer in self.site.gossip.peers_ready else PATIENCE_S
         return now_s - download.heard_s <= max(least_s, download.heard_s - download.begun_s)
 
-    async def _consider(self, peer: str, index: Index, bodies: list[str]) -> None:
+    async def _consider(self, peer: str, index: LogCoverage, bodies: list[str]) -> None:
         now_s = self.site.world.clock()
         if self._needed is None or self._is_arriving(now_s) or now_s - self._wanted_s > PATIENCE_S:
             return
@@ -290,7 +298,7 @@ class SparseSumService(Service[NodeConfig, SiteState]):
             raise OversizedError(
                 f"it has a frame of {manifest.num_bytes} bytes: raise max_frame_bytes to that"
             )
-        part = Part.RECORD if download.position + 1 == len(download.bodies) else Part.FRAGMENT
+        part = FramePart.RECORD if download.position + 1 == len(download.bodies) else FramePart.FRAGMENT
         manifest = replace(
             manifest, run=role.run, codec=codec_words(CHECKPOINT, part), chunk_bytes=PIECE_BYTES
         )

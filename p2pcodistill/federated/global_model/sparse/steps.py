@@ -11,37 +11,42 @@ from blake3 import blake3
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.log import LogFrame
-from p2pcodistill.core.checkpoint.manifest import Part, codec_words
+from p2pcodistill.core.checkpoint.manifest import FramePart, codec_words
 from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.group.receiving import NotDeliveredError
 from p2pcodistill.core.transport.rate_limit import MAX_BURST_FRAMES, MAX_FRAMES_PER_S
 from p2pcodistill.errors import GroupError, OversizedError, RefusedError
-from p2pcodistill.federated.global_model.absence import Mark, Partitions
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Contribution, Metadata
-from p2pcodistill.federated.global_model.contribution_sum import Term
+from p2pcodistill.federated.global_model.contribution import Contribution, ContributionMetadata
+from p2pcodistill.federated.global_model.contribution_sum import ContributionTerm
 from p2pcodistill.federated.global_model.correction import Correction, CorrectionVector
-from p2pcodistill.federated.global_model.forks import LATE_INTERVALS, num_heard
-from p2pcodistill.federated.global_model.guards.vetting import JUMPED, REPLACED, UnfitError, in_stage
-from p2pcodistill.federated.global_model.origin import Origin
-from p2pcodistill.federated.global_model.resuming import Saved
+from p2pcodistill.federated.global_model.forks import LATE_INTERVALS, seen_version_number
+from p2pcodistill.federated.global_model.guards.admission import (
+    JUMPED,
+    REPLACED,
+    IncompatibleVersionError,
+    in_stage,
+)
+from p2pcodistill.federated.global_model.launch_state import LaunchState
+from p2pcodistill.federated.global_model.partitions import ContributionMark, PartitionTracker
+from p2pcodistill.federated.global_model.resuming import SavedContribution
 from p2pcodistill.federated.global_model.series import steps_per_version
 from p2pcodistill.federated.global_model.sparse.entries import (
     Bodies,
-    Entry,
-    Link,
-    Outline,
+    LogEntry,
+    LogLink,
+    ModelSignature,
     changed_buffers,
-    route,
+    find_log_path,
     with_buffers,
     write_entry,
 )
-from p2pcodistill.federated.global_model.sparse.logs import Logged, bodies_of
+from p2pcodistill.federated.global_model.sparse.logs import LoggedContribution, bodies_of
 from p2pcodistill.federated.global_model.sparse.optimizer import LOOKAHEAD, SparseOptimizer
 from p2pcodistill.federated.global_model.sparse.retention import Retention
-from p2pcodistill.federated.global_model.sparse.total import Cursor, StepSum, Total, add, stage
+from p2pcodistill.federated.global_model.sparse.total import Cursor, StepSum, SumShard, add, stage
 from p2pcodistill.federated.global_model.steps import OuterSteps, StepPlan
-from p2pcodistill.federated.global_model.vectors import Amounts
+from p2pcodistill.federated.global_model.vectors import WeightDeltas
 
 if TYPE_CHECKING:
     from p2pcodistill.core.codistill.exchange import MemberExchange
@@ -61,8 +66,8 @@ class SparseSteps(OuterSteps):
         self,
         site: str,
         config: GlobalModelConfig,
-        origin: Origin,
-        before: Mapping[str, Mark],
+        origin: LaunchState,
+        before: Mapping[str, ContributionMark],
         vector: CorrectionVector,
         exchange: MemberExchange,
         clock: Callable[[], float],
@@ -81,10 +86,10 @@ class SparseSteps(OuterSteps):
         self.known = StepSum(origin.weights_N, origin.held, owners)
         self.correction = Correction(self.known, vector)
         self.partitions = _LogPartitions(site, before, self)
-        self.no_cursor = Cursor(Link(), -1, Metadata(), origin.empty.buffers)
+        self.no_cursor = Cursor(LogLink(), -1, ContributionMetadata(), origin.empty.buffers)
         self.retention = Retention.of(config.density, owners.num_weights, owners.num_turns)
         self.log_length = self.retention.long
-        self.own_entries: list[Entry] = []
+        self.own_entries: list[LogEntry] = []
         """The site's log, as far as the node keeps it."""
         self._unpublished: Bodies = {}
         self._unapplied: Collection[int] = ()
@@ -96,7 +101,7 @@ class SparseSteps(OuterSteps):
         """How far the log of the member `name` is in the sum."""
         return self.known.cursors.get(name, self.no_cursor)
 
-    def cursor_after(self, cursor: Cursor, entries: Sequence[Entry]) -> Cursor:
+    def cursor_after(self, cursor: Cursor, entries: Sequence[LogEntry]) -> Cursor:
         """`cursor` at the last of these `entries`. Raises RefusedError."""
         changed = {name: data for entry in entries for name, data in entry.buffers.items()}
         last = entries[-1]
@@ -104,9 +109,9 @@ class SparseSteps(OuterSteps):
 
     def contribution_at(self, cursor: Cursor) -> Contribution:
         """What counts of a member whose log is in the sum so far."""
-        return Contribution(cursor.metadata, Amounts(), self._origin.empty.importance_N, cursor.buffers)
+        return Contribution(cursor.metadata, WeightDeltas(), self._origin.empty.importance_N, cursor.buffers)
 
-    def own_bodies(self, entry: Entry) -> Bodies:
+    def own_bodies(self, entry: LogEntry) -> Bodies:
         """The step of one of the `own_entries`. Raises RefusedError or OSError, such as PrunedError."""
         try:
             return bodies_of(self._exchange, self._site, entry)
@@ -116,7 +121,7 @@ class SparseSteps(OuterSteps):
             self.own_entries = [each for each in self.own_entries if each.step > entry.step]
             raise PrunedError(*error.args) from error
 
-    def replace_sum(self, total: Total, cursors: Mapping[str, Cursor]) -> None:
+    def replace_sum(self, total: SumShard, cursors: Mapping[str, Cursor]) -> None:
         """Take another sum. The next entry has all buffers, since readers may have those of steps that are discarded."""
         self.known.replace(total, cursors)
         self._num_since_outline = math.inf
@@ -151,7 +156,7 @@ class SparseSteps(OuterSteps):
 
     def take_back(self, num_kept: int, share: float) -> None:
         """Make the step that undoes this `share` of the site's steps after its first `num_kept` exchanges."""
-        later = self._owners.make(Total, self._origin.held, self._owners)
+        later = self._owners.make(SumShard, self._origin.held, self._owners)
         try:
             for entry in self._own_steps_after(num_kept):
                 add(self._owners, later, self.own_bodies(entry))
@@ -160,7 +165,7 @@ class SparseSteps(OuterSteps):
             self._warn(warning)
         self._stage_own(self._owners.each(later.scaled, -share))
 
-    def _own_steps_after(self, num_exchanges: int) -> Iterator[Entry]:
+    def _own_steps_after(self, num_exchanges: int) -> Iterator[LogEntry]:
         """The newest first. Discarded steps may still be in the log, so this follows the parents. Raises OSError."""
         by_id = {entry.tip.id: entry for entry in self.own_entries if entry.has_step}
         cursor = self.cursor_of(self._site)
@@ -181,7 +186,7 @@ class SparseSteps(OuterSteps):
         self,
         own: Contribution,
         number: int,
-        readers: Collection[Metadata | None],
+        readers: Collection[ContributionMetadata | None],
         *,
         is_exact: bool,
         fits_links: bool,
@@ -192,7 +197,7 @@ class SparseSteps(OuterSteps):
         is_first = self._num_since_outline == math.inf
         outline = None
         if is_first or self._num_since_outline >= self.log_length // 2:  # so that any tail has one
-            outline = Outline.of(layout.schema, self._origin.samples.describe())
+            outline = ModelSignature.of(layout.schema, self._origin.samples.describe())
             self._num_since_outline = 0
         self._num_since_outline += 1
         buffers = changed_buffers(own.buffers, {} if is_first else cursor.buffers)
@@ -203,9 +208,11 @@ class SparseSteps(OuterSteps):
         self._append(entry, frames, stride)
         self.known.cursors[self._site] = Cursor(entry.tip, step, own.metadata, own.buffers)
 
-    def _choose_log_length(self, own: Metadata, readers: Collection[Metadata | None]) -> None:
+    def _choose_log_length(
+        self, own: ContributionMetadata, readers: Collection[ContributionMetadata | None]
+    ) -> None:
         servers = [each for each in readers if each is not None and each.work.serves_checkpoints]
-        lags = [own.num_exchanges - num_heard(each, self._site) for each in servers]
+        lags = [own.num_exchanges - seen_version_number(each, self._site) for each in servers]
         is_served = (
             self._config.serves_checkpoints or min(lags, default=math.inf) <= self.retention.short // 2
         )
@@ -217,11 +224,11 @@ class SparseSteps(OuterSteps):
             )
             self._warn(warning)
 
-    def _append(self, entry: Entry, frames: Sequence[bytes], stride: int) -> None:
+    def _append(self, entry: LogEntry, frames: Sequence[bytes], stride: int) -> None:
         base_step = self.own_entries[-1].step if self.own_entries else None
         num_fp16_bytes = 2 * self._owners.num_weights // self._owners.num_turns
         for link, data in zip(entry.frames, frames, strict=True):
-            part = Part.RECORD if link.step == entry.step else Part.FRAGMENT
+            part = FramePart.RECORD if link.step == entry.step else FramePart.FRAGMENT
             codec = codec_words("sparse", part, stride=stride, log_length=self.log_length)
             self._exchange.append(
                 LogFrame(data, link.step, base_step, codec, self._schema_hash, num_fp16_bytes)
@@ -243,7 +250,7 @@ class SparseSteps(OuterSteps):
     def is_throttled(self) -> bool:
         return self._free_s > self._clock()
 
-    def take_encoded(self, number: int, adopt: Callable[[Amounts], None]) -> bool:
+    def take_encoded(self, number: int, adopt: Callable[[WeightDeltas], None]) -> bool:
         return True  # the sum has the site's steps as all others decode them
 
     # --- apply ---------------------------------------------------------------------------------------------------------
@@ -256,13 +263,13 @@ class SparseSteps(OuterSteps):
                 self._unapplied = ()
             self.known.put(name, contribution)
             return turns
-        assert isinstance(contribution, Logged) and not self._unapplied
+        assert isinstance(contribution, LoggedContribution) and not self._unapplied
         entries = contribution.entries
         target = contribution.target or entries[-1]
         last = self.cursor_after(self.cursor_of(name), entries[: entries.index(target) + 1])
-        found = route(entries, self.cursor_of(name).tip, target)
-        if isinstance(found, Link):  # with a gap, it would have been deferred
-            raise UnfitError(REPLACED)
+        found = find_log_path(entries, self.cursor_of(name).tip, target)
+        if isinstance(found, LogLink):  # with a gap, it would have been deferred
+            raise IncompatibleVersionError(REPLACED)
         for entry in found.undone:
             bodies = bodies_of(self._exchange, name, entry)
             stage(self._owners, self.known.total, bodies, -1)
@@ -274,7 +281,7 @@ class SparseSteps(OuterSteps):
             cursor = self.cursor_after(self.cursor_of(name), [*entries[first : end - 1], entry])
             bodies = bodies_of(self._exchange, name, entry)
             if (size := stage(self._owners, self.known.total, bodies)) > max_size:
-                raise UnfitError(JUMPED)
+                raise IncompatibleVersionError(JUMPED)
             turns |= self._add_staged(bodies)
             self.known.largest_steps[name] = max(size, self.known.size_of(name))
             self.count(name, cursor)
@@ -296,10 +303,10 @@ class SparseSteps(OuterSteps):
 
     # --- the error -----------------------------------------------------------------------------------------------------
 
-    def outer_state(self) -> tuple[Tensor | Amounts, float]:
+    def outer_state(self) -> tuple[Tensor | WeightDeltas, float]:
         return self._owners.make(self._optimizer.error), self._share
 
-    def resume(self, saved: Saved, own: Contribution, num_lost: int) -> None:
+    def resume(self, saved: SavedContribution, own: Contribution, num_lost: int) -> None:
         assert saved.outer is not None
         self._owners.each(self._optimizer.resume, saved.outer[0], num_lost)
         with contextlib.suppress(RefusedError, OSError):
@@ -315,19 +322,21 @@ class SparseSteps(OuterSteps):
     def _look_ahead(self, turns: frozenset[int]) -> None:
         """Let the weights follow the error, which has changed in these `turns`."""
         error = self._owners.make(self._optimizer.error)
-        self.correction.look_ahead(Term(error, LOOKAHEAD[self._config.outer_optimizer]), turns)
+        self.correction.look_ahead(ContributionTerm(error, LOOKAHEAD[self._config.outer_optimizer]), turns)
 
 
-class _LogPartitions(Partitions):
+class _LogPartitions(PartitionTracker):
     """The site's log has its steps, so it only remembers after how many exchanges a time apart began."""
 
     needs_amounts = False
 
-    def __init__(self, site: str, before: Mapping[str, Mark], steps: SparseSteps) -> None:
+    def __init__(self, site: str, before: Mapping[str, ContributionMark], steps: SparseSteps) -> None:
         super().__init__(site, before, None, steps.known.owners)
         self._steps = steps
 
-    def _scaled_back(self, own: Contribution, name: str, num_parallel: int, kept_share: float) -> Amounts:
+    def _scaled_back(
+        self, own: Contribution, name: str, num_parallel: int, kept_share: float
+    ) -> WeightDeltas:
         num_kept = own.metadata.num_exchanges - num_parallel
         if name in self.before:
             num_kept = max(

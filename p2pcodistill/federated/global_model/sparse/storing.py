@@ -5,11 +5,11 @@ from __future__ import annotations
 import math
 from collections.abc import Collection, Mapping
 
-from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED, Index
-from p2pcodistill.core.checkpoint.offer import Offer
+from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED, LogCoverage
+from p2pcodistill.core.checkpoint.offer import CheckpointOffer
 from p2pcodistill.core.group.receiving import NotDeliveredError
 from p2pcodistill.errors import RefusedError, SchemaMismatchError
-from p2pcodistill.federated.global_model.member import Member
+from p2pcodistill.federated.global_model.member import LocalMember
 from p2pcodistill.federated.global_model.sparse.checkpoint import StoredCheckpoint, epoch_of, frames_of
 from p2pcodistill.federated.global_model.sparse.steps import SparseSteps
 from p2pcodistill.federated.global_model.sparse.total import Cursor
@@ -19,10 +19,10 @@ _MAX_UNSTORED_INTERVALS = 32
 """A launch has to add the steps of so many intervals at most."""
 
 
-class Storing:
+class SumCheckpointer:
     """For a `member` with these `steps`, at rank 0."""
 
-    def __init__(self, member: Member, steps: SparseSteps) -> None:
+    def __init__(self, member: LocalMember, steps: SparseSteps) -> None:
         self._member = member
         self._steps = steps
         self._exchange = member.exchange
@@ -33,7 +33,7 @@ class Storing:
         self.lacked: Collection[str] = ()
         """The members whose steps this site cannot add, and who are going to fetch its side's sum."""
         self._stored_for: object = None
-        self._opened: dict[str, tuple[Offer, StoredCheckpoint | None]] = {}
+        self._opened: dict[str, tuple[CheckpointOffer, StoredCheckpoint | None]] = {}
         self._asked_s = -math.inf
 
     @property
@@ -88,7 +88,7 @@ class Storing:
             if stored.offer.teacher == CHECKPOINT and not self._member.has_greeted:
                 self.covered = stored.cursors
 
-    def reject(self, offer: Offer, error: Exception) -> None:
+    def reject(self, offer: CheckpointOffer, error: Exception) -> None:
         """Do without a checkpoint. One from before a rollback, or one just replaced, is worth no warning."""
         self._opened[offer.teacher] = offer, None
         if not isinstance(error, SchemaMismatchError | FileNotFoundError):
@@ -99,7 +99,7 @@ class Storing:
         """Whether `ask` would reach the node."""
         return self._member.clock() - self._asked_s >= ASK_INTERVAL_S
 
-    def ask(self, needed: Index) -> None:
+    def ask(self, needed: LogCoverage) -> None:
         """Have the node fetch a checkpoint that reaches so far. It does for as long as this is repeated."""
         if self.may_ask:
             self._asked_s = self._member.clock()

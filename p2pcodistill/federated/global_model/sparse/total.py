@@ -17,43 +17,43 @@ from torch import Tensor
 
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.errors import MalformedError, OversizedError
-from p2pcodistill.federated.global_model.contribution import Contribution, Layout, Metadata
-from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, Sum, Term
+from p2pcodistill.federated.global_model.contribution import Contribution, ContributionMetadata, FlatLayout
+from p2pcodistill.federated.global_model.contribution_sum import ContributionSum, ContributionTerm, ModelSum
 from p2pcodistill.federated.global_model.correction import CorrectionVector
-from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.owners import VectorShards
 from p2pcodistill.federated.global_model.sparse.coding import (
     MAX_WHOLE,
     UNIT,
-    Change,
+    SparseUpdate,
     decode_body,
     encode_body,
     largest_of,
     rounded,
 )
-from p2pcodistill.federated.global_model.sparse.entries import Bodies, Link
-from p2pcodistill.federated.global_model.vectors import Amounts, StoredVector, zeros
+from p2pcodistill.federated.global_model.sparse.entries import Bodies, LogLink
+from p2pcodistill.federated.global_model.vectors import StoredVector, WeightDeltas, zeros
 
 _RESOLUTION = 1 / 32
 """Of a step that takes earlier ones back. It is then off by 1 %."""
 
 
 @remote
-class Total:
+class SumShard:
     """A rank's part of a sum, for the tensors that it has `held`."""
 
-    def __init__(self, held: Layout, owners: Owners) -> None:
+    def __init__(self, held: FlatLayout, owners: VectorShards) -> None:
         self._held = held
         self._owners = owners
         self._wholes_N = zeros(held.num_weights, torch.int32)
         self._tensors = {name: self._wholes_N[place].numpy() for name, place in held.places.items()}
         self._bounds = dict.fromkeys(held.places, 0)  # no number of a tensor is larger
-        self._staged: dict[int, dict[str, Change]] = {}
+        self._staged: dict[int, dict[str, SparseUpdate]] = {}
 
-    def amounts(self) -> Amounts:
+    def amounts(self) -> WeightDeltas:
         """The whole numbers, which `add` changes in place."""
-        return Amounts(self._wholes_N)
+        return WeightDeltas(self._wholes_N)
 
-    def copy_from(self, other: Total) -> None:
+    def copy_from(self, other: SumShard) -> None:
         """Become equal to the `other` sum."""
         self._wholes_N.copy_(other._wholes_N)
         self._bounds = dict(other._bounds)
@@ -77,7 +77,7 @@ class Total:
                 squares += change.squares
         return squares
 
-    def _require_room(self, name: str, change: Change) -> None:
+    def _require_room(self, name: str, change: SparseUpdate) -> None:
         if self._bounds[name] + change.largest > MAX_WHOLE:
             after = np.add(self._tensors[name][change.where], change.wholes, dtype=np.int64)
             if np.abs(after).max(initial=0) > MAX_WHOLE:
@@ -86,7 +86,7 @@ class Total:
                     "site, and roll back to a checkpoint"
                 )
 
-    def take_staged(self) -> Iterator[tuple[int, str, Change]]:
+    def take_staged(self) -> Iterator[tuple[int, str, SparseUpdate]]:
         """The turn, name and change of each tensor in the step, which is then forgotten."""
         while self._staged:
             index, changes = self._staged.popitem()
@@ -98,7 +98,7 @@ class Total:
         for _, name, change in self.take_staged():
             self._add(name, change)
 
-    def add_followed(self, correction: CorrectionVector, base: Sum, turns: Collection[int]) -> None:
+    def add_followed(self, correction: CorrectionVector, base: ModelSum, turns: Collection[int]) -> None:
         """Add the step. In these `turns`, also take from the `correction` what that changes of the `base`."""
         for turn, name, change in self.take_staged():
             place = self._held.places[name]
@@ -113,7 +113,7 @@ class Total:
                 self._add(name, change)
                 change.add_to(excess_T, before_K.sub_(base.at(place, change.where).to(dtype)).numpy())
 
-    def _add(self, name: str, change: Change) -> None:
+    def _add(self, name: str, change: SparseUpdate) -> None:
         change.add_to(self._tensors[name], change.wholes)
         self._bounds[name] += change.largest
         if self._bounds[name] > MAX_WHOLE // 2:
@@ -121,7 +121,7 @@ class Total:
 
     def body(self, index: int) -> bytes:
         """The step that leads from nothing to one fragment of the sum."""
-        return encode_body([Change(1, self._tensors[name]) for name in self._held.fragments[index]])
+        return encode_body([SparseUpdate(1, self._tensors[name]) for name in self._held.fragments[index]])
 
     def checksums(self) -> dict[int, str]:
         """Of this rank's fragments."""
@@ -142,7 +142,7 @@ class Total:
         return bodies
 
 
-def stage(owners: Owners, total: Total, bodies: Bodies, sign: int = 1) -> float:
+def stage(owners: VectorShards, total: SumShard, bodies: Bodies, sign: int = 1) -> float:
     """At rank 0: give each rank its part of a step. Returns the step's size (rms). Raises RefusedError."""
     dealt: dict[int, dict[int, bytes]] = {rank: {} for rank in range(owners.rpc.world_size)}
     for index, body in bodies.items():
@@ -153,7 +153,7 @@ def stage(owners: Owners, total: Total, bodies: Bodies, sign: int = 1) -> float:
     return math.sqrt(sum(squares.values()) / owners.num_weights)
 
 
-def add(owners: Owners, total: Total, bodies: Bodies, sign: int = 1) -> None:
+def add(owners: VectorShards, total: SumShard, bodies: Bodies, sign: int = 1) -> None:
     """At rank 0: add a step to a sum that no weights follow. Raises RefusedError."""
     stage(owners, total, bodies, sign)
     owners.each(total.add)
@@ -162,9 +162,9 @@ def add(owners: Owners, total: Total, bodies: Bodies, sign: int = 1) -> None:
 class Cursor(NamedTuple):
     """How far a member's log is in a sum: its last step, and the `step`, `metadata` and `buffers` of its last entry."""
 
-    tip: Link
+    tip: LogLink
     step: int
-    metadata: Metadata
+    metadata: ContributionMetadata
     buffers: Mapping[str, Tensor]
 
 
@@ -173,19 +173,19 @@ class StepSum(ContributionSum):
 
     is_separable = False
 
-    def __init__(self, start_N: Tensor | StoredVector, held: Layout, owners: Owners) -> None:
+    def __init__(self, start_N: Tensor | StoredVector, held: FlatLayout, owners: VectorShards) -> None:
         super().__init__(start_N, None, owners)
         self.largest_steps: dict[str, float] = {}
         """The size (rms) of each member's largest step that this launch has added."""
-        self.replace(owners.make(Total, held, owners), {})
+        self.replace(owners.make(SumShard, held, owners), {})
 
-    def replace(self, total: Total, cursors: Mapping[str, Cursor]) -> None:
+    def replace(self, total: SumShard, cursors: Mapping[str, Cursor]) -> None:
         """Take another sum. Nobody counts until they are `put` again."""
         self.total = total
         self.cursors = dict(cursors)
         self.counted = {}
         self._checksums: list[str] = []
-        self._term = Term(self.owners.make(total.amounts), UNIT)
+        self._term = ContributionTerm(self.owners.make(total.amounts), UNIT)
 
     def put(self, member: str, contribution: Contribution) -> frozenset[int]:
         """Count a version whose steps are in the `total`."""
@@ -204,7 +204,7 @@ class StepSum(ContributionSum):
         """Its largest step stands in for a contribution, which is not kept."""
         return self.largest_steps.get(member, 0.0)
 
-    def sum(self, without: str | None = None) -> Sum:
+    def sum(self, without: str | None = None) -> ModelSum:
         """The global model, until the next step is added."""
         assert without is None, "the sum is not separable"
-        return Sum(self._start_N, {"all": self._term})
+        return ModelSum(self._start_N, {"all": self._term})

@@ -6,8 +6,13 @@ from collections.abc import Mapping
 
 import torch
 
-from p2pcodistill.core.checkpoint.fragments import cut, fragment_sizes, owned_weights, owners_of
-from p2pcodistill.core.checkpoint.slabs import Slabs, pinned_size
+from p2pcodistill.core.checkpoint.fragments import (
+    fragment_sizes,
+    owned_weights,
+    owners_of,
+    split_into_fragments,
+)
+from p2pcodistill.core.checkpoint.slabs import SlabLayout, pinned_size
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.core.config.site import CoreSpec
 from p2pcodistill.core.distributed.ranks import Ranks
@@ -75,10 +80,10 @@ class MemberCapacity(Capacity):
         sizes = owned_weights(self._sizes, ranks.world_size)[local_ranks.start : local_ranks.stop]
         num_bytes = 4 * sum(pinned_size(size) - size for size in sizes)
         rank_of = owners_of(fragment_sizes(self._sizes), ranks.world_size)
-        for names, owner in zip(cut(self._sizes), rank_of, strict=True):
+        for names, owner in zip(split_into_fragments(self._sizes), rank_of, strict=True):
             if owner in local_ranks and self._config.density is None:
-                amounts = Slabs({name: ([self._sizes[name]], torch.float16) for name in names})
-                importance = Slabs({"": ([sum(self._sizes[name] for name in names)], torch.int8)})
+                amounts = SlabLayout({name: ([self._sizes[name]], torch.float16) for name in names})
+                importance = SlabLayout({"": ([sum(self._sizes[name] for name in names)], torch.int8)})
                 num_bytes += (
                     len(self._others) + 4 + 2 * self._config.has_outer_optimizer
                 ) * amounts.num_wasted_bytes

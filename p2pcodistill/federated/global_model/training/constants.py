@@ -20,10 +20,10 @@ from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.distributed.shards import is_sharded, to_local
 from p2pcodistill.core.models.copying import sample_of
 from p2pcodistill.core.models.part import ModelPart
-from p2pcodistill.core.models.updates import Updates
-from p2pcodistill.core.strategies.offers import PoolsBuffers
+from p2pcodistill.core.models.updates import TrainedTensorDetector
+from p2pcodistill.core.strategies.model_protocols import PoolsBuffers
 from p2pcodistill.core.words import some_of
-from p2pcodistill.federated.global_model.member import Member
+from p2pcodistill.federated.global_model.member import LocalMember
 
 _NUM_NAMED = 3
 
@@ -42,12 +42,12 @@ class _Setting:
         self.is_set = has_changed | self.is_set.to(weight.device)
 
 
-class Constants:
+class UntrainedTensors:
     """Watches `part` at one rank, and calls `warn` once for each finding."""
 
     def __init__(self, part: ModelPart, warn: Callable[[str], None]) -> None:
         self._part, self._warn = part, warn
-        self._updates = Updates(part)
+        self._updates = TrainedTensorDetector(part)
         self.of_losses = self._updates.of_losses
         """The buffers that are known to be settings before any update."""
         self._steady: set[str] | None = None  # until updates or a training checkpoint tell
@@ -154,7 +154,7 @@ class Constants:
         weights = self._part.parameters() if self._frozen else {}
         return {name: sample_of(to_local(weights[name])) for name in self._frozen}
 
-    def own_buffers(self, member: Member) -> dict[str, Tensor]:
+    def own_buffers(self, member: LocalMember) -> dict[str, Tensor]:
         """On rank 0: those that the site keeps in place of the global model's."""
         if isinstance(self._part.module, PoolsBuffers):  # it differs on purpose, and mixes them itself
             return {}
@@ -183,7 +183,7 @@ class Constants:
                 f"{_as_local(kept)} at all of them"
             )
 
-    def _is_constant(self, name: str, member: Member, trained: Collection[str]) -> bool:
+    def _is_constant(self, name: str, member: LocalMember, trained: Collection[str]) -> bool:
         if name in self.of_losses:
             return True
         if not member.own.metadata.step:  # a site without data has nothing of its own

@@ -9,25 +9,25 @@ from torch import Tensor
 from torch.nn.modules.batchnorm import _NormBase
 
 from p2pcodistill.core.diagnostics import note
-from p2pcodistill.core.distributed.meeting import have_all_met
+from p2pcodistill.core.distributed.barriers import try_barrier
 from p2pcodistill.core.models.copying import in_training_mode
 from p2pcodistill.core.models.device_memory import require_device_memory
 from p2pcodistill.core.models.forward import State
-from p2pcodistill.core.models.local import LentTensors
+from p2pcodistill.core.models.local import SharedLocalTensors
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.models.precision import PackedTensor, copy_packed
-from p2pcodistill.core.strategies.base import Batch, Context, Teaching
+from p2pcodistill.core.strategies.base import Batch, Context, TeachingStrategy
 from p2pcodistill.core.strategies.distillation import distil_from
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Layout
-from p2pcodistill.federated.global_model.training.weights import Weights
+from p2pcodistill.federated.global_model.contribution import FlatLayout
+from p2pcodistill.federated.global_model.training.weights import FlatWeights
 
 TRIAL_UPDATE = 3
 """The update of each launch in which the teacher is tried. By then, the optimizer and a whole step have had their memory."""
 
 
-class FrozenTeacher(Teaching):
+class FrozenTeacher(TeachingStrategy):
     """A frozen copy of the global model as those members left it. One forward pass teaches for all of them.
 
     A member may leave hours into a run. So the copy is tried in an early update, and dropped again until it is needed. If
@@ -46,7 +46,7 @@ class FrozenTeacher(Teaching):
         """Whether the script shows its logits. Without these, nobody can teach."""
         self._part: ModelPart | None = None
         self._packed: Mapping[str, PackedTensor] = {}
-        self._lent: LentTensors | None = None
+        self._lent: SharedLocalTensors | None = None
         self._has_weights = False
         self._state: State = None
         self._num_updates = 0
@@ -60,13 +60,13 @@ class FrozenTeacher(Teaching):
         runs = self._num_updates + 1 == TRIAL_UPDATE or (self.share > 0 and self._has_weights)
         return (self.name,) if runs and self._part is not None else ()
 
-    def load(self, layout: Layout, read_weights: Callable[[], Iterable[tuple[str, Tensor]]]) -> None:
+    def load(self, layout: FlatLayout, read_weights: Callable[[], Iterable[tuple[str, Tensor]]]) -> None:
         """Teach from now on with the whole tensors that `read_weights` returns. It is not called if nobody can teach."""
         if self._is_usable and self._part is None:
             self._make()
         if self._part is None:
             return
-        weights = Weights(self._part, layout)
+        weights = FlatWeights(self._part, layout)
         with in_training_mode(self._part.module):
             weights.write(self._without_packed(read_weights()))
             weights.wait()
@@ -98,7 +98,7 @@ class FrozenTeacher(Teaching):
                 raise
             # Unless all ranks have failed, this one's next gathers would meet the others' gathers of the teacher.
             bank = self._context.teachers
-            if bank.student.is_sharded and not have_all_met(self._context.ranks, bank.device):
+            if bank.student.is_sharded and not try_barrier(self._context.ranks, bank.device):
                 error.add_note(
                     "This happened in a teacher: lower codistillation.teacher_precision if it lacks memory, or set "
                     "global_model.distillation_weight = 0 at all sites."
@@ -126,7 +126,7 @@ class FrozenTeacher(Teaching):
             if self._num_updates < TRIAL_UPDATE:  # later, the memory of the trial would count as taken
                 require_device_memory(student, precision, 1)
             self._part, self._packed = copy_packed(student, precision, None)
-            self._lent = LentTensors(student.module, self._part.module, student.local)
+            self._lent = SharedLocalTensors(student.module, self._part.module, student.local)
             for module in self._part.module.modules():
                 if isinstance(module, _NormBase):  # no running statistics belong to the weights that it gets
                     module.train()

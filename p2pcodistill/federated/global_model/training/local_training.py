@@ -29,7 +29,7 @@ class LocalTraining:
     """Whether the `weight` only stands in for one that neither the script nor the site's file gives."""
 
 
-class SitePlan:
+class LocalTrainingPlan:
     """The `local` training, as it counts. Raises ConfigError for a weight or class counts that no site can have."""
 
     def __init__(self, config: GlobalModelConfig, local: LocalTraining) -> None:

@@ -22,7 +22,7 @@ def unwrapped(optimizer: Any) -> Any:
 
 
 @torch.no_grad()
-def forget_moments(optimizers: Optimizers) -> None:
+def reset_moments(optimizers: Optimizers) -> None:
     """After training has diverged, and the weights have been replaced: moving averages would carry on in that direction,
     and make the site's importance huge. The tensors stay, since not every optimizer makes them again.
 
@@ -48,7 +48,7 @@ def forget_moments(optimizers: Optimizers) -> None:
 
 
 def clear_states(optimizers: Optimizers) -> None:
-    """Before a launch's first step. Unlike `forget_moments`, this also drops unknown copies of abandoned weights."""
+    """Before a launch's first step. Unlike `reset_moments`, this also drops unknown copies of abandoned weights."""
     for optimizer in _with_state(optimizers):
         _restart_bias_correction(optimizer)
         if not isinstance(optimizer, torch.optim.Adagrad):  # which does not make its state at the first step

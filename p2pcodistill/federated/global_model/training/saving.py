@@ -26,9 +26,9 @@ from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.errors import GroupError, MachineError
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.correction import SyncedWeights
-from p2pcodistill.federated.global_model.owners import Owners, Vector
+from p2pcodistill.federated.global_model.owners import Vector, VectorShards
 from p2pcodistill.federated.global_model.training.storages import ReusedStorages, cut
-from p2pcodistill.federated.global_model.vectors import Joined, StoredVector
+from p2pcodistill.federated.global_model.vectors import ConcatenatedVector, StoredVector
 
 WAIT_TOLD_S = 60.0
 
@@ -37,14 +37,14 @@ _Stamp = tuple[int, bool, bool]
 
 
 @remote
-class Saving:
+class VectorCheckpointer:
     """One rank's side of this. All ranks create theirs at the same point.
 
     Rank 0 may save alone, so `save` is no collective. Rank 0 has all owning ranks set their fragments aside, and those
     that save, too, wait for that.
     """
 
-    def __init__(self, owners: Owners, ranks: Ranks) -> None:
+    def __init__(self, owners: VectorShards, ranks: Ranks) -> None:
         self._owners = owners
         self._ranks = ranks
         self._num_advances = 1
@@ -155,7 +155,7 @@ class OtherFragments:
     because the owning ranks write their own.
     """
 
-    def __init__(self, owners: Owners, stamp: _Stamp, copies: Sequence[Tensor]) -> None:
+    def __init__(self, owners: VectorShards, stamp: _Stamp, copies: Sequence[Tensor]) -> None:
         self._owners = owners
         self._stamp = stamp
         self._copies = copies
@@ -199,7 +199,7 @@ def _map_vectors(function: Callable[[Any], Any], value: Any) -> Any:
             key: each if key == "samples" and "start" in value else _map_vectors(function, each)
             for key, each in value.items()
         }
-    is_vector = isinstance(value, Mapping | Joined | StoredVector | SyncedWeights)
+    is_vector = isinstance(value, Mapping | ConcatenatedVector | StoredVector | SyncedWeights)
     return function(value) if is_vector or (isinstance(value, Tensor) and value.ndim) else value
 
 
@@ -211,7 +211,7 @@ def _by_fragment(stamp: _Stamp, pieces: Sequence[Sequence[Tensor]], indices: Ite
     }
 
 
-def _joined(owners: Owners, pieces: Iterable[Tensor]) -> Tensor:
+def _joined(owners: VectorShards, pieces: Iterable[Tensor]) -> Tensor:
     """One new tensor of these `pieces`. With many fragments, it lies on the disk."""
     if not owners.size:
         return vectors.empty(0)
@@ -221,7 +221,7 @@ def _joined(owners: Owners, pieces: Iterable[Tensor]) -> Tensor:
 
 
 @remote
-def _copy(owners: Owners, vector_N: Vector, must_stay: bool) -> Tensor:
+def _copy(owners: VectorShards, vector_N: Vector, must_stay: bool) -> Tensor:
     """This rank's part of a vector. Unless it `must_stay` as it is, it may be the memory that training uses."""
     if isinstance(vector_N, StoredVector) or (isinstance(vector_N, Tensor) and not must_stay):
         return vectors.as_tensor(vector_N).view(-1)

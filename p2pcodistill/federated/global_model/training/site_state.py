@@ -14,20 +14,20 @@ from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.federated.global_model import vectors
 from p2pcodistill.federated.global_model.coordinator import Coordinator
-from p2pcodistill.federated.global_model.owners import Owners, Vector
-from p2pcodistill.federated.global_model.resuming import Saved, Unpublished
+from p2pcodistill.federated.global_model.owners import Vector, VectorShards
+from p2pcodistill.federated.global_model.resuming import SavedContribution, UnpublishedUpdate
 from p2pcodistill.federated.global_model.training.start import StartWeights, kept
-from p2pcodistill.federated.global_model.training.weights import Weights
-from p2pcodistill.federated.global_model.work import Interval
+from p2pcodistill.federated.global_model.training.weights import FlatWeights
+from p2pcodistill.federated.global_model.training_stats import IntervalStats
 
 _CHECKPOINT_BYTES = 14
 """For each weight, at most: the start, the contribution, the momentum, and the pseudo-gradient since the last exchange."""
 
 
-class SiteState:
+class MemberStateDict:
     """One rank's side of it. Only rank 0 resumes anything but its part of the vectors."""
 
-    def __init__(self, context: Context, weights: Weights, owners: Owners) -> None:
+    def __init__(self, context: Context, weights: FlatWeights, owners: VectorShards) -> None:
         self._ranks, self._observer = context.ranks, context.observer
         self._is_sharded = context.teachers.student.is_sharded
         self._weights = weights
@@ -49,7 +49,7 @@ class SiteState:
     def describe(
         self,
         coordinator: Coordinator | None,
-        unsynced: Interval | None,
+        unsynced: IntervalStats | None,
         *,
         sharded: bool,
         is_rolled_back: bool,
@@ -70,7 +70,9 @@ class SiteState:
             if unsynced is not None:
                 member.note_training()
             state["gone"] = coordinator.gone
-            saved = Saved(member.own, before=member.partitions.before, outer=member.steps.outer_state())
+            saved = SavedContribution(
+                member.own, before=member.partitions.before, outer=member.steps.outer_state()
+            )
             state["own"] = saved.state_dict() | {
                 "unpublished": self._describe_unpublished(
                     coordinator, unsynced, sharded=sharded, is_rolled_back=is_rolled_back
@@ -79,7 +81,7 @@ class SiteState:
         return state
 
     def _describe_unpublished(
-        self, coordinator: Coordinator, unsynced: Interval | None, *, sharded: bool, is_rolled_back: bool
+        self, coordinator: Coordinator, unsynced: IntervalStats | None, *, sharded: bool, is_rolled_back: bool
     ) -> dict[str, Any] | None:
         """The pseudo-gradient since the last exchange, which only the training checkpoint saves from a crash."""
         owners = self._owners
@@ -100,7 +102,7 @@ class SiteState:
             self._weights.deal_own(vector_N := owners.new_vector())
             owners.each(_subtract, owners, vector_N, aligned)
         # `ReusedStorages` would take a tensor for one that lasts.
-        return interval | {"progress": vectors.Joined(vector_N) if sharded else vector_N}
+        return interval | {"progress": vectors.ConcatenatedVector(vector_N) if sharded else vector_N}
 
     def resume(self, saved: Mapping[str, Any]) -> None:
         """On rank 0: the inverse of `describe`."""
@@ -114,7 +116,7 @@ class SiteState:
         self.own = saved["own"]
         self.gone = saved["gone"]
 
-    def read_resumed(self) -> tuple[Mapping[str, Tensor], Unpublished | None]:
+    def read_resumed(self) -> tuple[Mapping[str, Tensor], UnpublishedUpdate | None]:
         """The buffers of the training checkpoint, and the pseudo-gradient that it holds. On every rank, while the model has
         the checkpoint's weights."""
         saved = None if self.own is None else self.own["unpublished"]
@@ -135,14 +137,14 @@ class SiteState:
         pseudo_gradient_N = (
             saved["progress"] if pseudo_gradient_N is None else self._owners.set_aside(pseudo_gradient_N)
         )
-        interval = Interval(saved["num_steps"], saved["num_tokens"])
-        return buffers, Unpublished(
+        interval = IntervalStats(saved["num_steps"], saved["num_tokens"])
+        return buffers, UnpublishedUpdate(
             pseudo_gradient_N, interval, buffers, saved.get("num_updates", interval.num_steps)
         )
 
 
 @remote
-def _subtract(owners: Owners, vector_N: Tensor, other_N: Vector) -> None:
+def _subtract(owners: VectorShards, vector_N: Tensor, other_N: Vector) -> None:
     for piece in vectors.pieces(owners.size):
         vector_N[piece].sub_(other_N[piece])
 

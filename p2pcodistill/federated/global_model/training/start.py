@@ -8,16 +8,16 @@ from dataclasses import dataclass
 
 from torch import Tensor
 
-from p2pcodistill.core.checkpoint.initial_weights import Start
+from p2pcodistill.core.checkpoint.initial_weights import InitFingerprint
 from p2pcodistill.core.codistill.exchange import MemberExchange
 from p2pcodistill.core.distributed.calls import remote
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.federated.global_model import vectors
-from p2pcodistill.federated.global_model.arrivals import Arrivals
-from p2pcodistill.federated.global_model.contribution import Contribution, Layout
+from p2pcodistill.federated.global_model.arrivals import ContributionReceiver
+from p2pcodistill.federated.global_model.contribution import Contribution, FlatLayout
 from p2pcodistill.federated.global_model.contribution_sum import digest_of
-from p2pcodistill.federated.global_model.owners import Owners
-from p2pcodistill.federated.global_model.training.weights import Weights
+from p2pcodistill.federated.global_model.owners import VectorShards
+from p2pcodistill.federated.global_model.training.weights import FlatWeights
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,7 +25,7 @@ class StartWeights:
     """A rank's part of the weights, the `samples` by which members compare them, and the model's `buffers`."""
 
     weights_N: Tensor | vectors.StoredVector
-    samples: Start
+    samples: InitFingerprint
     buffers: dict[str, Tensor]
     fitted_to: Sequence[str] | None = None
     """If the start was computed from the members' data: those to whose rows its head was fitted."""
@@ -33,9 +33,9 @@ class StartWeights:
     """Whether it comes from a training checkpoint."""
 
     @classmethod
-    def read(cls, context: Context, weights: Weights, owners: Owners) -> StartWeights:
+    def read(cls, context: Context, weights: FlatWeights, owners: VectorShards) -> StartWeights:
         """On every rank: what the model holds now."""
-        samples = Start(context.teachers.student.read())
+        samples = InitFingerprint(context.teachers.student.read())
         start_N = (vectors.empty if _belongs_on_disk(owners) else weights.new_vector)(owners.size)
         buffers = weights.read(start_N)
         weights.wait()
@@ -59,11 +59,13 @@ class EarlierLaunch:
     They are a training checkpoint if the site's own last frame builds on the weights that it has `joined_with`.
     """
 
-    def __init__(self, joined_with: StartWeights, link: MemberExchange, site: str, layout: Layout) -> None:
+    def __init__(
+        self, joined_with: StartWeights, link: MemberExchange, site: str, layout: FlatLayout
+    ) -> None:
         self._joined_with = joined_with
         self._link = link
         self._site = site
-        self._arrivals = Arrivals(link, [site], layout, joined_with.samples)
+        self._arrivals = ContributionReceiver(link, [site], layout, joined_with.samples)
 
     def choose_start(self, loaded: StartWeights, context: Context) -> StartWeights | None:
         """On every rank. Returns None while that frame is being decoded."""
@@ -94,13 +96,13 @@ class EarlierLaunch:
         return fits[0]
 
 
-def _belongs_on_disk(owners: Owners) -> bool:
+def _belongs_on_disk(owners: VectorShards) -> bool:
     """Whether a rank's part of the start does: that of a large model is only read once in each exchange."""
     return vectors.is_large(owners.num_weights) and owners.size > 0 and owners.folder is not None
 
 
 @remote
-def kept(owners: Owners, start_N: Tensor) -> Tensor | vectors.StoredVector:
+def kept(owners: VectorShards, start_N: Tensor) -> Tensor | vectors.StoredVector:
     """At one rank: its part of the start, on the disk if it belongs there and finds room."""
     with contextlib.suppress(OSError):
         if _belongs_on_disk(owners) and owners.folder is not None:

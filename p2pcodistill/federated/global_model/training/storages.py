@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.federated.global_model import vectors
-from p2pcodistill.federated.global_model.owners import Owners, Vector
+from p2pcodistill.federated.global_model.owners import Vector, VectorShards
 from p2pcodistill.federated.global_model.vectors import StoredVector
 
 
@@ -27,7 +27,7 @@ class ReusedStorages:
     """At a rank that owns fragments. Tensors and stored vectors are handed out as they are. Any other vector is copied,
     over a copy of the last call if nobody holds that any more. The copies of a large model lie on the disk."""
 
-    def __init__(self, owners: Owners) -> None:
+    def __init__(self, owners: VectorShards) -> None:
         self._owners = owners
         self._copies: dict[tuple[torch.dtype, int], Tensor | StoredVector] = {}
         self._pieces: dict[int | StoredVector, list[Tensor]] = {}

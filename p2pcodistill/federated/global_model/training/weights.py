@@ -1,7 +1,7 @@
 """Moves a model's trained weights between its devices and the flat vectors of their owners on the host.
 
 This is all that the training thread does with the weights of a large model. It never waits for a GPU here: copies go through
-pinned memory and its `StandIns` on the device, and whoever uses that memory next has to `wait`.
+pinned memory and its `StagingBuffers` on the device, and whoever uses that memory next has to `wait`.
 """
 
 from __future__ import annotations
@@ -17,19 +17,19 @@ import torch
 from torch import Tensor
 
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, own_names
-from p2pcodistill.core.checkpoint.staging import Lane, StandIns
+from p2pcodistill.core.checkpoint.staging import CopyStream, StagingBuffers
 from p2pcodistill.core.distributed.calls import remote
-from p2pcodistill.core.distributed.devices import mark
+from p2pcodistill.core.distributed.devices import record_event
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.distributed.shards import cut_like, full_tensor, is_sharded, to_local
-from p2pcodistill.core.distributed.transfers import Transfers, split_like
+from p2pcodistill.core.distributed.shards import full_tensor, is_sharded, local_shard_like, to_local
+from p2pcodistill.core.distributed.transfers import RankTransfers, split_like
 from p2pcodistill.core.models.copying import copy_into, on_host
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.optimizers import Optimizers
 from p2pcodistill.federated.global_model import vectors
-from p2pcodistill.federated.global_model.contribution import Layout
-from p2pcodistill.federated.global_model.owners import Owners, Vector
-from p2pcodistill.federated.global_model.shares import root_exponents
+from p2pcodistill.federated.global_model.aggregation_weights import root_exponents
+from p2pcodistill.federated.global_model.contribution import FlatLayout
+from p2pcodistill.federated.global_model.owners import Vector, VectorShards
 
 _SECOND_MOMENT = "exp_avg_sq"
 """Where Adam, AdamW and their relatives keep the moving average of squared gradients."""
@@ -39,7 +39,7 @@ _BATCH = 1 << 22
 
 
 @remote
-class Weights:
+class FlatWeights:
     """The trained weights of `part`. A vector has those that this rank owns, and `turns` choose among them; None: all.
 
     Only a rank's own training thread touches its weights. If the model is sharded, all `ranks` have to call the methods
@@ -48,19 +48,23 @@ class Weights:
     """
 
     def __init__(
-        self, part: ModelPart, layout: Layout, owners: Owners | None = None, ranks: Ranks | None = None
+        self,
+        part: ModelPart,
+        layout: FlatLayout,
+        owners: VectorShards | None = None,
+        ranks: Ranks | None = None,
     ) -> None:
         self._part = part
         self._layout = layout
         self._ranks = ranks or Ranks()
-        self._owners = owners = owners or Owners(layout.fragment_sizes)
+        self._owners = owners = owners or VectorShards(layout.fragment_sizes)
         self.held = layout.held_by(owners)
         """The layout of this rank's vectors."""
-        self._transfers = Transfers(part, layout.shapes, self._ranks) if owners.is_spread else None
+        self._transfers = RankTransfers(part, layout.shapes, self._ranks) if owners.is_spread else None
         self._own: dict[str, Tensor] = {}
         self._checked: Snapshot | None = None
         self._checked_identities: list[int] = []
-        self._lane = Lane(owners.lane.gpu)
+        self._lane = CopyStream(owners.lane.gpu)
         self._copied: dict[torch.cuda.Stream, torch.cuda.Event] = {}
 
     def new_vector(self, size: int, dtype: torch.dtype = torch.float32) -> Tensor:
@@ -124,13 +128,13 @@ class Weights:
         places = self._owners.places
         return {index: vector_N[places[index]] for index in self._fragments(turns) if index in places}
 
-    def _stand_ins(self, fragments: Mapping[int, Tensor]) -> StandIns | None:
+    def _stand_ins(self, fragments: Mapping[int, Tensor]) -> StagingBuffers | None:
         """None unless all their weights are on one GPU, and they are pinned."""
         names = (name for index in fragments for name in self._layout.fragments[index])
         if {self._layout.devices[name] for name in names} != {self._lane.gpu}:
             return None
         is_pinned = all(each.is_pinned() for each in fragments.values())
-        return StandIns(self._lane, [*fragments.values()]) if is_pinned else None
+        return StagingBuffers(self._lane, [*fragments.values()]) if is_pinned else None
 
     def _split_up(self, index: int, fragment_F: Tensor) -> Iterator[tuple[str, Tensor]]:
         return split_like(
@@ -323,7 +327,7 @@ class Weights:
                     yield own[name], values
                 else:
                     is_whole = values.shape == own[name].shape
-                    yield to_local(own[name]), cut_like(values, own[name]) if is_whole else values
+                    yield to_local(own[name]), local_shard_like(values, own[name]) if is_whole else values
 
     # --- devices -----------------------------------------------------------------------------------------------------
 
@@ -356,7 +360,7 @@ class Weights:
             gpus.add(torch.device("cuda", torch.cuda.current_device()))  # offloaded parts are gathered there
         yield
         for stream in map(torch.cuda.current_stream, gpus):
-            self._copied[stream] = mark(stream)
+            self._copied[stream] = record_event(stream)
 
 
 def _dequantized(moment: Any) -> Any:

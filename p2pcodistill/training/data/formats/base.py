@@ -22,7 +22,7 @@ from p2pcodistill.training.data.formats.blocks import Block
 from p2pcodistill.training.data.recoding import Recoding
 from p2pcodistill.training.data.values import (
     MISSING,
-    Labelled,
+    LabelledValue,
     answer_of,
     decimal_mark_of,
     parse_number,
@@ -161,7 +161,7 @@ class Table(ABC):
 
     def is_missing(self, value: Any) -> bool:
         """Whether a value is empty, NaN, or a text that stands for a missing value."""
-        if isinstance(value, Labelled) and self.is_missing(value.code):
+        if isinstance(value, LabelledValue) and self.is_missing(value.code):
             return True
         if isinstance(value, str):
             return value.strip() in self._missing or bool(
@@ -203,7 +203,7 @@ class Table(ABC):
     def as_number(self, value: Any, row: int, column: str) -> float | None:
         """A value as a number, which may be infinite; NaN if it is missing, and None if it is no number. In a column that
         has nothing else, yes is 1 and no is 0."""
-        if isinstance(value, Labelled):
+        if isinstance(value, LabelledValue):
             value = None if self.is_missing(value) else value.code
         if not isinstance(value, str):
             if self.is_missing(value):

@@ -29,7 +29,7 @@ class Block:
 
 
 @dataclass(frozen=True, slots=True)
-class Layout:
+class FileLayout:
     """How a file is written. `missing` are the texts for gaps, and `odd_starts` first cells that are left to the reader."""
 
     separator: str
@@ -40,7 +40,7 @@ class Layout:
 
 
 def read_blocks(
-    text: TextIO, layout: Layout, first_row: int, numbers: Mapping[str, int], texts: Mapping[str, int]
+    text: TextIO, layout: FileLayout, first_row: int, numbers: Mapping[str, int], texts: Mapping[str, int]
 ) -> Generator[Block, None, int]:
     """Yield blocks from `text` for as long as it is plain; none without pyarrow. `numbers` and `texts` have the places of
     the wanted columns. Returns the last row if that was the end of the text, and otherwise 0."""
@@ -87,7 +87,7 @@ def read_blocks(
 class _PlainLines:
     """Tells whether each line of a text is an ordinary row."""
 
-    def __init__(self, layout: Layout) -> None:
+    def __init__(self, layout: FileLayout) -> None:
         import numpy as np
 
         between, words = re.escape(layout.separator), "|".join(map(re.escape, layout.odd_starts))

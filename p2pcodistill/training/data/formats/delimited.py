@@ -20,7 +20,7 @@ from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.errors import DataError, escaped
 from p2pcodistill.training.data.columns import Columns
 from p2pcodistill.training.data.formats.base import Rows, too_long
-from p2pcodistill.training.data.formats.blocks import Block, Layout, read_blocks
+from p2pcodistill.training.data.formats.blocks import Block, FileLayout, read_blocks
 from p2pcodistill.training.data.formats.grid import TOTALS, GridTable
 from p2pcodistill.training.data.formats.header import Header, Record, find_header, rows_with
 from p2pcodistill.training.data.formats.records import (
@@ -171,7 +171,7 @@ class DelimitedTable(GridTable):
             # With an index, the header begins with an empty cell, and is known by its second.
             first = header.names[0] or f'"{separator}"{header.names[1]}'
             starts = [*TOTALS, first, first.replace('"', "")]
-            layout = Layout(separator, len(header.names), decimal, self._missing, starts)
+            layout = FileLayout(separator, len(header.names), decimal, self._missing, starts)
             self._note_encoding()
             with opened_text(self._path, self.format.encoding) as text:
                 if header.row:

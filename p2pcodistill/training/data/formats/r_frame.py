@@ -1,7 +1,7 @@
 """Reads a data frame from R's `.rds` and `.RData` files with rdata, which parses them and runs none of their code.
 
-Factors are read as their levels, and columns that the package haven has labelled as `Labelled`. The whole file is in memory,
-but only the columns that are asked for are converted, so nothing else in a file can keep it from being read.
+Factors are read as their levels, and columns that the package haven has labelled as `LabelledValue`. The whole file is in
+memory, but only the columns that are asked for are converted, so nothing else in a file can keep it from being read.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Reads the files of SPSS, Stata and SAS with pyreadstat.
 
-A value that has a label is read as `Labelled`. What a file declares as missing, such as 999 in SPSS or `.a` in Stata, is a
-gap. These formats cannot be streamed, so the chosen columns are in memory while they are read.
+A value that has a label is read as `LabelledValue`. What a file declares as missing, such as 999 in SPSS or `.a` in Stata,
+is a gap. These formats cannot be streamed, so the chosen columns are in memory while they are read.
 """
 
 from __future__ import annotations

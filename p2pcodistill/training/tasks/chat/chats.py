@@ -44,7 +44,7 @@ _CONTEXT_COLUMNS = ("tools", "documents", "chat_template_kwargs")
 
 
 @dataclass(frozen=True, slots=True)
-class Message:
+class ChatMessage:
     """`role` is `system`, `user` or `assistant`. `fields` are any others, such as `reasoning_content`, for the template."""
 
     role: str
@@ -57,7 +57,7 @@ class Message:
 class Chat:
     """The messages of a row, and where that is. `context` has further variables for the template, such as `documents`."""
 
-    messages: Sequence[Message]
+    messages: Sequence[ChatMessage]
     place: str
     group: str = ""
     context: Mapping[str, Any] = field(default_factory=dict)
@@ -101,7 +101,7 @@ class ChatTable:
         def text(part: str) -> str:
             return table.as_text(cells[part], row, self.columns[part]).strip() if part in cells else ""
 
-        def messages_in(part: str, role: str) -> list[Message]:
+        def messages_in(part: str, role: str) -> list[ChatMessage]:
             value = cells.get(part)
             if isinstance(value, list | tuple) or _LISTED_MESSAGES.match(text(part)):
                 return _listed_messages(value, place, is_learnt=part != "prompt")
@@ -109,14 +109,14 @@ class ChatTable:
                 raise DataError(
                     f"{place}: {self.columns[part]!r} is no list of messages: correct it, or set task.prompt_column"
                 )
-            return [Message(role, text(part), role == "assistant")] if text(part) else []
+            return [ChatMessage(role, text(part), role == "assistant")] if text(part) else []
 
         messages = messages_in("messages" if "messages" in cells else "prompt", "user")
         if messages and text("input"):
             messages[-1] = replace(messages[-1], content=f"{messages[-1].content}\n\n{text('input')}")
         messages += messages_in("completion", "assistant")
         if messages and messages[0].role != "system" and (system := text("system") or self._system_prompt):
-            messages.insert(0, Message("system", system))
+            messages.insert(0, ChatMessage("system", system))
         return Chat(messages, place, text("group"), self._context_of(cells, place))
 
     def _context_of(self, cells: Mapping[str, Any], place: str) -> dict[str, Any]:
@@ -175,7 +175,7 @@ def _columns_of(table: Table, needs_answers: bool) -> dict[str, str]:
     return columns
 
 
-def _listed_messages(value: Any, place: str, *, is_learnt: bool) -> list[Message]:
+def _listed_messages(value: Any, place: str, *, is_learnt: bool) -> list[ChatMessage]:
     """`is_learnt`: whether the answers among them are, unless one has the weight 0."""
     if not isinstance(value, list | tuple):
         try:
@@ -204,7 +204,7 @@ def _listed_messages(value: Any, place: str, *, is_learnt: bool) -> list[Message
         text = _whole(content or "").strip()
         is_answer = role == "assistant" and bool(text) and entry.get("weight") != 0
         fields = _given({key: value for key, value in entry.items() if key not in _READ_FIELDS})
-        messages.append(Message(role, text, is_learnt and is_answer, fields))
+        messages.append(ChatMessage(role, text, is_learnt and is_answer, fields))
     return messages
 
 
@@ -238,10 +238,11 @@ def read_chats(paths: Sequence[Path], config: ChatConfig) -> Iterator[Chat]:
 
 def _example_chats(config: ChatConfig) -> Iterator[Chat]:
     """What a function does, answered by the first paragraph of its docstring."""
-    system = [Message("system", config.system_prompt)] if config.system_prompt else []
+    system = [ChatMessage("system", config.system_prompt)] if config.system_prompt else []
     for function in documented_functions():
         name = f"{function.module}.{function.name}"
         answer = " ".join(function.docstring.partition("\n\n")[0].split())
         yield Chat(
-            [*system, Message("user", f"What does {name} do?"), Message("assistant", answer, True)], name
+            [*system, ChatMessage("user", f"What does {name} do?"), ChatMessage("assistant", answer, True)],
+            name,
         )

@@ -22,7 +22,7 @@ from p2pcodistill.training.tasks.chat.template import ChatTemplate, TokenizedCha
 from p2pcodistill.training.tasks.fine_tuning.hub import import_transformers
 from p2pcodistill.training.tasks.fine_tuning.sequences import judge
 from p2pcodistill.training.tasks.pretrained import load_saved_network
-from p2pcodistill.training.tasks.saved import PREDICTION, Predicted, with_gaps, with_groups
+from p2pcodistill.training.tasks.saved import PREDICTION, PredictedRows, with_gaps, with_groups
 
 _JUDGED_AT_ONCE, _ANSWERED_AT_ONCE = 64, 8
 
@@ -70,7 +70,7 @@ class SavedChatModel:
         keys = tokenized.keys if config.group_column else ()
         return score_groups(score, [np.concatenate(totals)], keys, self._group)
 
-    def predict(self, data: Sequence[Path]) -> Iterator[Predicted]:
+    def predict(self, data: Sequence[Path]) -> Iterator[PredictedRows]:
         """See `SavedModel`. `prediction` is the answer to a row's last question, by greedy decoding."""
         for path in table_files(data):
             source = ChatTable(path, self._config, needs_answers=False)
@@ -87,7 +87,7 @@ class SavedChatModel:
                     ]
                     answers = {PREDICTION: self._answer([*filter(None, prompts)])}
                     given = {name: cells[some] for name, cells in batch.columns.items()}
-                    yield Predicted(given, with_gaps(answers, [*map(bool, prompts)]))
+                    yield PredictedRows(given, with_gaps(answers, [*map(bool, prompts)]))
 
     def _prompt_of(self, chat: Chat) -> list[int]:
         """The tokens up to the last question; none if there is no question, or no way to answer it."""

@@ -20,7 +20,7 @@ from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.training.config.chat import ChatConfig
 from p2pcodistill.training.data.hub import first_line
 from p2pcodistill.training.data.plain_text import read_text
-from p2pcodistill.training.tasks.chat.chats import Chat, Message
+from p2pcodistill.training.tasks.chat.chats import Chat, ChatMessage
 from p2pcodistill.training.tasks.fine_tuning.sequences import Labelled, Sequences
 from p2pcodistill.training.tasks.pretrained import load_tokenizer, max_tokens_of, tokenizer_digest
 
@@ -30,7 +30,7 @@ PLAIN_TEMPLATE = (
     "{% if add_generation_prompt %}Assistant:{{ '\n' }}{% endif %}"
 )
 """For models that have none. It needs no new tokens."""
-_PROBE = (Message("user", "A question"), Message("assistant", "An answer"))
+_PROBE = (ChatMessage("user", "A question"), ChatMessage("assistant", "An answer"))
 _REASONING = ("reasoning_content", "reasoning", "thinking")
 _MAX_TOKEN_CHARS = 64
 """Text past this many characters for each token is not tokenized, as it would be cut anyway."""
@@ -86,7 +86,7 @@ class ChatTemplate:
 
     def render(
         self,
-        messages: Sequence[Message],
+        messages: Sequence[ChatMessage],
         place: str,
         *,
         asks: bool = False,

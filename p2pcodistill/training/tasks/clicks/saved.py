@@ -27,7 +27,7 @@ from p2pcodistill.training.tasks.clicks.files import (
 )
 from p2pcodistill.training.tasks.clicks.rows import NAMES, NUM_CATEGORIES, NUM_COLUMNS, fault_of, parse_row
 from p2pcodistill.training.tasks.clicks.task import ClickNetwork
-from p2pcodistill.training.tasks.saved import Predicted, class_columns, with_gaps
+from p2pcodistill.training.tasks.saved import PredictedRows, class_columns, with_gaps
 
 _CLASSES = ("0", "1")
 _BATCH_ROWS = 1024
@@ -46,7 +46,7 @@ class SavedClickModel:
             raise ConfigError(f"{path} is corrupted, or not the model of this run: copy it again") from None
         self._network.to(device).eval()
 
-    def predict(self, data: Sequence[Path]) -> Iterator[Predicted]:
+    def predict(self, data: Sequence[Path]) -> Iterator[PredictedRows]:
         """See `SavedModel`. If malformed rows are skipped, they have no prediction."""
         num_malformed = 0
         for file in click_files(data):
@@ -65,7 +65,7 @@ class SavedClickModel:
                 cells = [row.split("\t", len(names) - 1) for _, row in batch]
                 columns = zip(*(row + [""] * (len(names) - len(row)) for row in cells), strict=True)
                 added = class_columns(self._probabilities(clicks), _CLASSES)
-                yield Predicted(dict(zip(names, columns, strict=True)), with_gaps(added, is_usable))
+                yield PredictedRows(dict(zip(names, columns, strict=True)), with_gaps(added, is_usable))
         if num_malformed:
             warn(f"{num_malformed} row(s) are malformed, and have no prediction")
 

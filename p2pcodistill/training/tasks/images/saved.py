@@ -38,7 +38,13 @@ from p2pcodistill.training.tasks.images.pretrained import KIND, ImageClassifier,
 from p2pcodistill.training.tasks.images.table import PictureTable
 from p2pcodistill.training.tasks.images.task import Normaliser, make_new_model
 from p2pcodistill.training.tasks.pretrained import load_saved_network
-from p2pcodistill.training.tasks.saved import Predicted, class_columns, label_columns, with_gaps, with_groups
+from p2pcodistill.training.tasks.saved import (
+    PredictedRows,
+    class_columns,
+    label_columns,
+    with_gaps,
+    with_groups,
+)
 
 
 class SavedImageClassifier:
@@ -69,7 +75,7 @@ class SavedImageClassifier:
         groups = labelled.groups if config.group_column else ()
         return score_groups(partial(score, classes=self.classes), columns, groups, self._group)
 
-    def predict(self, data: Sequence[Path]) -> Iterator[Predicted]:
+    def predict(self, data: Sequence[Path]) -> Iterator[PredictedRows]:
         """See `SavedModel`. An entry is a picture, a folder with pictures at any depth, or what the task trains on."""
         for entry in data:
             if entry.is_file() and is_table(entry):
@@ -78,7 +84,7 @@ class SavedImageClassifier:
             source = self._open(entry)
             for start in range(0, len(source.keys), self._normalised.batch_size):
                 indices = range(len(source.keys))[start : start + self._normalised.batch_size]
-                yield Predicted(
+                yield PredictedRows(
                     {"path": [source.keys[index] for index in indices]}, self._columns(source, indices)
                 )
 
@@ -92,11 +98,11 @@ class SavedImageClassifier:
         warn_of_left_out(entry, left_out)
         return _files_source(entry, files)
 
-    def _predict_table(self, pictures: PictureTable) -> Iterator[Predicted]:
+    def _predict_table(self, pictures: PictureTable) -> Iterator[PredictedRows]:
         for batch in row_batches(pictures.table):
             files = [*map(pictures.file_of, batch.cells(pictures.column), batch.rows, strict=True)]
             source = _files_source(pictures.table.source, [*filter(None, files)])
-            yield Predicted(
+            yield PredictedRows(
                 batch.columns, with_gaps(self._columns(source, range(len(source.keys))), [*map(bool, files)])
             )
 

@@ -44,7 +44,7 @@ from p2pcodistill.training.tasks.language_model.token_corpus import split_corpus
 from p2pcodistill.training.tasks.language_model.token_files import find_site_shards
 from p2pcodistill.training.tasks.language_model.token_streams import (
     DocumentStreams,
-    Streams,
+    TokenBatchSource,
     TokenStreams,
     as_tensor,
 )
@@ -72,8 +72,8 @@ class LanguageData:
         self._config, self._spec, training = config, spec, spec.training
         self._vocabulary = vocabulary
         self._rank, self._num_ranks = rank, num_ranks
-        self.streams: Streams
-        self._in_memory: tuple[Tensor, Streams] | None = None  # the text, and streams over all of it
+        self.streams: TokenBatchSource
+        self._in_memory: tuple[Tensor, TokenBatchSource] | None = None  # the text, and streams over all of it
         self.num_windows: int | None = None
         """How many windows the text to train on has; None if it is streamed, and its length unknown."""
         self.description_lines: tuple[str, ...] = ()
@@ -124,7 +124,7 @@ class LanguageData:
             self.held_out = torch.cat([parts[index] for index in half_of(len(parts), config.held_out_half)])
             self.num_held_out_bytes = max(1, vocabulary.count_bytes(self.held_out.tolist()))
         require_held_out(len(self.held_out), config)
-        self.unlabelled: Streams | None = None
+        self.unlabelled: TokenBatchSource | None = None
         if config.unlabelled:
             batch_size, seed = config.unlabelled_batch_size or training.batch_size, training.seed + 1
             if comes_from_hub(config.unlabelled) and config.max_data_bytes is None:

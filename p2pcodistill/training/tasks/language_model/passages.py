@@ -54,7 +54,7 @@ class TokensInMemory:
 
 
 class PassageStreams:
-    """The `token_streams.Streams` of one rank. The ranks of a site take its passages in turn, a batch each.
+    """The `token_streams.TokenBatchSource` of one rank. The ranks of a site take its passages in turn, a batch each.
 
     Args:
         tokens: The corpus, which has at least a window and one more token for each stream.
@@ -102,7 +102,7 @@ class PassageStreams:
         return self._num_passages * self._passage_windows
 
     def next_batch(self) -> tuple[Tensor, Tensor]:
-        """See `Streams`. Raises DataError if the tokens cannot be read."""
+        """See `TokenBatchSource`. Raises DataError if the tokens cannot be read."""
         windows = (
             self._passage(self._num_begun + stream) * self._passage_windows + self._window
             for stream in self._own_streams
@@ -138,7 +138,7 @@ class PassageStreams:
         return {"data_passes": num_windows / self.num_windows}
 
     def state_dict(self) -> dict[str, Any]:
-        """See `Streams`. It has the site's place, so that its order stays the same when members come or go."""
+        """See `TokenBatchSource`. It has the site's place, so that its order stays the same when members come or go."""
         return {
             "num_begun": self._num_begun,
             "window": self._window,
@@ -147,13 +147,14 @@ class PassageStreams:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """See `Streams`."""
+        """See `TokenBatchSource`."""
         self._num_begun = state["num_begun"]
         self._window = min(state["window"], self._passage_windows - 1)  # there may be less data than before
         self._member, self._num_members = state["member"], state["num_members"]
 
     def resume_from_ranks(self, states: Sequence[dict[str, Any]]) -> None:
-        """See `Streams`. Within a passage, a stream that has gone leaves its rest unread, and a new stream its beginning."""
+        """See `TokenBatchSource`. Within a passage, a stream that has gone leaves its rest unread, and a new stream its
+        beginning."""
         self.load_state_dict(states[0])
         if self._window:
             self._num_begun += max(0, len(self._own_streams) * len(states) - self._num_streams)

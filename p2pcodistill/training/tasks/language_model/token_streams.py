@@ -21,7 +21,7 @@ from p2pcodistill.training.tasks.language_model.vocabulary import Vocabulary
 _DTYPES = {"B": torch.uint8, "i": torch.int32}
 
 
-class Streams(Protocol):
+class TokenBatchSource(Protocol):
     """A source of batches."""
 
     def next_batch(self) -> tuple[Tensor, Tensor]:
@@ -74,7 +74,7 @@ class TokenStreams:
         self._begin(0, 0, [])
 
     def next_batch(self) -> tuple[Tensor, Tensor]:
-        """See `Streams`."""
+        """See `TokenBatchSource`."""
         if self._window >= self._num_windows:  # more, if there was more data before a restart
             self._begin(self._epoch + 1, 0, [])
         parts_B, windows_B = self._streams_B, torch.full_like(self._streams_B, self._window)
@@ -94,7 +94,7 @@ class TokenStreams:
         return {"data_passes": self._num_read * self._window_tokens / len(self._tokens)}
 
     def state_dict(self) -> dict[str, Any]:
-        """See `Streams`."""
+        """See `TokenBatchSource`."""
         return {
             "epoch": self._epoch,
             "window": self._window,
@@ -103,13 +103,13 @@ class TokenStreams:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """See `Streams`."""
+        """See `TokenBatchSource`."""
         state = upgraded_ring_position(state, self._num_streams, self._windows_of_part(self._num_streams))
         self._begin(state["epoch"], state["window"], state["earlier"])
         self._num_read = state["num_read"]
 
     def resume_from_ranks(self, states: Sequence[dict[str, Any]]) -> None:
-        """See `Streams`."""
+        """See `TokenBatchSource`."""
         num_streams = len(self._streams_B) * len(states)
         state = upgraded_ring_position(states[0], num_streams, self._windows_of_part(num_streams))
         self._begin(state["epoch"], 0, [*state["earlier"], (num_streams, state["window"])])
@@ -177,7 +177,7 @@ class DocumentStreams:
         self._waiting = [torch.empty(0, dtype=torch.int32) for _ in range(batch_size)]
 
     def next_batch(self) -> tuple[Tensor, Tensor]:
-        """See `Streams`. Raises DataError if there are fewer documents than ranks."""
+        """See `TokenBatchSource`. Raises DataError if there are fewer documents than ranks."""
         for stream in range(len(self._waiting)):
             while len(self._waiting[stream]) <= self._window_tokens:
                 self._waiting[stream] = torch.cat([self._waiting[stream], self._encode_next()])
@@ -193,7 +193,7 @@ class DocumentStreams:
         return progress
 
     def state_dict(self) -> dict[str, Any]:
-        """See `Streams`."""
+        """See `TokenBatchSource`."""
         return {
             "epoch": self._epoch,
             "num_read": self._num_read,
@@ -203,14 +203,14 @@ class DocumentStreams:
         }
 
     def load_state_dict(self, state: dict[str, Any]) -> None:
-        """See `Streams`."""
+        """See `TokenBatchSource`."""
         self._epoch, self._num_read = state["epoch"], state["num_read"]
         self._num_visited, self._waiting = state["num_visited"], list(state["waiting"])
         self._documents = self._documents_of(self._epoch, state["position"])
 
     def resume_from_ranks(self, states: Sequence[dict[str, Any]]) -> None:
-        """See `Streams`. Reading goes on after the rank that was farthest, and the streams share the documents that were
-        begun."""
+        """See `TokenBatchSource`. Reading goes on after the rank that was farthest, and the streams share the documents
+        that were begun."""
         begun = [waiting for state in states for waiting in state["waiting"]]
         batch_size = len(self._waiting)
         own = [

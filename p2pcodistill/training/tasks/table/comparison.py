@@ -36,7 +36,7 @@ class Trained:
     has_category: Callable[[str, str, int], bool]
 
 
-class Comparison:
+class ColumnComparison:
     """Collects warnings while an `Encoder` reads. Raises DataError for a file whose codes, units or spellings an exact
     fit would not pool with those of training."""
 

@@ -39,7 +39,7 @@ _RECODE = "task.format.values"
 
 
 @dataclass(frozen=True, slots=True)
-class Moments:
+class ColumnMoments:
     """Of one column: the `share` of rows that have a value, and the `mean` and `deviation` of these."""
 
     share: float
@@ -47,7 +47,7 @@ class Moments:
     deviation: float
 
     @classmethod
-    def of(cls, share: float, total: float, squares: float) -> Moments:
+    def of(cls, share: float, total: float, squares: float) -> ColumnMoments:
         """From the means over all rows of having a value, of the value, and of its square."""
         mean, square = (each / share if share else 0.0 for each in (total, squares))
         variance = square - mean * mean
@@ -62,7 +62,7 @@ class Moments:
         return bool(self.share) and abs(self.deviation**2 + above * (above - 1)) < 1e-9
 
 
-def other_codes(one: Moments, other: Moments) -> tuple[str, str] | None:
+def other_codes(one: ColumnMoments, other: ColumnMoments) -> tuple[str, str] | None:
     """The codes of both, if one has 0 and 1 and the other has 1 and 2."""
     for low, their_low in ((0, 1), (1, 0)):
         if (
@@ -74,7 +74,7 @@ def other_codes(one: Moments, other: Moments) -> tuple[str, str] | None:
     return None
 
 
-def is_rescaled(one: Moments, other: Moments) -> bool:
+def is_rescaled(one: ColumnMoments, other: ColumnMoments) -> bool:
     """Whether both the mean and the spread of one are a multiple of the other's, as with another unit. Of a skewed column,
     such as most of a laboratory's, the means would be too close to show it."""
     small, large = sorted([one, other], key=lambda each: each.deviation)
@@ -86,11 +86,11 @@ def is_rescaled(one: Moments, other: Moments) -> bool:
     )
 
 
-def _are_far_apart(one: Moments, other: Moments) -> bool:
+def _are_far_apart(one: ColumnMoments, other: ColumnMoments) -> bool:
     return abs(one.mean - other.mean) > _MAX_DISTANCE * max(one.deviation, other.deviation)
 
 
-def seem_other_units(one: Moments, other: Moments, *, trusts_spreads: bool = True) -> bool:
+def seem_other_units(one: ColumnMoments, other: ColumnMoments, *, trusts_spreads: bool = True) -> bool:
     """Whether they are too unlike for one regression, or for one model's predictions."""
     if one.has_only(0) and other.has_only(0):  # an event may be rare at one site
         return False
@@ -99,7 +99,7 @@ def seem_other_units(one: Moments, other: Moments, *, trusts_spreads: bool = Tru
     return _are_far_apart(one, other) or is_wider or is_rescaled(one, other)
 
 
-def has_other_unit(one: Moments, other: Moments) -> bool:
+def has_other_unit(one: ColumnMoments, other: ColumnMoments) -> bool:
     """Whether that is beyond doubt: the mean and the spread of one are about the same large multiple of the other's, or are
     those of a body's temperature in degrees Fahrenheit."""
     small, large = sorted([one, other], key=lambda each: abs(each.mean))
@@ -120,7 +120,7 @@ class Drift:
 
     def __init__(self, names: Sequence[str], moments_3D: NDArray[np.float64]) -> None:
         self._names = names
-        self._trained = [Moments.of(*column) for column in moments_3D.T.tolist()]
+        self._trained = [ColumnMoments.of(*column) for column in moments_3D.T.tolist()]
         self._mean_D = np.array([each.mean for each in self._trained])
         self._far_D = np.array([_MAX_DEVIATIONS * each.deviation or math.inf for each in self._trained])
         self.num_rows = 0
@@ -157,7 +157,7 @@ class Drift:
         trained, num_values = self._trained[place], int(self._sums_3D[0, place])
         if num_values < MIN_TELLING_VALUES or not trained.deviation:  # no model reads a constant
             return None
-        found = Moments.of(*(self._sums_3D[:, place] / self.num_rows).tolist())
+        found = ColumnMoments.of(*(self._sums_3D[:, place] / self.num_rows).tolist())
         if found.deviation and (codes := other_codes(found, trained)):
             return f"has the codes {codes[0]}, but had {codes[1]} in training"
         num_others = self._num_not_binary_D[place]
@@ -194,7 +194,10 @@ class Drift:
         return None
 
     def _of_values(self, place: int) -> str | None:
-        trained, found = self._trained[place], Moments.of(*(self._sums_3D[:, place] / self.num_rows).tolist())
+        trained, found = (
+            self._trained[place],
+            ColumnMoments.of(*(self._sums_3D[:, place] / self.num_rows).tolist()),
+        )
         num_values = int(self._sums_3D[0, place])
         if not num_values or not trained.deviation:
             return None

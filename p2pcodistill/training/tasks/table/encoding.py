@@ -25,9 +25,9 @@ from p2pcodistill.training.data.formats.base import Table
 from p2pcodistill.training.data.formats.blocks import Block
 from p2pcodistill.training.data.labels import ClassFinder
 from p2pcodistill.training.data.validation import group_key, key_of
-from p2pcodistill.training.data.values import Labelled, split_unit
+from p2pcodistill.training.data.values import LabelledValue, split_unit
 from p2pcodistill.training.tasks.table.categories import ListedCategories, unlisted_category
-from p2pcodistill.training.tasks.table.comparison import Comparison, Trained
+from p2pcodistill.training.tasks.table.comparison import ColumnComparison, Trained
 from p2pcodistill.training.tasks.table.features import Features
 from p2pcodistill.training.tasks.table.screening import LeftOut, Screening
 from p2pcodistill.training.tasks.table.sources import follow_up_key
@@ -110,7 +110,7 @@ class Encoder:
         self._gap_codes_C = np.array(self.gap_codes, np.int32)
         self._is_counted_M = np.array([not name.startswith("redcap_") for name in features.names], bool)
         """REDCap fills its own columns in every row."""
-        self._comparison = None if trained is None else Comparison(features, config, trained)
+        self._comparison = None if trained is None else ColumnComparison(features, config, trained)
 
     @property
     def gap_codes(self) -> list[int]:
@@ -279,7 +279,7 @@ class Encoder:
 
     def category(self, table: Table, cell: Any, row: int, column: str) -> str:
         """The category that a `cell` of `table` stands for in one of the features' columns; "" for a gap."""
-        values = (cell, cell.code) if isinstance(cell, Labelled) else (cell,)
+        values = (cell, cell.code) if isinstance(cell, LabelledValue) else (cell,)
         texts = [table.as_written(value, row, column) for value in values]
         is_missing = table.is_missing(cell) or table.is_missing(texts[0])
         if column in self._finders:

@@ -35,7 +35,7 @@ from p2pcodistill.training.regression.estimates import (
 )
 from p2pcodistill.training.regression.likelihood import means_of
 from p2pcodistill.training.regression.printed import Line
-from p2pcodistill.training.regression.study import Study
+from p2pcodistill.training.regression.study import RegressionStudy
 from p2pcodistill.training.regression.summing import Array
 from p2pcodistill.training.tasks.model_folder import read_json
 from p2pcodistill.training.tasks.table.exact_rows import LABEL, columns_of
@@ -63,7 +63,7 @@ class _SiteIntercepts(StrictModel):
     intercepts: tuple[FiniteFloat, ...]
 
 
-def summary_of(study: Study, cohort: Cohort, config: TableConfig, gaps: str) -> str:
+def summary_of(study: RegressionStudy, cohort: Cohort, config: TableConfig, gaps: str) -> str:
     """What was fitted to what, as a phrase. `gaps` says what became of the rows that had any."""
     family, fit = study.design.family, study.fit
     phrase = f"{MODEL_NAMES[family]} of {cohort.num_rows:,} rows"
@@ -87,7 +87,12 @@ def summary_of(study: Study, cohort: Cohort, config: TableConfig, gaps: str) -> 
 
 
 def save_regression(
-    study: Study, cohort: Cohort, summary: str, cautions: Sequence[str], lines: Sequence[Line], folder: Path
+    study: RegressionStudy,
+    cohort: Cohort,
+    summary: str,
+    cautions: Sequence[str],
+    lines: Sequence[Line],
+    folder: Path,
 ) -> None:
     """Write the pooled fit of `study` into `folder`, with a forest plot of its `lines`. Raises OSError."""
     from p2pcodistill.training.regression.forest import draw_forest  # matplotlib takes a second

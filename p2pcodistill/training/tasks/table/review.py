@@ -22,7 +22,7 @@ from p2pcodistill.training.regression.columns import Columns
 from p2pcodistill.training.regression.summing import Array, Summing, add_up
 from p2pcodistill.training.regression.table_one import without
 from p2pcodistill.training.regression.thresholds import Thresholds, Verdict
-from p2pcodistill.training.tasks.table.drift import MIN_OTHER_SHARE, Moments
+from p2pcodistill.training.tasks.table.drift import MIN_OTHER_SHARE, ColumnMoments
 from p2pcodistill.training.tasks.table.exact_rows import TIME, ExactRows
 from p2pcodistill.training.tasks.table.statistics import difference_of
 
@@ -170,9 +170,9 @@ def doubts_of(own: Cohort, rest: Cohort, rows: ExactRows) -> dict[str, str]:
     return {name: doubt for name, doubt in doubts.items() if not rows.config.lets_differ(rows.name_of(name))}
 
 
-def _moments_of(column: Numbers, group: int) -> Moments:
+def _moments_of(column: Numbers, group: int) -> ColumnMoments:
     """The `group` 0 has all rows, and each later one a class."""
-    return Moments(1.0, *(float(figure_G[group]) for figure_G in column.mean_and_deviation()))
+    return ColumnMoments(1.0, *(float(figure_G[group]) for figure_G in column.mean_and_deviation()))
 
 
 def _has_label_skew(own: Cohort, rest: Cohort) -> bool:

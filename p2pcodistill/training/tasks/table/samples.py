@@ -7,7 +7,7 @@ from typing import Any
 
 from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.training.data.formats.base import Table
-from p2pcodistill.training.data.values import Labelled, answer_of
+from p2pcodistill.training.data.values import LabelledValue, answer_of
 
 MIN_ROWS_OF_IDS = 20
 _NAME_OF_IDS = re.compile(
@@ -32,11 +32,11 @@ class Sample:
         self.is_factor = self.is_factor if self.texts else table.is_factor(column)
         self.texts.append(text := table.as_written(value, row, column))
         number = table.as_number(value, row, column)
-        if isinstance(value, Labelled):
+        if isinstance(value, LabelledValue):
             self._labelled.add(value.code)
         # Yes and no can be read as numbers, but do not make a column one of numbers.
         if number is not None and (
-            isinstance(value, Labelled)
+            isinstance(value, LabelledValue)
             or not text.rstrip()[-1:].isalpha()
             or answer_of(simplified(text)) is None
         ):

@@ -32,7 +32,7 @@ from p2pcodistill.training.data.formats.base import Table
 from p2pcodistill.training.data.formats.data_frames import columns_of, index_advice, index_names
 from p2pcodistill.training.tasks.model_card import name_in_card
 from p2pcodistill.training.tasks.model_folder import find_model, read_json
-from p2pcodistill.training.tasks.saved import PREDICTION, Predicted, class_columns, with_gaps
+from p2pcodistill.training.tasks.saved import PREDICTION, PredictedRows, class_columns, with_gaps
 from p2pcodistill.training.tasks.table.comparison import Trained
 from p2pcodistill.training.tasks.table.encoding import Encoder
 from p2pcodistill.training.tasks.table.exact_model import REGRESSION_FILE, WEIGHTS_FILE, Regression
@@ -153,7 +153,7 @@ class SavedTableModel:
         self.threshold: float | None = None
         """Of two classes, the second is predicted from this probability on; None: the more probable one."""
 
-    def predict(self, data: Sequence[Path]) -> Iterator[Predicted]:
+    def predict(self, data: Sequence[Path]) -> Iterator[PredictedRows]:
         """See `SavedModel`."""
         # One column is enough to find the header. `_require_in` then names all that are lacking.
         for table in tables_in(data, self.config, {"": self.features.names[0]}):
@@ -169,7 +169,7 @@ class SavedTableModel:
                     added = class_columns(outputs_BK, self.classes, self.threshold)
                 else:  # with the digits that its type has
                     added = {PREDICTION: [float(str(number)) for number in outputs_BK[:, 0]]}
-                yield Predicted(batch.columns, with_gaps(added, has_values_B.tolist()))
+                yield PredictedRows(batch.columns, with_gaps(added, has_values_B.tolist()))
         self._warn()
 
     def evaluate(self, data: Sequence[Path], advance: Callable[[int], None]) -> Scores:

@@ -21,7 +21,12 @@ from p2pcodistill.assembly.config.tasks.table_format import simplified
 from p2pcodistill.errors import DataError
 from p2pcodistill.training.config.table import TableConfig
 from p2pcodistill.training.tasks.table.data import SiteRows
-from p2pcodistill.training.tasks.table.drift import Moments, has_other_unit, other_codes, seem_other_units
+from p2pcodistill.training.tasks.table.drift import (
+    ColumnMoments,
+    has_other_unit,
+    other_codes,
+    seem_other_units,
+)
 from p2pcodistill.training.tasks.table.features import Features
 
 MIN_ROWS = 5
@@ -113,7 +118,9 @@ def differences(
 ) -> Iterator[str]:
     """A warning for each column that seems to mean something else at the site `member`, where the rows may just be others.
     Raises DataError for numbers that clearly do, unless the sites have shards of the same rows."""
-    here, there = ([Moments.of(*column) for column in each.moments_3M.T.tolist()] for each in (own, theirs))
+    here, there = (
+        [ColumnMoments.of(*column) for column in each.moments_3M.T.tolist()] for each in (own, theirs)
+    )
     for name, one, other in zip([*features.numbers, config.label_column], here, there, strict=False):
         if config.lets_differ(name) or not (one.share and other.share):
             continue
@@ -135,7 +142,7 @@ def differences(
             )
 
 
-def difference_of(name: str, one: Moments, other: Moments, member: str) -> str | None:
+def difference_of(name: str, one: ColumnMoments, other: ColumnMoments, member: str) -> str | None:
     """A warning if the column that is called `name` seems to mean something else at `member`, where it is like `other`."""
     if codes := other_codes(one, other):
         return (
@@ -152,7 +159,9 @@ def difference_of(name: str, one: Moments, other: Moments, member: str) -> str |
 
 def changes_since(then: Statistics, now: Statistics, features: Features) -> Iterator[str]:
     """A warning for each column of numbers that meant something else when a training checkpoint was written."""
-    before, after = ([Moments.of(*column) for column in each.moments_3M.T.tolist()] for each in (then, now))
+    before, after = (
+        [ColumnMoments.of(*column) for column in each.moments_3M.T.tolist()] for each in (then, now)
+    )
     for name, one, other in zip([*map(repr, features.numbers), "the label"], before, after, strict=False):
         if one.share and other.share and (other_codes(one, other) or seem_other_units(one, other)):
             yield (

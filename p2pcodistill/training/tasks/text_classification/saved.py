@@ -28,7 +28,7 @@ from p2pcodistill.training.data.tables import open_table, table_files
 from p2pcodistill.training.tasks.confinement import ADAPTER_CONFIG, CONFIG, refuse_links
 from p2pcodistill.training.tasks.model_folder import read_json
 from p2pcodistill.training.tasks.pretrained import load_saved_network, load_tokenizer, max_tokens_of
-from p2pcodistill.training.tasks.saved import Predicted, class_columns, label_columns, with_gaps
+from p2pcodistill.training.tasks.saved import PredictedRows, class_columns, label_columns, with_gaps
 from p2pcodistill.training.tasks.text_classification.data import targets_of
 from p2pcodistill.training.tasks.text_classification.network import (
     ENCODER_FOLDER,
@@ -73,7 +73,7 @@ class SavedTextClassifier:
         self._model = model.to(device).eval()
         self._num_cut = 0
 
-    def predict(self, data: Sequence[Path]) -> Iterator[Predicted]:
+    def predict(self, data: Sequence[Path]) -> Iterator[PredictedRows]:
         """See `SavedModel`. Rows without a text have no prediction."""
         config, column, num_empty = self._config, self._config.text_column, 0
         columns_of = label_columns if config.multi_label else class_columns
@@ -84,7 +84,7 @@ class SavedTextClassifier:
                 texts = [table.as_text(cell, row, column).strip() for row, cell in cells]
                 num_empty += texts.count("")
                 added = columns_of(self._probabilities([*filter(None, texts)]), config.classes)
-                yield Predicted(batch.columns, with_gaps(added, [*map(bool, texts)]))
+                yield PredictedRows(batch.columns, with_gaps(added, [*map(bool, texts)]))
         if num_empty:
             warn(f"{num_empty} row(s) have no value in {column!r}, and so no prediction")
         self._warn_of_cuts()

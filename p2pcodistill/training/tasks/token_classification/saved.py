@@ -23,7 +23,7 @@ from p2pcodistill.metrics.scores import Estimate, Scores, proportion
 from p2pcodistill.training.config.token_classification import TokenClassificationConfig
 from p2pcodistill.training.data.batches import row_batches
 from p2pcodistill.training.tasks.pretrained import load_saved_network
-from p2pcodistill.training.tasks.saved import PREDICTION, Predicted, with_groups
+from p2pcodistill.training.tasks.saved import PREDICTION, PredictedRows, with_groups
 from p2pcodistill.training.tasks.token_classification.conll import read_conll_words
 from p2pcodistill.training.tasks.token_classification.sentences import (
     WORD,
@@ -97,27 +97,31 @@ class SavedTagger:
         )
         return Scores(len(counts_N3), metrics, by_kind, notes=(note,))
 
-    def predict(self, data: Sequence[Path]) -> Iterator[Predicted]:
+    def predict(self, data: Sequence[Path]) -> Iterator[PredictedRows]:
         """See `SavedModel`. `prediction` lists a row's entities as JSON, with their ends in characters if the row has plain
         text, and else in words. For these, `predicted_tags` has the tag of each."""
         for path in sentence_files(data):
             if is_conll(path, self._config):
                 sentences = read_conll_words(path, self._config)
                 while batch := list(islice(sentences, _BATCH_ROWS)):
-                    yield Predicted({"tokens": [" ".join(words) for words in batch]}, self._of_words(batch))
+                    yield PredictedRows(
+                        {"tokens": [" ".join(words) for words in batch]}, self._of_words(batch)
+                    )
             else:
                 yield from self._predict_table(path)
 
-    def _predict_table(self, path: Path) -> Iterator[Predicted]:
+    def _predict_table(self, path: Path) -> Iterator[PredictedRows]:
         table = open_sentences(path, self._config)
         words = words_column(table, self._config)
         column = table.find(words or self._config.text_column, "task.text_column")
         for batch in row_batches(table):
             cells = [(cell, row, column) for cell, row in zip(batch.cells(column), batch.rows, strict=True)]
             if words:
-                yield Predicted(batch.columns, self._of_words([list_in(table, *cell) for cell in cells]))
+                yield PredictedRows(batch.columns, self._of_words([list_in(table, *cell) for cell in cells]))
             else:
-                yield Predicted(batch.columns, self._of_texts([table.as_written(*cell) for cell in cells]))
+                yield PredictedRows(
+                    batch.columns, self._of_texts([table.as_written(*cell) for cell in cells])
+                )
 
     def _of_words(self, sentences: Sequence[Sequence[str]]) -> dict[str, list[Any]]:
         found, tags = [], []

@@ -29,7 +29,7 @@ from p2pcodistill.training.tasks.folder import saved_module
 from p2pcodistill.training.tasks.model_folder import find_model
 from p2pcodistill.training.trainer.evaluating.rows import EvaluatedRows, Layout, read_rows
 from p2pcodistill.training.trainer.evaluating.summing import SummedScores, sum_scores
-from p2pcodistill.training.trainer.exact.summing import Series, Summed
+from p2pcodistill.training.trainer.exact.summing import Summed, SumSeries
 
 _LAYOUT = {"text_column", "label_column", "format"}
 
@@ -105,7 +105,7 @@ def sum_with_members(
     def work(own: Columns, secret: bytes) -> Summing[SummedScores]:
         return sum_scores(scores, rows.fewest_people, adds=len(own) > 0, min_rows=min_rows, secret=secret)
 
-    series = Series(sums, spec, members, rows, f"{SCORES_SUM} {model}", heeds_privacy=False, kind="scores")
+    series = SumSeries(sums, spec, members, rows, f"{SCORES_SUM} {model}", heeds_privacy=False, kind="scores")
     return series.run(work)
 
 

@@ -17,10 +17,10 @@ from p2pcodistill.training.regression.at_home import OtherSites, needs_own_inter
 from p2pcodistill.training.regression.cohort import Cohort
 from p2pcodistill.training.regression.estimates import cautions_of, coefficients_of
 from p2pcodistill.training.regression.labels import Labels
-from p2pcodistill.training.regression.likelihood import Sample
+from p2pcodistill.training.regression.likelihood import LikelihoodData
 from p2pcodistill.training.regression.paper_table import TABLE_ONE_FILE, TABLE_ONE_PAGE
 from p2pcodistill.training.regression.printed import INTERVAL, MAX_LINES, measure_of, printed_lines
-from p2pcodistill.training.regression.study import Study
+from p2pcodistill.training.regression.study import RegressionStudy
 from p2pcodistill.training.tasks.table.exact_model import (
     COEFFICIENTS_FILE,
     FOREST_FILE,
@@ -47,7 +47,7 @@ class ExactEnding:
         self,
         training: Training,
         rows: ExactRows,
-        summed: Summed[tuple[Cohort, Review, Study]],
+        summed: Summed[tuple[Cohort, Review, RegressionStudy]],
         left_out: dict[str, str],
         labels: Labels,
     ) -> None:
@@ -111,7 +111,7 @@ class ExactEnding:
         if self._spec.global_model is not None:
             describe_summed_model(folder, self._finished, self._cohort.num_rows)
 
-    def _evaluated(self, compared: ModelsCompared, sample: Sample) -> Evaluated:
+    def _evaluated(self, compared: ModelsCompared, sample: LikelihoodData) -> Evaluated:
         figures, loss = compared.metrics.get(GLOBAL, {}), compared.losses[GLOBAL]
         shown: dict[str, float] = {
             key: figures[key] for key in ("accuracy", "auc", "rmse", "mae", "c_index") if key in figures

@@ -33,7 +33,7 @@ from p2pcodistill.training.regression.paper_table import (
     TABLE_ONE_PAGE,
     write_table_one_page,
 )
-from p2pcodistill.training.regression.study import Study, study
+from p2pcodistill.training.regression.study import RegressionStudy, study
 from p2pcodistill.training.regression.summing import Summing
 from p2pcodistill.training.regression.table_one import table_one, without
 from p2pcodistill.training.tasks.table.labels import declared_of, labels_of
@@ -42,7 +42,7 @@ from p2pcodistill.training.tasks.table.task import TableTask
 from p2pcodistill.training.trainer.exact.earlier import keep_earlier_fit
 from p2pcodistill.training.trainer.exact.ending import ExactEnding
 from p2pcodistill.training.trainer.exact.history import open_history
-from p2pcodistill.training.trainer.exact.summing import PrivateMembersError, Series, Summed
+from p2pcodistill.training.trainer.exact.summing import PrivateMembersError, Summed, SumSeries
 
 if TYPE_CHECKING:
     from p2pcodistill.training.trainer.loop import Training
@@ -89,7 +89,7 @@ class ExactFit:
             return False
         question = replace(rows.question(is_shared=len(self._members) > 1), may_change=self._may_change)
 
-        def work(own: Columns, secret: bytes) -> Summing[tuple[Cohort, Review, Study]]:
+        def work(own: Columns, secret: bytes) -> Summing[tuple[Cohort, Review, RegressionStudy]]:
             cohort, reviewed = yield from describe(own, secret)
             self._tell_of(cohort, has_added=len(own) > 0)
             found = yield from study(own, cohort, question)
@@ -148,11 +148,11 @@ class ExactFit:
             TrainingEnded(self._num_sums, self._has_finished, 0.0, self._clock() - self._started_s)
         )
 
-    def _series(self, purpose: str, *, heeds_privacy: bool) -> Series:
+    def _series(self, purpose: str, *, heeds_privacy: bool) -> SumSeries:
         sums = self._training.codistiller.sums
-        return Series(sums, self._spec, self._members, self._rows, purpose, heeds_privacy=heeds_privacy)
+        return SumSeries(sums, self._spec, self._members, self._rows, purpose, heeds_privacy=heeds_privacy)
 
-    def _describe(self, series: Series, own: Columns, secret: bytes) -> Summing[tuple[Cohort, Review]]:
+    def _describe(self, series: SumSeries, own: Columns, secret: bytes) -> Summing[tuple[Cohort, Review]]:
         min_rows = self._sums.min_rows
         if len(self._members) == 1:  # nothing is disclosed, so the smallest site has a model, too
             min_rows = max(1, min(min_rows, own.num_people // 4))

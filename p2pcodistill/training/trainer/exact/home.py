@@ -21,7 +21,7 @@ from p2pcodistill.metrics.survival import estimate_concordance
 from p2pcodistill.own_model.choice import GLOBAL, LONE, OWN, compare_models
 from p2pcodistill.own_model.events import ModelsCompared
 from p2pcodistill.training.regression.at_home import OtherSites, fit_alone
-from p2pcodistill.training.regression.likelihood import Sample, means_of
+from p2pcodistill.training.regression.likelihood import LikelihoodData, means_of
 from p2pcodistill.training.regression.newton import with_own_intercepts
 from p2pcodistill.training.regression.summing import Array
 from p2pcodistill.training.regression.validation import (
@@ -87,14 +87,14 @@ class ExactHome:
         self._question = rows.question(is_shared=True)
         self.sample = self._question.sample(self._design, rows.rows)
         self._paths = model_paths(run_folder)
-        self.compared: tuple[ModelsCompared, Sample] | None = None
+        self.compared: tuple[ModelsCompared, LikelihoodData] | None = None
         """Once `make` has ended: the models' figures, and the rows that they are from. A single row allows none."""
 
     def make(self, others: OtherSites, *models: str) -> Iterator[None]:
         """Save the `models` among `OWN` and `LONE`, and compare them with the global one. Yields now and then. Raises
         OSError."""
         rows, sample = self._rows, self.sample
-        known: dict[str, Callable[[Sample], Array]] = {
+        known: dict[str, Callable[[LikelihoodData], Array]] = {
             OWN: others.pooling.fit,
             LONE: partial(fit_alone, self._design),
         }
@@ -128,7 +128,7 @@ class ExactHome:
             self._compare(sample.take(chosen_N), linear, groups_N, NUM_FOLDS)
 
     def _compare(
-        self, sample: Sample, linear: Mapping[str, Array], groups_N: Array | None, num_folds: int
+        self, sample: LikelihoodData, linear: Mapping[str, Array], groups_N: Array | None, num_folds: int
     ) -> None:
         """`linear` has each model's predictors_NK for the rows of `sample`, to which it was not fitted."""
         family, unit, rows = sample.family, self._design.label.deviation, self._rows

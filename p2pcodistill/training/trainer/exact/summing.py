@@ -67,7 +67,7 @@ class Summed[Result]:
 
 
 class SeriesRows(Protocol):
-    """The rows that a site adds to a `Series`."""
+    """The rows that a site adds to a `SumSeries`."""
 
     @property
     def rows(self) -> Columns:
@@ -82,7 +82,7 @@ class PrivateMembersError(Exception):
     """The members that it names have `[privacy]`, so they give no figures."""
 
 
-class Series:
+class SumSeries:
     """The sums for this `purpose` among the `members`, of which the site of `spec` has `rows`. With `heeds_privacy`, they
     do not go on without a member that has `[privacy]`. The rows are held against those of earlier series of this `kind`."""
 

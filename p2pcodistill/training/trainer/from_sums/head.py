@@ -16,7 +16,7 @@ from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.files.atomic import write_durably
 from p2pcodistill.core.files.private import make_folder
 from p2pcodistill.errors import ConfigError
-from p2pcodistill.federated.sums.head import Head, Rows, fit_head
+from p2pcodistill.federated.sums.head import Head, HeadExamples, fit_head
 from p2pcodistill.federated.sums.last_layer import LastLayer
 from p2pcodistill.federated.sums.rules import scope_of
 from p2pcodistill.federated.sums.summing import Steps, Sums
@@ -101,7 +101,7 @@ def _has_other_data(spec: GroupSpec) -> bool:
     return False
 
 
-def _rows_of(learner: Learner) -> tuple[Rows, Rows]:
+def _rows_of(learner: Learner) -> tuple[HeadExamples, HeadExamples]:
     """The site's training rows, and its validation rows."""
     task, offers = cast(ClassifyingTask, learner.task), learner.offers
     batch_size = (
@@ -111,8 +111,10 @@ def _rows_of(learner: Learner) -> tuple[Rows, Rows]:
         functools.partial(_logits, learner, read) for read in (task.read_batch, task.read_held_out)
     )
     return (
-        Rows(task.labels_N, read_training, batch_size, task.groups, offers.by_length(len(task.labels_N))),
-        Rows(task.held_out_labels_N, read_held_out, batch_size, offers.held_out_groups),
+        HeadExamples(
+            task.labels_N, read_training, batch_size, task.groups, offers.by_length(len(task.labels_N))
+        ),
+        HeadExamples(task.held_out_labels_N, read_held_out, batch_size, offers.held_out_groups),
     )
 
 

@@ -13,14 +13,16 @@ import pytest
 import torch.distributed as dist
 from helpers.patience import GENEROUS_S
 
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.group.job import broadcast
 from p2pcodistill.core.group.job.broadcast import FrameBroadcast
 from p2pcodistill.core.group.receiving import NotDeliveredError
 from p2pcodistill.errors import MachineError, MalformedError, OversizedError
 
 FRAMES = {"key": random.Random(0).randbytes(9 << 20), "first": b"delta", "second": b"another delta"}
-OFFER = Offer("tokyo", 1, 3, "", tuple(ChainFile(1, step, name) for step, name in enumerate(FRAMES)))
+OFFER = CheckpointOffer(
+    "tokyo", 1, 3, "", tuple(ChainFile(1, step, name) for step, name in enumerate(FRAMES))
+)
 
 
 class Node:

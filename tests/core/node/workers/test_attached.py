@@ -30,12 +30,12 @@ from hypothesis import strategies as st
 from p2pcodistill import Codistiller, Shared, evaluate_teachers, join
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.plan import SitePlan
-from p2pcodistill.core.checkpoint.offer import ChainFile, Offer
+from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, JOB_KEY_VARIABLE, NODE_VARIABLE
 from p2pcodistill.core.config.strict import parse_model
 from p2pcodistill.core.group.job import messages as job_messages
 from p2pcodistill.core.group.job.connection import JobConnection, attach_message
-from p2pcodistill.core.group.job.key import Job, JobKey
+from p2pcodistill.core.group.job.key import JobCredentials, JobKey
 from p2pcodistill.core.group.job.link import JobLink
 from p2pcodistill.core.group.job.messages import (
     PART_BYTES,
@@ -92,7 +92,7 @@ class Berlin:
         self.folder, self.paths = folder, RunPaths(folder)
         self.paths.outbox.mkdir()
         self.address = "tcp://127.0.0.1:0"
-        self.offers: tuple[Offer, ...] = ()
+        self.offers: tuple[CheckpointOffer, ...] = ()
         self.records: list[Record] = []
         self.heard: list[RankNews] = []
         self.told: list[Any] = []
@@ -131,14 +131,16 @@ class Berlin:
         return [record for record in self.records if record["event"] == event]
 
     async def attach(self, key: JobKey = KEY) -> JobLink:
-        link = await asyncio.to_thread(JobLink, Job(self.address, key), 4, GENEROUS_S)
+        link = await asyncio.to_thread(JobLink, JobCredentials(self.address, key), 4, GENEROUS_S)
         self.resources.push_async_callback(asyncio.to_thread, link.close, 0, "is no longer tested")
         link.start(self.told.append, self.told.append)
         return link
 
     async def connect(self, attach: Attach) -> JobConnection:
         """A connection on which nothing is said but what the test sends."""
-        connection = await asyncio.to_thread(JobConnection, Job(self.address, KEY), attach, lambda: True)
+        connection = await asyncio.to_thread(
+            JobConnection, JobCredentials(self.address, KEY), attach, lambda: True
+        )
         self.resources.callback(connection.close)
         return connection
 
@@ -147,10 +149,10 @@ class Berlin:
         path.write_bytes(content)
         return FrameReady(str(path), step, None, "codec", b"schema", 2)
 
-    def offer(self, content: bytes) -> Offer:
+    def offer(self, content: bytes) -> CheckpointOffer:
         (self.folder / "store").mkdir()
         (self.folder / "store" / "abc.frame").write_bytes(content)
-        return Offer("tokyo", 1, 50, str(self.folder / "store"), (ChainFile(1, 50, "abc.frame"),))
+        return CheckpointOffer("tokyo", 1, 50, str(self.folder / "store"), (ChainFile(1, 50, "abc.frame"),))
 
 
 @pytest.fixture
@@ -475,7 +477,7 @@ async def test_a_node_without_a_job_stops_at_once_and_a_job_without_a_node_says_
     berlin.stop.press(signal.SIGINT)
     assert await berlin.running is False
     with pytest.raises(MachineError, match=f"no node has answered at {berlin.address}"):
-        JobLink(Job(berlin.address, KEY), 1, 0.05)
+        JobLink(JobCredentials(berlin.address, KEY), 1, 0.05)
 
 
 async def test_a_port_in_use_is_named(berlin):

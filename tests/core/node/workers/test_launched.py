@@ -29,7 +29,7 @@ async def test_last_words_are_awaited_although_those_of_the_launch_before_came_l
         heard.append(message)
 
     monkeypatch.setattr(launched, "adopt_orphans", Mock())
-    monkeypatch.setattr(launched, "Attempts", Mock())
+    monkeypatch.setattr(launched, "AttemptCounter", Mock())
     monkeypatch.setattr(launched, "NodeLink", lambda *_: Mock(receive=arrivals.get, send=sent.put))
     monkeypatch.setattr(launched, "Supervisor", lambda *_: Mock(run=supervise, late_failure=None))
     stop = Mock(requested=asyncio.Event(), at_once=asyncio.Event())

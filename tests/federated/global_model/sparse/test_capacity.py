@@ -9,7 +9,7 @@ import torch
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.sparse.coding import UNIT, Change, encode_body
+from p2pcodistill.federated.global_model.sparse.coding import UNIT, SparseUpdate, encode_body
 from p2pcodistill.federated.global_model.training.capacity import MemberCapacity
 
 
@@ -22,7 +22,7 @@ def capacity_of(num_weights: int, density: float | None) -> MemberCapacity:
 def test_the_bound_holds_for_weights_that_have_moved_far() -> None:
     moved = np.random.default_rng(0).normal(0, 1 / UNIT, 1 << 18).astype(np.int32)
 
-    assert len(encode_body([Change(1, moved)])) < capacity_of(len(moved), 0.03).largest_frame_bytes()
+    assert len(encode_body([SparseUpdate(1, moved)])) < capacity_of(len(moved), 0.03).largest_frame_bytes()
 
 
 def test_a_tensor_whose_sum_fits_no_frame_is_refused() -> None:

@@ -13,17 +13,17 @@ from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.telemetry.node_events import FramePublished
 from p2pcodistill.errors import ConfigError
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
-from p2pcodistill.federated.global_model.contribution import Layout
-from p2pcodistill.federated.global_model.history import History
-from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.contribution import FlatLayout
+from p2pcodistill.federated.global_model.history import ContributionHistory
+from p2pcodistill.federated.global_model.owners import VectorShards
 from p2pcodistill.federated.global_model.sparse import steps
 from p2pcodistill.federated.global_model.sparse.coding import UNIT, decode_body
 from p2pcodistill.federated.global_model.sparse.optimizer import SparseOptimizer
-from p2pcodistill.federated.global_model.sparse.total import Total, add
-from p2pcodistill.federated.global_model.work import Work
+from p2pcodistill.federated.global_model.sparse.total import SumShard, add
+from p2pcodistill.federated.global_model.training_stats import TrainingStats
 
-LAYOUT = Layout(ModelPart(nn.Linear(100, 40)).read())
-OWNERS = Owners(LAYOUT.fragment_sizes)
+LAYOUT = FlatLayout(ModelPart(nn.Linear(100, 40)).read())
+OWNERS = VectorShards(LAYOUT.fragment_sizes)
 BIAS, MATRIX = LAYOUT.places.values()
 KILL = [{"kind": "kill", "sites": ("c",), "at_step": 52}, {"kind": "restart", "sites": ("c",), "at_s": 6.0}]
 
@@ -39,7 +39,7 @@ def optimizer(name: Any = "nesterov") -> SparseOptimizer:
 
 
 def step_of(outer: SparseOptimizer, gradient_N: Tensor) -> Tensor:
-    total = Total(LAYOUT, OWNERS)
+    total = SumShard(LAYOUT, OWNERS)
     add(OWNERS, total, outer.step(gradient_N, [0], 0.5, 1.0, 1.0))
     return total.amounts().flat_N * UNIT
 
@@ -80,10 +80,12 @@ def test_weights_that_have_not_moved_stay(name: str) -> None:
 
 def test_a_sample_finds_the_density_of_a_large_matrix_with_unequal_rows() -> None:
     values_T = (noise(0, 1 << 20).view(4096, 256) / torch.arange(1, 4097)[:, None]).view(-1)
-    layout = Layout(ModelPart(nn.Linear(256, 4096, bias=False)).read())
+    layout = FlatLayout(ModelPart(nn.Linear(256, 4096, bias=False)).read())
     config = GlobalModelConfig(outer_optimizer="nesterov", density=0.03)
     [body] = (
-        SparseOptimizer(config, layout, Owners(layout.fragment_sizes)).step(values_T, [0], 1, 1, 1).values()
+        SparseOptimizer(config, layout, VectorShards(layout.fragment_sizes))
+        .step(values_T, [0], 1, 1, 1)
+        .values()
     )
     [change] = decode_body(body, [len(values_T)])
 
@@ -96,7 +98,7 @@ def test_what_was_sent_after_the_last_training_checkpoint_is_not_sent_again() ->
     resumed = optimizer()
     resumed.resume(alive.error(), 1)
     lost = alive.step(torch.zeros(LAYOUT.num_weights), [0], 0.5, 1.0, 1.0)
-    total = Total(LAYOUT, OWNERS)
+    total = SumShard(LAYOUT, OWNERS)
     add(OWNERS, total, lost)
     total.stage(lost)
     resumed.forget_staged(total)
@@ -161,5 +163,5 @@ def test_what_needs_dense_steps_is_refused(table: dict[str, Any]) -> None:
 
 
 def test_the_metadata_reads_as_it_was_first_stored() -> None:
-    assert Work.decode(b'{"outer_optimizer":"orthogonal","density":0.03}').density == 0.03
-    assert History.decode(b'{"stage":1,"scales_rate":true}').scales_rate
+    assert TrainingStats.decode(b'{"outer_optimizer":"orthogonal","density":0.03}').density == 0.03
+    assert ContributionHistory.decode(b'{"stage":1,"scales_rate":true}').scales_rate

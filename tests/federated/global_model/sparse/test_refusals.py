@@ -8,18 +8,20 @@ from federated.global_model.audit import audited
 from federated.global_model.consortia import SparseConsortium
 from helpers.wording import Naming
 
-from p2pcodistill.core.checkpoint.log import FETCHED, Index
+from p2pcodistill.core.checkpoint.log import FETCHED, LogCoverage
 from p2pcodistill.core.telemetry.node_events import SumFetched
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, WorkerWarned
 from p2pcodistill.federated.global_model.sparse import checkpoint, entries, steps
-from p2pcodistill.federated.global_model.sparse.coding import MAX_WHOLE, Change, encode_body
-from p2pcodistill.federated.global_model.sparse.entries import Frame, Outline
+from p2pcodistill.federated.global_model.sparse.coding import MAX_WHOLE, SparseUpdate, encode_body
+from p2pcodistill.federated.global_model.sparse.entries import LogFrameContent, ModelSignature
 
 SIZE_OF_B = 200
 
 
 def body(place: int = 0, size: int = 1, bias: int = 0) -> bytes:
-    return encode_body([Change(2, np.int32([bias])), Change(size, np.int32([1]), np.int64([place]))])
+    return encode_body(
+        [SparseUpdate(2, np.int32([bias])), SparseUpdate(size, np.int32([1]), np.int64([place]))]
+    )
 
 
 def spoil(monkeypatch: pytest.MonkeyPatch, serial: int, *, lacks_part: bool = False, **changes: Any) -> None:
@@ -48,7 +50,7 @@ def spoil(monkeypatch: pytest.MonkeyPatch, serial: int, *, lacks_part: bool = Fa
         ({"bodies": {0: body(), 1: body()}, "lacks_part": True}, "lacks a part"),
         ({"buffers": {"mean": b"\xff" * 16}}, "not finite"),
         ({"buffers": {"mean": b"1"}}, "another size"),
-        ({"outline": Outline([("weight\n", "no type", (-1,))], b"")}, "architecture"),
+        ({"outline": ModelSignature([("weight\n", "no type", (-1,))], b"")}, "architecture"),
     ],
     ids=["place", "overflow", "bytes", "part", "nan", "size", "outline"],
 )
@@ -112,8 +114,8 @@ def served(monkeypatch: pytest.MonkeyPatch, position: int, change: Any) -> Spars
 @pytest.mark.parametrize(
     ("position", "change"),
     [
-        (1, lambda _: entries.sealed(Frame(b"", {}, []))),
-        (2, lambda data: Index(epoch=Index.decode(data).epoch, steps={"a": 999}).encode()),
+        (1, lambda _: entries.sealed(LogFrameContent(b"", {}, []))),
+        (2, lambda data: LogCoverage(epoch=LogCoverage.decode(data).epoch, steps={"a": 999}).encode()),
     ],
     ids=["fragment", "index"],
 )
@@ -128,7 +130,7 @@ def test_a_bad_checkpoint_makes_room_for_another(
 
 
 def test_a_wrong_sum_shows_at_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    consortium = served(monkeypatch, 1, lambda _: entries.sealed(Frame(b"", {}, [(0, body())])))
+    consortium = served(monkeypatch, 1, lambda _: entries.sealed(LogFrameContent(b"", {}, [(0, body())])))
     outcome = consortium.run("ab").run("ab").outcomes["b"]
 
     assert outcome.finished.differing == ["a"] and not outcome.is_well

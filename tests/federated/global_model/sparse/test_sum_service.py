@@ -11,17 +11,17 @@ from core.node.worlds import BERLIN, IDENTITIES, KEYS, Recorder
 from federated.global_model.test_start_service import Lab as StartLab
 from federated.global_model.test_start_service import run
 
-from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED, Index
-from p2pcodistill.core.checkpoint.manifest import Part, codec_words
+from p2pcodistill.core.checkpoint.log import CHECKPOINT, FETCHED, LogCoverage
+from p2pcodistill.core.checkpoint.manifest import FramePart, codec_words
 from p2pcodistill.core.checkpoint.store.store import FrameStore
 from p2pcodistill.core.gossip import withholding
 from p2pcodistill.core.gossip.codec import encode_message
-from p2pcodistill.core.gossip.events import Declared
+from p2pcodistill.core.gossip.events import StatementDeclared
 from p2pcodistill.core.gossip.fetching.pieces import PIECE_BYTES
 from p2pcodistill.core.gossip.messages import ServiceMessage
 from p2pcodistill.core.gossip.sessions import MAX_REFUSALS
 from p2pcodistill.core.group.link_messages import ChainBroken, CheckpointWanted, FrameReady
-from p2pcodistill.core.node.site import Site
+from p2pcodistill.core.node.site import SiteRuntime
 from p2pcodistill.core.transport.bandwidth import Lane
 from p2pcodistill.core.transport.base import Closed, Received
 from p2pcodistill.federated.global_model.sparse.service import MARK, SILENCE_S, SparseSumService, _body_id
@@ -57,7 +57,7 @@ class Lab(Recorder):
             neighbours_of=others,
         )
         world = replace(self.world, store=self.store)
-        self.site = Site(role, world, [SparseSumService(serves=serves)], Mock(load=list))
+        self.site = SiteRuntime(role, world, [SparseSumService(serves=serves)], Mock(load=list))
         await self.site.begin_launch()
 
     async def _hand_over(self, data, step, base_step, codec):
@@ -67,14 +67,14 @@ class Lab(Recorder):
 
     async def append(self, *steps, begins=False):
         for step in steps:
-            codec = codec_words("sparse", Part.RECORD, log_length=TAIL)
+            codec = codec_words("sparse", FramePart.RECORD, log_length=TAIL)
             await self._hand_over(b"step", step, None if begins else step - 1, codec)
 
     async def store_sum(self, num_frames=3, **steps):
-        index = Index(epoch="", steps=steps).encode()
+        index = LogCoverage(epoch="", steps=steps).encode()
         contents = [b"table", random.Random(self.name.encode() + index).randbytes(6 * PIECE_BYTES), index]
         for position, data in enumerate(contents[:num_frames]):
-            part = Part.RECORD if data is index else Part.FRAGMENT
+            part = FramePart.RECORD if data is index else FramePart.FRAGMENT
             await self._hand_over(data, position, None, codec_words(CHECKPOINT, part))
 
     def sum(self, origin=CHECKPOINT):
@@ -87,7 +87,7 @@ class Lab(Recorder):
         for _ in range(seconds):
             if not (self.sum() or self.site.compaction.index_of(FETCHED)):
                 await self.site.pass_to_services(
-                    CheckpointWanted(Index(epoch="", steps={"berlin": 4}).encode())
+                    CheckpointWanted(LogCoverage(epoch="", steps={"berlin": 4}).encode())
                 )
             await run(self, *others, seconds=1, until=lambda: len(self.pieces) == num_pieces)
             if len(self.pieces) == num_pieces:
@@ -193,7 +193,9 @@ async def test_a_fetched_sum_replaces_nothing_until_the_ranks_have_checked_it(la
     await tokyo.store_sum(berlin=1)
     own = tokyo.sum()
     for _ in range(5):
-        await tokyo.site.pass_to_services(CheckpointWanted(Index(epoch="", steps={"berlin": 4}).encode()))
+        await tokyo.site.pass_to_services(
+            CheckpointWanted(LogCoverage(epoch="", steps={"berlin": 4}).encode())
+        )
         await run(tokyo, berlin, seconds=2)
     await tokyo.start()
     assert tokyo.sum() == own and tokyo.sum(FETCHED) == berlin.sum()
@@ -227,7 +229,7 @@ async def test_the_sum_stays_if_its_holder_or_a_member_in_it_objects(labs, objec
         await berlin.start(serves=False)
         await meet(tokyo, berlin)
     else:
-        await oslo.site.feed(Declared(withholding.TOPIC_NAME, withholding.encode_names(["tokyo"])))
+        await oslo.site.feed(StatementDeclared(withholding.TOPIC_NAME, withholding.encode_names(["tokyo"])))
         await meet(oslo, berlin)
     await berlin.hear("tokyo", "want", _body_id(berlin.store.chain(CHECKPOINT)[1].signed.frame_id), 0)
     await tokyo.want(berlin, seconds=30)

@@ -10,41 +10,46 @@ from torch import Tensor, nn
 
 from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.errors import RefusedError
-from p2pcodistill.federated.global_model.contribution import Layout, Metadata
-from p2pcodistill.federated.global_model.contribution_sum import Term
+from p2pcodistill.federated.global_model.contribution import ContributionMetadata, FlatLayout
+from p2pcodistill.federated.global_model.contribution_sum import ContributionTerm
 from p2pcodistill.federated.global_model.correction import Correction, CorrectionVector
-from p2pcodistill.federated.global_model.owners import Owners
+from p2pcodistill.federated.global_model.owners import VectorShards
 from p2pcodistill.federated.global_model.sparse import entries
-from p2pcodistill.federated.global_model.sparse.coding import MAX_WHOLE, Change, decode_body, encode_body
-from p2pcodistill.federated.global_model.sparse.entries import Link
-from p2pcodistill.federated.global_model.sparse.total import StepSum, Total, add, stage
-from p2pcodistill.federated.global_model.vectors import Amounts
-from p2pcodistill.federated.global_model.windows import Window
+from p2pcodistill.federated.global_model.sparse.coding import (
+    MAX_WHOLE,
+    SparseUpdate,
+    decode_body,
+    encode_body,
+)
+from p2pcodistill.federated.global_model.sparse.entries import LogLink
+from p2pcodistill.federated.global_model.sparse.total import StepSum, SumShard, add, stage
+from p2pcodistill.federated.global_model.vectors import WeightDeltas
+from p2pcodistill.federated.global_model.windows import VectorWindow
 
-LAYOUT = Layout(ModelPart(nn.Linear(100, 40)).read())
-OWNERS = Owners(LAYOUT.fragment_sizes)
-BIASES = Change(3, np.arange(-20, 20, dtype=np.int32))
+LAYOUT = FlatLayout(ModelPart(nn.Linear(100, 40)).read())
+OWNERS = VectorShards(LAYOUT.fragment_sizes)
+BIASES = SparseUpdate(3, np.arange(-20, 20, dtype=np.int32))
 
 
-def signs_at(*places: int, size: int = 1000, sign: int = 1) -> Change:
-    return Change(size, np.full(len(places), sign, np.int32), np.array(places, np.int64))
+def signs_at(*places: int, size: int = 1000, sign: int = 1) -> SparseUpdate:
+    return SparseUpdate(size, np.full(len(places), sign, np.int32), np.array(places, np.int64))
 
 
 def step(seed: int) -> dict[int, bytes]:
     draw = np.random.default_rng(seed)
     places = np.flatnonzero(draw.random(4000) < 0.1)
     signs = draw.choice([-1, 1], len(places)).astype(np.int32)
-    return {0: encode_body([BIASES, Change(int(draw.integers(10**6)), signs, places)])}
+    return {0: encode_body([BIASES, SparseUpdate(int(draw.integers(10**6)), signs, places)])}
 
 
-def summed(*steps: dict[int, bytes]) -> Total:
-    total = Total(LAYOUT, OWNERS)
+def summed(*steps: dict[int, bytes]) -> SumShard:
+    total = SumShard(LAYOUT, OWNERS)
     for each in steps:
         add(OWNERS, total, each)
     return total
 
 
-def wholes(total: Total) -> Tensor:
+def wholes(total: SumShard) -> Tensor:
     return total.amounts().flat_N
 
 
@@ -66,7 +71,7 @@ def test_the_smallest_step_still_counts_beside_the_largest_sum() -> None:
 
 def test_long_tensors_come_back_in_pieces_of_both_coders() -> None:
     multiples = np.random.default_rng(0).integers(-MAX_WHOLE, MAX_WHOLE, 270_000, np.int32)
-    body = encode_body([Change(1, multiples), signs_at(), signs_at(0, 10**9 - 1)])
+    body = encode_body([SparseUpdate(1, multiples), signs_at(), signs_at(0, 10**9 - 1)])
     dense, nothing, far = decode_body(body, [len(multiples), 9, 10**9])
 
     assert np.array_equal(dense.wholes, multiples) and not len(nothing.wholes)
@@ -97,7 +102,7 @@ def test_a_bad_step_is_refused_before_it_changes_anything(bodies: dict[int, byte
 
 
 def test_frames_with_any_bytes_changed_are_read_or_refused() -> None:
-    _, (frame,) = entries.write_entry(7, Link(), Metadata(), {}, None, step(0))
+    _, (frame,) = entries.write_entry(7, LogLink(), ContributionMetadata(), {}, None, step(0))
     draw = random.Random(0)
     num_refused = 0
     for _ in range(600):
@@ -121,18 +126,18 @@ def test_frames_with_any_bytes_changed_are_read_or_refused() -> None:
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
 def test_the_correction_leads_to_the_sum_as_the_weights_round_it(dtype: torch.dtype) -> None:
     torch.manual_seed(0)
-    layout = Layout(ModelPart(nn.Linear(100, 40).to(dtype)).read())
+    layout = FlatLayout(ModelPart(nn.Linear(100, 40).to(dtype)).read())
     whole = slice(0, layout.num_weights)
     known = StepSum(torch.randn(whole.stop), layout, OWNERS)
     vector = CorrectionVector(layout, OWNERS, torch.randn(whole.stop), lambda: None)
     correction = Correction(known, vector)
-    correction.look_ahead(Term(Amounts(torch.randn(whole.stop).half()), 0.6), [0])
+    correction.look_ahead(ContributionTerm(WeightDeltas(torch.randn(whole.stop).half()), 0.6), [0])
     correction.clear([0])
-    weights_N = correction.base().of(Window(whole)).to(dtype).float()
+    weights_N = correction.base().of(VectorWindow(whole)).to(dtype).float()
     for seed in range(20):
         stage(OWNERS, known.total, step(seed))
         known.total.add_followed(vector, correction.base(), correction.open([0]))
 
     torch.testing.assert_close(
-        weights_N - vector.vector_N, correction.base().of(Window(whole)).to(dtype).float()
+        weights_N - vector.vector_N, correction.base().of(VectorWindow(whole)).to(dtype).float()
     )

@@ -22,18 +22,22 @@ from helpers.wording import Naming
 
 from p2pcodistill.errors import ConfigError, DataError
 from p2pcodistill.training.tasks.base import load_task
-from p2pcodistill.training.tasks.chat.chats import Chat, Message, read_chats
+from p2pcodistill.training.tasks.chat.chats import Chat, ChatMessage, read_chats
 from p2pcodistill.training.tasks.chat.template import ChatTemplate, TokenizedChats
 
 pytestmark = pytest.mark.filterwarnings("ignore::DeprecationWarning", "ignore::FutureWarning")
 KEYS = {"name": "chat", "pretrained": "unused"}
 ASKED, ANSWERED = {"role": "user", "content": "Why?\n\nA note"}, {"role": "assistant", "content": "So."}
-TURNS = [Message("system", "Be kind"), Message("user", "Yes?"), Message("assistant", "Yes é", True)]
+TURNS = [
+    ChatMessage("system", "Be kind"),
+    ChatMessage("user", "Yes?"),
+    ChatMessage("assistant", "Yes é", True),
+]
 TURNS += [
-    Message("user", "And?"),
-    Message("assistant", "Wrong"),
-    Message("user", "No?"),
-    Message("assistant", "No", True),
+    ChatMessage("user", "And?"),
+    ChatMessage("assistant", "Wrong"),
+    ChatMessage("user", "No?"),
+    ChatMessage("assistant", "No", True),
 ]
 
 
@@ -78,7 +82,11 @@ def read(folder: Path, rows: list[dict[str, Any]], **keys: Any) -> list[Chat]:
 )
 def test_all_forms_are_the_same_chat(tmp_path: Path, row: dict[str, Any], keys: dict[str, str]) -> None:
     (chat,) = read(tmp_path, [row], system_prompt="Be kind", **keys)
-    assert chat.messages == [TURNS[0], Message("user", ASKED["content"]), Message("assistant", "So.", True)]
+    assert chat.messages == [
+        TURNS[0],
+        ChatMessage("user", ASKED["content"]),
+        ChatMessage("assistant", "So.", True),
+    ]
 
 
 def test_answers_in_a_prompt_or_without_weight_are_not_learnt(tmp_path: Path) -> None:
@@ -159,7 +167,9 @@ def test_chats_that_teach_nothing_are_counted(
     base: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     def chat(question: str, answer: str = "b") -> Chat:
-        return Chat([Message("user", question), Message("assistant", answer, True)], f"row {len(question)}")
+        return Chat(
+            [ChatMessage("user", question), ChatMessage("assistant", answer, True)], f"row {len(question)}"
+        )
 
     tokenized = TokenizedChats(template_of(base, tmp_path, max_tokens=32))
     assert len(tokenized.encode([chat("a"), chat("a", "b" * 40), chat("a" * 40), chat("a<|end|>")])) == 2

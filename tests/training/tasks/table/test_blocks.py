@@ -142,8 +142,8 @@ def test_blocks_change_nothing(tmp_path: Path, num_faults: int) -> None:
 
 def test_blocks_are_read_without_importing_pandas() -> None:
     program = (
-        "import io, sys; from p2pcodistill.training.data.formats.blocks import Layout, read_blocks\n"
-        "text, layout = io.StringIO('1.5,x\\nNA,y\\n2,x\\n'), Layout(',', 2, '.', ['NA'], ['total'])\n"
+        "import io, sys; from p2pcodistill.training.data.formats.blocks import FileLayout, read_blocks\n"
+        "text, layout = io.StringIO('1.5,x\\nNA,y\\n2,x\\n'), FileLayout(',', 2, '.', ['NA'], ['total'])\n"
         "(block,) = read_blocks(text, layout, 1, {'a': 0}, {'b': 1})\n"
         "print(block.numbers['a'].tolist(), block.texts['b'][1].tolist(), 'pandas' in sys.modules)"
     )

@@ -28,7 +28,7 @@ from p2pcodistill.simulation.virtual.training_job import ReferenceStudent
 from p2pcodistill.training.tasks.base import load_task
 from p2pcodistill.training.tasks.data_summary import overview_of
 from p2pcodistill.training.tasks.table.data import load_site_rows
-from p2pcodistill.training.tasks.table.drift import Moments, has_other_unit
+from p2pcodistill.training.tasks.table.drift import ColumnMoments, has_other_unit
 from p2pcodistill.training.tasks.table.features import find_features
 from p2pcodistill.training.trainer.loop import Training
 
@@ -255,7 +255,7 @@ def test_a_handful_of_rows_stop_in_another_unit_and_never_by_chance(model: Path)
 def test_other_rows_are_no_other_unit(
     one: tuple[float, float], other: tuple[float, float], is_clear: bool
 ) -> None:
-    both = Moments(1, *one), Moments(1, *other)
+    both = ColumnMoments(1, *one), ColumnMoments(1, *other)
     assert has_other_unit(*both) == has_other_unit(*both[::-1]) == is_clear
 
 

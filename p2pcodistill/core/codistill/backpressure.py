@@ -1,0 +1,188 @@
+"""A site that averages or waits only publishes once its last exchange is complete, and trains on meanwhile.
+
+Frames build on each other, so on a weak link they would queue up, and arrive ever later. Most would then be of no use to
+averaging: they were made before the last mean, whose difference they would bring a second time. For the same reason, the
+exchange includes the checkpoints that the teachers have made at about the same time.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter, defaultdict
+from collections.abc import Collection
+
+from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
+from p2pcodistill.core.checkpoint.position import WITHDRAWN, ProgressReport
+from p2pcodistill.core.codistill.exchange import Exchange, PacedExchange
+from p2pcodistill.core.codistill.teacher_rounds import TeacherRounds
+from p2pcodistill.core.strategies.base import Context
+from p2pcodistill.core.teachers.run_clock import RunClock
+from p2pcodistill.core.teachers.schedule import agreement_is_due
+
+QUICK_S = 0.5
+"""A tiny model outruns any link, and would lose most of its exchanges to save a moment. So while transfers take less than
+this, a site keeps to its plan. It may wait for them for `GRACE_S` in all, and for `GRACE_SHARE` of its time."""
+GRACE_S, GRACE_SHARE = 3.0, 0.01
+MIN_AVERAGED_BITS = 1
+"""For each weight. Coarser frames would leave out most of what a site has learnt, and a mean with them would undo steps."""
+OVERDUE_S = 600.0
+"""An exchange that has not been completed within this time, nor within `wait_s`, may never be."""
+_PACES_PER_INTERVAL = 4
+
+
+class Backpressure:
+    """What is on its way between the student of `context` and its neighbours. All ranks make the same calls, and get what
+    rank 0 knows. Unless the site `averages` or waits, nothing is put off."""
+
+    def __init__(
+        self, context: Context, exchange: Exchange, clock: RunClock, rounds: TeacherRounds, *, averages: bool
+    ) -> None:
+        self._config, self._ranks, self._bank = context.config, context.ranks, context.teachers
+        self._clock, self._rounds, self._inbox, self._now_s = clock, rounds, exchange.inbox, context.clock
+        self._averages = averages
+        tensors = context.teachers.student.read().tensors.values() if averages else ()
+        self._min_frame_bytes = sum(each.numel() for each in tensors) * MIN_AVERAGED_BITS // 8
+        is_used = averages or context.config.wait_s > 0
+        self._paced = exchange if isinstance(exchange, PacedExchange) else None
+        self._exchange = self._paced if is_used else None
+        self.pending: list[str] = []
+        """The neighbours with which the last exchange is not complete."""
+        self.num_completed: Counter[str] = Counter()
+        """How often each has ceased to be pending."""
+        self.is_quick = True
+        """See `QUICK_S`."""
+        self.used_grace_s = 0.0
+        self._is_overdue = False
+        # Only rank 0 uses the following.
+        self._began_s = self._exchanged_s = self._watched_s = self._now_s()
+        self._was_pending = False
+        self._announced: dict[str, list[tuple[Version, float]]] = defaultdict(list)  # with their progress
+        self._busy_s = self._last_busy_s = 0.0  # the time of transfers, in this exchange and the one before
+        self._seen_busy_s: float | None = None
+        self.is_withdrawn = False
+        """See `withdraw`."""
+        self._told: ProgressReport | None = None
+        self._told_s = -math.inf
+        if self._exchange is not None:
+            self._exchange.tell_pace(b"")
+
+    def admits_exchange(self, step: int) -> bool:
+        """An exchange is due after `step` updates. Returns whether to make it now; otherwise it is put off."""
+        clock = self._clock
+        is_round = self._rounds.is_impatient or agreement_is_due(self._config, step)
+        if not clock.is_put_off or self._ranks.world_size == 1 or is_round:
+            self.look(step)
+        if not self.is_complete and clock.may_put_off(step, is_overdue=self._is_overdue):
+            clock.is_put_off = True
+            return False
+        return True
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the next exchange may begin."""
+        return self.is_quick or not self.pending
+
+    @property
+    def fetching(self) -> Collection[str]:
+        """The teachers whose frames are on their way here, as far as this rank knows."""
+        return () if self._exchange is None else self._exchange.links().fetching
+
+    def note_exchange(self, step: int, step_s: float | None) -> None:
+        """The site is about to publish. An update takes `step_s` without any waiting, if that is known.
+
+        A weak link first makes exchanges rarer. Frames get coarser if they would miss the floor, or take longer than the
+        site has trained so far: the run may stop early, and its first steps say little about its speed."""
+        self._exchanged_s = self._now_s()
+        if self._exchange is not None and step_s is not None:
+            interval = max(self._clock.usual_interval(step), 1 / self._config.fewest_exchanges)
+            num_steps = min(interval * self._clock.length(step), step)
+            self._exchange.allow_frames(num_steps * step_s, self._min_frame_bytes)
+        if self._config.wait_s or not self.pending:  # or else nothing would keep a queue from growing
+            self._last_busy_s, self._busy_s = self._busy_s, 0.0
+
+    def look(self, step: int) -> None:
+        """Learn what is pending now, and how far the teachers are."""
+        if self._exchange is None:
+            return
+        pending = self._watch(step)
+        has_grace = self.used_grace_s < GRACE_S + GRACE_SHARE * (self._now_s() - self._began_s)
+        is_quick = has_grace and max(self._busy_s, self._last_busy_s) < QUICK_S
+        told = self._exchange.links().paces if self._config.wait_s else {}
+        paces = {name: data for name, data in told.items() if data != WITHDRAWN}
+        is_overdue = self._now_s() - self._exchanged_s >= max(self._config.wait_s, OVERDUE_S)
+        pending, self.is_quick, self._is_overdue, paces = self._ranks.broadcast_object(
+            [pending, is_quick, is_overdue, paces]
+        )
+        self.num_completed.update({*self.pending} - {*pending})
+        self.pending = pending
+        self._clock.note_paces({name: pace for name in paces if (pace := ProgressReport.decode(paces[name]))})
+
+    def tell(self, step: int, *, is_held: bool = False, is_last: bool = False) -> None:
+        """After each update and exchange: tell the students how far the site is, if that is news to them. Only a site
+        whose file lets it wait has agreed to that. Other ranks than 0 need not call it."""
+        self._watch(step)
+        if self._exchange is None or self._ranks.rank or not self._config.wait_s or self.is_withdrawn:
+            return
+        clock, told, now_s = self._clock, self._told, self._now_s()
+        is_due = (
+            told is None
+            or is_held
+            or (clock.published or 0.0, is_last) != (told.published, told.is_last)
+            or abs(clock.progress(step) - told.progress) >= told.interval / _PACES_PER_INTERVAL
+            or now_s - self._told_s >= self._config.wait_s / _PACES_PER_INTERVAL
+        )
+        if is_due and (pace := clock.pace(step, is_last=is_last)) != told:
+            self._told, self._told_s = pace, now_s
+            self._exchange.tell_pace(pace.encode())
+
+    def withdraw(self, is_withdrawn: bool) -> None:
+        """After an attempt to publish: tell the students whether they would wait for checkpoints in vain. A site that waits
+        has to `tell` its pace afterwards."""
+        if self._paced is None or self._ranks.rank or is_withdrawn == self.is_withdrawn:
+            return
+        self.is_withdrawn, self._told = is_withdrawn, None
+        self._paced.tell_pace(WITHDRAWN if is_withdrawn else b"")
+
+    def _watch(self, step: int) -> list[str]:
+        """On rank 0: who is pending. This also measures how long transfers take, and what holds them up."""
+        if self._exchange is None or self._ranks.rank:
+            return []
+        links, inbox, now_s = self._exchange.links(), self._inbox(), self._now_s()
+        may_lag = not self._config.wait_s and len(links.lacking) <= links.num_students // 4
+        travelling, decoding = set() if may_lag else {*links.lacking}, set()
+        for name, version in inbox.newest.items() if self._averages else ():
+            announced = self._announced[name]
+            if not announced or announced[-1][0] != version:
+                pace = ProgressReport.decode(links.paces.get(name, b"")) if self._config.wait_s else None
+                announced[:] = [
+                    *announced[-1:],
+                    (version, pace.published if pace else self._clock.progress(step)),
+                ]
+            if (missing := self._missing_of(name, step)) is None:
+                continue
+            if name in inbox.offers and not is_overtaken(inbox.offers[name].version, missing):
+                decoding.add(name)
+            elif name in links.fetching:
+                travelling.add(name)
+        if travelling and self._seen_busy_s is not None:
+            self._busy_s += now_s - self._seen_busy_s
+        self._seen_busy_s = now_s if travelling else None
+        passed_s, self._watched_s = now_s - self._watched_s, now_s
+        if self._was_pending and (links.is_encoding or (decoding and not self._rounds.may_swap)):
+            self._clock.host_s += passed_s
+        elif self._was_pending and travelling:
+            self._clock.link_s += passed_s
+        self._was_pending = bool(travelling or decoding)
+        return sorted(travelling | decoding)
+
+    def _missing_of(self, name: str, step: int) -> Version | None:
+        """A teacher's checkpoint that is nearer to the site's last exchange than to the present, unless it is loaded."""
+        teacher, published = self._bank.teachers.get(name), self._clock.published
+        if teacher is None or published is None or name in self._rounds.refused:
+            return None
+        reach = (self._clock.progress(step) - published) / 2
+        for version, progress in self._announced[name]:
+            is_new = teacher.version is None or is_overtaken(teacher.version, version)
+            if is_new and abs(progress - published) <= reach:
+                return version
+        return None

@@ -1,0 +1,146 @@
+"""With which of its own weights a student compares a teacher's checkpoint.
+
+A checkpoint is late when it arrives, and moving towards it would undo the steps made meanwhile. Instead, the student adds
+a share of the difference between two snapshots: the teacher's, and its own of about the same time, the *origin*.
+
+No difference may count twice. So a snapshot only serves a teacher until the student has moved towards that teacher, and a
+checkpoint that is older than all snapshots is left out. The student keeps two snapshots, however slow the links are, and
+interpolates between them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from typing import Any
+
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.manifest import Version, is_overtaken
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.checkpoint.staging import CopyStream
+from p2pcodistill.core.strategies.averaging.arithmetic import ReferenceWeights, copy_of
+
+MAX_ANNOUNCED = 64
+"""Versions of a teacher that may be on their way."""
+
+
+@dataclass(slots=True)
+class _Snapshot:
+    copy: Snapshot
+    outdated_for: set[str] = field(default_factory=set)
+
+
+class OwnSnapshots:
+    """The snapshots of a student with these `teachers`. They are on the host, and come there from a GPU on the
+    `lane`."""
+
+    def __init__(self, teachers: Collection[str], lane: CopyStream) -> None:
+        self._teachers, self._lane = frozenset(teachers), lane
+        self._snapshots: dict[int, _Snapshot] = {}  # by step
+        self._announced: dict[str, dict[Version, int]] = {}  # the student's step when it learnt of a version
+        self._settled: dict[
+            str, Version
+        ] = {}  # the last version of each teacher that counted or was left out
+
+    def remember(self, step: int, state: Mapping[str, Tensor], interval_steps: float) -> Snapshot:
+        """Keep a copy of `state`, which the student publishes after `step` updates. Returns that copy."""
+        used_up = [at for at, each in self._snapshots.items() if each.outdated_for >= self._teachers]
+        if not used_up and len(self._snapshots) > 1:
+            older, newer = sorted(self._snapshots)
+            near = interval_steps / 2
+            is_awaited = any(
+                name not in self._snapshots[older].outdated_for and older - near <= at < newer - near
+                for name, announced in self._announced.items()
+                for at in announced.values()
+            )
+            used_up = [newer if is_awaited else older]
+        if used_up:
+            del self._snapshots[used_up[0]]  # its memory serves the next one
+        self._snapshots[step] = _Snapshot(copy := copy_of(state, state, self._lane))
+        return copy
+
+    def present(self, step: int) -> list[Snapshot]:
+        """The snapshot that still has the student's weights after `step` updates, if there is one."""
+        snapshot = self._snapshots.get(step)
+        return [] if snapshot is None or snapshot.outdated_for else [snapshot.copy]
+
+    def forget_snapshots(self) -> None:
+        """They are of other weights, or nothing more will be compared."""
+        self._snapshots = {}
+
+    def note_announced(self, newest: Mapping[str, Version], step: int) -> None:
+        """These versions are known after `step` updates."""
+        for name, version in newest.items():
+            announced = self._announced.setdefault(name, {})
+            announced.setdefault(version, step)
+            while len(announced) > MAX_ANNOUNCED:
+                del announced[next(iter(announced))]
+
+    def note_move(self, name: str, peers: Collection[str]) -> None:
+        """The student has moved towards the teacher `name`, which shares its turn in the schedule with these `peers`.
+
+        The mixing coefficients of one turn add up to at most 1. Those of several turns must not apply to one snapshot."""
+        outdated_for = self._teachers.difference(peers) | {name}
+        for snapshot in self._snapshots.values():
+            snapshot.outdated_for |= outdated_for
+
+    def is_new(self, name: str, version: Version) -> bool:
+        """Whether this version of the teacher `name` has yet to be considered."""
+        settled = self._settled.get(name)
+        return settled is None or is_overtaken(settled, version)
+
+    def settle(self, name: str, version: Version) -> None:
+        """Whatever has come of this version, only newer ones count from now on."""
+        self._settled[name] = version
+        announced = self._announced.get(name, {})
+        self._announced[name] = {known: at for known, at in announced.items() if is_overtaken(version, known)}
+
+    def find(
+        self, name: str, version: Version, step: int, interval_steps: float, *, like_step: float
+    ) -> ReferenceWeights | None:
+        """The origin for this version after `step` updates; None if it is too late.
+
+        At `like_step`, the student has the progress of that version. Its snapshot of that time is taken if the two sites
+        keep pace, and otherwise the one from when the version was announced."""
+        # If a newer version was known, this one could have been known too.
+        since = [
+            at for known, at in self._announced.get(name, {}).items() if not is_overtaken(known, version)
+        ]
+        if not since:
+            return None
+        usable = {at: each.copy for at, each in self._snapshots.items() if name not in each.outdated_for}
+
+        def weights_of(at: int) -> Mapping[str, Tensor] | None:
+            return usable[at].for_training() if at in usable else None
+
+        near, time = interval_steps / 2, float(min(since))
+        if abs(time - like_step) <= interval_steps and any(abs(at - like_step) <= near for at in usable):
+            time = like_step
+        by_distance = [*sorted(usable, key=lambda at: abs(time - at)), step]
+        for at in by_distance:
+            if abs(time - at) <= near:
+                return ReferenceWeights(weights_of(at))
+        if not min(by_distance) < time < step:
+            return None
+        earlier, later = max(at for at in usable if at < time), min(at for at in by_distance if at > time)
+        return ReferenceWeights(weights_of(earlier), weights_of(later), (time - earlier) / (later - earlier))
+
+    def state_dict(self) -> dict[str, Any]:
+        """Plain data. Snapshots are left out: after a resume, the next ones will do."""
+        return {
+            "settled": {name: list(version) for name, version in self._settled.items()},
+            "heard": {
+                name: [[*known, at] for known, at in announced.items()]
+                for name, announced in self._announced.items()
+            },
+        }
+
+    def load_state_dict(self, saved: Mapping[str, Any]) -> None:
+        """Continue from `saved`."""
+        self._snapshots = {}
+        self._settled = {name: Version(*version) for name, version in saved["settled"].items()}
+        self._announced = {
+            name: {Version(incarnation, known): at for incarnation, known, at in announced}
+            for name, announced in saved["heard"].items()
+        }

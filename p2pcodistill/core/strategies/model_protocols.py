@@ -1,0 +1,29 @@
+"""What a model or its inputs may offer to a strategy."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Protocol, TypeGuard, runtime_checkable
+
+from torch import Tensor
+
+
+@runtime_checkable
+class PoolsBuffers(Protocol):
+    """A model that scales its inputs by statistics of its data, and takes those of all members of a global model."""
+
+    def pool_buffers(self, members: Mapping[str, tuple[float, Mapping[str, Tensor]]]) -> list[str]:
+        """Given the weight and the buffers of each member, scale as on their pooled data. Returns warnings."""
+
+
+class SliceableInputs(Protocol):
+    """Inputs whose rows are not those of the logits."""
+
+    def take_share(self, share: float) -> tuple[Any, int]:
+        """The first `share` of the inputs, and how many of the first rows of logits belong to that."""
+
+
+def is_sliceable(inputs: object) -> TypeGuard[SliceableInputs]:
+    """Asked of each batch, for which `isinstance` of a protocol is too slow. The class is asked, because a dict whose keys
+    are attributes may answer to any name."""
+    return hasattr(type(inputs), "take_share")

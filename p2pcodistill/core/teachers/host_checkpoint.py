@@ -1,0 +1,36 @@
+"""A neighbour's checkpoint on the host, from which means are computed. The decoder's own moves on with the next frame."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.checkpoint.slabs import host_copies
+
+_BATCH_BYTES = 1 << 26
+"""So much is copied together. Parts that other ranks send take that much memory on the device."""
+
+
+class HostCheckpoint:
+    """This rank's `parts` of a checkpoint, in the dtypes in which they have travelled. Tensors that are `spread` are only
+    at the ranks that own them, and on the meta device elsewhere."""
+
+    def __init__(self, parts: Iterable[tuple[str, Tensor]], spread: Mapping[str, int]) -> None:
+        self.spread = spread
+        self.tensors: dict[str, Tensor] = {}
+        batch, num_bytes, devices = dict[str, Tensor](), 0, set[torch.device]()
+        for name, tensor in parts:
+            if tensor.is_meta or tensor.is_pinned():  # no frame moves the latter
+                self.tensors[name] = tensor
+                continue
+            batch[name], num_bytes = tensor, num_bytes + tensor.untyped_storage().nbytes()
+            devices.add(tensor.device)
+            if num_bytes >= _BATCH_BYTES:
+                self.tensors |= host_copies(batch)
+                batch, num_bytes = {}, 0
+        self.tensors |= host_copies(batch)
+        for device in devices:
+            if device.type == "cuda":  # a student that is offloaded reads them on the host
+                torch.cuda.current_stream(device).synchronize()

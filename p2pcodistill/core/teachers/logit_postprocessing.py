@@ -1,0 +1,342 @@
+"""Gives the teachers' outputs what the loop does to the student's: a temperature, a margin, a soft cap or a mask.
+
+    teacher's logits = steps(teacher's outputs) + (student's logits - steps(student's outputs))
+
+The steps are read from the autograd graph of each batch (`models.logit_transforms`), so they may be learnt, or differ by
+row. A hook shows where the model ends and the loop begins. Only a model whose logits may have been changed gets it, from
+its second batch on. No model runs for this, and nothing waits for the device.
+"""
+
+from __future__ import annotations
+
+import collections
+import contextlib
+import enum
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+import torch
+from torch import Tensor, nn
+from torch.utils import _pytree as pytree
+from torch.utils.hooks import RemovableHandle
+
+from p2pcodistill.core.distributed.shards import full_tensor
+from p2pcodistill.core.losses.head_logits import HeadLogits, gather_like
+from p2pcodistill.core.losses.masks import are_masked, masked_like
+from p2pcodistill.core.losses.outputs import OutputSpec
+from p2pcodistill.core.models.compilation import compiler_stance
+from p2pcodistill.core.models.copying import same_random_numbers
+from p2pcodistill.core.models.forward import Forward, forward_stateless, own_containers
+from p2pcodistill.core.models.logit_transforms import (
+    COMPILED,
+    Edge,
+    ElementwiseOp,
+    apply_ops,
+    edge_of,
+    is_compiled,
+    is_from_layer,
+    last_operations,
+    origin_of,
+    trace_transform,
+)
+from p2pcodistill.core.models.subclasses import strip_metadata
+
+_NUM_CALLS = 4
+"""A loop may call its model on other views of a batch before it passes the logits of one."""
+_NUM_RATIOS = 4096
+_CHANGED = -1
+"""A version that no tensor has."""
+
+
+class TraceState(enum.Enum):
+    """What is known of the way from the model to the logits of a batch."""
+
+    UNCHANGED = enum.auto()
+    FOLLOWED = enum.auto()
+    NEXT_TIME = enum.auto()
+    HIDDEN = enum.auto()
+
+
+@dataclass(frozen=True, slots=True)
+class BatchPostprocessing:
+    """What the loop has done in one batch to get the student's `logits`. The default is nothing."""
+
+    logits: Tensor | HeadLogits | None = None
+    sight: TraceState = TraceState.UNCHANGED
+    may_mask: bool = False
+    steps: tuple[ElementwiseOp, ...] = ()
+    outputs: Tensor | None = None
+    """What the logits were before, if that is known."""
+    is_shifted: bool = False
+    """Whether the steps alone do not lead from these to the logits."""
+
+    def lasting_steps(self, outputs: OutputSpec) -> tuple[ElementwiseOp, ...]:
+        """What suits any other batch, such as one of a validation: no margin or prior, but the mean shift of numbers."""
+        if not isinstance(self.logits, Tensor):
+            return ()
+        is_flat = self.logits.ndim < 2
+        shapes = [each.shape for step in self.steps for each in step.tensors]
+        if any(shape.numel() > (1 if is_flat else shape[-1:].numel()) for shape in shapes):
+            return ()
+        if outputs.kind != "numbers" or not self.is_shifted or self.outputs is None:
+            return self.steps
+        with torch.no_grad():
+            shifts = self.logits - apply_ops(self.steps, self.outputs)
+        return *self.steps, ElementwiseOp(
+            torch.add, (shifts.mean() if is_flat else shifts.flatten(0, -2).mean(0),)
+        )
+
+    def of(self, theirs: Any, own: Tensor, *, is_copy: bool = True) -> Any:
+        """Another model's outputs with this change, in the form of `own`: the gathered logits, or their first rows."""
+        if self.logits is None:
+            return gather_like(theirs, own)
+        with torch.no_grad():
+            if isinstance(self.logits, HeadLogits):
+                return gather_like(_with_head_of(self.logits, theirs, is_copy=is_copy), own)
+            theirs = gather_like(theirs, own)
+            if theirs.shape != own.shape:
+                return theirs  # which the loss refuses
+            theirs = apply_ops(self.steps, theirs.to(own.dtype))
+            if self.is_shifted and self.outputs is not None:
+                before = apply_ops(self.steps, full_tensor(self.outputs)[: len(own)].to(own.dtype))
+                # Where the model itself masks a class, this is NaN, and teachers have their own mask.
+                theirs = (own - before).nan_to_num_(0.0, 0.0, -torch.inf).add_(theirs)
+            return masked_like(own, theirs) if self.may_mask else theirs
+
+
+def _with_head_of(own: HeadLogits, theirs: Any, *, is_copy: bool) -> Any:
+    """Another architecture may have no use for the student's `transform`."""
+    if not isinstance(theirs, HeadLogits):
+        return theirs
+    theirs = theirs.gathered()
+    if own.bias is not None:
+        own_bias = full_tensor(own.bias.detach()).to(theirs.weight)
+        bias = torch.zeros_like(own_bias) if theirs.bias is None else theirs.bias
+        theirs = replace(theirs, bias=masked_like(own_bias, bias))
+    return replace(theirs, transform=own.transform) if is_copy and theirs.transform is None else theirs
+
+
+def _factor_between(before: Tensor, after: Tensor) -> ElementwiseOp:
+    """That which most numbers have in common. What has been written over the others counts as a shift."""
+    own, theirs = (each.reshape(-1)[:: 1 + each.numel() // _NUM_RATIOS].float() for each in (after, before))
+    ratios = (own / theirs).masked_fill(are_masked(own) | (theirs == 0), torch.nan)
+    return ElementwiseOp(torch.mul, (ratios.nanmedian().nan_to_num(1.0),))
+
+
+class _Call(NamedTuple):
+    """What the model has returned, and how each tensor in it was then."""
+
+    output: Any
+    tensors: list[tuple[Tensor, Edge, int]]
+
+    @classmethod
+    def of(cls, output: Any) -> _Call:
+        return cls(output, [(leaf, edge_of(leaf), leaf._version) for leaf in _trained_in(output)])
+
+    @classmethod
+    def of_compiled(cls, output: Any, given: Any) -> _Call:
+        """In hindsight, since compiled code shows no graph. The loop has been `given` the output, or a copy of it."""
+        tensors = []
+        for (tensor, edge, version), its in zip(cls.of(output).tensors, _trained_in(given), strict=True):
+            if its is tensor:
+                tensors.append((tensor, edge, version if last_operations(its) == (COMPILED,) else _CHANGED))
+            else:
+                tensors.append((tensor, origin_of(its, is_compiled) or edge, version))
+        return cls(output, tensors)
+
+    @property
+    def is_overwritten(self) -> bool:
+        return any(tensor._version != version for tensor, _, version in self.tensors)
+
+
+def _is_trained(leaf: Any) -> bool:
+    return isinstance(leaf, Tensor) and leaf.requires_grad and leaf.ndim > 0
+
+
+def _trained_in(output: Any) -> list[Tensor]:
+    return [leaf for leaf in pytree.tree_leaves(output) if _is_trained(leaf)]
+
+
+class _Hook:
+    """Keeps the model's last outputs. In a copy of the model, it does nothing."""
+
+    def __init__(self) -> None:
+        self.gives_copies = False
+        """For a loop that changes them in place."""
+        self._calls: collections.deque[_Call] = collections.deque(maxlen=_NUM_CALLS)
+        self._compiled: tuple[Any, Any] | None = None
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """A function of three arguments that does nothing, and lets a saved model load without this package."""
+        return getattr, (contextlib.nullcontext(), "__exit__")
+
+    def __call__(self, model: nn.Module, inputs: Any, output: Any) -> Any:
+        if not torch.is_grad_enabled():
+            return None
+        given = pytree.tree_map_only(_is_trained, torch.clone, output) if self.gives_copies else output
+        if torch.compiler.is_compiling():  # more than this would break its graph
+            self._compiled = output, given
+        else:
+            self._calls.append(_Call.of(output))
+        return given if self.gives_copies else None
+
+    def take(self) -> list[_Call]:
+        calls = [*self._calls, *([_Call.of_compiled(*self._compiled)] if self._compiled else ())]
+        self._calls.clear()
+        self._compiled = None
+        return calls
+
+
+class _Answered:
+    """Stands for the model in the script's `forward`, and gives one answer that is already known. Nothing else can run."""
+
+    def __init__(self, model: nn.Module, output: Any) -> None:
+        self._model, self._answers = model, [output]
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        return self._answers.pop()
+
+    def __getattr__(self, name: str) -> Any:
+        if callable(value := getattr(self._model, name)):
+            raise TypeError(f"{name} cannot be called here")
+        return value
+
+
+class PostprocessingTracker:
+    """Follows one rank's training batches. It leaves the `model` alone until one may have been changed."""
+
+    def __init__(self, model: nn.Module, forward: Forward) -> None:
+        self._model, self._forward = model, forward
+        self._hook = _Hook()
+        self._handle: RemovableHandle | None = None
+        self._settled: dict[tuple[str, ...], TraceState] = {}  # by the last operations, where no hook helps
+        self._has_followed = self._has_answered = False
+        self._has_given_up = self._has_set_forward = False
+
+    def follow(self, logits: Any, inputs: Any, outputs: OutputSpec) -> BatchPostprocessing:
+        """The change behind the `logits` of a training batch."""
+        calls = self._hook.take()
+        if outputs.kind == "none" or not logits.ndim:
+            return BatchPostprocessing()
+        if isinstance(logits, HeadLogits):
+            return BatchPostprocessing(logits, TraceState.HIDDEN)
+        if is_from_layer(logits):
+            return BatchPostprocessing()
+        change = BatchPostprocessing(logits, TraceState.HIDDEN, may_mask=outputs.kind != "numbers")
+        operations = last_operations(logits)
+        if operations in ((), (COMPILED,)):
+            return replace(change, sight=TraceState.UNCHANGED)
+        if self._has_given_up or operations in self._settled:
+            return replace(change, sight=self._settled.get(operations, TraceState.HIDDEN))
+        if self._needs_hook(calls, operations):
+            return replace(change, sight=TraceState.NEXT_TIME)
+        change = self._trace(change, logits, inputs, calls)
+        self._has_followed |= change.sight is TraceState.FOLLOWED
+        if not self._has_followed:
+            self._settled[operations] = change.sight
+            self.close()
+        return change
+
+    def _needs_hook(self, calls: list[_Call], operations: tuple[str, ...]) -> bool:
+        """Whether the hook has to be set, or has to work in another way, before it can show anything."""
+        if self._sets_hook():
+            return True
+        if not calls and operations[-1] == COMPILED and self._handle and "forward" not in vars(self._model):
+            # Code into which the model's call has been compiled takes no notice of a late hook, but of this.
+            vars(self._model)["forward"], self._has_set_forward = self._model.forward, True
+            return True
+        if not self._hook.gives_copies and any(call.is_overwritten for call in calls):
+            self._hook.gives_copies = True
+            return True
+        return False
+
+    def _sets_hook(self) -> bool:
+        if self._handle is not None or isinstance(self._model, torch.jit.ScriptModule):  # which takes none
+            return False
+        self._handle = self._model.register_forward_hook(self._hook)
+        return True
+
+    def _trace(
+        self, hidden: BatchPostprocessing, logits: Tensor, inputs: Any, calls: list[_Call]
+    ) -> BatchPostprocessing:
+        starts = {edge: (call, tensor) for call in calls for tensor, edge, _ in call.tensors}
+        if (route := trace_transform(logits, starts.__contains__)) is None:
+            return hidden
+        if not (route.steps or route.is_shifted or route.lacks_factor):
+            return replace(hidden, sight=TraceState.UNCHANGED)
+        answer, start = self._as_teacher(*starts[route.start], inputs)
+        if answer is None or (of_forward := trace_transform(answer, lambda edge: edge == start)) is None:
+            return hidden
+        if num_own := len(of_forward.steps) + of_forward.lacks_factor:  # the script has seen to its teachers
+            has_more = len(route.steps) + route.lacks_factor > num_own
+            return hidden if has_more else replace(hidden, sight=TraceState.UNCHANGED)
+        is_aligned = answer.shape == logits.shape and of_forward.is_picked == route.is_picked
+        steps = route.steps
+        if route.lacks_factor:
+            if not is_aligned:
+                return hidden
+            steps += (_factor_between(apply_ops(steps, answer.detach()), logits.detach()),)
+        return replace(
+            hidden,
+            sight=TraceState.FOLLOWED,
+            steps=steps,
+            outputs=answer.detach() if is_aligned else None,
+            is_shifted=route.is_shifted or route.lacks_factor,
+        )
+
+    def _as_teacher(self, call: _Call, tensor: Tensor, inputs: Any) -> tuple[Tensor | None, Edge]:
+        """What `forward` makes of the output of a `call`, and where its graph has this `tensor` of it.
+
+        The first time, it gets copies, since it might write to them."""
+        keep: Callable[[Tensor], Tensor] = (
+            Tensor.detach if self._has_answered else lambda each: each.detach().clone()
+        )
+        apart = {id(each): keep(strip_metadata(each)).requires_grad_() for each, _, _ in call.tensors}
+        output = pytree.tree_map(lambda leaf: apart.get(id(leaf), leaf), call.output)
+        start, answer = edge_of(apart[id(tensor)]), None
+        versions = [each._version for each in apart.values()]
+        with (
+            contextlib.suppress(Exception),
+            contextlib.ExitStack() as stack,
+        ):  # it may call parts of the model
+            if self._forward is not forward_stateless:
+                stack.enter_context(same_random_numbers(tensor.device))
+                stack.enter_context(compiler_stance("force_eager"))
+            answered: Any = _Answered(self._model, output)
+            answer = self._forward(answered, own_containers(inputs), None)[0]
+        is_intact = versions == [each._version for each in apart.values()]
+        self._has_answered = is_intact and isinstance(answer, Tensor)
+        return answer if self._has_answered else None, start
+
+    def end_update(self) -> None:
+        """Let go of outputs that no `follow` has asked for."""
+        self._hook.take()
+
+    def give_up(self) -> None:
+        """From now on, teachers only get the loop's masks."""
+        self._has_given_up = True
+        self.close()
+
+    def state_dict(self) -> dict[str, bool]:
+        """With this, the first batch after a restart is followed like any other."""
+        return {
+            "has_hook": self._handle is not None,
+            "gives_copies": self._hook.gives_copies,
+            "has_given_up": self._has_given_up,
+        }
+
+    def load_state_dict(self, state: Mapping[str, bool]) -> None:
+        """Continue from `state`."""
+        self._hook.gives_copies, self._has_given_up = state["gives_copies"], state["has_given_up"]
+        if state["has_hook"]:
+            self._sets_hook()
+
+    def close(self) -> None:
+        """Take the hook from the model. Another batch may bring it back."""
+        if self._handle is not None:
+            self._handle.remove()
+        if self._has_set_forward:
+            vars(self._model).pop("forward", None)
+        self._handle, self._has_set_forward = None, False
+        self._hook.take()

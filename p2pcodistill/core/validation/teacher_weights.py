@@ -1,0 +1,84 @@
+"""From losses to distillation weights: a teacher's weight is its odds against the student in the best mixture."""
+
+from __future__ import annotations
+
+import functools
+import math
+from collections.abc import Collection, Iterable, Mapping
+
+from p2pcodistill.core.losses.mixture import MixtureLoss
+
+MAX_WEIGHT = 2.0
+"""Of all teachers together. With SGD, the distillation loss acts like a higher learning rate."""
+MAX_AVERAGING_WEIGHT = 0.3
+"""Of teachers whose weights are averaged in, too. They resemble the student, so that the labels hardly tell them apart."""
+MAX_UNDERCONFIDENT_WEIGHT = 0.25
+"""For a student whose logits validate better if they are sharper. It still needs its steps for the labels, and soft targets
+slow it down, even those of a far better teacher. Losses that always reward sharper logits, such as a soft Dice loss, would
+also give the slightest lead the highest weight."""
+MAX_UNCERTAIN_WEIGHT, MAX_UNCERTAIN_WEIGHT_FOR_NUMBERS = 0.25, 0.5
+"""From a fit on at most `_FEW_POSITIONS`, where chance often decides which model is ahead. A number tells more of a model
+than a class does."""
+_FEW_POSITIONS, _ENOUGH_POSITIONS = 48, 128
+ODDS = (0.25, 1.0, 2.0)
+"""What is tried for each teacher, besides 0."""
+_TIE = 1e-5
+"""Losses that only differ by rounding go to the lower weight."""
+_UNKNOWN_GAP = 1e3
+
+
+def select_teacher_weights(
+    loss_of: MixtureLoss,
+    groups: Iterable[Collection[str]],
+    *,
+    max_weight: float,
+) -> dict[str, float]:
+    """Forward selection: teachers join the mixture from the best to the worst, each with the best of the `ODDS`.
+
+    The `groups` teach in turn, and a teacher is weighed in the first that it is part of. Its weight is NaN if it makes
+    the loss NaN."""
+    measured = functools.cache(lambda pairs: loss_of(dict(pairs)))
+
+    def score(odds: Mapping[str, float]) -> float:
+        loss = measured(tuple(odds.items()))
+        return loss + _TIE * abs(loss) * sum(odds.values())
+
+    weights: dict[str, float] = {}
+    for names in groups:
+        if weights.keys() >= set(names):
+            continue
+        sound = [name for name in names if not math.isnan(score({name: 1.0}))]
+        odds: dict[str, float] = {}
+        for name in sorted(sound, key=lambda name: score({name: 1.0})):
+            odds = min(odds, *(capped(odds | {name: each}, MAX_WEIGHT) for each in ODDS), key=score)
+        odds = capped(odds, max_weight)
+        weights = {
+            name: round(odds.get(name, 0.0), 3) if name in sound else math.nan for name in names
+        } | weights
+    return weights
+
+
+def max_weight_for(num_positions: float, *, are_numbers: bool) -> float:
+    """What a fit on so many rows, tokens or pixels may give."""
+    certainty = min(1.0, max(0.0, (num_positions - _FEW_POSITIONS) / (_ENOUGH_POSITIONS - _FEW_POSITIONS)))
+    least = MAX_UNCERTAIN_WEIGHT_FOR_NUMBERS if are_numbers else MAX_UNCERTAIN_WEIGHT
+    return least + certainty * (MAX_WEIGHT - least)
+
+
+def with_generalisation_gap(
+    loss_of: MixtureLoss, training_loss: float, held_out_loss: float | None
+) -> MixtureLoss:
+    """For batches that the student may know by heart: its share of a mixture is charged what it does worse on others.
+    If that is unknown, it is so much that only the teachers compete."""
+    gap = (
+        _UNKNOWN_GAP * (1 + abs(training_loss))
+        if held_out_loss is None
+        else max(0.0, held_out_loss - training_loss)
+    )
+    return lambda odds: loss_of(odds) + gap / (1 + sum(odds.values()))
+
+
+def capped(odds: Mapping[str, float], max_total: float) -> dict[str, float]:
+    """The `odds`, scaled down to this total if they exceed it."""
+    excess = max(1.0, sum(odds.values()) / max_total)
+    return {name: each / excess for name, each in odds.items()}

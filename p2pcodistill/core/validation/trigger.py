@@ -1,0 +1,129 @@
+"""Which teachers can pay: all once the student overfits, and before that those that are clearly better than it.
+
+Any other teacher holds the student back, although a mixture with it validates better. So it *waits*, and does not run.
+
+    overfits:  the student's validation loss is `GAP` above its recent training loss; it then stays so
+    leads:     the teacher alone validates better than the student by `LEAD`
+
+Where the two losses cannot be had in one unit, as without a validation, the `RunClock` stands in for the first test.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import deque
+from collections.abc import Collection, Mapping
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from p2pcodistill.core.distributed.ranks import Ranks
+from p2pcodistill.core.losses.mixture import MixtureLoss
+from p2pcodistill.core.losses.outputs import OutputSpec
+from p2pcodistill.core.teachers.run_clock import RunClock
+from p2pcodistill.core.validation.predictions import LabelLoss
+
+GAP = 0.05
+LEAD = 0.05
+_MIN_GAP = -0.5
+"""Beyond this, training is another task than the validation, as with a large margin or heavy augmentation."""
+_ALONE = 1e6
+"""The odds at which a mixture is its teacher."""
+_MAX_BATCHES = 32
+"""Of the recent training loss."""
+_MIN_RECENT_STEPS = 5
+_RECENT_SHARE = 1 / 8
+"""Of the steps so far."""
+_MAX_STRIDE_STEPS = 7
+"""It is prime, because kinds of batches may take turns."""
+_MIN_THINNED_LOGITS, _MIN_THINNED_POSITIONS, _THINNING = 1 << 28, 2048, 7
+"""A pass over so many logits takes a noticeable part of a step. If enough positions are left, only one in seven counts."""
+
+
+class DistillationTrigger:
+    """One rank's view of whether teachers are needed. All that is public is the same on every rank.
+
+    Unless the rule `applies`, no teacher ever waits."""
+
+    def __init__(self, clock: RunClock, ranks: Ranks, *, applies: bool) -> None:
+        self._clock, self._ranks = clock, ranks
+        self.is_for_all = not applies
+        """Whether no teacher has to wait any more, whatever comes."""
+        self.leaders: frozenset[str] = frozenset()
+        self.unsound: frozenset[str] = frozenset()
+        """Those whose predictions were not finite when it was seen who leads."""
+        self.gap = math.nan
+        """The share by which the validation loss last exceeded the training loss; NaN if that is not known."""
+        self._recent: deque[tuple[int, Tensor]] = deque(maxlen=_MAX_BATCHES)  # steps, with sums and counts
+
+    def admitted(self, teachers: Collection[str], step: int) -> set[str]:
+        """Those of the `teachers` that need not wait."""
+        return {*teachers} if self.admits_all(step) else {*teachers} & self.leaders
+
+    def admits_all(self, step: int) -> bool:
+        """Whether a teacher need not lead."""
+        return self.is_for_all or (math.isnan(self.gap) and not self._clock.teachers_wait(step))
+
+    def wants_batch(self, step: int) -> bool:
+        """Whether the batches of the update after `step` are in the sample of the training loss."""
+        return not self.is_for_all and step % min(_MAX_STRIDE_STEPS, 1 + step // 200) == 0
+
+    def note_batch(self, outputs: OutputSpec, logits: Tensor, labels: Tensor, step: int) -> None:
+        """Add a batch to that sample. This does not wait for the device."""
+        is_large = outputs.are_classes and outputs.class_axis == -1 and logits.numel() >= _MIN_THINNED_LOGITS
+        if (
+            is_large
+            and (num_positions := outputs.positions(logits).numel()) >= _THINNING * _MIN_THINNED_POSITIONS
+        ):
+            taken = torch.arange(step % _THINNING, num_positions, _THINNING, device=logits.device)
+            last = logits.ndim - 2
+            logits, labels = logits.detach().flatten(0, last)[taken], labels.flatten(0, last)[taken]
+        self._recent.append((step, LabelLoss.sums(outputs, logits, labels)))
+
+    def note_validation(self, label_loss: float, step: int) -> None:
+        """On every rank: the student has this default loss on the validation, or NaN."""
+        if self.is_for_all:
+            return
+        first_step = step - max(_MIN_RECENT_STEPS, _RECENT_SHARE * step)
+        trained = LabelLoss([sums for at, sums in self._recent if at >= first_step]).mean(self._ranks)
+        gap = label_loss / max(trained, 1e-30) - 1
+        if math.isfinite(gap):
+            self.gap = gap if gap > _MIN_GAP else math.nan
+        if gap > GAP:
+            self.is_for_all = True
+            self._recent.clear()
+
+    def note_teachers(self, loss_of: MixtureLoss, teachers: Collection[str], step: int) -> None:
+        """On every rank: see which of the `teachers` lead, if that matters."""
+        if not self.admits_all(step):
+            own, losses = loss_of({}), {name: loss_of({name: _ALONE}) for name in teachers}
+            self.leaders = frozenset(name for name in losses if losses[name] < own - LEAD * abs(own))
+            self.unsound = frozenset(name for name in losses if math.isnan(losses[name]))
+
+    def forget(self) -> None:
+        """The validation has turned out to give no loss."""
+        self.leaders, self.gap = frozenset(), math.nan
+
+    def rest_steps(self, step: int) -> int:
+        """Until the student's own loss is measured again."""
+        if math.isnan(self.gap):
+            return step // 4
+        return step // 6 if self.gap > GAP / 3 else step // 2
+
+    def state_dict(self) -> dict[str, Any]:
+        """Plain data."""
+        return {
+            "is_for_all": self.is_for_all,
+            "leaders": sorted(self.leaders),
+            "gap": None if math.isnan(self.gap) else self.gap,
+            "recent": [(step, sums.tolist()) for step, sums in self._recent],
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Continue from `state`."""
+        self.is_for_all |= state["is_for_all"]
+        self.leaders = frozenset(state["leaders"])
+        self.gap = math.nan if state["gap"] is None else state["gap"]
+        self._recent.clear()
+        self._recent.extend((step, torch.tensor(sums, device="cpu")) for step, sums in state["recent"])
