@@ -1,4 +1,4 @@
-"""A loop with accelerate: tell from a docstring which package it is from. Codistillation adds the numbered lines.
+"""A text classifier in a training loop with Accelerate. Codistillation adds the numbered lines.
 
     python examples/accelerate_loop.py        trains alone
     python examples/accelerate_loop.py 1      with the texts of the other site

@@ -1,4 +1,4 @@
-"""Sites that need different architectures: each trains all of them, they average, and each keeps its own.
+"""Averaging between sites that need different architectures: each trains all of them, and keeps the one it needs.
 
     p2pcodistill simulate examples/architectures.py --average --seeds 0 1 2
 

@@ -1,4 +1,4 @@
-"""Two ideas around codistillation, each with the baselines that decide whether it pays: `python examples/branches.py`.
+"""Two variants of codistillation, each compared with its baselines: `python examples/branches.py`.
 
 1. Branches of different depth and width take the place of one wide layer, and learn to agree at the layer that gathers
    them. Is the smallest branch then a better small model than one that is simply trained?

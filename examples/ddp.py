@@ -1,4 +1,4 @@
-"""The script to copy: DDP on real data, with NCCL on GPUs and gloo on CPUs. The numbered lines add the other sites.
+"""A template for DDP on real data, with NCCL on GPUs and gloo on CPUs. The numbered lines add the other sites.
 
     torchrun --nproc-per-node 2 examples/ddp.py --lr 3e-3                       trains alone
     p2pcodistill simulate examples/ddp.py --sites 3 --ranks 2                   shows what three sites gain

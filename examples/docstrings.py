@@ -1,4 +1,4 @@
-"""Texts that every machine has: the docstrings of Python's standard library, labelled by their package."""
+"""A data set that needs no download: the docstrings of Python's standard library, labelled by their package."""
 
 import ast
 import sysconfig

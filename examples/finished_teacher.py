@@ -1,4 +1,4 @@
-"""A site that only teaches: it offers a finished model of transformers to its students, and trains nothing.
+"""A site that only teaches: it serves a trained Hugging Face model to the other sites, and trains nothing.
 
 Start a node with `--script examples/finished_teacher.py -- FOLDER`, where FOLDER has the model and its tokenizer.
 """

@@ -1,4 +1,4 @@
-"""A training loop of your own that ends with the same model at all sites, whose files need the table `[global_model]`.
+"""A training loop in which all sites train one global model. Their files need the table `[global_model]`.
 
 Run by hand, it trains alone. `p2pcodistill new FOLDER --kind script` writes the files of sites that start it.
 """

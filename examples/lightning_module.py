@@ -1,4 +1,4 @@
-"""Lightning: tell from a docstring which package it is from. Codistillation adds the numbered lines.
+"""A text classifier with PyTorch Lightning. Codistillation adds the numbered lines.
 
     python examples/lightning_module.py        trains alone
     python examples/lightning_module.py 1      with the texts of the other site

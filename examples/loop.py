@@ -1,4 +1,4 @@
-"""A plain loop of PyTorch: tell from a docstring which package it is from. Codistillation adds the numbered lines.
+"""A text classifier in a plain PyTorch training loop. Codistillation adds the numbered lines.
 
     python examples/loop.py        trains alone
     python examples/loop.py 1      with the texts of the other site

@@ -1,4 +1,4 @@
-"""Each site has 100 digits to learn from. The numbered lines let it work with the others, as its file says.
+"""The smallest script, with 100 handwritten digits per site. The numbered lines add the other sites.
 
     python examples/minimal.py                               trains alone
     p2pcodistill simulate examples/minimal.py --sites 3      shows what three sites gain

@@ -1,4 +1,4 @@
-"""Segmentation with MONAI's `SupervisedTrainer`: give each pixel of four handwritten digits its class.
+"""Semantic segmentation of four handwritten digits with MONAI's `SupervisedTrainer`.
 
     pip install monai pytorch-ignite
     python examples/monai_segmentation.py                     trains alone

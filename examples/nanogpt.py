@@ -1,4 +1,4 @@
-"""Pre-training in nanoGPT's style, across sites in the numbered lines. Run by hand, it trains alone.
+"""Pre-training in the style of nanoGPT. The numbered lines add the other sites. Run by hand, it trains alone.
 
 The sites' files need `outer_optimizer` under `[global_model]`. Their `num_tokens` replace those of this script.
 """

@@ -1,4 +1,4 @@
-"""The loss of one batch of a causal language model of transformers: `python examples/next_token.py`.
+"""The loss of one batch for a Hugging Face causal language model: `python examples/next_token.py`.
 
 Such a model predicts the *next* token, so logits, labels and mask are shifted against each other.
 """

@@ -1,4 +1,4 @@
-"""Sites with classes of their own: each keeps its head at home, and they share the layers below it.
+"""Sites with different classes: each keeps its classification head local, and they share the layers below it.
 
     p2pcodistill simulate examples/own_heads.py --seeds 0 1 2
     p2pcodistill simulate examples/own_heads.py --seeds 0 1 2 --global-model

@@ -1,4 +1,4 @@
-"""A loop that continues after a crash: every rank saves its state, and all resume from the newest step that all have.
+"""A loop that resumes after a crash: every rank saves its state, and all resume from the newest step that all have.
 
 Start a node with `--script examples/restarts.py`. For several ranks, wrap the model as in `ddp.py`.
 """

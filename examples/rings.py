@@ -1,4 +1,4 @@
-"""A task of your own: tell two rings of points apart. In the folder of this file, with a site's file that has
+"""A custom task that classifies two rings of points. In the folder of this file, with a site's file that has
 
     [task]
     name = "custom"

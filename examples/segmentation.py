@@ -1,4 +1,4 @@
-"""Segmentation: find handwritten digits in noisy pictures, and give each of their pixels its class.
+"""Semantic segmentation of handwritten digits in noisy images.
 
     python examples/segmentation.py        trains alone
     python examples/segmentation.py 1      with the pictures of the other site, whose scanner has less contrast

@@ -1,4 +1,4 @@
-"""TRL's `SFTTrainer` with an adapter: a small language model learns to write docstrings. Only the adapter travels.
+"""Fine-tuning a small language model on docstrings with TRL's `SFTTrainer` and an adapter. Only the adapter is sent.
 
     python examples/sft.py        trains alone
     python examples/sft.py 1      with the texts of the other site

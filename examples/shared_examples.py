@@ -1,4 +1,4 @@
-"""A site that keeps its weights: it exchanges what its model predicts on examples that all sites know."""
+"""A site that never sends weights: it exchanges predictions on examples that all sites have."""
 
 import torch
 import torch.nn.functional as F

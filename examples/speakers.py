@@ -1,4 +1,4 @@
-"""Speakers with 200, 100, 40 and 20 recordings learn spoken digits by epochs. The first run downloads some 20 MB.
+"""Spoken digits, trained by epochs at sites with 200, 100, 40 and 20 recordings. The first run downloads some 20 MB.
 
     python examples/speakers.py                             the first speaker alone
     p2pcodistill simulate examples/speakers.py --sites 4    alone, codistilled, and with averaging

@@ -1,4 +1,4 @@
-"""The `Trainer` of transformers: tell from a docstring which package it is from.
+"""A text classifier with the Hugging Face `Trainer`.
 
     python examples/trainer.py        trains alone
     python examples/trainer.py 1      with the texts of the other site

@@ -23,6 +23,7 @@ from p2pcodistill.assembly.config.tasks.base import DataSource, SharedExamplesCo
 from p2pcodistill.assembly.config.tasks.table_format import TableFormat
 from p2pcodistill.cards.config import CardsConfig
 from p2pcodistill.cli import commands as cli
+from p2pcodistill.cli.overview import COMMAND_GROUPS
 from p2pcodistill.consortium.config import ConsortiumConfig
 from p2pcodistill.consortium.study.config import StudyConfig
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
@@ -125,9 +126,7 @@ def with_tables(page: str) -> str:
     text = _INCLUDED.sub(lambda match: f"{match[1]}{_example(match[2], match[3])}\n```", text)
     if page == COMMANDS:
         introduction = text[: text.index(_REFERENCE_MARK)] + _REFERENCE_MARK
-        return "".join(
-            [introduction, "\n## Commands\n", *_tables_of_flags(cli._parser(), {}), *_table_of_functions()]
-        )
+        return "".join([introduction, *_sections_of_commands(), *_table_of_functions()])
     if page == CONFIGURATION:
         text = _TASK_SECTIONS.sub(lambda _: "".join(_sections_of_tasks()), text)
     for heading, model in TABLES.get(page, {}).items():
@@ -179,13 +178,26 @@ def _cell(text: str) -> str:
     return " ".join(text.split()).replace("|", "\\|")
 
 
+def _commands_of(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
+    found = (each.choices for each in parser._actions if isinstance(each, argparse._SubParsersAction))
+    return next(found, {})
+
+
+def _sections_of_commands() -> Iterator[str]:
+    """The commands in the groups of `--help`."""
+    commands, first_in = _commands_of(cli._parser()), dict[str, str]()
+    for title, names in COMMAND_GROUPS.items():
+        yield f"\n## {title[0].upper()}{title[1:]}\n"
+        for name in names:
+            yield from _tables_of_flags(commands[name], first_in)
+
+
 def _tables_of_flags(parser: argparse.ArgumentParser, first_in: dict[str, str]) -> Iterator[str]:
     """A section for each command, with a row for each argument that its help shows. `first_in` is for `_once`."""
-    for action in parser._actions:
-        if isinstance(action, argparse._SubParsersAction):
-            for command in action.choices.values():
-                yield from _tables_of_flags(command, first_in)
-            return
+    if commands := _commands_of(parser):
+        for command in commands.values():
+            yield from _tables_of_flags(command, first_in)
+        return
     yield f"\n### `{parser.prog}`\n\n{_cell(parser.description or '')}\n\n| argument | what it is |\n|---|---|\n"
     rows = []
     for action in parser._actions:

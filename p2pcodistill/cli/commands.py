@@ -20,6 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 from p2pcodistill.assembly.features import command_adders
+from p2pcodistill.cli import overview
 from p2pcodistill.cli.examples import add_examples
 from p2pcodistill.cli.frame_arguments import add_frame
 from p2pcodistill.cli.gpu_check import add_gpu_check
@@ -44,39 +45,7 @@ _COMMANDS = (
     add_examples,
     add_gpu_check,
 )
-"""In the order of `--help`. Those of the features follow."""
-
-_DESCRIPTION = """\
-Peer-to-peer federated learning, without a server. Each site trains on its own
-data, and sends signed, compressed updates straight to the others. The sites
-either end with one global model, or each keep a model and learn from the
-others' predictions (codistillation) and weights (averaging).
-"""
-_EPILOG = """\
-getting started:
-  p2pcodistill simulate pair                    try two sites on this machine
-  p2pcodistill simulate train.py                see whether your own script gains
-  p2pcodistill examples                         list scripts and files to copy
-  p2pcodistill gpu-check                        try this machine's GPUs
-  p2pcodistill keygen berlin                    make a site's identity, for its peers
-  p2pcodistill node --name berlin --listen tcp://0.0.0.0:5600 \\
-      --script train.py --ranks gpu --peers 'lima=tcp://lima.example:5600#IDENTITY'
-                                                train on all GPUs, with these peers
-
-or let one site lead, and write the files of all:
-  p2pcodistill new trial --lead berlin ...      begin a run, and write its invitation
-  p2pcodistill accept trial.run.toml ...        take part in it, at another site
-  p2pcodistill admit berlin.toml LINE           admit that site, at the lead
-  p2pcodistill node berlin.toml                 run the site
-
-then:
-  p2pcodistill status runs/trial-berlin         see how it is doing
-  p2pcodistill evaluate RUN test.csv            measure the model that it has trained
-  p2pcodistill topology ring:8                  see what a graph of sites costs
-  p2pcodistill report RUN RUN                   compare two runs
-
-'p2pcodistill COMMAND --help' describes the options of a command.
-"""
+"""Those of the features follow. `overview.py` has each one's line in `--help`."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -125,13 +94,14 @@ def _parser(first_word: str = "") -> argparse.ArgumentParser:
     """It has the command of this name, or all if there is no such one. Only the features before that command are loaded."""
     parser = argparse.ArgumentParser(
         prog="p2pcodistill",
-        description=_DESCRIPTION,
-        epilog=_EPILOG,
+        usage="%(prog)s [-h] [--version] COMMAND ...",
+        description=overview.description(),
+        epilog=overview.EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument("--version", action=_Version, help="show the version and exit")
     commands = parser.add_subparsers(
-        title="commands", metavar="COMMAND", required=True, parser_class=CommandParser
+        prog=parser.prog, help=argparse.SUPPRESS, metavar="COMMAND", required=True, parser_class=CommandParser
     )
     for add in _COMMANDS:
         add(commands)

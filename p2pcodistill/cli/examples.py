@@ -7,7 +7,10 @@ import difflib
 import itertools
 import os
 import re
-from collections.abc import Sequence
+import shutil
+import sys
+import textwrap
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from p2pcodistill.cli.output import tell
@@ -16,17 +19,31 @@ from p2pcodistill.errors import UserError
 
 SHIPPED_FILES = Path(__file__).parents[1] / "shipped-files"
 """Laid out like the repository. In a clone it has links, and pyproject.toml says which of their files a wheel gets."""
+
+
+def _scripts(names: str) -> tuple[str, ...]:
+    return tuple(f"examples/{name}.py" for name in names.split())
+
+
 _GROUPS = {
-    "scripts, and files of built-in tasks": ("examples/[!_]*.py", "examples/*.toml"),
-    "files of sites": ("nodes/*.toml", "nodes/*-sites/*.toml", "nodes/*-sites/*.md"),
-    "services and jobs": tuple(f"nodes/services/*.{end}" for end in ("service", "sbatch", "yaml", "txt")),
+    "start here": _scripts("minimal ddp trainer lightning_module global_model"),
+    "your own training loop": _scripts("loop accelerate_loop restarts fsdp own_heads"),
+    "language models": _scripts("sft nanogpt titan next_token finished_teacher"),
+    "images and audio": _scripts("cifar10 segmentation monai_segmentation speakers"),
+    "research on methods": _scripts("fedprox branches architectures shared_examples evaluator"),
+    "built-in and custom tasks, without a training loop": ("examples/*.toml", *_scripts("rings")),
+    "helpers of the examples": ("examples/[!_]*.py",),
+    "configuration files of sites": ("nodes/*.toml", "nodes/*-sites/*.toml", "nodes/*-sites/*.md"),
+    "deployment with systemd, Slurm and Kubernetes": tuple(
+        f"nodes/services/*.{end}" for end in ("service", "sbatch", "yaml", "txt")
+    ),
 }
-"""By patterns, since these folders of a clone may also hold keys and runs."""
+"""By patterns, since these folders of a clone may also hold keys and runs. The first group that matches lists a file."""
 
 _DESCRIPTION = """\
-List the example scripts, the files of sites and the service files that come
-with the package, or copy some into this folder. A copy keeps its listed path,
-which the manual's commands use. No file of yours is overwritten.
+List the example scripts, site configurations and deployment files that come
+with the package, or copy some into the current folder. A copy keeps its listed
+path, which the commands in the manual use. Existing files are never overwritten.
 """
 _EPILOG = """\
 examples:
@@ -40,7 +57,6 @@ def add_examples(commands: Commands) -> None:
     """Add this command to those of the command line."""
     examples = commands.add_parser(
         "examples",
-        help="list or copy example scripts, sites' files and service files",
         description=_DESCRIPTION,
         epilog=_EPILOG,
     )
@@ -48,7 +64,8 @@ def add_examples(commands: Commands) -> None:
         "names",
         metavar="NAME",
         nargs="*",
-        help="a listed file or folder, or the end of its path; a script brings the examples that it imports",
+        help="a listed file or folder, or the end of its path; the examples that a script imports are copied with "
+        "it",
     )
     examples.set_defaults(call=_examples)
 
@@ -59,21 +76,31 @@ def _examples(options: argparse.Namespace) -> int:
     if options.names:
         _copy([file for name in options.names for file in _files_named(name, files)], files)
         return 0
-    width = max(len(str(file)) for file in files)
     for title, members in groups.items():
-        print(f"{title}:", *(f"  {file!s:{width}}  {_summary_of(file)}" for file in members), "", sep="\n")
-    print("To copy one into this folder: p2pcodistill examples ddp.py")
+        print(f"{title}:", *_listing(members), "", sep="\n")
+    print("To copy one into this folder: p2pcodistill examples minimal.py")
     return 0
+
+
+def _listing(files: Sequence[Path]) -> Iterator[str]:
+    """Each file with its summary, which is wrapped in a terminal. In a pipe, each file has one line."""
+    width = max((len(str(file)) for file in files), default=0)
+    columns = max(shutil.get_terminal_size().columns, 2 * width) if sys.stdout.isatty() else sys.maxsize
+    for file in files:
+        start = f"  {file!s:{width}}  "
+        yield textwrap.fill(
+            _summary_of(file), columns, initial_indent=start, subsequent_indent=" " * len(start)
+        )
 
 
 def listed_files() -> dict[str, list[Path]]:
     """The files that can be copied, under their headings, as paths in `SHIPPED_FILES`."""
-    return {
-        title: sorted(
-            file.relative_to(SHIPPED_FILES) for each in patterns for file in SHIPPED_FILES.glob(each)
-        )
-        for title, patterns in _GROUPS.items()
-    }
+    titles: dict[Path, str] = {}
+    for title, patterns in _GROUPS.items():
+        for pattern in patterns:
+            for file in sorted(SHIPPED_FILES.glob(pattern)):
+                titles.setdefault(file.relative_to(SHIPPED_FILES), title)
+    return {title: [file for file in titles if titles[file] == title] for title in _GROUPS}
 
 
 def _text_of(file: Path) -> str:

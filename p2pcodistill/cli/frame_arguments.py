@@ -10,8 +10,10 @@ from p2pcodistill.cli.parsing import Commands
 
 _DECODE_EPILOG = """\
 examples:
-  p2pcodistill frame decode runs/trial-berlin --origin tokyo --out tokyo.safetensors
-  p2pcodistill frame decode key.frame delta-1.frame delta-2.frame --out model.safetensors
+  p2pcodistill frame decode runs/trial-berlin --origin tokyo \\
+      --out tokyo.safetensors
+  p2pcodistill frame decode key.frame delta-1.frame delta-2.frame \\
+      --out model.safetensors
 """
 
 
@@ -19,15 +21,15 @@ def add_frame(commands: Commands) -> None:
     """Add this command to those of the command line."""
     frame = commands.add_parser(
         "frame",
-        help="inspect stored checkpoints, or convert them to safetensors",
-        description="Checkpoints are sent and stored as frames: first a keyframe, then delta frames with the changes.",
+        description="Checkpoints are sent and stored in a compressed form, as frames. A keyframe holds all weights, and "
+        "each delta frame after it holds the change since the previous checkpoint.",
     )
     frame_commands = frame.add_subparsers(title="commands", metavar="COMMAND", required=True)
     inspect = frame_commands.add_parser(
         "inspect",
         help="print a frame's header and the size of each tensor",
-        description="Print a frame's header and, for every tensor, its encoding, its size in bytes, its ratio to fp16 and "
-        "the share of its codes that are zero.",
+        description="Print a frame's header and, for each tensor, its encoding, its size in bytes, its compression ratio "
+        "against fp16, and the fraction of its quantized values that are zero.",
     )
     inspect.add_argument("file", metavar="FILE", type=Path, help="a frame")
     inspect.add_argument("--json", action="store_true", help="print one JSON object instead of text")
@@ -36,8 +38,8 @@ def add_frame(commands: Commands) -> None:
     decode = frame_commands.add_parser(
         "decode",
         help="convert a checkpoint to a safetensors file",
-        description="Convert a checkpoint to a safetensors file. Give the keyframe and delta frames that lead to\n"
-        "it, or a run folder, from which a site's newest checkpoint is taken.",
+        description="Convert a checkpoint to a safetensors file. Pass either its keyframe and all delta frames up to it, "
+        "or a run folder, from which the newest checkpoint of one site is taken.",
         epilog=_DECODE_EPILOG,
     )
     decode.add_argument(
@@ -45,7 +47,7 @@ def add_frame(commands: Commands) -> None:
         metavar="FILE",
         nargs="+",
         type=Path,
-        help="frames in any order, or a single run folder or store",
+        help="frame files in any order, or a single run folder or checkpoint store",
     )
     decode.add_argument(
         "--out", metavar="FILE", type=Path, required=True, help="the safetensors file to write"
@@ -62,7 +64,8 @@ def _add_max_bytes(parser: argparse.ArgumentParser) -> None:
         "--max-bytes",
         metavar="BYTES",
         type=int,
-        help="refuse frames whose tensors take more than this together (default: 1 GiB + 64 times the files' size)",
+        help="refuse frames whose decoded tensors would take more than this in total (default: 1 GiB + 64 times "
+        "the size of the files)",
     )
 
 

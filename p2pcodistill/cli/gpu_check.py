@@ -14,9 +14,8 @@ def add_gpu_check(commands: Commands) -> None:
     """Add this command to those of the command line."""
     gpu_check = commands.add_parser(
         "gpu-check",
-        help="try this machine's GPUs, and measure what joining costs there",
-        description="Check that training with other sites works on this machine's GPUs, and measure what it costs. Each "
-        "finding is a line of JSON on standard output. The exit status is 1 if a check has failed.",
+        description="Test that training with other sites works on this machine's GPUs, and measure its overhead. Each "
+        "result is printed as one line of JSON. The exit status is 1 if a check fails.",
         add_help=False,
         prefix_chars="\0",  # no word is an option here: the checks have their own parser, which needs PyTorch
     )
@@ -24,7 +23,8 @@ def add_gpu_check(commands: Commands) -> None:
         "passed_on",
         metavar="ARGUMENT",
         nargs="*",
-        help="checks or groups of them, by default all; --tiny tries some on the CPU, and --help lists the other options",
+        help="the checks or groups of checks to run (default: all); --tiny runs some on the CPU, and --help lists "
+        "the other options",
     )
     gpu_check.set_defaults(call=_gpu_check)
 

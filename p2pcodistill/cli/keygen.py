@@ -13,13 +13,13 @@ def add_keygen(commands: Commands) -> None:
     """Add this command to those of the command line."""
     keygen = commands.add_parser(
         "keygen",
-        help="create a site's identity",
-        description="Write the site's secret identity to NAME.key and print its public identity, which the other sites "
-        "need. If the file exists, it is kept, and its public identity is printed again.",
+        description="Create the key pair that identifies a site. The secret key is written to NAME.key, and the public "
+        "identity is printed: send that line to the other sites, which need it for --peers. If the file "
+        "exists, it is kept, and its public identity is printed again.",
     )
-    keygen.add_argument("name", metavar="NAME", help="the site's name, as its peers will call it")
+    keygen.add_argument("name", metavar="NAME", help="the site's name, which its peers use too")
     keygen.add_argument(
-        "--out", metavar="FILE", type=Path, help="file for the secret identity (default: NAME.key)"
+        "--out", metavar="FILE", type=Path, help="where to write the secret key (default: NAME.key)"
     )
     keygen.set_defaults(call=_keygen)
 

@@ -65,10 +65,11 @@ examples:
   p2pcodistill node --name berlin --listen tcp://0.0.0.0:5600 --data corpus/ \\
       --peers 'tokyo=tcp://tokyo.example:5600#IDENTITY'
 
-IDENTITY is the line that 'p2pcodistill keygen NAME' has printed at that site.
+IDENTITY is the line that 'p2pcodistill keygen NAME' printed at that site.
 
-The first Ctrl-C lets the workers write a checkpoint and exit; a second one stops
-them at once. Run the same command again to resume from the last checkpoint.
+The first Ctrl-C asks the ranks to save a training checkpoint and exit, and a
+second one kills them. Run the same command again to resume. Your own script has
+to save and load that checkpoint itself, including codistiller.state_dict().
 """
 
 
@@ -77,10 +78,9 @@ def add_node(commands: Commands) -> None:
     node = commands.add_parser(
         "node",
         usage="%(prog)s [FILE] [options] [-- ARGUMENT ...]",
-        help="run a site: train, and exchange checkpoints with its peers",
-        description="Run one site: launch its DDP ranks, as torchrun does, and exchange checkpoints\n"
-        "with its peers. Settings come from FILE, from flags, or from both: flags take\n"
-        "precedence. The ARGUMENTs after -- go to your script.",
+        description="Run one site. The node launches your training script on the site's ranks, as torchrun does, and "
+        "exchanges checkpoints with the nodes of the other sites. Settings come from FILE, from flags, or "
+        "from both, and flags take precedence. The ARGUMENTs after -- are passed to your script.",
         epilog=_EPILOG,
     )
     node.add_argument(
@@ -88,25 +88,26 @@ def add_node(commands: Commands) -> None:
         metavar="FILE",
         nargs="?",
         type=Path,
-        help="the site's file (TOML); 'p2pcodistill examples' lists some",
+        help="the site's configuration file (TOML); 'p2pcodistill examples' lists some",
     )
     add_set(node)
-    training = node.add_argument_group("what trains, and on which GPUs")
+    training = node.add_argument_group("what to train, and on which devices")
     add_ranks(training)
     training.add_argument(
         "--task",
         metavar="TASK",
-        help="without a script: a built-in task, such as table, text-classification or images (default: language-model)",
+        help="train a built-in task instead of a script, such as table, text-classification or images (default: "
+        "language-model)",
     )
     training.add_argument(
         "--data",
         metavar="PATH",
         nargs="+",
         action="extend",
-        help="files or folders on which that task trains",
+        help="the training data of the built-in task: files or folders",
     )
     members = node.add_argument_group("the site and its peers")
-    members.add_argument("--name", metavar="NAME", help="this site's name, as its peers call it")
+    members.add_argument("--name", metavar="NAME", help="this site's name, which its peers use too")
     members.add_argument(
         "--listen", metavar="ADDRESS", help="address to listen on (default: tcp://127.0.0.1:5600)"
     )
@@ -115,81 +116,88 @@ def add_node(commands: Commands) -> None:
         metavar="PEER",
         nargs="+",
         action="extend",
-        help="the other sites, each as NAME=tcp://HOST:PORT#PUBLIC-IDENTITY, or as NAME=#PUBLIC-IDENTITY if it can only "
-        "connect to this one",
+        help="the other sites, each in the form NAME=tcp://HOST:PORT#PUBLIC-IDENTITY; write NAME=#PUBLIC-IDENTITY "
+        "for a site that accepts no connections and connects to this one",
     )
     members.add_argument(
-        "--identity", metavar="FILE", help="the site's secret identity, made by keygen (default: NAME.key)"
+        "--identity",
+        metavar="FILE",
+        help="the file with this site's secret key, from keygen (default: NAME.key)",
     )
     members.add_argument(
         "--topology",
         metavar="SPEC",
-        help="who teaches whom (default: full); see 'p2pcodistill topology --help'",
+        help="the graph of which sites learn from which (default: full); see 'p2pcodistill topology --help'",
     )
-    exchange = node.add_argument_group("how the sites learn from each other")
-    add_ways(exchange, "also average with the neighbours' weights")
+    exchange = node.add_argument_group("training mode (default: codistillation) and synchronisation")
+    add_ways(exchange, "also average this site's weights with its neighbours' weights")
     exchange.add_argument(
         "--wait",
         metavar="SECONDS",
         type=seconds,
-        help="keep pace with the other sites, and give one up once it has made no progress for this long; a short run "
-        "may then exchange more often (codistillation.min_exchanges)",
+        help="pause training while this site is ahead of the others, but stop waiting for a site that makes no "
+        "progress for this long; a short run may then exchange more often (see codistillation.min_exchanges)",
     )
     run = node.add_argument_group("the run and its result")
-    run.add_argument("--run", metavar="RUN", help="name of the run, the same at all sites (default: run)")
+    run.add_argument(
+        "--run", metavar="RUN", help="name of the run, which must be the same at all sites (default: run)"
+    )
     run.add_argument(
         "--run-folder",
         metavar="FOLDER",
-        help="folder for checkpoints, logs and the model (default: runs/RUN-NAME)",
+        help="folder for checkpoints, logs and the final model (default: runs/RUN-NAME)",
     )
     run.add_argument(
         "--baseline",
         action="store_true",
         default=None,
-        help="after the run, also train alone, to see whether this site has gained",
+        help="after the run, train a local-only baseline, and report whether this site gained from the others",
     )
     run.add_argument(
         "--cross-site",
         action="store_true",
         default=None,
-        help="after the run, exchange the final weights with all members that have this flag, test each of their models, "
-        "and with --average save their mean",
+        help="cross-site evaluation: after the run, exchange final weights with all members that pass this flag, "
+        "and test each model on this site's data; with --average, also save the mean of these models",
     )
     run.add_argument(
         "--follow",
         action="store_true",
-        help="in a study: train each run that the lead submits, until stopped",
+        help="in a study (a series of runs): train each run that the lead submits, until the node is stopped",
     )
-    instead = node.add_argument_group("in place of training")
+    instead = node.add_argument_group("instead of training")
     instead.add_argument(
         "--check",
         action="store_true",
-        help="start nothing: list all that keeps the site from starting, or print a code for members, topology and "
-        "model that has to be the same at all sites",
+        help="check the configuration and list every problem; if there is none, print a checksum of members, "
+        "topology and model, which must be the same at all sites",
     )
     instead.add_argument(
         "--check-peers",
         action="store_true",
-        help="also try the link with each peer for some seconds, and list what to fix, in order",
+        help="like --check, and also test the connection to each peer for a few seconds; lists what to fix, in "
+        "order",
     )
     instead.add_argument(
         "--describe",
         action="store_true",
-        help="train nothing: together with the other members, describe the pooled rows of a table (Table 1); needs [sums]",
+        help="compute summary statistics of all members' tables (a study's Table 1) with masked sums; needs [sums] "
+        "in FILE",
     )
     instead.add_argument(
         "--evaluate",
         metavar="PATH",
         type=Path,
         nargs="+",
-        help="train nothing: score a model (the first PATH) on this site's data (the others), together with the other "
-        "members; needs [sums]",
+        help="evaluate a model (the first PATH) on this site's data (the other PATHs), and pool the metrics with "
+        "the other members; needs [sums] in FILE",
     )
     instead.add_argument(
         "--job-key",
         metavar="KEY",
         type=Path,
-        help="start nothing: write to this file the key with which a job that you launch attaches to the node (job.listen)",
+        help="write the key file with which ranks that you launch yourself, such as with Slurm or torchrun, "
+        "connect to this node; needs job.listen in FILE",
     )
     node.add_argument("--die-with-parent", metavar="PID", type=int, help=argparse.SUPPRESS)
     node.set_defaults(call=_node, arguments=None, if_unknown=" (put a script's own arguments after --)")

@@ -54,28 +54,28 @@ def add_ranks(group: argparse._ArgumentGroup) -> None:
     program.add_argument(
         "--script",
         metavar="SCRIPT",
-        help="your training script, which calls p2pcodistill.join; its own arguments follow --",
+        help="your training script, which calls p2pcodistill.join; put its own arguments after --",
     )
     program.add_argument(
-        "-m", "--module", metavar="MODULE", help="a module in place of --script, as for python -m"
+        "-m", "--module", metavar="MODULE", help="run a module instead of a script, like python -m"
     )
     group.add_argument(
         "--ranks",
         metavar="N",
         type=_ranks,
-        help="number of DDP ranks that the node starts on this machine, or gpu for one on each GPU, like "
-        "--nproc-per-node of torchrun (default: 1)",
+        help="number of training processes to launch on this machine, or gpu for one per GPU, like torchrun's "
+        "--nproc-per-node (default: 1)",
     )
     group.add_argument(
         "--device",
         choices=("auto", "cpu", "cuda"),
-        help="cpu hides the GPUs from the ranks, and cuda insists on one for each (default: auto, which takes GPUs if "
-        "there are any)",
+        help="cpu hides the GPUs from the ranks, and cuda requires one GPU per rank (default: auto, which uses "
+        "GPUs if there are any)",
     )
     group.add_argument(
         "--tee",
         action="store_true",
-        help="also show what the ranks print, which otherwise only goes to group.log in the run folder",
+        help="also print the ranks' output, which otherwise only goes to group.log in the run folder",
     )
 
 

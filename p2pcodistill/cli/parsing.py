@@ -5,6 +5,7 @@ import contextlib
 import difflib
 import math
 import shlex
+import textwrap
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, TypeAlias
@@ -14,6 +15,8 @@ from p2pcodistill.errors import ConfigError
 Commands: TypeAlias = "argparse._SubParsersAction[CommandParser]"
 """What `add_subparsers` returns. Its type has no public name."""
 
+_HELP_WIDTH = 78
+"""What argparse wraps to in a terminal of 80 columns."""
 SUGGESTED_WAIT_S = 600
 """The `codistillation.wait_s` of the runs that `new` and `simulate` set up."""
 
@@ -21,13 +24,17 @@ SUGGESTED_WAIT_S = 600
 class CommandParser(argparse.ArgumentParser):
     """If a command has a default for `arguments`, the words after `--` go there, and argparse never sees them.
 
-    A command with an `epilog` of examples keeps the lines of that and of its description.
+    A command with an `epilog` of examples keeps the lines of that. Its description is wrapped to the same width.
     """
 
     def __init__(self, **options: Any) -> None:
         super().__init__(**options)
         if self.epilog:
             self.formatter_class = argparse.RawDescriptionHelpFormatter
+            paragraphs = (self.description or "").split("\n\n")
+            self.description = "\n\n".join(
+                textwrap.fill(each, _HELP_WIDTH, break_on_hyphens=False) for each in paragraphs
+            )
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> tuple[Any, list[str]]:
         """See `argparse`. If an unknown option is nearly a known one, `if_unknown` of the result names that."""
@@ -63,7 +70,7 @@ def command_with(words: Sequence[str], *options: str) -> str:
 
 def add_set(
     parser: argparse._ActionsContainer,
-    purpose: str = "override any key of the file, such as training.num_steps=500",
+    purpose: str = "override any key of the configuration, such as training.num_steps=500",
 ) -> None:
     """Add `--set` to a command, or to a group of its options. Its help begins with `purpose`."""
     parser.add_argument(
@@ -79,13 +86,16 @@ def add_ways(parser: argparse._ActionsContainer, average_help: str) -> None:
     """Add the flags that choose a way of training, which `with_way` reads. Without them, sites codistil."""
     parser.add_argument("--average", action="store_true", default=None, help=average_help)
     parser.add_argument(
-        "--global-model", action="store_true", default=None, help="let all sites train one model"
+        "--global-model",
+        action="store_true",
+        default=None,
+        help="train one model that all sites share, instead of one model per site",
     )
     parser.add_argument(
         "--outer-optimizer",
         choices=("orthogonal", "nesterov"),
-        help="train one model with this outer optimizer: from scratch, orthogonal suits AdamW and SGD, "
-        "and nesterov (DiLoCo) suits Muon",
+        help="train a global model with this outer optimizer; when training from scratch, use orthogonal with "
+        "AdamW or SGD, and nesterov (DiLoCo) with Muon",
     )
 
 

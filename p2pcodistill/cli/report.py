@@ -9,18 +9,18 @@ from pathlib import Path
 from p2pcodistill.cli.parsing import Commands
 
 _EPILOG = """\
-A run folder is what 'p2pcodistill simulate' or 'p2pcodistill node' writes, such as
-runs/latest. The run may have finished, have been stopped, or still be running.
+A run folder is what 'p2pcodistill simulate' or 'p2pcodistill node' writes, such
+as runs/latest. The run may be finished, stopped or still running.
 
-one RUN:
-  Prints its table and writes its report.html again, from what the folder holds.
-  For a site, outgoing.csv lists each sum and frame that has left it.
-  For a study, it compares each site's models over the folds and seeds.
+with one RUN:
+  Prints the table of results and rebuilds report.html from the folder's logs.
+  For a site, outgoing.csv lists every masked sum and checkpoint frame it sent.
+  For a study, the report compares each site's models across folds and seeds.
 
-several RUNs:
-  Compares them: loss curves over steps, seconds and bytes; tables with the
-  differences to a baseline for each seed; and the settings in which the runs
-  differ. Runs with another task or other held-out data are shown separately.
+with several RUNs:
+  Compares the runs: loss curves over steps, seconds and bytes, the differences
+  from a baseline for each seed, and the settings in which the runs differ. Runs
+  with a different task or different held-out data are shown separately.
 
 examples:
   p2pcodistill report runs/latest
@@ -33,26 +33,27 @@ def add_report(commands: Commands) -> None:
     """Add this command to those of the command line."""
     report = commands.add_parser(
         "report",
-        help="write the report of a run again, or compare several runs",
-        description="Write the report of a run again, or compare several runs.",
+        description="Write the HTML report of a run, or a report that compares several runs.",
         epilog=_EPILOG,
     )
     report.add_argument(
         "runs",
         metavar="RUN",
         nargs="+",
-        help="a run folder, or NAME=FOLDER to give the run a name in tables and figures",
+        help="a run folder, or NAME=FOLDER to label the run in tables and plots",
     )
     report.add_argument(
         "--baseline",
         metavar="RUN[:ARM]",
-        help="what to compare the others with (default: the first lone arm of the first RUN); with a single RUN, only ARM",
+        help="the run and arm (training mode) to compare the others with (default: the local-only baseline of the "
+        "first RUN); with a single RUN, give only ARM",
     )
     report.add_argument(
         "--out",
         metavar="FOLDER",
         type=Path,
-        help="folder for the report (default: the RUN, or a temporary one if read-only; for several, beside the first)",
+        help="where to write the report (default: the run folder, or a temporary folder if that is read-only; for "
+        "several runs, next to the first)",
     )
     report.set_defaults(call=_report)
 

@@ -21,21 +21,21 @@ def add_status(commands: Commands) -> None:
     """Add this command to those of the command line."""
     status = commands.add_parser(
         "status",
-        help="show how a site is doing, from another terminal",
-        description="Show how a site is doing: steps, loss, teachers and their age, links, refusals, disk. It reads the run "
-        "folder, and may be called at any time, also when the node has ended.",
+        description="Show the progress and health of a site: its step and loss, its teachers and the age of their "
+        "checkpoints, its connections, rejected messages and disk use. The command only reads the run folder, "
+        "so you can call it at any time, also after the node has exited.",
         epilog=_EPILOG,
     )
     status.add_argument(
         "run",
         metavar="RUN",
         type=Path,
-        help="the run folder of a node, or of a simulation: a line for each site; or of a study: a row for each run",
+        help="the run folder of a node, of a simulation (shows one line per site) or of a study (one line per run)",
     )
     status.add_argument(
         "--all",
         action="store_true",
-        help="show all members of the run, as far as their cards tell, and who gained",
+        help="show all members of the run and whether each has gained, from the status cards that they publish",
     )
     status.add_argument("--json", action="store_true", help="print one JSON object instead of text")
     status.set_defaults(call=_status)

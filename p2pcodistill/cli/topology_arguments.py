@@ -10,34 +10,35 @@ from p2pcodistill.core.topology.density import CODEC_BITS, NUM_EXCHANGES
 from p2pcodistill.core.topology.named import DEFAULT_TOPOLOGY
 
 _EPILOG = """\
-SPEC is a graph:
+SPEC is a fixed graph:
   pair  ring:8  full:4  star:5  line:4  hypercube:4
   torus:4x4                    rows x columns
   tree:2,3                     branching factor, height
-  exponential:16               site i teaches i+1, i+2, i+4, ... (one way)
+  exponential:16               site i sends to i+1, i+2, i+4, ... (directed)
   random-regular:16,3[,SEED]   every site has 3 neighbours
   small-world:20,4,0.1[,SEED]  a ring with 4 neighbours per site, and a tenth of
                                the edges rewired
   graph.json                   a file: edge list, GraphML, GML, node-link JSON,
                                SNDlib, or a matrix in CSV, JSON or .npy; those
                                in topologies/ are found from any folder
-or a schedule, which changes from exchange to exchange:
+or a time-varying graph (a schedule), which changes at every exchange:
   one-peer-exponential         in exchange k, site i teaches site i + 2^k
-  random-matching[:SEED[,N]]   random pairs; repeats after N exchanges (default: 1024)
-  alternating:ring,full        graphs in turn
-  files:a.json,b.json          graph files in turn
+  random-matching[:SEED[,N]]   random pairs, which repeat after N exchanges
+                               (default: 1024)
+  alternating:ring,full        cycles through these graphs
+  files:a.json,b.json          cycles through these graph files
 
-A graph without a number takes as many sites as a run has members. Here, give their
-number, -n 8, or their names, --members berlin,tokyo.
+In a run, a graph without a size gets one node per member. Here, give the number
+of sites with -n 8, or their names with --members berlin,tokyo.
 
-what the figures mean:
-  Knowledge is assumed to move along one edge per exchange. The spectral gap is
-  1 - |lambda_2| of the mixing matrix, which uses Metropolis weights if all edges go
-  both ways, and else weights each site and its teachers equally; with --average, it
-  is the one that nodes use. For a schedule, it is the mean per exchange. At every
-  exchange, a site fetches from all teachers that the schedule ever gives it. Times
-  on a link include TCP's slow start and its losses, as on a host without BBR. The
-  host's time is for one core at each rank.
+assumptions behind the estimates:
+  Information moves along one edge per exchange. The spectral gap is
+  1 - |lambda_2| of the mixing matrix. That matrix has Metropolis weights for an
+  undirected graph, and otherwise weights a site and its teachers equally; with
+  --average, it is the matrix that the nodes use. For a schedule, the gap is the
+  mean per exchange, and at every exchange a site downloads from all sites that
+  are ever its teachers. Transfer times include TCP slow start and packet loss,
+  as on a host without BBR. Host time assumes one CPU core per rank.
 
 examples:
   p2pcodistill topology torus:4x4 --draw torus.png
@@ -53,8 +54,9 @@ def add_topology(commands: Commands) -> None:
     """Add this command to those of the command line."""
     topology = commands.add_parser(
         "topology",
-        help="show what a graph of sites costs, and how fast knowledge spreads in it",
-        description="Print how fast knowledge spreads in a graph of sites, and what it costs each of them.",
+        description="Estimate how fast information spreads in a graph of sites, and the traffic and compute that it costs "
+        "each site. With --model, --ranks, --average, --global-model, --link-mbit or --round-trip-ms, also "
+        "size a training job: its memory, its checkpoint sizes and its shortest exchange interval.",
         epilog=_EPILOG,
     )
     topology.add_argument(
@@ -79,58 +81,59 @@ def add_topology(commands: Commands) -> None:
         "--model",
         metavar="FILE",
         type=Path,
-        help="plan a job for the model with this config.json of transformers, or in this folder, instead of --parameters",
+        help="size the job for this Hugging Face config.json, or the one in this folder, instead of --parameters",
     )
     topology.add_argument(
         "--ranks",
         metavar="N,M,...",
-        help="plan a job for sites with these numbers of ranks: memory, frames and the shortest interval (default: 1)",
+        help="size the job for sites with these numbers of ranks (default: 1)",
     )
     way = topology.add_mutually_exclusive_group()
     way.add_argument(
         "--average",
         action="store_true",
-        help="plan a job in which sites also average their weights, which takes larger frames and more memory",
+        help="size the job for weight averaging, which needs larger checkpoints and more memory",
     )
     way.add_argument(
         "--global-model",
         action="store_true",
-        help="plan a job in which all sites train one model, instead of codistilling",
+        help="size the job for a global model instead of codistillation",
     )
     topology.add_argument(
         "--link-mbit",
         metavar="RATE",
         type=float,
-        help="plan a job for sites that can send and receive so many Mbit/s (default: the graph file's slowest link, or "
-        "100 and 1000)",
+        help="upload and download bandwidth of each site in Mbit/s (default: that of the graph file's slowest "
+        "link, or else both 100 and 1000)",
     )
     topology.add_argument(
         "--round-trip-ms",
         metavar="MS",
         type=float,
-        help="plan a job for sites that are this far apart (default: that of the graph file's slowest link, or 0)",
+        help="round-trip time between sites (default: that of the graph file's slowest link, or 0)",
     )
     topology.add_argument(
         "--trained",
         metavar="NUMBER",
         type=float,
-        help="how many of these are trained and travel, if the rest is frozen, as with adapters (default: all)",
+        help="number of trainable parameters, which are the only ones sent if the rest is frozen, as with LoRA "
+        "(default: all)",
     )
     topology.add_argument(
         "--exchanges",
         metavar="NUMBER",
         type=positive,
         default=NUM_EXCHANGES,
-        help="number of exchanges in the run, which share the first checkpoint, the largest "
-        f"(default: {NUM_EXCHANGES})",
+        help="number of exchanges in the run, over which the large first checkpoint is amortised (default: "
+        f"{NUM_EXCHANGES})",
     )
     density = topology.add_mutually_exclusive_group()
     density.add_argument(
         "--codec",
         choices=tuple(CODEC_BITS),
         default="adaptive",
-        help="how checkpoints travel, which decides their size: raw fp32 or fp16, compressed fp16 keyframes only, or a "
-        "keyframe and adaptive delta frames (default: adaptive)",
+        help="how checkpoints are encoded: raw fp32 or fp16, compressed fp16 keyframes only, or one keyframe and "
+        "then adaptively quantized deltas (default: adaptive)",
     )
     density.add_argument(
         "--bits",

@@ -43,6 +43,16 @@ def test_the_list_says_what_each_file_is(capsys):
     assert {str(file.relative_to(ROOT)) for file in wanted} <= rows.keys()
 
 
+def test_the_list_begins_with_five_scripts_names_each_file_once_and_fits_a_terminal(capsys, monkeypatch):
+    monkeypatch.setenv("COLUMNS", "80")
+    monkeypatch.setattr(sys.stdout, "isatty", lambda: True)
+    assert main(["examples"]) == 0
+    shown = capsys.readouterr().out
+    first, listed = (re.findall(r"(?m)^  (\S+)", part) for part in (shown.split("\n\n")[0], shown))
+    assert len(first) == 5 and first[0] == "examples/minimal.py" and len(listed) == len(set(listed))
+    assert max(map(len, shown.splitlines())) <= 80
+
+
 @pytest.mark.parametrize(
     ("name", "written"),
     [

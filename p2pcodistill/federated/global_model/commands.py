@@ -36,21 +36,24 @@ def add_commands(commands: Commands) -> None:
     """Add this command to those of the command line."""
     parser = commands.add_parser(
         "checkpoints",
-        help="list, export or erase checkpoints of the global model",
-        description="List the checkpoints of the global model that a site has. The run may go on meanwhile.",
+        description="List, export or delete the checkpoints of the global model that a site has saved. You can list and "
+        "export them while the run continues.",
         epilog=_EPILOG,
     )
     parser.add_argument("run", metavar="RUN", type=Path, help="a site's run folder")
     action = parser.add_mutually_exclusive_group()
     action.add_argument("--json", action="store_true", help="print a JSON list instead of a table")
     action.add_argument(
-        "--export", metavar="DIGEST", help="write this checkpoint as a model; a prefix is enough"
+        "--export",
+        metavar="DIGEST",
+        help="export the checkpoint with this digest as a model; a prefix of the digest is enough",
     )
     action.add_argument(
         "--erase",
         choices=("revoked", "abandoned", "set-aside"),
-        help="delete the checkpoints that are listed as such, or the folders training/set-aside and earlier-results; "
-        "`revoked` deletes these folders, too, and the weights of interrupted or repeated trainings",
+        help="revoked or abandoned: delete the checkpoints that are listed as such; set-aside: delete the folders "
+        "training/set-aside and earlier-results; revoked also deletes these folders, and the weights saved "
+        "from interrupted or repeated trainings",
     )
     parser.add_argument("--out", metavar="FOLDER", type=Path, help="a new folder for the exported model")
     parser.set_defaults(call=_checkpoints)

@@ -26,12 +26,13 @@ def add_commands(commands: Commands) -> None:
     """Add the command to the parser."""
     parser = commands.add_parser(
         "privacy",
-        help="create a site's privacy ledger, and state what is guaranteed",
-        description="For a site with the table [privacy]: create the ledger without which it does not train, and print what "
-        "leaves the site, what is guaranteed, what is spent, and what is not covered. Until the first step, it also "
-        "checks that no row of the data decides how others are read. Run it again at any time for an up-to-date statement.",
+        description="For a site that trains with differential privacy (the table [privacy]): create the ledger that "
+        "records the privacy budget spent, without which the site does not train. Then print what leaves the "
+        "site, the guarantee, the budget spent so far, and what is not covered. Before the first training "
+        "step, it also checks that no single example influences how the others are preprocessed. Run it again "
+        "at any time for an up-to-date statement.",
     )
-    parser.add_argument("file", metavar="FILE", type=Path, help="the site's file (TOML)")
+    parser.add_argument("file", metavar="FILE", type=Path, help="the site's configuration file (TOML)")
     add_set(parser, "override a key of the file, as for node")
     parser.set_defaults(call=_privacy)
 

@@ -13,11 +13,13 @@ from p2pcodistill.errors import ConfigError
 _EPILOG = """\
 examples:
   p2pcodistill compare task.toml patients.csv --site-column hospital
-  p2pcodistill compare task.toml notes.csv --dirichlet 0.1 --sites 4 --seeds 0 1 2
+  p2pcodistill compare task.toml notes.csv --dirichlet 0.1 --sites 4 \\
+      --seeds 0 1 2
   p2pcodistill compare task.toml notes.csv --sizes 1500 300 100 --test test.csv
 
-A fifth of each site's rows are kept for the test, unless --split-column or --test
-says otherwise. If FILE has [[arms]], as in a scenario, these are compared instead.
+Without --split-column or --test, a fifth of each site's examples is held out
+for testing. If FILE defines [[arms]], as a scenario does, these training modes
+are compared instead.
 """
 
 
@@ -25,10 +27,9 @@ def add_compare(commands: Commands) -> None:
     """Add the command to those of the command line."""
     parser = commands.add_parser(
         "compare",
-        help="try on one table whether training together pays",
-        description="Deal the rows of a table to simulated sites. Train each site alone, all by FedAvg, all with the\n"
-        "global model, and one model on the pooled data. Codistil each site's own model from the global\n"
-        "one. Report how good each is, site by site.",
+        description="Partition a table among simulated sites, and compare these models at each site: a local-only "
+        "baseline, FedAvg, the global model, a personalised model that is distilled from the global one, and "
+        "a model trained centrally on the pooled data.",
         epilog=_EPILOG,
     )
     parser.add_argument(
@@ -38,36 +39,50 @@ def add_compare(commands: Commands) -> None:
         help="a TOML file with [task], and optionally [training] and [global_model]",
     )
     parser.add_argument(
-        "data", metavar="DATA", type=Path, nargs="*", help="tables to deal (default: task.data)"
+        "data", metavar="DATA", type=Path, nargs="*", help="the tables to partition (default: task.data)"
     )
     how = parser.add_mutually_exclusive_group(required=True)
     how.add_argument(
-        "--site-column", metavar="COLUMN", help="the column that says which site a row belongs to"
+        "--site-column",
+        metavar="COLUMN",
+        help="partition by this column, which names the site of each example",
     )
     how.add_argument(
         "--dirichlet",
         metavar="ALPHA",
         type=float,
-        help="deal each label by a Dirichlet draw: 0.1 gives strong label skew, 100 almost IID sites",
+        help="partition each class by a Dirichlet draw: 0.1 gives strong label skew, and 100 almost IID sites",
     )
     how.add_argument(
-        "--sizes", metavar="ROWS", type=int, nargs="+", help="deal at random, to sites of these sizes"
+        "--sizes",
+        metavar="ROWS",
+        type=int,
+        nargs="+",
+        help="partition at random, into sites with these numbers of examples",
     )
     parser.add_argument(
         "--sites", metavar="N", type=int, help="the number of sites for --dirichlet (default: 4)"
     )
     parser.add_argument(
-        "--sample", metavar="N", type=int, help="deal only N rows (or groups of rows), chosen at random"
+        "--sample",
+        metavar="N",
+        type=int,
+        help="use only a random sample of N examples (or groups of examples)",
     )
     test = parser.add_mutually_exclusive_group()
     test.add_argument(
-        "--split-column", metavar="COLUMN", help="the column that says train or test for each row"
+        "--split-column", metavar="COLUMN", help="the column that marks each example as train or test"
     )
     test.add_argument(
         "--test", metavar="DATA", type=Path, nargs="+", default=[], help="test all models on these tables"
     )
     parser.add_argument(
-        "--seeds", metavar="SEED", type=int, nargs="+", default=[0], help="train once with each (default: 0)"
+        "--seeds",
+        metavar="SEED",
+        type=int,
+        nargs="+",
+        default=[0],
+        help="repeat the comparison with each of these seeds (default: 0)",
     )
     add_set(parser, "override a key of FILE")
     parser.add_argument(
@@ -75,7 +90,7 @@ def add_compare(commands: Commands) -> None:
         metavar="FOLDER",
         type=Path,
         default=Path("runs"),
-        help="where to keep everything (default: runs)",
+        help="folder in which the run folder is created (default: runs)",
     )
     parser.set_defaults(call=_compare, folder=None, is_brief=False)
 

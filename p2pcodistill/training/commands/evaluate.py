@@ -32,9 +32,9 @@ def add_evaluate(commands: Commands) -> None:
     """Add the command to those of the command line."""
     parser = commands.add_parser(
         "evaluate",
-        help="measure a trained model on labelled data",
-        description="Measure a model on labelled DATA: accuracy, AUC, F1, sensitivity, specificity, the confusion matrix\n"
-        "and calibration, or what else suits its task, with 95 % confidence intervals.",
+        description="Evaluate a model of a built-in task on labelled DATA. For a classifier, it prints accuracy, AUC, F1, "
+        "sensitivity, specificity, the confusion matrix and calibration, and for other tasks their usual "
+        "metrics, with 95 % confidence intervals.",
         epilog=_EPILOG,
     )
     add_arguments(parser)

@@ -23,18 +23,18 @@ def add_job(commands: Commands) -> None:
     """Add the command to those of the command line."""
     parser = commands.add_parser(
         "job",
-        help="train a site's task on several machines, under torchrun",
-        description="Be one rank of a job that trains the [task] of a site with [job] in its file. Every machine needs\n"
-        "that file, the data, and the same folder.",
+        description="Run one rank of a built-in task under torchrun, for a site that trains on several machines. The "
+        "site's file needs the tables [task] and [job]. Every machine needs that file, the data, and the same "
+        "--folder.",
         epilog=_EPILOG,
     )
-    parser.add_argument("file", metavar="FILE", type=Path, help="the site's file (TOML)")
+    parser.add_argument("file", metavar="FILE", type=Path, help="the site's configuration file (TOML)")
     parser.add_argument(
         "--folder",
         metavar="FOLDER",
         type=Path,
-        help="for training checkpoints and the model (default: P2PCODISTILL_RUN_FOLDER, or else the name of the run folder "
-        "with -job after it)",
+        help="folder for training checkpoints and the model (default: $P2PCODISTILL_RUN_FOLDER, or else the run "
+        "folder's name followed by -job)",
     )
     parser.set_defaults(call=_job)
 

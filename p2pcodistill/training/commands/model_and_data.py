@@ -31,14 +31,15 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         metavar="DATA",
         type=Path,
         nargs="+",
-        help="files or folders, of the kinds that the task trains on",
+        help="files or folders, in a format that the task can train on",
     )
     parser.add_argument(
         "--recommended",
         action="store_true",
-        help="of a run's models, take the one that is recommended at this site, and not the global one",
+        help="use the model that the run recommends for this site, such as its personalised model, instead of the "
+        "global model",
     )
-    add_set(parser, "read the data otherwise than in training, such as task.label_column=outcome")
+    add_set(parser, "override how the data are read, such as task.label_column=outcome")
     add_device(parser)
 
 
@@ -48,7 +49,7 @@ def add_device(parser: argparse.ArgumentParser) -> None:
         "--device",
         choices=("auto", "cpu", "cuda"),
         default="auto",
-        help="where to compute (default: a GPU if there is one)",
+        help="device to run on (default: a GPU if there is one)",
     )
 
 

@@ -27,8 +27,8 @@ examples:
   p2pcodistill own-model runs/trial-berlin
   p2pcodistill own-model received/model patients.csv --out ours
 
-A node does this by itself when the global model is done. After Ctrl-C, the same
-command resumes.
+A node does this automatically once the global model is trained. After Ctrl-C,
+run the same command to resume.
 """
 
 
@@ -36,10 +36,10 @@ def add_own_model(commands: Commands) -> None:
     """Add the command to those of the command line."""
     parser = commands.add_parser(
         "own-model",
-        help="make a site's own model from the global one",
-        description="Train a copy of the global model on this site's data, with the global model as its teacher. An exact\n"
-        "regression is fitted by partial pooling instead. Save it as own-model, and say which model to use here.\n"
-        "This needs no peer, and sends nothing.",
+        description="Train a personalised model: fine-tune a copy of the global model on this site's data, while "
+        "distilling from the global model. An exact regression is personalised by partial pooling instead. "
+        "The command saves the result as own-model, and recommends which model to use at this site. It needs "
+        "no peers and sends nothing.",
         epilog=_EPILOG,
     )
     parser.add_argument(
@@ -54,16 +54,18 @@ def add_own_model(commands: Commands) -> None:
         type=Path,
         nargs="*",
         default=[],
-        help="this site's data (default: those of the run)",
+        help="this site's training data (default: the data of the run)",
     )
-    parser.add_argument("--out", metavar="FOLDER", type=Path, help="with DATA: where to save the own model")
+    parser.add_argument(
+        "--out", metavar="FOLDER", type=Path, help="with DATA: where to save the personalised model"
+    )
     parser.add_argument(
         "--steps",
         metavar="N",
         type=int,
-        help="updates to make (default: global_model.own_model_share of the run's)",
+        help="number of optimizer steps (default: the run's steps times global_model.own_model_share)",
     )
-    add_set(parser, "a key of [task] or [training], such as training.learning_rate=0.01")
+    add_set(parser, "override a key of [task] or [training], such as training.learning_rate=0.01")
     add_device(parser)
     parser.set_defaults(call=_own_model)
 

@@ -21,7 +21,8 @@ if TYPE_CHECKING:
 _EPILOG = """\
 examples:
   p2pcodistill predict runs/trial-berlin patients.csv --out predictions.csv
-  p2pcodistill predict model notes.jsonl --out notes.xlsx --set task.text_column=note
+  p2pcodistill predict model notes.jsonl --out notes.xlsx \\
+      --set task.text_column=note
 """
 
 
@@ -29,9 +30,8 @@ def add_predict(commands: Commands) -> None:
     """Add the command to those of the command line."""
     parser = commands.add_parser(
         "predict",
-        help="use a trained model on new data",
-        description="Write the rows and columns of DATA to FILE, and add the column `prediction`, and a classifier's "
-        "probabilities. The data need no labels.",
+        description="Run a model of a built-in task on DATA, which needs no labels. FILE gets the rows and columns of "
+        "DATA, the column `prediction`, and for a classifier the class probabilities.",
         epilog=_EPILOG,
     )
     add_arguments(parser)

@@ -21,13 +21,14 @@ def add_threshold(parser: argparse.ArgumentParser) -> None:
         "--threshold",
         metavar="P",
         type=_share,
-        help="for a table with two classes: predict the second from this probability on (default: 0.5)",
+        help="for binary classification of a table: predict the second class if its probability is at least P "
+        "(default: 0.5)",
     )
     how.add_argument(
         "--sensitivity",
         metavar="SHARE",
         type=_share,
-        help="take the highest threshold that finds this share of the positive validation rows, such as 0.9",
+        help="use the highest threshold that reaches this sensitivity (recall) on the validation data, such as 0.9",
     )
     parser.add_argument(
         "--validation",
@@ -35,7 +36,8 @@ def add_threshold(parser: argparse.ArgumentParser) -> None:
         type=Path,
         action="append",
         default=[],
-        help="labelled rows for --sensitivity; may be repeated (default: the predictions that the run has kept)",
+        help="labelled validation data for --sensitivity; may be repeated (default: the validation predictions "
+        "that the run saved)",
     )
 
 

@@ -11,7 +11,8 @@ from p2pcodistill.cli.parsing import Commands, positive
 _EPILOG = """\
 examples:
   p2pcodistill vocabulary train corpus/ --size 24006 --out vocabulary.json
-  p2pcodistill vocabulary train hf:roneneldan/TinyStories --size 4000 --max-bytes 50000000
+  p2pcodistill vocabulary train hf:roneneldan/TinyStories --size 4000 \\
+      --max-bytes 50000000
 """
 
 
@@ -19,25 +20,29 @@ def add_vocabulary(commands: Commands) -> None:
     """Add this command to those of the command line."""
     vocabulary = commands.add_parser(
         "vocabulary",
-        help="train word pieces for a language model",
-        description="With a vocabulary, a language model predicts word pieces; without one, it predicts bytes.",
+        description="With a vocabulary, the built-in language model predicts subword tokens. Without one, it predicts "
+        "bytes.",
     )
     vocabulary_commands = vocabulary.add_subparsers(title="commands", metavar="COMMAND", required=True)
     train_vocabulary = vocabulary_commands.add_parser(
         "train",
         help="train a vocabulary on text",
-        description="Train word pieces on text. Do this once for a run: all of its sites need the same file.",
+        description="Train a subword vocabulary on text. Do this once per run, and give all sites the same file.",
         epilog=_EPILOG,
     )
     train_vocabulary.add_argument(
-        "data", metavar="DATA", nargs="+", type=Path, help="files or folders of text, or hf: data sets"
+        "data",
+        metavar="DATA",
+        nargs="+",
+        type=Path,
+        help="files or folders of text, or Hugging Face data sets as hf:NAME",
     )
     train_vocabulary.add_argument(
         "--size",
         metavar="TOKENS",
         type=int,
         default=24_006,
-        help="size of the vocabulary in tokens, including six special ones (default: 24006, as in the paper)",
+        help="number of tokens, including six special ones (default: 24006, as in Anil et al. 2018)",
     )
     train_vocabulary.add_argument(
         "--out",
