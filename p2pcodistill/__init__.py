@@ -1,19 +1,21 @@
 """Peer-to-peer codistillation and federated learning for PyTorch and Hugging Face.
 
-Sites train together without a server, and without pooling their data. They learn from each other's predictions
-(codistillation), also average their weights, or train one global model. The site's file or the flags of its node decide,
-so a training loop takes the same four lines for all three:
+Sites train together without a server and without pooling their data. They distil from each other's models
+(codistillation), also average their weights, or train one global model. The node's flags or the site's configuration
+file choose the training mode, so a training loop needs the same four lines for all three:
 
-    codistiller = p2pcodistill.join(model, validate=validate, num_steps=1000)
-    loss = criterion(logits, targets) + codistiller.loss(logits, inputs, targets)  # for each batch
-    codistiller.step()  # after each update
-    codistiller.finish()  # after the last
+```python
+codistiller = p2pcodistill.join(model, validate=validate, num_steps=1000)
+loss = criterion(logits, targets) + codistiller.loss(logits, inputs, targets)  # for each batch
+codistiller.step()  # after each optimizer.step()
+codistiller.finish()  # after the last step
+```
 
-Under a node, `finish` writes the site's model into the run folder, from which `load_weights` loads it.
+When a node runs the script, `finish` saves the site's final model in the run folder, and `load_weights` loads it.
 
 Importing the package is cheap: each name is only imported when it is first used.
 
-The source begins with `core`, which knows none of the other packages; docs/explanations/architecture.md shows the way.
+To read the source, start with docs/explanations/architecture.md and with `core`, which imports no other package.
 """
 
 from __future__ import annotations

@@ -26,13 +26,16 @@ if TYPE_CHECKING:
 
 
 class Codistiller(CoreCodistiller):
-    """One student's side of codistillation. Create it with `p2pcodistill.join(model)`.
+    """Connects one rank's training loop to the other sites, in every training mode. Create it with
+    `p2pcodistill.join`.
 
-    Every rank of a group has one, and calls `step` after every update and `load_state_dict` at the same points.
+    Add `loss` to the training loss, call `step` after every optimizer step, and call `finish` after the last one.
+    Every rank has its own codistiller, and all ranks must call `step` and `load_state_dict` at the same points.
 
-    Memory: one copy of the model per teacher, smaller with a lower `teacher_precision`; with `published_average_decay`, one
-    for the average on rank 0. On the host, the exchange also keeps the fp16 reference of each chain. The ranks share
-    those of a large model among them.
+    Memory: each teacher is a copy of the model, which is smaller with a lower `teacher_precision`. With
+    `published_average_decay`, rank 0 keeps another copy for the moving average. Host memory holds the fp16 reference
+    against which each site's checkpoints are delta-coded; for a large model, these references are split across the
+    ranks.
     """
 
     def __init__(
@@ -112,12 +115,17 @@ class Codistiller(CoreCodistiller):
 
     @property
     def tested(self) -> list[ModelTested]:
-        """After `finish`: the `kind`, `owner`, `digest`, `num_rows` and `figures` of each model that `test` has scored."""
+        """After `finish`: one record for each model that the `test` function of `join` has evaluated.
+
+        A record has the model's `kind`, its `owner` (the site that trained it), the `digest` of its weights, the
+        number of test examples `num_rows`, and the dictionary of metrics `figures`.
+        """
         return self._tester.results
 
     @property
     def only_tests(self) -> bool:
-        """Whether the site trains nothing. Its script then calls `finish` right after `join`."""
+        """Whether this site only tests the other sites' models. Its script should then call `finish` right after
+        `join`."""
         return self._cross_site is not None and self._cross_site.only_tests
 
     @property
@@ -135,12 +143,13 @@ class Codistiller(CoreCodistiller):
 
     @property
     def has_global_model(self) -> bool:
-        """Whether the site's file has the table `[global_model]`."""
+        """Whether the sites train one global model, as set by `--global-model` or the table `[global_model]`."""
         return self._global is not None
 
     @property
     def global_model(self) -> GlobalModelFinished | None:
-        """On rank 0, after `finish`: the digest of the global model, and whose contributions went into it."""
+        """On rank 0, after `finish`: the digest of the global model, and which members contributed to it. Otherwise
+        None."""
         return None if self._global is None else self._global.result
 
     @property
@@ -150,18 +159,24 @@ class Codistiller(CoreCodistiller):
         return shift_K if shift_K is None or self.own_logit_shift is None else shift_K + self.own_logit_shift
 
     def correct(self, logits: Tensor) -> Tensor:
-        """The logits for the loss on labels, corrected for label shift if `join` was given `class_counts`.
+        """Adjust logits for label shift between the sites, before you compute the supervised loss.
 
-        The global model then predicts for the class frequencies of all members. Give `loss` the logits as they were.
+        This needs a global model, and `class_counts` in `join`. The global model then predicts for the class
+        frequencies of all members together. Pass the unadjusted logits to `loss`.
 
         Args:
-            logits: The student's outputs.
+            logits: The model's outputs.
 
         Returns:
-            Logits of the same shape; those given if there is nothing to correct.
+            The adjusted logits, in the same shape, or `logits` itself if there is nothing to adjust.
 
         Raises:
-            ConfigError: They have another number of classes than `class_counts`.
+            ConfigError: `logits` and `class_counts` differ in their number of classes.
+
+        Examples:
+            ```python
+            loss = criterion(codistiller.correct(logits), targets) + codistiller.loss(logits, inputs, targets)
+            ```
         """
         shift_K = self.logit_shift
         if shift_K is None or self._global is None or self._global.syncer.orders.omits_shift:
@@ -176,16 +191,19 @@ class Codistiller(CoreCodistiller):
 
     @contextlib.contextmanager
     def global_weights(self) -> Iterator[None]:
-        """Between two updates, on every rank: within this context, the model is the global model as far as its
-        contributions have arrived. Evaluate or save it there. Afterwards, it has exactly its own weights again.
+        """Temporarily load the current global model into the model, to evaluate or save it during training.
 
-        Outside, the weights also hold what this site has learnt since its last exchange. Nothing waits for other sites, so
-        their copies may differ by the frames that are under way. Without a global model, the weights stay as they are.
+        Enter the context on every rank, between two optimizer steps. On exit, the local weights are restored
+        exactly. They differ from the global model by this site's training since its last exchange. Without a global
+        model, the weights do not change.
 
-        Memory: on the host, each rank keeps its own weights, and rank 0 also the global model in float32.
+        The call does not wait for other sites. It uses the contributions that have arrived so far, so two sites'
+        copies may differ by those still in transit.
+
+        Memory: each rank keeps its local weights on the host, and rank 0 also the global model in float32.
 
         Returns:
-            A context manager, within which `step`, `finish` and `state_dict` are refused.
+            A context manager. Inside it, `step`, `finish` and `state_dict` raise an error.
 
         Examples:
             ```python
@@ -229,7 +247,8 @@ class Codistiller(CoreCodistiller):
 
     @property
     def sums(self) -> Sums:
-        """Masked sums across members, in the form that does not block; see `sum`."""
+        """The non-blocking interface to secure aggregation: `sums.add` starts a sum, and `sums.wait` returns it. See
+        `sum`."""
         from p2pcodistill.federated.sums.summing import Sums  # late: most scripts never sum
 
         if self._sums is None:
@@ -238,21 +257,31 @@ class Codistiller(CoreCodistiller):
         return self._sums
 
     def sum(self, name: str, tensor: Tensor, *, num_rows: float | None = None, **options: Any) -> Tensor:
-        """On every rank of every member: the sum of the members' tensors, each of which leaves its site masked.
+        """Sum a tensor across all members by secure aggregation: each site's tensor is masked before it is sent.
+
+        Call it on every rank of every member. It blocks until the total is known.
 
         Args:
-            name: The same at all members, as are the tensor's shape and type. Calls with one name are counted.
-            tensor: The site's part; that of rank 0 counts.
-            num_rows: The rows that it comes from, for `sums.min_rows`; by default, the `weight` given to `join`.
-            options: The other keywords of `sums.add`, which also tells whose parts are in the total.
+            name: Identifies the sum. All members must use the same name, shape and dtype. Repeated calls with one
+                name are matched in order.
+            tensor: This site's addend. Only rank 0's value is used.
+            num_rows: The number of examples that `tensor` was computed from, which is checked against
+                `sums.min_rows`. The default is the `weight` passed to `join`.
+            options: Further keyword arguments of `sums.add`, whose result also lists the members in the total.
 
         Returns:
-            The total, as float64, float32 or int64, with the same bits everywhere. Without a node, that is `tensor`.
+            The total as float64, float32 or int64, bit-identical at all sites. Without a node, the total is
+            `tensor`.
 
         Raises:
-            ConfigError: Without the table `[sums]`, for numbers that do not fit or that differ from those which this
-                call had before a restart, or if too few members may add anything.
-            SystemExit: If the node is stopped meanwhile.
+            ConfigError: The configuration has no table `[sums]`, the values are out of range or differ from those of
+                the same call before a restart, or too few members are allowed to contribute.
+            SystemExit: The node was stopped during the call.
+
+        Examples:
+            ```python
+            all_counts = codistiller.sum("class counts", class_counts, num_rows=len(dataset))
+            ```
         """
         # Updates that a crash has lost do not come out the same again, and all members have gone on with the first total.
         options.setdefault("may_differ", 0 < self._resumed_step < self.num_steps)

@@ -43,21 +43,23 @@ def evaluate_teachers(
     teacher_models: Mapping[str, nn.Module] = MappingProxyType({}),
     quiet_s: float = 600.0,
 ) -> None:
-    """Publish what this site's teachers predict on `shared` examples, whenever a newer checkpoint of one has arrived.
+    """Run a site that does not train: it evaluates its teachers on shared examples, and publishes their predictions.
 
-    It returns when all teachers have finished and their last checkpoints have been evaluated, after `quiet_s`, when the
-    node is asked to stop, or at once if no node has started the script.
+    It publishes again whenever a teacher's newer checkpoint arrives. It returns when all teachers have finished and
+    their last checkpoints are evaluated, after `quiet_s` without a checkpoint, or when the node is stopped. Without
+    a node, it returns at once.
 
     Args:
-        model: An instance of the teachers' model, whose weights do not matter.
-        shared: The examples that the teachers run on.
-        forward: Runs a teacher, as for `join`.
-        published: What the teachers publish, as for `join`.
-        teacher_models: An instance of each model that differs from `model`, by the teacher's name.
-        quiet_s: The seconds without a new checkpoint after which it gives up waiting.
+        model: An instance of the teachers' model. Its weights are ignored.
+        shared: The examples on which the teachers are run.
+        forward: Runs a teacher on a batch, as in `join`.
+        published: Which tensors the teachers send, as in `join`.
+        teacher_models: For each teacher whose architecture differs from `model`, an instance of its model, keyed by
+            the site's name.
+        quiet_s: The timeout in seconds for the next checkpoint.
 
     Raises:
-        GroupError: There are several ranks.
+        GroupError: The site has more than one rank.
     """
     launch = read_group_spec()
     if launch is None and not is_in_job():

@@ -82,81 +82,96 @@ def join(
     num_tokens: int | None = None,
     private: PrivateTraining | None = None,
 ) -> Codistiller:
-    """Create this rank's `Codistiller` for the model that it trains. Call it once, on every rank, at the same point.
+    """Connect this rank to the site's node, and return the `Codistiller` that the training loop calls.
 
-    If there is more than one rank, call it after `torch.distributed.init_process_group`. A script that you launch
-    yourself attaches to the node that P2PCODISTILL_NODE names, with the key in the file P2PCODISTILL_JOB_KEY. Without
-    these, and if no node has started it, it runs alone: the same loop, without teachers.
+    Call it once, at the same point on every rank, and after `torch.distributed.init_process_group` if there are
+    several ranks. Pass the same arguments on all ranks. The exceptions are `validate` and `test`, which only rank 0
+    needs unless the model is sharded. Most scripts pass `model`, `optimizer`, `validate` and `num_steps`.
 
-    Pass the same arguments on all ranks. Unless the model is sharded, rank 0 alone may have `validate` and `test`.
+    If `p2pcodistill node` has launched the script, it connects to that node. If you launch it yourself, it connects
+    to the address in P2PCODISTILL_NODE, with the key file in P2PCODISTILL_JOB_KEY. Without any node, the same loop
+    trains locally, with no teachers (the other sites' models, from which this one distils).
 
-    Under a node, SIGTERM sets `Codistiller.stop_requested` from now on, unless the script handles that signal itself.
+    With a node, SIGTERM sets `Codistiller.stop_requested` from now on, unless the script has its own handler for
+    that signal.
 
-    `optimizer`, `weight` and `class_counts` are for a site whose file has the table `[global_model]`. With `[privacy]`, a
-    global model uses neither the last two nor `num_steps`.
+    `optimizer`, `weight` and `class_counts` matter when the sites train a global model. With differential privacy
+    (`[privacy]`), a global model ignores `weight`, `class_counts` and `num_steps`.
 
     Args:
-        model: The student, on its device. It may be wrapped, as by DDP, before or after. A sharded model has to be sharded
-            before it joins.
-        optimizer: The optimizer, or a list of several. Second moments say which weights matter to this site; without them,
-            shares go by `weight` alone. `Codistiller.updates` sets the learning rates. `private` requires exactly one.
-        outputs: What the model predicts: `"classes"` (logits of a softmax over `class_axis`), `"multi-label"` (a sigmoid
-            for each logit, even a single one), `"numbers"`, or `"none"` if sites only learn from weights. Without it,
-            outputs are taken for classes on the last axis, and refused if the first batches speak against that.
-        class_axis: The axis of the logits that has the classes.
-        forward: `forward(model, inputs, state) -> (logits, state)` runs a model as a teacher. The default is
-            `model(inputs)`, or `model(*inputs)` for a tuple. The model may return a loss beside its logits.
-        criterion: `criterion(logits, targets)`, a scalar, is the loss by which the gate compares teachers with the student,
-            if you pass targets to `Codistiller.loss`. Without `validate`, distillation weights minimise it, too. The
-            default is the usual one for the `outputs`.
-        validate: `validate(model)` returns the site's own validation loss, which the distillation weights then minimise.
-            `Codistiller.step` calls it on every rank, in eval mode and without gradients, for about 3 % of the training
-            time. It gets the model without wrappers, which then answers like a mixture with its teachers.
-        test: `test(model)` returns up to eight named figures and the number of test rows, as in `({"auc": 0.91}, 200)`.
-            `Codistiller.finish` calls it after all choices, on every rank, in eval mode and without gradients; rank 0's
-            result counts. With `cross_site`, it is called again with each member's weights, and with their mean.
-        published: What travels; the same at all sites. With `"trained"`, that is only the parameters that need a gradient,
-            and the buffers that belong to them: for fine-tuning with adapters or frozen layers. Teachers then share the
-            frozen weights with `model`, and a site with others is refused.
-        local: Names of tensors that stay at this site, or patterns such as `"head.*"`, besides those of
-            `codistillation.local`. They are never sent or overwritten, and may differ in shape between sites. Teachers use
-            the site's own, and a global model consists of the rest. Names are those of `model.state_dict()` without the
-            prefixes of DDP and `torch.compile`.
-        shared: Examples that all sites know. Sites then exchange what their models predict on these, and nothing else. The
-            models may differ, and need to be classifiers.
-        teacher_models: For each teacher whose architecture differs from that of `model`, an instance of it, by the
-            teacher's name. It must take the same inputs and know the same classes; its weights do not matter. `forward`
-            also gets these models.
-        make_teacher: Builds and parallelises an untrained model like this one, for models that cannot be copied, such as
-            those with tensor parallelism.
-        write: `write(teacher, num_rows, num_tokens)` samples token ids of that shape, for
-            `codistillation.written_text_weight`. Models of transformers need none.
-        classes: The names of the classes. Weights are only taken from sites that were given the same.
-        features: The names of the input columns or channels, in the model's order, such as `frame.columns`. Weights are
-            only taken from sites that were given the same. Only a digest of them travels.
-        vocabulary: A tokenizer's `get_vocab()`. Weights are only taken from sites that were given the same.
-        strategies: Ways of learning of your own (see `Strategy`), besides those that the site's file selects.
-        weight: The site's number of training examples, unless `[global_model]` gives one. Without either, all
-            sites count alike, and this one stops if another has a weight.
-        class_counts: The training examples of each class, for `Codistiller.correct`.
-        num_steps: The updates that the site will make; with early stopping, your best guess. Sites that average, wait or
-            train a global model are compared by their share of these steps. The default burn-in follows from them, too.
-        num_tokens: The tokens that all members together train on, unless `[global_model]` gives them. They replace
-            `num_steps`: train until `Codistiller.progress` is 1. Without a global model, they are the site's own.
-        private: The site's private rows. Pass it if the site's file has the table `[privacy]`, and only then.
+        model: The model to train (the student), already on its device. You may wrap it in DDP before or after this
+            call. A sharded model must be sharded before it.
+        optimizer: The optimizer, or a list of optimizers. A global model uses its second moments to estimate which
+            parameters matter to this site; without them, sites are weighted by `weight` alone. `Codistiller.updates`
+            sets its learning rates. `private` requires exactly one optimizer.
+        outputs: How to interpret the model's outputs: `"classes"` (logits for a softmax over `class_axis`),
+            `"multi-label"` (a sigmoid per logit, also for a single logit), `"numbers"` (regression), or `"none"` (no
+            distillation: sites only learn from each other's weights). By default, they are treated as class logits
+            on the last axis, and an error is raised if the first batches contradict that.
+        class_axis: The class dimension of the logits.
+        forward: `forward(model, inputs, state) -> (logits, state)` runs a teacher on a batch, where `state` is what
+            a recurrent model carries between batches. The default calls `model(inputs)`, or `model(*inputs)` for a
+            tuple. The model may return a loss along with its logits.
+        criterion: `criterion(logits, targets)` returns a scalar loss. If you pass targets to `Codistiller.loss`, the
+            gate uses it to compare each teacher with the student, and to exclude teachers that would do harm.
+            Without `validate`, the distillation weights are fitted to minimise it. The default is the usual loss for
+            `outputs`.
+        validate: `validate(model)` returns the loss on this site's validation data, which the distillation weights
+            are fitted to minimise. `Codistiller.step` calls it on every rank, in eval mode and without gradients,
+            and spends about 3 % of the training time on it. It receives the unwrapped model, whose predictions are
+            mixed with the teachers' during a fit.
+        test: `test(model)` returns a dictionary of up to eight metrics and the number of test examples, such as
+            `({"auc": 0.91}, 200)`. `Codistiller.finish` calls it after the final model is chosen, on every rank, in
+            eval mode and without gradients, and uses rank 0's result. With `--cross-site`, it is also called with
+            each member's weights and with their mean.
+        published: Which tensors are sent to other sites; use the same value at all sites. `"trained"` sends only the
+            parameters that require gradients and the buffers that belong to them, which suits adapters and frozen
+            layers. Teachers then share the frozen weights of `model`, and a site with different frozen weights is
+            rejected.
+        local: Names of tensors, or patterns such as `"head.*"`, that are never sent or overwritten, in addition to
+            those in `codistillation.local`. Their shapes may differ between sites. Teachers use this site's values
+            for them, and a global model excludes them. Use the keys of `model.state_dict()`, without the prefixes
+            that DDP and `torch.compile` add.
+        shared: Examples that all sites have. The sites then exchange only their predictions on these, and no
+            weights. The models must be classifiers, and their architectures may differ.
+        teacher_models: For each teacher with a different architecture, an instance of its model, keyed by the site's
+            name. It must take the same inputs and predict the same classes as `model`, and its weights are ignored.
+            `forward` is called with these models, too.
+        make_teacher: A function that builds and parallelises an untrained model like `model`. Pass it if `model`
+            cannot be copied, as with tensor parallelism.
+        write: `write(teacher, num_rows, num_tokens)` samples token ids of shape `(num_rows, num_tokens)` from a
+            teacher, for `codistillation.written_text_weight`. Hugging Face models do not need it.
+        classes: The class names. Weights are only accepted from sites that passed the same names.
+        features: The names of the input columns or channels in the model's order, such as `frame.columns`. Weights
+            are only accepted from sites that passed the same names. Only a hash of the names is sent.
+        vocabulary: The result of a tokenizer's `get_vocab()`. Weights are only accepted from sites that passed the
+            same vocabulary.
+        strategies: Custom methods (see `Strategy`) to run in addition to the configured training mode.
+        weight: This site's aggregation weight: its number of training examples. A weight in `[global_model]` takes
+            precedence. If no site has one, all count equally. A site without one stops if another site has one.
+        class_counts: The number of training examples in each class, which `Codistiller.correct` needs.
+        num_steps: The number of optimizer steps that this site will take; with early stopping, your best estimate.
+            Averaging, `--wait` and the global model compare sites by the fraction of these steps that they have
+            completed. The default burn-in, the phase before distillation starts, is derived from it, too.
+        num_tokens: A token budget for all members together, which replaces `num_steps`: train until
+            `Codistiller.progress` is 1. A budget in `[global_model]` takes precedence. Without a global model, it is
+            the budget of this site alone.
+        private: The site's data for training with differential privacy. Pass it if and only if the site's
+            configuration has the table `[privacy]`.
 
     Returns:
-        The codistiller, whose `loss` and `step` the training loop calls.
+        This rank's codistiller.
 
     Raises:
-        MachineError: The node does not answer.
-        IdentityError: The node does not take the job's key.
-        GroupError: The node has another job, or this is called twice, or before `init_process_group`.
-        ConfigError: The node's instructions cannot be read, or the arguments do not fit the model or the site's file.
+        MachineError: The node does not respond.
+        IdentityError: The node rejects the job's key.
+        GroupError: Another job is connected to the node, or `join` was called twice or before `init_process_group`.
+        ConfigError: The settings from the node cannot be read, or the arguments do not match the model or the site's
+            configuration.
 
     Examples:
         ```python
-        codistiller = p2pcodistill.join(model)
+        codistiller = p2pcodistill.join(model, optimizer, num_steps=len(batches))
         for inputs, targets in batches:
             logits = model(inputs)
             loss = criterion(logits, targets) + codistiller.loss(logits, inputs, targets)

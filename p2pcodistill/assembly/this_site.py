@@ -40,24 +40,26 @@ class CurrentSite:
 
 
 def site() -> CurrentSite:
-    """Tell a script its site's name and number, the number of sites, the seed, and the folder for its files.
+    """Return this site's name and index, the number of sites, the run's seed, and a folder for the script's files.
 
-    Any rank can call it at any time. In a simulation, a site has the same number and seed when it trains alone. A script
-    that is run by hand is site 0 of 1. The variables P2PCODISTILL_SITE_NUMBER, P2PCODISTILL_NUM_SITES and P2PCODISTILL_SEED
-    take precedence. A job that you launch yourself needs the first two, because it only meets its node in `join`.
+    You can call it on any rank at any time, also before `join`. In a simulation, a site's local-only baseline gets
+    the same index and seed. A script that runs without a node is site 0 of 1.
+
+    The environment variables P2PCODISTILL_SITE_NUMBER, P2PCODISTILL_NUM_SITES and P2PCODISTILL_SEED take precedence.
+    A job that you launch yourself must set the first two, because it only connects to its node in `join`.
 
     Returns:
-        The site.
+        The description of the site.
 
     Raises:
-        ConfigError: One of these variables is missing or not valid.
-        RunFolderError: Others can read the folder of a job, and must not be locked out.
+        ConfigError: One of these variables is missing or invalid.
+        RunFolderError: The job's folder is readable by other users, and its permissions cannot safely be restricted.
 
     Examples:
         ```python
         site = p2pcodistill.site()
         torch.manual_seed(site.seed)
-        rows = rows[site.number :: site.num_sites]
+        examples = examples[site.number :: site.num_sites]
         ```
     """
     from p2pcodistill.assembly.joining import read_group_spec  # late: the simulator does not import torch

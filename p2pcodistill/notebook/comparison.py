@@ -60,14 +60,15 @@ class _Stored(BaseModel):
 
 
 class Comparison:
-    """What `compare` has found.
+    """The results of `compare`.
 
     Attributes:
-        folder: Has the models, the figures, and the report `latest/report.html`.
+        folder: The folder with the models, the metrics and the report `latest/report.html`.
         metric: The name of the task's main metric, such as `accuracy`.
-        seeds: Those that each arm was trained with.
-        sites: The sites, as `site_column` has them, but as text.
-        arms: The ways of training, such as `alone`, `fedavg`, `global-model`, `own-model` and `pooled`.
+        seeds: The seeds with which each arm was trained.
+        sites: The names of the sites: the values of `site_column`, as strings.
+        arms: The training modes that were compared, such as `alone` (the local-only baseline), `fedavg`,
+            `global-model`, `own-model` (the personalised model) and `pooled`.
     """
 
     def __init__(self, folder: Path, stored: _Stored) -> None:
@@ -77,7 +78,7 @@ class Comparison:
 
     @classmethod
     def load(cls, folder: str | Path) -> Self:
-        """Read a comparison that has finished, also one of the command.
+        """Load a finished comparison, including one made by the command `compare`.
 
         Args:
             folder: Its folder, such as `runs/compare-20270104-093000`.
@@ -97,7 +98,7 @@ class Comparison:
             ) from None
 
     def to_frame(self, metric: str | None = None, *, seed: int | None = None) -> Any:
-        """How good each arm is on the test rows.
+        """Return each training mode's metric on the test data.
 
         Args:
             metric: `log_loss`, or by default the task's main metric.
@@ -208,35 +209,37 @@ def compare(
     verbose: bool = True,
     **settings: Any,
 ) -> Comparison:
-    """Try on one machine whether training together would pay, as the command `compare` does.
+    """Compare local, federated and pooled training on one table, like the command `p2pcodistill compare`.
 
-    The rows are dealt to simulated sites in one of three ways: by `site_column`, `dirichlet` or `sizes`. Unlike the command,
-    this keeps no rows in the comparison's folder.
+    The table is partitioned among simulated sites on this machine, by one of `site_column`, `dirichlet` and `sizes`.
+    Unlike the command, this leaves no copy of the data in the comparison's folder.
 
     Args:
-        data: A data frame, or the paths of tables. The index is no column.
-        file: A TOML file with `[task]`, such as a site's.
-        site_column: The column that says which site a row belongs to.
-        dirichlet: Deal each label by a Dirichlet draw: 0.1 gives strong label skew, 100 almost IID sites.
+        data: A data frame, whose index is ignored, or the paths of tables.
+        file: A TOML file with the table `[task]`, such as a site's configuration.
+        site_column: Partition by this column, which names the site of each example.
+        dirichlet: Partition each class by a Dirichlet draw: 0.1 gives strong label skew, and 100 almost IID sites.
         sites: The number of sites for `dirichlet`; by default 4.
-        sizes: Deal at random, to sites with this many rows each.
-        sample: Deal only this many rows, or groups of rows, chosen at random.
-        split_column: The column that says `train` or `test`. By default, a fifth of each site's rows are kept for the test.
-        test: A data frame or paths, on which all models are tested instead.
-        seeds: Train once with each. The first also decides how rows are dealt.
-        runs: The folder in which the comparison gets one of its own.
-        verbose: Whether to print a line for each job that is done. Warnings are always printed.
-        **settings: The tables of such a file as dictionaries, above all `task`. Their keys replace those of `file`.
+        sizes: Partition at random, into sites with these numbers of examples.
+        sample: Use only a random sample of this many examples, or groups of examples.
+        split_column: The column that marks each example as `train` or `test`. By default, a fifth of each site's
+            examples is held out for testing.
+        test: A data frame or paths of tables, on which all models are tested instead.
+        seeds: Repeat the training with each of these seeds. The first one also determines the partition.
+        runs: The folder in which the comparison's folder is created.
+        verbose: Whether to print a line for each completed job. Warnings are always printed.
+        **settings: Tables of the configuration as dictionaries, above all `task`. Their keys override those of
+            `file`.
 
     Returns:
-        The figures and models of all arms.
+        The metrics and models of all training modes.
 
     Raises:
-        ConfigError: An argument or a key is not valid.
-        DataError: The data do not fit the task.
-        RunFolderError: Nothing can be written to `runs`.
-        UserError: Anything else for which the command would end with a status other than 0.
-        KeyboardInterrupt: The call was interrupted. Its processes have ended, and its folder is gone.
+        ConfigError: An argument or a key is invalid.
+        DataError: The data do not match the task.
+        RunFolderError: `runs` is not writable.
+        UserError: Any other error for which the command would exit with a non-zero status.
+        KeyboardInterrupt: The call was interrupted. Its processes have been stopped, and its folder removed.
 
     Examples:
         ```python

@@ -33,10 +33,10 @@ _logger = logging.getLogger("p2pcodistill")
 
 @dataclass(frozen=True, slots=True, repr=False)
 class Evaluation:
-    """How good a model is on some data. `evaluation["auc"]` is one metric, with `value`, `low` and `high`."""
+    """A model's metrics on some data. `evaluation["auc"]` is one metric, with `value`, `low` and `high`."""
 
     scores: Scores
-    """All that the command `evaluate` says, also `by_class`, `confusion`, `calibration` and `notes`."""
+    """Everything that the command `evaluate` reports, including `by_class`, `confusion`, `calibration` and `notes`."""
 
     def __getitem__(self, metric: str) -> Estimate:
         return self.scores.metrics[metric]
@@ -70,7 +70,7 @@ class Evaluation:
 
 
 class Model:
-    """What `load_model` returns. It computes in this process, on the CPU.
+    """A trained model, as `load_model` returns it. It runs in this process, on the CPU.
 
     Attributes:
         path: Its folder or file, which the commands `evaluate` and `predict` take as well.
@@ -111,13 +111,13 @@ class Model:
         `predict` writes: an answer, or a list of labels or entities.
 
         Args:
-            data: A data frame with the columns that the model was trained on, in any order. Others are disregarded.
+            data: A data frame with the columns that the model was trained on, in any order. Others are ignored.
 
         Returns:
             An array with an entry for each row. It is None for a row that has no text.
 
         Raises:
-            DataError: A column is lacking, or has a cell of another type.
+            DataError: A column is missing, or has a value of the wrong type.
         """
         import numpy as np
 
@@ -136,11 +136,11 @@ class Model:
             data: As for `predict`.
 
         Returns:
-            An array with a row for each row, and a column for each class.
+            An array of shape (examples, classes).
 
         Raises:
             ConfigError: The model has no classes.
-            DataError: A column is lacking, or has a cell of another type.
+            DataError: A column is missing, or has a value of the wrong type.
         """
         import numpy as np
 
@@ -152,7 +152,7 @@ class Model:
         return np.array([added[_PROBABILITY + name] for name in self._labels], float).T
 
     def evaluate(self, data: Any) -> Evaluation:
-        """Measure the model as the command `evaluate` does.
+        """Compute the model's metrics, like the command `evaluate`.
 
         Args:
             data: A data frame that also has the labels, or the path of such a table.
@@ -161,7 +161,7 @@ class Model:
             The metrics of its task, with confidence intervals.
 
         Raises:
-            DataError: A column is lacking, or has a cell of another type.
+            DataError: A column is missing, or has a value of the wrong type.
         """
         notes: list[str] = []
         with _lent(data, notes.append) as paths:
@@ -176,7 +176,7 @@ class Model:
             standard errors, intervals and p-values.
 
         Raises:
-            ConfigError: The model was trained by steps, or pandas is not installed.
+            ConfigError: The model was trained by gradient descent, or pandas is not installed.
         """
         from p2pcodistill.training.tasks.table.exact_model import COEFFICIENTS_FILE
 
@@ -200,7 +200,7 @@ class Model:
 
 
 def load_model(path: str | Path) -> Model:
-    """Load what a built-in task has trained, to use it on data frames.
+    """Load a model that a built-in task has trained, to predict and evaluate on data frames.
 
     Args:
         path: A site's run folder, or the folder of a model.

@@ -37,12 +37,13 @@ _SOURCE = "run_site"
 
 
 class SiteRun:
-    """What a site has trained.
+    """The results of one site, as `run_site` returns them.
 
     Attributes:
-        folder: Its run folder.
+        folder: The site's run folder.
         name: The site's name.
-        recommended: Which model suits this site best: `global`, `own` or `lone`; None if it has compared none.
+        recommended: The best model for this site: `global`, `own` (personalised) or `lone` (the local-only
+            baseline). None if no models were compared.
     """
 
     def __init__(self, folder: Path) -> None:
@@ -97,7 +98,7 @@ class SiteRun:
         raise ConfigError(f"{self.folder} has no {which} model: that takes a finished run with {needed}")
 
     def to_frame(self) -> Any:
-        """How good the site's models are on its own validation rows.
+        """Return the metrics of the site's models on its validation data.
 
         Returns:
             A data frame with a row for each model, and a column for each metric. Without a global model, the one
@@ -160,27 +161,29 @@ def run_site(
     verbose: bool = True,
     **settings: Any,
 ) -> SiteRun:
-    """Train as one site of a run, as the command `node` does, and return when it has finished.
+    """Run one site with a built-in task, like the command `p2pcodistill node`, and block until it has finished.
 
-    While it runs, a data frame is a file in the run folder. Call this again with the same rows to resume.
+    During the run, a data frame is stored as a file in the run folder. To resume, call this again with the same
+    data.
 
     Args:
-        data: A data frame, or the paths of this site's data; by default those of `file`. The index is no column.
-        file: The site's file, such as the one that `p2pcodistill accept` has written.
-        held_out: The same for the data to evaluate on; by default a part of `data`.
+        data: A data frame, whose index is ignored, or the paths of this site's data. By default, the data named in
+            `file`.
+        file: The site's configuration file, such as the one written by `p2pcodistill accept`.
+        held_out: The validation data, in the same form. By default, a part of `data` is held out.
         verbose: Whether to print the progress.
-        **settings: Any keys of a site's file, with tables as dictionaries. They replace those of `file`. Paths in them start
-            from the folder of `file`, or else from the current one.
+        **settings: Any keys of the configuration, with tables as dictionaries. They override those of `file`.
+            Relative paths in them start from the folder of `file`, or else from the current folder.
 
     Returns:
-        The site's figures and models.
+        The site's metrics and models.
 
     Raises:
-        ConfigError: A key is not valid.
-        DataError: The data do not fit the task.
-        UserError: Anything else for which the command would end with a status other than 0.
-        KeyboardInterrupt: The call was interrupted. The site has written a checkpoint, and stopped.
-        CancelledError: asyncio has cancelled the task that calls it, or the wait for its thread. The site has stopped.
+        ConfigError: A key is invalid.
+        DataError: The data do not match the task.
+        UserError: Any other error for which the command would exit with a non-zero status.
+        KeyboardInterrupt: The call was interrupted. The site has saved a checkpoint and stopped.
+        CancelledError: asyncio cancelled the calling task, or the wait for its thread. The site has stopped.
 
     Examples:
         ```python

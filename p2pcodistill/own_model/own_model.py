@@ -30,16 +30,20 @@ _WARMUP_SHARE = 0.1
 
 
 class OwnModel:
-    """Turns a model that holds the global one into the site's own. It needs no node and no peer, and sends nothing.
+    """Personalises a global model: you fine-tune it on this site's data while it distils from a frozen copy of
+    itself.
+
+    It needs no node and no peers, and sends nothing. Add `loss` to your training loss, scale the learning rate by
+    `rate_factor`, and call `finish` at the end.
 
     Args:
-        model: The global model, which is changed in place. Its trained weights are copied for the teacher.
-        forward: Runs the model or its teacher on a batch, as for `join`.
-        outputs: What the model's outputs mean, as for `join`.
-        class_axis: The axis of the outputs that has the classes.
+        model: The global model, which is fine-tuned in place. Its trainable weights are copied to make the teacher.
+        forward: Runs the model or its teacher on a batch, as in `join`.
+        outputs: How to interpret the model's outputs, as in `join`.
+        class_axis: The class dimension of the outputs.
 
     Raises:
-        ConfigError: Nothing of the model is trained, or it cannot be copied.
+        ConfigError: The model has no trainable parameters, or cannot be copied.
     """
 
     def __init__(
@@ -65,18 +69,18 @@ class OwnModel:
         """For code that expects one: its `loss` is that of this class, and it corrects no logits."""
 
     def loss(self, logits: Tensor, inputs: Any, *, mask: Tensor | None = None) -> Tensor:
-        """The term to add to the loss on labels, a float32 scalar.
+        """Return the weighted loss of distillation from the global model, to be added to the supervised loss.
 
         Args:
             logits: The model's outputs.
-            inputs: What `forward` takes.
-            mask: The positions that count, as for `Codistiller.loss`.
+            inputs: The batch's inputs, as `forward` takes them.
+            mask: The positions to include, as in `Codistiller.loss`.
 
         Returns:
-            The loss of distillation from the global model, weighted.
+            A float32 scalar.
 
         Raises:
-            ConfigError: `logits` is no tensor.
+            ConfigError: `logits` is not a tensor.
         """
         return self.codistiller.loss(logits, inputs, mask=mask)
 
@@ -91,14 +95,14 @@ class OwnModel:
 
     @staticmethod
     def rate_factor(step: int, num_steps: int) -> float:
-        """What the run's peak learning rate is multiplied by for the update after `step` of `num_steps`.
+        """Return the learning rate of the next step, as a fraction of the run's peak learning rate.
 
         Args:
-            step: The completed updates of the own model.
-            num_steps: All its updates.
+            step: The number of fine-tuning steps completed so far.
+            num_steps: The total number of fine-tuning steps.
 
         Returns:
-            A factor that rises briefly, and then falls to 0.
+            A factor that warms up briefly, and then decays to 0.
         """
         return (
             RATE_SHARE * min(1.0, (step + 1) / max(1.0, _WARMUP_SHARE * num_steps)) * (1 - step / num_steps)
@@ -106,7 +110,10 @@ class OwnModel:
 
     @torch.no_grad()
     def finish(self) -> None:
-        """After the last update, once: move the weights half-way back to the global model. Running statistics stay."""
+        """Interpolate the weights halfway back to the global model. Call it once, after the last step.
+
+        Running statistics, such as those of batch normalisation, are left unchanged.
+        """
         snapshot, theirs = self._part.read(), self._teacher.part.state()
         for name, own in self._part.state().items():
             if name in snapshot.tensors and name not in snapshot.buffers and name not in snapshot.aliases:

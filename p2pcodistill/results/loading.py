@@ -31,22 +31,27 @@ _AS_AT_JOIN = "build the model as it was passed to join"
 def load_weights[Model: nn.Module](
     model: Model, run_folder: str | os.PathLike[str], which: Literal["kept", "alone", "consensus"] = "kept"
 ) -> Model:
-    """Load a result of a run into your model. It needs no node.
+    """Load the final weights of a run into your model, in place. This needs no node.
 
     Args:
-        model: Built like the one that was passed to `join`, with the same frozen weights. It may be compiled, wrapped by
-            DDP, or sharded by FSDP2; then call this on every rank.
-        run_folder: The site's run folder, or the file itself.
-        which: `"kept"` is the model that the site has ended with, `"alone"` the lone model of `--baseline`, and
-            `"consensus"` the mean of `--cross-site`.
+        model: A model built like the one passed to `join`, with the same frozen weights. It may be compiled, wrapped
+            in DDP or sharded with FSDP2; then call this on every rank.
+        run_folder: The site's run folder, or the path of a weights file in it.
+        which: `"kept"` is the site's final model, `"alone"` the local-only baseline of `--baseline`, and
+            `"consensus"` the mean of the members' models from `--cross-site`.
 
     Returns:
-        `model`, in the mode and on the device that it had.
+        `model`, on the same device and in the same train or eval mode as before.
 
     Raises:
         RunFolderError: The file is missing or damaged.
-        ConfigError: The model cannot take all that the file holds, or has further tensors or other frozen ones. It is then
-            unchanged.
+        ConfigError: The model's tensors do not match the file, or its frozen weights differ from those of the run.
+            The model is then left unchanged.
+
+    Examples:
+        ```python
+        model = p2pcodistill.load_weights(make_model(), "runs/run-berlin").eval()
+        ```
     """
     if not isinstance(model, nn.Module):
         raise ConfigError(

@@ -138,19 +138,20 @@ class CoreCodistiller:
 
     @property
     def num_steps(self) -> int:
-        """The number of completed updates."""
+        """The number of optimizer steps completed so far."""
         return self._num_steps
 
     @property
     def progress(self) -> float:
-        """How much of the run is done, from 0 to 1; the same on every rank. Derive the learning rate from it, and train
-        until it is 1.
+        """The completed fraction of the run, from 0 to 1, and the same on every rank. Base the learning rate
+        schedule on it, and train until it is 1.
 
-        In a global model with `num_tokens`, it counts the tokens of all members, so it jumps when a site joins late or comes
-        back. Otherwise, it is the site's own share of the `num_tokens` or `num_steps` that `join` was given.
+        For a global model with a token budget, it counts the tokens of all members, so it jumps when a site joins
+        late or reconnects. Otherwise, it is the fraction of the `num_tokens` or `num_steps` passed to `join` that
+        this site has completed.
 
         Raises:
-            ConfigError: The length of the run is not known.
+            ConfigError: The length of the run is unknown.
         """
         if (of_all := self._collaboration.progress) is not None:
             return of_all
@@ -158,12 +159,12 @@ class CoreCodistiller:
 
     @property
     def has_budget(self) -> bool:
-        """Whether a number of tokens ends the training, instead of a number of steps."""
+        """Whether the length of the run is a token budget rather than a number of steps."""
         return self._collaboration.progress is not None or bool(self._progress.budget_tokens)
 
     @property
     def is_connected(self) -> bool:
-        """Whether the student belongs to a site, and does not train on its own."""
+        """Whether the script is connected to a node. If not, it trains locally."""
         return self._exchange is not None
 
     @property
@@ -173,7 +174,11 @@ class CoreCodistiller:
 
     @property
     def stop_requested(self) -> bool:
-        """Whether the ranks have agreed to stop after this step, because of SIGTERM or because the node asked them to."""
+        """Whether the loop should save a training checkpoint and exit now, because of SIGTERM or a request from the
+        node.
+
+        It becomes True after the same step on every rank.
+        """
         return self._stop_vote.is_carried
 
     @property
@@ -183,29 +188,40 @@ class CoreCodistiller:
 
     @property
     def teacher_versions(self) -> dict[str, Version]:
-        """(incarnation, step) of each teacher whose checkpoint has been loaded; the same on every rank."""
+        """The `(incarnation, step)` of each teacher's loaded checkpoint, by site name, and the same on every rank.
+
+        The incarnation identifies one launch of that site's ranks.
+        """
         return self.context.teachers.versions
 
     @property
     def teacher_staleness_steps(self) -> dict[str, int]:
-        """How many steps each teacher in use is behind the newest version that it has announced; the same on every rank."""
+        """For each teacher, how many steps its loaded checkpoint is behind the newest one that its site has
+        announced.
+
+        It is the same on every rank.
+        """
         return dict(self.context.limits.staleness_steps)
 
     @property
     def teacher_models(self) -> dict[str, nn.Module]:
-        """The teachers whose checkpoint has been loaded, as models in eval mode. You may call them, but not change them.
+        """The loaded teachers by site name, as models in eval mode. You may run them, but must not modify them.
 
-        With shared examples, there are none: only their predictions are here. A neighbour that is only averaged gets its
-        memory on the device when you first ask. If its model travels in fragments, ask on every rank."""
+        It is empty if the sites exchange predictions on shared examples instead of weights. A neighbour that is only
+        used for averaging gets device memory when you first read this property. If its model is sent in fragments,
+        read the property on every rank.
+        """
         if not self._parts.exchanges_weights:
             return {}
         return self.context.teachers.models(self.context.teachers.versions)
 
     @property
     def teacher_weights(self) -> dict[str, float]:
-        """Who teaches in the next update, and with which weights, which add up to 1; the same on every rank.
+        """The weight of each teacher in the next step, by site name. The weights sum to 1, and are the same on every
+        rank.
 
-        This leaves aside burn-in, the ramp, and teachers that the gate keeps out of a single batch.
+        They do not reflect burn-in, the ramp-up of the distillation loss, or teachers that the gate excludes from a
+        single batch.
         """
         return self._teaching.teacher_weights(self._num_steps)
 
@@ -216,7 +232,8 @@ class CoreCodistiller:
 
     @property
     def num_tokens(self) -> int:
-        """The tokens of this site's completed updates, as `step` counts them; or else their examples."""
+        """The number of tokens that this site has trained on, as counted by `step`. For data without tokens, it
+        counts examples."""
         return self._progress.num_tokens
 
     @property
@@ -226,7 +243,8 @@ class CoreCodistiller:
 
     @property
     def last_distillation_loss(self) -> Tensor | None:
-        """The distillation loss of the last batch, unweighted and detached; None during burn-in and without teachers."""
+        """The distillation loss of the last batch, unweighted and detached; None during burn-in and without
+        teachers."""
         return self._teaching.last_loss
 
     def loss(
@@ -237,32 +255,45 @@ class CoreCodistiller:
         *,
         mask: Tensor | None = None,
     ) -> Tensor:
-        """The term to add to the loss of this batch: the weighted distillation loss, a float32 scalar.
+        """Return the weighted distillation loss of this batch, to be added to your training loss.
 
-        The teachers run here, under the current autocast. The first call also tries one out on the batch. With shared
-        examples, the student runs on some of these here, and is compared with its teachers there instead.
+        This runs the teachers' forward passes, under the current autocast. The first call also checks that a teacher
+        can run on the batch. If the sites exchange predictions on shared examples, it runs the student on some of
+        those examples instead, and compares it with the teachers' predictions there.
 
-        Unless `join` was given `validate`, call it on validation batches, too, without gradients: distillation weights
-        are fitted on these. If the model is sharded, every rank has to. Do not call it on test data before training ends.
+        If you did not pass `validate` to `join`, also call this on validation batches under `torch.no_grad()`,
+        because the distillation weights are fitted on them. With a sharded model, every rank must do so. Do not call
+        it on test data before training has ended.
 
-        A global model can do without this call. The site then does not distil from members that have left.
+        The call is optional with a global model. Without it, the site does not distil from members that have left
+        the run.
 
         Args:
-            logits: The student's outputs, as `join` was told of them. In a global model, they may be None: the call then
-                only counts the `targets` as tokens. Beside a fused loss, pass `HeadLogits`.
-            inputs: What `forward` takes.
-            targets: What the criterion takes. With them, the gate compares each teacher's loss on this batch with the
-                student's. Without them, a teacher is only kept out if its predictions are not finite.
-            mask: True or 1 at the positions that count, in the shape of `logits` without the classes: use it to leave out
-                padding. Labels and numbers may also be masked one by one. Without it, all count equally.
+            logits: The model's outputs, as described by `outputs` and `class_axis` in `join`. With a fused loss that
+                never materialises logits, pass `HeadLogits`. With a global model, it may be None; the call then only
+                counts `targets` as tokens.
+            inputs: The batch's inputs, which are passed to the teachers through the `forward` of `join`.
+            targets: The batch's targets, as the `criterion` of `join` takes them. With them, the gate compares each
+                teacher's loss on this batch with the student's. Without them, it only excludes teachers whose
+                predictions are not finite.
+            mask: True or 1 at the positions to include, for example to exclude padding. Its shape is that of
+                `logits` without the class dimension. Multi-label and regression outputs may also be masked per
+                element. By default, all positions count equally.
 
         Returns:
-            The term, to which those of the `strategies` of `join` are added. The teachers' part is 0 during burn-in and
-            while there is no teacher. While gradients are disabled, as in a validation, all of it is 0.
+            A float32 scalar, which includes the losses of any custom `strategies`. The distillation term is 0 during
+            burn-in and while no teacher is loaded. With gradients disabled, as in validation, the whole result is 0.
 
         Raises:
-            ConfigError: `logits` is no tensor, or a teacher cannot be run on the batch or compared with the student.
-            ValueError: The mask has the wrong shape.
+            ConfigError: `logits` is not a tensor, or a teacher cannot be run on the batch or compared with the
+                student.
+            ValueError: `mask` has the wrong shape.
+
+        Examples:
+            ```python
+            logits = model(input_ids)
+            loss = criterion(logits, labels) + codistiller.loss(logits, input_ids, labels, mask=labels != -100)
+            ```
         """
         if not self._num_steps and torch.is_grad_enabled():
             self._collaboration.attempt.expect_update()
@@ -272,18 +303,22 @@ class CoreCodistiller:
             return self.batches.loss(logits, inputs, targets, mask, self._num_steps)
 
     def step(self, *, is_last: bool = False, num_tokens: int | None = None) -> None:
-        """Call this after every update, on every rank. When it is time, it publishes a snapshot and swaps teachers. With a
-        global model, it takes the outer step instead. It may change the weights in place, and may wait for other sites.
+        """Advance the codistiller by one step. Call it on every rank, after every `optimizer.step()`.
+
+        When an exchange is due, it publishes a snapshot of the weights and loads newer teachers, or takes the outer
+        step of the global model. It may modify the model's weights in place, and may block to wait for other sites.
 
         Args:
-            is_last: Whether this update was the last. With an `averaging_share`, that saves `publish` a checkpoint that
-                only tells so.
-            num_tokens: The tokens (or examples) of this update, at all ranks of the site together; the same on every rank.
-                They count for `progress`, and for the site's share under an outer optimizer. By default, they are the
-                predictions that `loss` was given on this rank, times the number of ranks.
+            is_last: Whether this was the last optimizer step. With averaging, passing it saves sending one more
+                checkpoint that only marks the end of training.
+            num_tokens: The number of tokens (or examples) in this step, summed over the site's ranks; pass the same
+                value on every rank. It counts towards `progress`, and towards the site's weight under an outer
+                optimizer. The default is the number of predictions passed to `loss` on this rank, times the number
+                of ranks.
 
         Raises:
-            ConfigError: The model has been wrapped with Opacus, or the run has a budget of tokens that cannot be counted.
+            ConfigError: The model is wrapped by Opacus, or the run has a token budget and the tokens cannot be
+                counted.
         """
         self._check_call("step")
         with self._in_call():
@@ -349,23 +384,24 @@ class CoreCodistiller:
     def updates(
         self, schedule: Schedule | None = None, *, schedule_steps: int | None = None
     ) -> Iterator[int]:
-        """The loop over updates, on every rank: it runs until `progress` is 1 or `stop_requested`, and sets the learning
-        rates for the progress before each update. Its body makes one update, and calls `step`.
+        """Iterate over the optimizer steps of the run, and set the learning rates from `progress` before each.
 
-        After a restart, it goes on at the present of the run (see `skip_published_steps`).
+        Use it on every rank in place of `range(num_steps)`. The loop's body takes one optimizer step and calls
+        `step`. The iteration ends when `progress` is 1 or `stop_requested` is set. After a restart, it continues
+        from the run's current position (see `skip_published_steps`).
 
         Args:
-            schedule: A function that takes the progress, from 0 to 1, and returns the factor for the initial learning rates
-                of the optimizers that `join` was given. Or a scheduler of PyTorch, or a list of schedulers, which the
-                script then must not step itself.
-            schedule_steps: The steps that the schedulers were made for; by default, the `num_steps` of `join`. They are
-                spread over the run, however many updates this site makes.
+            schedule: A function that maps the progress, from 0 to 1, to a factor for the initial learning rates of
+                the optimizers passed to `join`. You can also pass a PyTorch learning rate scheduler or a list of
+                them, which your script must then not step itself.
+            schedule_steps: The number of steps that the schedulers were built for; by default, the `num_steps` of
+                `join`. The schedule is stretched over the run, however many steps this site takes.
 
         Returns:
-            The numbers of this site's updates, from `num_steps` on.
+            An iterator over this site's step numbers, starting at `num_steps`.
 
         Raises:
-            ConfigError: The length of the run is not known, or the schedule cannot follow the progress.
+            ConfigError: The length of the run is unknown, or the schedule cannot be driven by the progress.
 
         Examples:
             ```python
@@ -410,8 +446,12 @@ class CoreCodistiller:
         self._note_state()
 
     def wait(self) -> None:
-        """On every rank: return when the site is no longer held. Before the first update, this is optional: it gives the
-        model the others' contributions, which `step` otherwise does at the cost of that update."""
+        """Block until this site no longer has to wait for other sites. Call it on every rank.
+
+        `step` and `finish` wait by themselves, so the call is optional. Before the first step, it loads the other
+        members' contributions to the global model. Otherwise, the first `step` loads them, and the update of that
+        step is lost.
+        """
         self.poll()
         pause_s = POLL_S
         while self.is_held and self._sleep is not None:
@@ -420,11 +460,13 @@ class CoreCodistiller:
             self.poll()
 
     def skip_published_steps(self) -> int:
-        """After a restart, on every rank: `wait`, and count on from the last step that this site has contributed to the
-        global model, if that is later than its training checkpoint.
+        """After a restart, skip the steps that this site has already contributed to the global model.
+
+        Call it on every rank. It calls `wait`, and then advances `num_steps` to the last contributed step if the
+        training checkpoint is older than that.
 
         Returns:
-            `num_steps`, from which the loop should go on.
+            The new `num_steps`, from which the loop should continue.
         """
         if self.is_held:
             self.wait()
@@ -433,33 +475,40 @@ class CoreCodistiller:
         return self._num_steps
 
     def finish(self, evaluate: Evaluate = unmeasured, *, has_trainer: bool = False) -> None:
-        """After the last update, on every rank, whatever the site's file says: publish the last weights, and leave the
-        site's final model in the model. Under a node, it is also written to the run folder, for `load_weights`.
+        """End the training, and load the site's final weights into the model. Call it on every rank after the last
+        step, in every training mode.
 
-        A member of a global model waits for the others, and calls `eval` of a schedule-free optimizer. A site that averages
-        tries the final mean and publishes the result, or says why it cannot. After a stop, nothing waits, and only a site
-        that has made all of its steps writes its model.
+        It publishes the last weights to the other sites. With a node, it also saves the final model in the run
+        folder, for `load_weights`. Save or evaluate the model yourself only after this call, because it may change
+        the weights.
 
-        If an exception has ended the loop before all declared steps are made, this acts as `close` does: the run has not
-        finished. Trained weights that do not become the result, as then or after a stop, are saved under another name.
-        With a global model, no `step` may follow.
+        With a global model, it waits for the other members and loads the final global model. It calls `eval` on a
+        schedule-free optimizer, and no `step` may follow. With averaging, it tries one final average with the
+        neighbours and publishes the result, or reports why it cannot.
 
-        A site that has declared no length, and calls this without any update, only teaches: it offers its model as it is,
-        and learns from nobody. That does not hold after a stop, or with `only_tests`, sums or a global model.
+        After a stop request, it waits for nobody, and only saves a final model if all steps are complete. If an
+        exception has ended the loop before the declared number of steps, it acts like `close`, and the run is not
+        finished. In both cases, weights that would otherwise be lost are saved as `interrupted-model.safetensors`.
 
-        If the site has used `validate`, or the weights change here, the final model's loss is logged, unless the script has
-        logged one for these weights.
-        Once this returns, the run has finished: the node does not restart a script that fails later. If the script does not
-        call `close`, that happens when it exits.
+        A script that declares no length and calls this without any step only acts as a teacher: it publishes its
+        model unchanged, and learns from nobody. This does not apply after a stop request, or with `only_tests`,
+        `[sums]` or a global model.
+
+        If the site has used `validate`, or if this call changes the weights, the final model's validation loss is
+        logged, unless the script has already logged one for these weights.
+
+        Once it returns, the run is finished, and the node does not restart a script that fails later. If the script
+        does not call `close`, that is called when the process exits.
 
         Args:
-            evaluate: Returns the validation loss of the model as it is then, in place of `validate`. With it, members
-                that make the global model much worse at this site are named. A score, for which higher is better, decides
-                nothing.
-            has_trainer: Only for the package's own integrations, which save their checkpoints before the result is written.
+            evaluate: A function without arguments that returns the model's current validation loss, to be used
+                instead of `validate`. With it, the site also reports members that make the global model much worse
+                on its data. A metric for which higher is better is detected and ignored.
+            has_trainer: Internal. Set by the integrations with trainers, which save their checkpoints before the
+                final model is written.
 
         Raises:
-            ConfigError: The script has declared steps, and has made none.
+            ConfigError: The script has declared a number of steps, but has taken none.
         """
         if self._failure is not None or (self._loop_error() and not self._collaboration.is_trained):
             self._failure = self._failure or self._loop_error()
@@ -534,20 +583,20 @@ class CoreCodistiller:
             self.validations.settle(self._num_steps)
 
     def start_from_teacher(self, *, last_step: int) -> int | None:
-        """Before the first update, on every rank: give the student the weights of a teacher's newest checkpoint; of several
-        teachers, the one in the middle by steps.
+        """Initialise the model from a teacher's newest checkpoint. Call it on every rank, before the first step.
 
-        It does not wait. The caller has to take care of the optimizer, and of anything else that depends on the weights.
+        With several teachers, it takes the one with the median step. The call does not block. You have to reset the
+        optimizer and anything else that depends on the weights.
 
         Args:
-            last_step: The latest step to count on from.
+            last_step: An upper bound for the step from which training continues.
 
         Returns:
-            The checkpoint's step, at most `last_step`, from which this student's steps count on. None if no checkpoint has
-            arrived yet: then try again, unless `stop_requested`.
+            The checkpoint's step, capped at `last_step`, which becomes `num_steps`. None if no checkpoint has
+            arrived yet; then try again, unless `stop_requested` is set.
 
         Raises:
-            ConfigError: The sites exchange predictions on shared examples, and no weights.
+            ConfigError: The sites exchange predictions on shared examples instead of weights.
         """
         if not self._parts.exchanges_weights:
             raise ConfigError(
@@ -560,11 +609,12 @@ class CoreCodistiller:
         return step
 
     def plan_steps(self, num_steps: int | None) -> None:
-        """For trainers that only learn the length of the run after `join`, and whenever it changes. What `join` was told
-        stands.
+        """Declare the length of the run if it only becomes known after `join`, and again whenever it changes.
+
+        A length that was passed to `join` takes precedence.
 
         Args:
-            num_steps: The updates that the site will make; None if they are unknown.
+            num_steps: The total number of optimizer steps that this site will take, or None if it is unknown.
         """
         self._progress.plan(num_steps)
         self._collaboration.plan_steps(self._planned_steps())
@@ -576,31 +626,35 @@ class CoreCodistiller:
         self.reporter.count_from(step, self.exchange_s)
 
     def note_held_out_loss(self, loss: Number) -> None:
-        """Tell the gate how good the student is on data that it does not train on, in the unit of the gate's criterion.
+        """Give the student's validation loss to the gate, which uses it to exclude teachers that would do harm.
 
-        It counts on rank 0. Without it, teachers of classes only have to be better than guessing, because the student may
-        know its own batches by heart.
+        Only rank 0's value is used. Without it, a teacher that predicts classes only has to beat guessing, because
+        the student's loss on training batches may reflect memorisation.
 
         Args:
-            loss: A number or a scalar tensor. The gate passes over one that is not finite.
+            loss: A number or a scalar tensor, in the unit of the `criterion` of `join`. A value that is not finite
+                is ignored.
         """
         if self.is_connected and not self.context.judge.is_asking:
             self._collaboration.note_held_out_loss(to_float(loss))
 
     def reset_state(self) -> None:
-        """Let every teacher start its next batch without a carried state, as the student does after a document or an
-        epoch."""
+        """Reset the recurrent state of all teachers. Call it where you reset the student's, as after a document or
+        an epoch."""
         for name in self.context.teachers.teachers:
             self.context.teachers.forget_state(name)
 
     def publish(self, *, has_changed: bool = False) -> None:
-        """At the end of training, publish the student as it is now (or its average), unless `step` has just done so.
+        """Publish the final weights at the end of training, unless `step` has just done so. `finish` does this for
+        you.
 
-        Does nothing if training was stopped during burn-in: what the student has learned by then would harm its own
-        students. If the model is sharded, every rank has to call it.
+        With `published_average_decay`, the moving average of the weights is published. Nothing is published if
+        training was stopped during burn-in, because such an early model would harm the sites that distil from it.
+        With a sharded model, call it on every rank.
 
         Args:
-            has_changed: Publish in any case, because the model has other weights since then, such as the best ones.
+            has_changed: Publish in any case, because the weights have changed since the last `step`, for example by
+                loading the best checkpoint.
         """
         if has_changed:
             self.validations.note_change()
@@ -648,20 +702,26 @@ class CoreCodistiller:
             self._exchange.report(event)
 
     def log(self, *, loss: Number | None = None, val_loss: Number | None = None, **metrics: Number) -> None:
-        """Show the losses of your own training loop in the node's live view and in reports. Call it after any update, as
+        """Record your loop's losses and metrics for the node's live view and for reports. Call it after any step, as
         often as you like.
 
-        Only the values on rank 0 count, and only if there is a node.
+        Only rank 0's values are used. Without a node, nothing is recorded.
 
         Args:
-            loss: The training loss since the last call that had one.
-            val_loss: The loss on held-out data. Unless `join` was given a criterion, the gate takes it into account, too
-                (see `note_held_out_loss`): it should be the mean cross-entropy per prediction in nats, or for numbers the
-                mean squared error. A figure that rises as the model learns decides nothing.
-            **metrics: Other measurements on the same held-out data, by name.
+            loss: The training loss since the last call that passed one.
+            val_loss: The validation loss. Unless you passed a `criterion` to `join`, the gate uses it too (see
+                `note_held_out_loss`), so it should be the mean cross-entropy per prediction in nats, or the mean
+                squared error for regression. A metric for which higher is better is detected, and not used for
+                decisions.
+            **metrics: Other metrics on the same validation data, by name.
 
         Raises:
-            ValueError: There are metrics without `val_loss`.
+            ValueError: Metrics were passed without `val_loss`.
+
+        Examples:
+            ```python
+            codistiller.log(loss=loss, val_loss=val_loss, accuracy=accuracy)
+            ```
         """
         if metrics and val_loss is None:
             raise ValueError(
@@ -676,17 +736,25 @@ class CoreCodistiller:
             self.validations.add(Evaluated(self._num_steps, to_float(val_loss), 0.0, named))
 
     def state_dict(self, *, sharded: bool = False) -> dict[str, Any]:
-        """This rank's part of a training checkpoint, for `torch.save` or `torch.distributed.checkpoint`.
+        """Return this rank's state, to be saved with the model and the optimizer in a training checkpoint.
 
-        With the latter, each rank writes the fragments of a global model that it owns. With `torch.save`, rank 0 fetches
-        them all, so it may be the only rank that saves.
+        It works with `torch.save` and with `torch.distributed.checkpoint`. With the latter, each rank writes the
+        shards of the global model that it owns. With `torch.save`, rank 0 gathers all shards, so it is enough to
+        save on rank 0.
 
         Args:
-            sharded: Rank 0 never fetches them. Every rank then has to save its state, with the model's present weights.
+            sharded: Never gather the shards on rank 0. Every rank must then save its own state, together with the
+                model's current weights.
 
         Returns:
-            Plain data and tensors, some of which are still in use. The teachers' weights are not included: the node's store
-            has them.
+            A dictionary of plain data and tensors. Some tensors are not copies, so save it before the next step. It
+            does not contain the teachers' weights, which the node stores.
+
+        Examples:
+            ```python
+            parts = {"model": model, "optimizer": optimizer, "codistiller": codistiller}
+            torch.save({name: part.state_dict() for name, part in parts.items()}, path)
+            ```
         """
         self._check_call("state_dict")
         self.reporter.note_state_kept()
@@ -694,15 +762,17 @@ class CoreCodistiller:
         return self._resuming.save(counts | self._further_entries(), sharded=sharded)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from `state`. Call it on every rank at the same time; it waits until the checkpoints that the node holds
-        are loaded.
+        """Resume from a saved state. Call it on every rank at the same point.
+
+        It blocks until the other sites' checkpoints that the node has stored are loaded.
 
         Args:
             state: What `state_dict` returned on this rank or on rank 0.
 
         Raises:
-            GroupError: The ranks' states are from different steps: at the end, some would wait for the others for ever.
-            ValueError: A later step has already been published: students accept nothing older than what they have.
+            GroupError: The ranks' states are from different steps, which would deadlock at the end of training.
+            ValueError: This launch has already published a later step, and other sites reject older checkpoints than
+                they have.
         """
         entries, is_same_run = self._resuming.open(state)
         self.exchange_s, self._progress.num_tokens = entries["exchange_s"], entries.get("num_tokens", 0)
@@ -721,10 +791,10 @@ class CoreCodistiller:
         """The inverse of `_further_entries`. `state` is empty if it is from another run."""
 
     def close(self) -> None:
-        """Deliver what was published and end the exchange. Safe to call twice.
+        """Send what is still queued, and disconnect from the node. It is safe to call twice.
 
-        If an exception has ended the loop, it saves the weights as `interrupted-model.safetensors`, and reports that
-        training has not finished, unless `finish` has returned.
+        If an exception has ended the loop before `finish` returned, this saves the weights as
+        `interrupted-model.safetensors`, and reports the run as unfinished.
         """
         atexit.unregister(self.close_at_exit)
         self._start.stop_watching()

@@ -33,7 +33,7 @@ def burn_in_within(default_steps: int, length: float | None) -> int:
 
 
 class CodistillationConfig(StrictModel):
-    """When and how the student learns from its teachers (Anil et al. 2018, Algorithm 1)."""
+    """The table `[codistillation]`: when and how a model distils from its teachers (Anil et al. 2018, Algorithm 1)."""
 
     start: Literal["fresh", "teacher"] = "fresh"
     """How a site with nothing to resume starts. `fresh`: with a new model; `teacher`: wait for a teacher's checkpoint, then

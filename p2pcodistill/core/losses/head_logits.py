@@ -28,19 +28,26 @@ _MIN_CHUNK_LOGITS = 1 << 16
 
 @dataclass(frozen=True, eq=False)
 class HeadLogits:
-    """Stands for the logits `transform(hidden @ weight.T + bias)`, which distillation then computes chunk by chunk.
+    """A lazy form of the logits `transform(hidden @ weight.T + bias)`, for models with a fused loss or a large
+    vocabulary.
 
-    Give it to `Codistiller.loss` in place of logits, and let the `forward` of `join` return it for teachers. It has those
-    attributes of a tensor that the checks and the gate need.
+    The distillation loss computes these logits chunk by chunk, so they are never all in memory. Pass it to
+    `Codistiller.loss` instead of logits, and return it from the `forward` of `join` for the teachers. It only has
+    the few tensor attributes that the library needs.
 
     Args:
-        hidden: The inputs of the model's last layer, with the positions on the leading axes.
-        weight: That layer's weight, with a row for each class. It may be sharded.
+        hidden: The input of the model's last linear layer, with the features on the last axis.
+        weight: That layer's weight, with one row per class. It may be sharded.
         bias: That layer's bias, if it has one.
-        transform: What the model does to each logit afterwards, such as scaling or soft-capping.
+        transform: An elementwise function that the model applies to the logits, such as scaling or soft-capping.
 
     Raises:
-        ConfigError: The shapes do not fit.
+        ConfigError: The shapes do not match.
+
+    Examples:
+        ```python
+        loss = fused_loss + codistiller.loss(p2pcodistill.HeadLogits(hidden, model.lm_head.weight), input_ids)
+        ```
     """
 
     hidden: Tensor

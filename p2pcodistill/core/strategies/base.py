@@ -213,10 +213,11 @@ class WeightSubstitute(NamedTuple):
 
 
 class Strategy:
-    """A way of learning from other sites. Subclass it, and pass an instance to `join`; every method does nothing by default.
+    """The base class for a custom method of learning from other sites. Subclass it, and pass an instance to `join`.
 
-    Each rank has an instance of its own. Except for `loss` and `before_last_publish`, all ranks make the same calls at the
-    same steps. Whatever changes the student's weights has to do the same on all of them.
+    Its methods are hooks that do nothing by default. Each rank has its own instance. Except for `loss` and
+    `before_last_publish`, all ranks call the same hooks at the same steps. A hook that changes the student's weights
+    must make the same change on every rank.
     """
 
     tries_weights = False
@@ -235,21 +236,21 @@ class Strategy:
         return type(self).__name__
 
     def setup(self, context: Context) -> None:
-        """Called once, before anything else.
+        """Called once, before any other hook.
 
         Args:
-            context: The student, its teachers and the ranks. Keep what you need of it.
+            context: Gives access to the student, its teachers and the ranks. Store what you need.
         """
 
     def loss(self, batch: Batch, step: int) -> Tensor | None:
-        """A scalar to add to the loss of this batch, or None. Not called while gradients are disabled.
+        """Return an extra loss term for this batch. It is not called while gradients are disabled.
 
         Args:
-            batch: What the training loop has passed to `Codistiller.loss`.
-            step: The number of completed updates.
+            batch: The arguments that the training loop passed to `Codistiller.loss`.
+            step: The number of completed optimizer steps.
 
         Returns:
-            A scalar that needs a gradient, or None to add nothing.
+            A scalar that requires a gradient, or None to add nothing.
         """
         return None
 
@@ -265,17 +266,17 @@ class Strategy:
         return False
 
     def after_update(self, step: int) -> None:
-        """Called after each update, before anything is loaded or published.
+        """Called after each optimizer step, before any checkpoint is loaded or published.
 
         Args:
-            step: The number of completed updates.
+            step: The number of completed optimizer steps.
         """
 
     def before_publish(self, step: int) -> bool:
-        """Called when an exchange is due, also if nobody learns from this site.
+        """Called when an exchange is due, even if no site learns from this one.
 
         Args:
-            step: The number of completed updates.
+            step: The number of completed optimizer steps.
 
         Returns:
             False to skip this exchange.
@@ -295,33 +296,34 @@ class Strategy:
         return ()
 
     def before_last_publish(self, step: int) -> None:
-        """Called before the student is published at the end of training, perhaps on rank 0 alone.
+        """Called before the final weights are published, possibly on rank 0 only.
 
         Args:
-            step: The number of completed updates.
+            step: The number of completed optimizer steps.
         """
 
     def after_load(self, teacher: str, step: int) -> None:
-        """A newer checkpoint of `teacher` has just been loaded. The gate has not judged it yet.
+        """Called after a teacher's newer checkpoint is loaded, before the gate has checked it.
 
         Args:
-            teacher: The site whose checkpoint it is.
-            step: The number of completed updates.
+            teacher: The name of the site that sent the checkpoint.
+            step: The number of completed optimizer steps.
         """
 
     def after_sync(self, step: int) -> None:
-        """The ranks have agreed on which teachers are loaded, gated and expired. This happens every few steps.
+        """Called every few steps, after the ranks have agreed on which teachers are loaded, excluded by the gate, or
+        expired.
 
         Args:
-            step: The number of completed updates.
+            step: The number of completed optimizer steps.
         """
 
     def restart(self, step: int, *, teacher: str | None) -> None:
-        """Called when training goes on from other weights than those of the last update.
+        """Called when the student's weights were replaced, as when training resumes from a checkpoint.
 
         Args:
-            step: The number of updates that count as completed.
-            teacher: The site whose weights the student now has; None if they are from a training checkpoint.
+            step: The step from which training continues.
+            teacher: The site whose weights the student now has, or None if they come from a training checkpoint.
         """
 
     @property
@@ -330,14 +332,14 @@ class Strategy:
         return type(self).finish is not Strategy.finish
 
     def finish(self, evaluate: Evaluate, step: int) -> bool | None:
-        """Called after the last update and publication.
+        """Called after the last optimizer step, once the last weights are published.
 
         Args:
-            evaluate: Returns the student's loss on validation data as it is then; the value on rank 0 counts.
-            step: The number of completed updates.
+            evaluate: Returns the student's current validation loss. Only rank 0's value is valid.
+            step: The number of completed optimizer steps.
 
         Returns:
-            Whether this has changed the student, or None to be called again.
+            Whether the hook has changed the student's weights, or None to be called again.
         """
         return False
 
@@ -350,15 +352,15 @@ class Strategy:
         return False
 
     def state_dict(self) -> dict[str, Any] | None:
-        """What this rank's training checkpoint keeps of the strategy.
+        """Return the strategy's state for this rank's training checkpoint.
 
         Returns:
-            Plain data and tensors; None if there is nothing to save.
+            Plain data and tensors, or None if there is nothing to save.
         """
         return None
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Continue from a training checkpoint. Teachers are loaded afterwards.
+        """Restore the state from a training checkpoint. The teachers are loaded afterwards.
 
         Args:
             state: What `state_dict` returned.
@@ -366,17 +368,23 @@ class Strategy:
 
 
 class TeacherLoss(Strategy):
-    """A distillation loss of your own, in place of the built-in one. Burn-in, fitted weights and the gate stay."""
+    """The base class for a custom distillation loss, which replaces the built-in one.
+
+    Subclass it, implement `distil`, and pass an instance to `join` in `strategies`. Burn-in, the fitted distillation
+    weights and the gate still apply.
+    """
 
     def distil(
         self, batch: Batch, predictions: Sequence[Tensor], weights: Sequence[float | Tensor]
     ) -> Tensor:
-        """How far the student is from its teachers. It is called whenever somebody teaches.
+        """Compute the distillation loss between the student and its teachers. It is called whenever a teacher is
+        active.
 
         Args:
-            batch: The rows on which the teachers have run. Its `mask`, if any, has the axes of its `logits`.
+            batch: The examples on which the teachers were run. Its `mask`, if any, has the same axes as its
+                `logits`.
             predictions: Each teacher's logits.
-            weights: Their shares, which add up to 1.
+            weights: Each teacher's weight. The weights sum to 1.
 
         Returns:
             A scalar, which is then multiplied by the distillation weight.

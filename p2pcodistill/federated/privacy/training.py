@@ -36,20 +36,25 @@ _MAX_UNITS_RATIO = 2.0
 
 
 class PrivateTraining:
-    """A site's private rows, and the steps that its table `[privacy]` allows on them. Pass it to `join` as `private`.
+    """Computes differentially private gradients (DP-SGD), within the budget in the site's table `[privacy]`.
+
+    Pass it to `join` as `private`. Then loop while `has_steps_left`, and call its `backward` instead of
+    `loss.backward()`.
 
     Args:
-        losses: `losses(rows)` runs the model on the rows with these indices (int64, on the CPU), and returns the loss of
-            each. A row's loss must depend neither on other rows nor on chance.
-        num_rows: The number of rows, if the site's file protects each by itself.
-        units: In place of that, the unit of each row, such as its patient, if the site's file has `unit_column`.
-        units_are_rows: Set it if `unit = "row"`, long rows of the data are cut into several, and `units` has the row that
-            each piece is from.
-        untrained: Parameters that belong to the global model, but that this site leaves to others and adds no noise to, as
-            is best for the first matrix of LoRA.
+        losses: `losses(indices)` runs the model on the examples with these indices (int64, on the CPU), and returns
+            one loss per example. An example's loss must not depend on other examples or on randomness.
+        num_rows: The number of examples, if the unit of privacy is a single example.
+        units: Instead of `num_rows`, the unit of privacy of each example, such as its patient. Pass it if the site's
+            configuration has `unit_column`.
+        units_are_rows: Set it if `unit = "row"`, long rows of the data are split into several examples, and `units`
+            gives the original row of each.
+        untrained: Parameters of the global model that this site neither trains nor adds noise to. This is
+            recommended for LoRA's first matrix.
 
     Raises:
-        ConfigError: Both or neither of `num_rows` and `units` are given, there are no rows, or one has no unit.
+        ConfigError: Both or neither of `num_rows` and `units` were passed, there are no examples, or an example has
+            no unit.
     """
 
     def __init__(
@@ -78,8 +83,10 @@ class PrivateTraining:
 
     @property
     def has_steps_left(self) -> bool:
-        """Whether to make another step: the ledger has one left, and the node has not asked to stop. Before the first step,
-        this waits for the other members."""
+        """Whether to take another step: the privacy budget allows one, and no stop has been requested.
+
+        Before the first step, it blocks to wait for the other members.
+        """
         codistiller = self._joined()
         if codistiller.is_held:
             codistiller.wait()
@@ -87,13 +94,15 @@ class PrivateTraining:
         return self._balance.num_charged < self._end and not codistiller.stop_requested
 
     def backward(self) -> Tensor:
-        """Charge a step to the ledger, draw a batch, and leave its clipped and noisy gradient in the parameters.
+        """Charge one step to the privacy ledger, sample a batch, and store its clipped and noised gradient in
+        `.grad`.
 
         Returns:
-            The batch's mean loss, a scalar that is not private: show it at this site, and let it decide nothing.
+            The batch's mean loss, a scalar. It is not differentially private: you may display it at this site, but
+            must not base any decision on it.
 
         Raises:
-            ConfigError: The budget is spent, or this has not been passed to `join`.
+            ConfigError: The privacy budget is spent, or this object was not passed to `join`.
         """
         if (codistiller := self._joined()).is_held:
             codistiller.wait()

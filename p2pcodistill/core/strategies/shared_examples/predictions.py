@@ -43,24 +43,26 @@ _LOWEST_LOGIT = -1000.0
 
 
 class Shared:
-    """Examples that all sites know, in the same order.
+    """A public data set that all sites have in the same order, on which they exchange predictions instead of
+    weights.
 
-    Sites tell by a digest whether they have the same examples. It is that of `made_from` or else of `inputs`, and of the
-    `classes`.
+    Sites check that they have the same examples by comparing a hash of `classes` and of `made_from`, or of `inputs`
+    if there is no `made_from`.
 
     Args:
-        inputs: What the model takes for all examples: a tensor, or tensors in tuples, lists and dicts, each with the
-            examples on its first axis. With `made_from`, it may also be a function that is given row numbers.
-        labels: The class of each example, with -100 for those without one. They stay at home, and only help to judge the
-            neighbours' predictions.
-        batch_size: The examples that each step learns from.
-        classes: The names of the classes.
-        made_from: A text or bytes for each example, if sites prepare them differently, such as with tokenizers of their
-            own.
+        inputs: The model's inputs for all examples: a tensor, or tuples, lists and dicts of tensors, each with the
+            examples on its first axis. With `made_from`, it may also be a function that maps example indices to
+            inputs.
+        labels: The class index of each example, or -100 if it has no label. Labels are never sent, and are only used
+            to evaluate the neighbours' predictions.
+        batch_size: The number of shared examples to distil on in each step.
+        classes: The class names.
+        made_from: The raw text or bytes of each example. Pass it if sites preprocess the examples differently, such
+            as with different tokenizers.
 
     Raises:
-        ConfigError: There are fewer than two examples, the arguments differ in their number, the labels are not integers,
-            or `batch_size` is below 1.
+        ConfigError: There are fewer than two examples, the arguments have different lengths, the labels are not
+            integers, or `batch_size` is less than 1.
 
     Examples:
         ```python

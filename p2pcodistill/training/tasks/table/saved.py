@@ -312,7 +312,7 @@ class TableModel:
             An array with an entry for each row.
 
         Raises:
-            DataError: A column is lacking, or has a cell of another type.
+            DataError: A column is missing, or has a value of the wrong type.
         """
         outputs_NK = self._saved.outputs_for(frame)
         predictions_N: NDArray[Any] = (
@@ -327,11 +327,11 @@ class TableModel:
             frame: A data frame, or a mapping from the names of columns to their cells.
 
         Returns:
-            An array with a row for each row, and a column for each class.
+            An array of shape (examples, classes).
 
         Raises:
             ConfigError: The model predicts a number.
-            DataError: A column is lacking, or has a cell of another type.
+            DataError: A column is missing, or has a value of the wrong type.
         """
         if not len(self.classes_):
             raise ConfigError("this model predicts a number, which has no probabilities: call predict")
@@ -339,11 +339,11 @@ class TableModel:
 
 
 def load_table_model(path: str | Path, *, may_differ: Sequence[str] = ()) -> TableModel:
-    """Load what the task `table` has trained.
+    """Load a model that the built-in task `table` has trained, as a scikit-learn style estimator.
 
     Args:
         path: A run folder, or the model's folder.
-        may_differ: Further columns for `task.may_differ`, whose values are right though unlike those of training.
+        may_differ: Columns to add to `task.may_differ`: their values are correct, although unlike the training data.
 
     Returns:
         The model, with `predict` and `predict_proba` for data frames, like an estimator of scikit-learn.
