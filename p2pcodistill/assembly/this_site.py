@@ -19,16 +19,18 @@ SIMULATION_VARIABLE = "P2PCODISTILL_SIMULATION"
 
 
 @dataclass(frozen=True, slots=True)
-class CurrentSite:
-    """The site for which a script trains.
+class Site:
+    """Describes the site at which the script runs. `p2pcodistill.site()` returns it.
 
     Attributes:
-        name: Its name.
-        number: Its place among the members that train, from 0. Members that only test are numbered after these.
-        num_sites: The number of these members.
-        seed: The seed of the run, which is `training.seed` in a site's file.
-        folder: Where the script should save its checkpoints and its model. Only its owner can enter it.
-        only_tests: Whether the site trains nothing. Its script then calls `finish` right after `join`.
+        name: The site's name.
+        number: Its index among the members that train, starting at 0. Members that only test are numbered after
+            them.
+        num_sites: The number of members that train.
+        seed: The seed of the run: `training.seed` in the site's configuration.
+        folder: Where the script should save its checkpoints and its model. Only its owner has access to it.
+        only_tests: Whether the site only tests the other sites' models. Its script should then call `finish` right
+            after `join`.
     """
 
     name: str
@@ -39,7 +41,7 @@ class CurrentSite:
     only_tests: bool = False
 
 
-def site() -> CurrentSite:
+def site() -> Site:
     """Return this site's name and index, the number of sites, the run's seed, and a folder for the script's files.
 
     You can call it on any rank at any time, also before `join`. In a simulation, a site's local-only baseline gets
@@ -88,9 +90,7 @@ def site() -> CurrentSite:
         raise ConfigError(
             f"there is no site number {number} of {num_sites}: count {NUMBER_VARIABLE} from 0, and set {NUM_SITES_VARIABLE}"
         )
-    return CurrentSite(
-        name, number, num_sites, seed, Path(os.environ.get(RUN_FOLDER_VARIABLE, ".")), only_tests
-    )
+    return Site(name, number, num_sites, seed, Path(os.environ.get(RUN_FOLDER_VARIABLE, ".")), only_tests)
 
 
 def _whole_number(variable: str, default: int) -> int:
