@@ -228,15 +228,10 @@ class Codistiller(CoreCodistiller):
                 "p2pcodistill.join(model, test=...).finish() in place of its training"
             )
         if method == "step" and self.has_global_model and self._finished_in and not self.stop_requested:
-            how = (
-                "all sites run `p2pcodistill continue FILE`, or add --set global_model.stage=2 to the node's command, and "
-                "start their nodes again"
-                if self._global is not None and self._global.has_others
-                else "let the script call p2pcodistill.load_weights before join, and begin a new run with --run NAME"
-            )
             raise ConfigError(
                 "the script trains on after finish(), which has fixed the global model of all members: call finish() once, "
-                f"after the last step. To go on from that model in a second stage, {how}"
+                "after the last step. To go on from that model in a second stage, all sites run `p2pcodistill continue "
+                "FILE`, or add --set global_model.stage=2 to the node's command, and start their nodes again"
             )
         if self._has_global_weights:
             raise ConfigError(

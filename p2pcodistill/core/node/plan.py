@@ -293,7 +293,7 @@ class CorePlan[ConfigT: CoreConfig]:
             is_relay=config.is_relay and not config.only_tests,
             relay_members=config.relay_members,
             model_digest=self.model_digest,
-            neighbours_of=flooded_neighbours(self.topology) if self.teachers else None,
+            neighbours_of=flooded_neighbours(self.topology) if config.trains else None,
             mismatch_advice=self.mismatch_advice,
             has_lead=config.may_gain_members,
             hello_run=config.hello_run,

@@ -42,7 +42,7 @@ from p2pcodistill.core.group.link_messages import (
     ReferenceReady,
     Welcome,
 )
-from p2pcodistill.core.node.full_log import FullDiskTolerance
+from p2pcodistill.core.node.full_disk import FullDiskRetries
 from p2pcodistill.core.node.linger import linger, wait_until, wait_until_delivered
 from p2pcodistill.core.node.membership.former_keys import FormerKeys
 from p2pcodistill.core.node.membership.trust import Trust
@@ -164,7 +164,7 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
             *([subscriber] if subscriber else []),
             recap=lambda: saved(self.state),
         )
-        self._full_log, self._runs_workers = FullDiskTolerance(self._events, self.state, self._fail), False
+        self._full_disk, self._runs_workers = FullDiskRetries(self._events, self.state, self._fail), False
         self._stop = stop or StopSwitch(self._events)
         self._stop.serve(self._events)
         hooks = NodeHooks(
@@ -344,7 +344,7 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
                     self._pump_transport,
                     self._pump_ticks,
                     self.trust.follow_reloads,
-                    self._site.signer.run,
+                    self._pump_frames,
                     self._pump_uploads,
                     self._tell_who_is_out_of_reach,
                     *servers,
@@ -355,10 +355,13 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
                 for service in self._services
             ]
             outcome = await self._train()
-            await _until(self._stop.requested, self._full_log.drained())  # the last screen reads the log
+            await _until(self._stop.requested, self._full_disk.drained())  # the last screen reads the log
             for pump in pumps:
                 pump.cancel()
         return outcome
+
+    async def _pump_frames(self) -> None:
+        await self._site.signer.run(self._full_disk.store)
 
     async def _guard[**P](
         self, work: Callable[P, Awaitable[None]], /, *args: P.args, **kwargs: P.kwargs
@@ -536,7 +539,7 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
     async def _pump_ticks(self) -> None:
         while True:
             await asyncio.sleep(TICK_S)
-            self._full_log.retry()
+            self._full_disk.retry()
             # Ranks that crash do not say that they have left.
             if self.state.state in ("restarting", "failed"):
                 await self._site.feed(gossip.RanksStopped())

@@ -18,6 +18,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import functools
 import math
 import sys
 from collections import deque
@@ -51,6 +52,8 @@ from p2pcodistill.core.telemetry.node_events import FramePublished, Refused
 from p2pcodistill.errors import MalformedError, OversizedError, RefusedError, SignatureError
 
 _MAX_SMALL_CHUNKS = 256
+
+type Retrying = Callable[[Path, Callable[[], Awaitable[None]]], Awaitable[None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,13 +131,15 @@ class Signer:
         """Wait until every frame that was submitted is published or refused."""
         await self._idle.wait()
 
-    async def run(self) -> None:
-        """Publish submitted frames until cancelled. Raises errors of this site's own store, such as a full disk."""
+    async def run(self, retrying: Retrying = lambda _source, write: write()) -> None:
+        """Publish submitted frames until cancelled. Raises errors of this site's own store, such as a full disk, unless
+        `retrying` overcomes them."""
         while True:
             await self._work.wait()
             self._work.clear()
             while self._waiting:
-                await self.take(*self._waiting.popleft())
+                ready, source = self._waiting.popleft()
+                await retrying(source, functools.partial(self.take, ready, source))
             self._idle.set()
 
     async def take(self, ready: FrameReady | ReferenceReady, source: Path | bytes) -> None:

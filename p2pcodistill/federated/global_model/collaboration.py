@@ -55,10 +55,8 @@ class GlobalModel(Collaboration):
         """Raises ConfigError like `LocalTrainingPlan`."""
         self._config = config
         self._roster = roster
-        self.has_others = bool(roster.others)
-        """Whether the run has further members."""
         self.plan = LocalTrainingPlan(config, local)
-        self._teacher = FrozenTeacher(config, has_others=self.has_others)
+        self._teacher = FrozenTeacher(config, has_others=bool(roster.others))
         self.checkpoint_folder: Path | None = None
         """Where the node keeps the checkpoints of the global model; set it before `setup`."""
         self.rollback = config.rollback

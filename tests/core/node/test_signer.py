@@ -13,9 +13,13 @@ from helpers.patience import GENEROUS_S
 
 from p2pcodistill.core.checkpoint.manifest import MAX_CREDIBLE_INCARNATION, MIN_CHUNK_BYTES, Version
 from p2pcodistill.core.group.link_messages import FrameReady, ReferenceReady
+from p2pcodistill.core.node import full_disk
 from p2pcodistill.core.node.local_init import LocalInitialWeights
 from p2pcodistill.core.node.local_keyframes import LocalKeyframes
 from p2pcodistill.core.node.signer import Signer
+from p2pcodistill.core.telemetry.log import EventLog
+from p2pcodistill.core.telemetry.state.site import CoreState
+from p2pcodistill.core.telemetry.training_events import LoopEnded, StateKept
 
 SCHEMA = b"s" * 32
 
@@ -206,6 +210,37 @@ async def test_a_full_disk_stops_the_signer_and_is_not_answered(tmp_path, monkey
     with pytest.raises(OSError, match="No space left"):
         await asyncio.wait_for(desk.signer.run(), GENEROUS_S)
     assert desk.answers == []
+    desk.store.close()
+
+
+@pytest.mark.parametrize("when", ["in training", "at the end", "for too long"])
+async def test_the_last_frame_is_stored_once_the_disk_has_room(tmp_path, monkeypatch, when):
+    monkeypatch.setattr(full_disk, "RETRY_S", 0)
+    monkeypatch.setattr(full_disk, "WRITE_PATIENCE_S", -1 if when == "for too long" else 1e9)
+    desk, state, shown = Desk(tmp_path), CoreState(), []
+    log = EventLog(tmp_path / "events.jsonl", state.update)
+    log.write(StateKept() if when == "in training" else LoopEnded(50, 1.0))
+    write_manifest = desk.store.medium._write_manifest
+
+    def write_at_third_attempt(signed):
+        shown.append(len(state.warnings))
+        if len(shown) < 3:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        write_manifest(signed)
+
+    monkeypatch.setattr(desk.store.medium, "_write_manifest", write_at_third_attempt)
+    desk.submit(desk.ready(50))
+    task = asyncio.create_task(desk.signer.run(full_disk.FullDiskRetries(log, state, pytest.fail).store))
+    if when == "at the end":
+        await desk.publish()
+        task.cancel()
+        assert desk.answers == [(50, None, True)] and shown == [0, 1, 1] and not state.warnings
+        assert desk.store.frames("berlin")[0].path.read_bytes() == bytes([50]) * 1000
+    else:
+        with pytest.raises(OSError, match="No space left"):
+            await asyncio.wait_for(task, GENEROUS_S)
+        assert desk.answers == [] and shown == [0]
+    log.close()
     desk.store.close()
 
 

@@ -97,8 +97,12 @@ class FrameFiles:
         """See `StorageBackend`. Moves the file, or copies it from another file system."""
         staged = self._staged_path(signed.frame_id)
         move(source, staged)
-        self._write_manifest(signed)
-        self.sync_manifest(signed.frame_id)
+        try:
+            self._write_manifest(signed)
+            self.sync_manifest(signed.frame_id)
+        except OSError:
+            move(staged, source)  # for another attempt
+            raise
         sync(staged)
 
     def open_partial(self, signed: SignedManifest, *, is_new: bool) -> PartialFrame:

@@ -1,10 +1,10 @@
-"""A full disk under the event log stops a node that trains, but not one that is about to end."""
+"""A full disk stops a node that trains, but not one that is about to end."""
 
 import errno
 
 import pytest
 
-from p2pcodistill.core.node import full_log
+from p2pcodistill.core.node import full_disk
 from p2pcodistill.core.telemetry.log import EventLog, read_events
 from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.core.telemetry.training_events import LoopEnded, StateKept
@@ -25,11 +25,11 @@ class Disk:
 
 @pytest.mark.parametrize("when", ["in training", "at the end", "for too long"])
 async def test_events_wait_in_memory_at_the_end(tmp_path, monkeypatch, when):
-    monkeypatch.setattr(full_log, "RETRY_S", 0)
-    monkeypatch.setattr(full_log, "WRITE_PATIENCE_S", -1 if when == "for too long" else 1e9)
+    monkeypatch.setattr(full_disk, "RETRY_S", 0)
+    monkeypatch.setattr(full_disk, "WRITE_PATIENCE_S", -1 if when == "for too long" else 1e9)
     state, failures = CoreState(), []
     log = EventLog(path := tmp_path / "events.jsonl", state.update)
-    waiting, disk = full_log.FullDiskTolerance(log, state, failures.append), Disk(log, 10)
+    waiting, disk = full_disk.FullDiskRetries(log, state, failures.append), Disk(log, 10)
     log.write(StateKept() if when == "in training" else LoopEnded(5, 1.0))
     waiting.retry()
     assert bool(failures) == (when != "at the end") and len(state.warnings) == (when != "in training")
