@@ -46,6 +46,7 @@ from p2pcodistill.simulation.report.comparison import (
 from p2pcodistill.simulation.report.synthetic import SyntheticResult, summarise_synthetic, synthetic_table
 from p2pcodistill.simulation.run_record import describe_changes, read_run_record, read_shared_files
 from p2pcodistill.simulation.scenario.arms import ArmConfig
+from p2pcodistill.simulation.scenario.duplicates import duplicate_notes
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.synthetic import RESULT_FILE as SYNTHETIC_RESULT_FILE
 from p2pcodistill.simulation.scripts.doubts import doubts
@@ -106,7 +107,7 @@ def report(
         warnings = _warnings_of_ranks(arms)
     if graphs := _compare_graphs(scenario, summary, arms, is_complete=not missing):
         summary["graphs"] = graphs
-        remarks += _describe_equal_graphs(scenario)
+        remarks += duplicate_notes(scenario)
     best = [] if missing else _recommend(scenario, summary, arms, out)
     summary["notes"] = [
         *best,
@@ -240,22 +241,6 @@ def _compare_graphs(
 
 def _hubs_of(scenario: ScenarioConfig) -> dict[str, str | None]:
     return {arm.name: hub_of(scenario.graph_of(arm)) for arm in scenario.arms if arm.has_graph}
-
-
-def _describe_equal_graphs(scenario: ScenarioConfig) -> list[str]:
-    """One line for each graph that several arms have under different names, as `ring` and `full` are for three sites."""
-    arms_of: dict[tuple[object, ...], dict[str, str]] = {}
-    for arm in scenario.arms:
-        if arm.has_graph:
-            spec = arm.topology or scenario.topology
-            graph = scenario.graph_of(arm)
-            key = len(scenario.sites_of(arm)), graph.digest, frozenset(graph.links.items())
-            arms_of.setdefault(key, {}).setdefault(spec, arm.name)
-    return [
-        f"With {num_sites} sites, {' and '.join(names.values())} have the same graph."
-        for (num_sites, *_), names in arms_of.items()
-        if len(names) > 1
-    ]
 
 
 def _warnings_of_ranks(arms: Sequence[ArmResult]) -> list[str]:

@@ -19,6 +19,7 @@ from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.simulation.files import write_node_files
 from p2pcodistill.simulation.jobs import make_jobs
 from p2pcodistill.simulation.loopback import loopback
+from p2pcodistill.simulation.scenario.duplicates import duplicate_notes
 from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 
@@ -88,6 +89,39 @@ def test_several_arms_run_on_each_graph_and_keep_their_search() -> None:
     scenario = prepared("small.toml --topology ring star")
     assert names(scenario) == ["ring-a", "star-a", "ring-b", "star-b", "alone"]
     assert scenario.search and scenario.search.grid[0].arms == ("ring-b", "star-b") and not scenario.claims
+
+
+@pytest.mark.parametrize(
+    ("command", "arms", "note"),
+    [
+        ("train.py --sites 3 --topology ring star full", ["ring", "star", "alone"], "ring and full"),
+        ("train.py --sites 2 --topology pair ring full --average", ["pair", "alone"], "pair, ring and full"),
+        ("small.toml --topology cycle.edgelist ring pair", ["cycle", "pair", "alone"], "cycle and ring"),
+    ],
+)
+def test_arms_with_the_same_graph_run_once(
+    command: str, arms: list[str], note: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    Path("cycle.edgelist").write_text("".join(f"{n} {(n + 1) % 4}\n{(n + 1) % 4} {n}\n" for n in range(4)))
+    scenario = prepared(command)
+    assert names(scenario) == arms
+    (line,) = duplicate_notes(scenario)
+    assert f"{note} are the same graph" in line and line in capsys.readouterr().out
+
+
+def test_a_search_skips_a_duplicate_graph() -> None:
+    arms = [{"name": "a", "kind": "codistilled"}, {"name": "b", "kind": "gossip-averaging"}]
+    search = {"grid": [{"key": "training.learning_rate", "values": [0.1, 0.2], "arms": ["b"]}]}
+    Path("small.toml").write_text(tomli_w.dumps(SMALL | {"arms": arms, "search": search}))
+    scenario = prepared("small.toml --sites 3 --topology ring full")
+    assert names(scenario) == ["ring-a", "ring-b", "alone"]
+    assert scenario.search and scenario.search.grid[0].arms == ("ring-b",)
+
+
+def test_resuming_with_seeds_changes_nothing_else() -> None:
+    before = prepared("train.py --topology ring ours.edgelist --average -- --lr 3")
+    after = prepared("--resume latest --seeds 0 1 2")
+    assert after == before.model_copy(update={"seeds": (0, 1, 2)})
 
 
 def test_graphs_of_the_same_name_get_arms_of_their_own() -> None:

@@ -130,7 +130,7 @@ def test_a_search_tries_a_scripts_arguments_in_every_arm() -> None:
         ("train.py --average --global-model", "leave one out"),
         ("train.py --average --outer-optimizer nesterov", "--outer-optimizer"),
         ("pair --ranks 3", "group.num_ranks"),
-        ("--resume latest --seeds 1", "--seeds"),
+        ("--resume latest --sites 3", "--sites"),
     ],
 )
 def test_what_would_have_no_effect_is_refused(

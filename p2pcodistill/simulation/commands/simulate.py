@@ -53,7 +53,6 @@ _FOR_BOTH = (
     "set",
     "data",
     "topology",
-    "seeds",
     "sites",
     "global_model",
     "outer_optimizer",
@@ -168,7 +167,7 @@ def _simulate(options: argparse.Namespace) -> int:
                     f"--resume continues the scenario in the run folder: leave out {_flag(name)}, or to correct the run, "
                     "add --resume to its whole command"
                 )
-        return resume(options.resume, run_root=options.runs, stream=sys.stdout)
+        return resume(options.resume, run_root=options.runs, stream=sys.stdout, seeds=options.seeds or ())
     if options.module is not None:
         if options.file is not None:  # argparse takes the module's first argument for a file
             options.arguments = [options.file, *(options.arguments or ())]

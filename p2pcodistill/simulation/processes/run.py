@@ -55,6 +55,7 @@ from p2pcodistill.simulation.run_record import (
     write_run_record,
 )
 from p2pcodistill.simulation.scenario.checks import graph_notes
+from p2pcodistill.simulation.scenario.duplicates import duplicate_notes, without_duplicates
 from p2pcodistill.simulation.scenario.file import scenario_digest
 from p2pcodistill.simulation.scenario.loading import find_scenario, load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
@@ -104,12 +105,12 @@ def simulate(
     """
     if table is None:
         path = find_scenario(path)
-    scenario = load_scenario(path, overrides, data=data, table=table, graphs=graphs)
+    scenario = without_duplicates(load_scenario(path, overrides, data=data, table=table, graphs=graphs))
     if in_namespaces:
         _require_processes(scenario)
         require_namespaces()
     text = _checked(scenario, run_root)
-    stream.writelines(f"{note}\n" for note in graph_notes(scenario))
+    stream.writelines(f"{note}\n" for note in (*graph_notes(scenario), *duplicate_notes(scenario)))
     digest = scenario_digest(path, overrides, data=data) if table is None and not graphs else ""
     if corrects is None:
         folder = create_run_folder(run_root, scenario.name, datetime.now())
@@ -151,18 +152,25 @@ def _correct(
     note_scenario(folder, digest)
 
 
-def resume(run: Path, *, run_root: Path, stream: TextIO, node_command: Sequence[str] = NODE_COMMAND) -> int:
+def resume(
+    run: Path,
+    *,
+    run_root: Path,
+    stream: TextIO,
+    seeds: Sequence[int] = (),
+    node_command: Sequence[str] = NODE_COMMAND,
+) -> int:
     """Resume the simulation in the run folder `run`; see `simulate`.
 
     `latest` is the newest one in `run_root`. Finished jobs are not run again; if all have finished, only the report is
-    written again. If the folder's scenario was edited, the arms that this has changed begin anew. Raises RunFolderError if
-    `run` is not such a folder, or is in use.
+    written again. If the folder's scenario was edited, the arms that this has changed begin anew. `seeds` replace the
+    scenario's. Raises RunFolderError if `run` is not such a folder, or is in use.
     """
     folder = find_run_folder(run, run_root)
     with lock_folder(folder, "simulation"):
         read_setup(folder)  # which refuses a folder of another format before its scenario is read
-        if is_edited(folder):
-            scenario = load_scenario(folder / SCENARIO_FILE)
+        if seeds or is_edited(folder):
+            scenario = load_scenario(folder / SCENARIO_FILE, [f"seeds={[*seeds]}"] if seeds else [])
             _correct(scenario, _checked(scenario, folder.parent), folder, "", is_own_file=True)
         return _Simulation(folder, stream, node_command).go_on()
 

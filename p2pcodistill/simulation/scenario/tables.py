@@ -91,5 +91,8 @@ class ReportConfig(StrictModel):
     compares_graphs: bool = False
     """Set all arms that have a topology against the first lone one, and name the cheapest that is not clearly worse than
     the best. Several graphs after `--topology` set this."""
+    duplicate_arms: dict[str, str] = Field(default_factory=dict)
+    """Set by `simulate` in a comparison of graphs: each arm that was not run, and the arm with the same graph and settings
+    that stands for it."""
     extra_arms: tuple[str, ...] = ()
     """Arms of a script that are left out if they fail. `summary.json` lists them under `ways`, but not `against_alone`."""
