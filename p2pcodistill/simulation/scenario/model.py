@@ -81,7 +81,8 @@ class ScenarioConfig(StrictModel):
     description: str = ""
     """What the scenario is about, in one sentence."""
     mode: Literal["processes", "virtual"] = "processes"
-    """`processes`: real nodes on this machine. `virtual`: a discrete-event simulation in virtual time."""
+    """`processes`: real nodes on this machine. `virtual`: a discrete-event simulation in virtual time, which is the default
+    for a script with one rank per site."""
     seeds: Annotated[tuple[NonNegativeInt, ...], Field(min_length=1)] = (0,)
     """Every arm runs once with each seed."""
     topology: str = DEFAULT_TOPOLOGY
@@ -147,17 +148,23 @@ class ScenarioConfig(StrictModel):
     def of_arm(self, arm: ArmConfig) -> ScenarioConfig:
         """The scenario as the arm runs it: with its overrides, and with only those relays that take part in it. Faults only
         affect codistilled arms."""
-        there = self.sites_of(arm)
         faults = self.faults if arm.faults is None else arm.faults
-        relays = {site.name: tuple(relay for relay in site.relays if relay in there) for site in self.sites}
         return self.model_copy(
             update={
-                "sites": tuple(site.model_copy(update={"relays": relays[site.name]}) for site in self.sites),
+                "sites": self._sites_with_relays_in(arm),
                 "topology": arm.topology or self.topology,
                 "links": self.links if arm.links is None else arm.links,
                 "faults": faults if arm.kind == "codistilled" else (),
                 **dict(self._sections_of(arm)),
             }
+        )
+
+    def _sites_with_relays_in(self, arm: ArmConfig) -> tuple[SiteConfig, ...]:
+        if not (absent := {site.name for site in self.sites[arm.num_sites or len(self.sites) :]}):
+            return self.sites
+        return tuple(
+            site.model_copy(update={"relays": tuple(relay for relay in site.relays if relay not in absent)})
+            for site in self.sites
         )
 
     def of_site(self, arm: ArmConfig, site: str) -> ScenarioConfig:
@@ -294,7 +301,7 @@ class ScenarioConfig(StrictModel):
         if self.synthetic is not None:
             self.synthetic.require_versions()
             self.synthetic.check_faults(self.faults)
-            for key in ("step_time_tail", "step_time_spread", "teacher_time_ratio"):
+            for key in ("site_step_times_s", "step_time_tail", "step_time_spread", "teacher_time_ratio"):
                 if getattr(self.virtual, key) != VirtualConfig.model_fields[key].default:
                     raise ConfigError(
                         f"virtual.{key} is for training; with [synthetic], every step takes virtual.step_time_s: remove it"
@@ -334,7 +341,14 @@ class ScenarioConfig(StrictModel):
             )
         if self.mode == "virtual":
             if self.group.num_ranks > 1:
-                raise ConfigError("in virtual time each site is one rank: remove group.num_ranks")
+                raise ConfigError(
+                    'in virtual time each site is one rank: remove group.num_ranks, or set mode = "processes"'
+                )
+            if unknown := self.virtual.site_step_times_s.keys() - {*self.site_names}:
+                raise ConfigError(
+                    f"a step time is given for {min(unknown)!r}, which is not a site: use a name such as "
+                    f"{self.site_names[0]!r}"
+                )
         elif "virtual" in self.model_fields_set:
             raise ConfigError('[virtual] is for mode = "virtual": set that, or remove the table')
         check_links(self.links, self.site_names)

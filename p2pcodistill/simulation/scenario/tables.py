@@ -64,6 +64,9 @@ class VirtualConfig(StrictModel):
 
     step_time_s: PositiveFloat = 0.1
     """Duration of a step in virtual seconds: the median with a lognormal tail, the minimum with an exponential one."""
+    # Not dumped if empty, so that the arms of stored runs keep their digests.
+    site_step_times_s: dict[SiteName, PositiveFloat] = Field(default={}, exclude_if=lambda times: not times)
+    """Replaces `step_time_s` at single sites, by their names, such as `{ lima = 0.4 }`."""
     step_time_tail: Literal["none", "lognormal", "exponential"] = "none"
     """Distribution of the steps' durations. Each worker draws its own for each step; a step takes as long as its slowest
     worker."""
@@ -73,6 +76,10 @@ class VirtualConfig(StrictModel):
     teacher_time_ratio: NonNegativeFloat = 1 / 3
     """Time that each teacher's forward pass adds to a step, as a fraction of its duration; 0: none, as on a GPU with spare
     capacity."""
+
+    def step_time_s_of(self, site: str) -> float:
+        """The duration of a step at `site`, without the tail."""
+        return self.site_step_times_s.get(site, self.step_time_s)
 
 
 class ReportConfig(StrictModel):

@@ -27,7 +27,7 @@ class StepTimes:
         return self._draw_s(site) * (1 + self._config.teacher_time_ratio * num_teachers)
 
     def _draw_s(self, site: str) -> float:
-        least_s, spread = self._config.step_time_s, self._config.step_time_spread
+        least_s, spread = self._config.step_time_s_of(site), self._config.step_time_spread
         if self._config.step_time_tail == "none":
             return least_s
         if site not in self._random:
