@@ -2,7 +2,7 @@
 
 1. Branches of different depth and width take the place of one wide layer, and learn to agree at the layer that gathers
    them. Is the smallest branch then a better small model than one that is simply trained?
-2. Two sites with unlike models also match their activations, through a small projection. Is that better than predictions
+2. Two sites with different models also match their activations, through a small projection. Is that better than predictions
    alone?
 
 On scikit-learn's digits, with 200 labelled ones (100 at each site), and the mean ± standard deviation of six seeds:

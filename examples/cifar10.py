@@ -4,7 +4,7 @@
     p2pcodistill simulate examples/cifar10.py --sites 4                   alone, codistilled, and with averaging
     p2pcodistill simulate examples/cifar10.py --sites 4 -- --alpha 0.5    the sites differ in size and classes
 
-Add `--global-model` after `simulate` for that way. Each site prints its test accuracy to `group.log` in its run folder.
+Add `--global-model` after `simulate` for that mode. Each site prints its test accuracy to `group.log` in its run folder.
 `python -m benchmarks photos` trains the same `Learner` beside Flower.
 """
 
@@ -72,7 +72,7 @@ def read(path: Path) -> dict[str, Any]:
 
 
 def partition(labels: Any, num_sites: int, num_photos: int, alpha: float | None, seed: int) -> list[Any]:
-    """The rows of each site, with its validation photos first. With `alpha`, a Dirichlet draw divides each class."""
+    """The examples of each site, with its validation photos first. With `alpha`, a Dirichlet draw divides each class."""
     rng, count = np.random.default_rng(seed), num_sites * (num_photos + NUM_VALIDATION_PHOTOS)
     if count > len(labels):
         raise SystemExit(f"the sites need {count} photos, but there are {len(labels)}: lower --photos")

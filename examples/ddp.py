@@ -66,7 +66,7 @@ def train(options, device):
     site = p2pcodistill.site()
     torch.manual_seed(site.seed)
     training, validation, testing = load_data(site)
-    # The sampler gives every rank equally many rows, so that all make the same number of steps.
+    # The sampler gives every rank equally many examples, so that all make the same number of steps.
     sampler = DistributedSampler(training, seed=site.seed)
     loader = DataLoader(training, options.batch_size, sampler=sampler, pin_memory=device.type == "cuda")
 

@@ -25,7 +25,7 @@ codistiller = p2pcodistill.join(
     class_counts=targets.bincount(minlength=4),
 )
 
-while codistiller.skip_published_steps() < 300 and not codistiller.stop_requested:  # a restart goes on
+while codistiller.skip_published_steps() < 300 and not codistiller.stop_requested:  # resumes after a restart
     rows = torch.randint(len(inputs), (32,))
     logits = model(inputs[rows])
     loss = F.cross_entropy(codistiller.correct(logits), targets[rows])

@@ -90,7 +90,7 @@ while codistiller.num_steps < NUM_STEPS and not codistiller.stop_requested:
         codistiller.log(loss=loss.detach(), **evaluate(model))
 
 codistiller.finish()
-codistiller.log(**evaluate(model))  # the last figures come after finish(), which may change the weights
+codistiller.log(**evaluate(model))  # the final metrics come after finish(), which may change the weights
 codistiller.close()
 torch.save(model.state_dict(), Path(os.environ.get("P2PCODISTILL_RUN_FOLDER", "."), "model.pt"))
 print(f"Dice of the ten digits on this site's validation data: {evaluate(model)['dice']:.3f}")

@@ -59,7 +59,7 @@ class Source(NamedTuple):
     test: Rows
 
     def draw(self, num_rows: int, seed: int) -> tuple[Rows, Rows]:
-        """So many rows to train on, and a quarter as many others, but at least ten, for validation."""
+        """So many examples to train on, and a quarter as many others, but at least ten, for validation."""
         order = np.random.default_rng(seed).permutation(len(self.train.targets))
         if len(order) < (num_needed := num_rows + max(10, num_rows // 4)):
             raise SystemExit(f"a site needs {num_needed} rows, but has {len(order)}: give all of the data")
@@ -145,7 +145,7 @@ def cosine(progress: float) -> float:
 
 
 class Learner:
-    """A site's model and rows. `seed` draws its batches."""
+    """A site's model and data. `seed` draws its batches."""
 
     def __init__(
         self,
@@ -198,7 +198,7 @@ class Learner:
 
     @torch.no_grad()
     def error(self, rows: Rows) -> float:
-        """The share of wrong classes, or the mean squared error of numbers."""
+        """The classification error rate, or the mean squared error of numbers."""
         inputs, targets = map(torch.tensor, rows)
         outputs = torch.cat([self.model.eval()(part) for part in inputs.split(200)])
         errors = outputs.argmax(1) != targets if self._classifies else (outputs - targets) ** 2
@@ -206,7 +206,7 @@ class Learner:
 
 
 def score(rows: Rows, model: nn.Module) -> tuple[dict[str, float], int]:
-    """What `join(test=...)` wants to know of a model: named figures, and the number of test rows."""
+    """What `join(test=...)` wants to know of a model: named metrics, and the number of test examples."""
     inputs, targets = map(torch.tensor, rows)
     return {"error": float((model(inputs).argmax(1) != targets).float().mean())}, len(targets)
 

@@ -90,7 +90,9 @@ def table(results: Results) -> list[list[str]]:
         {arm.removesuffix("-nodes"): seeds for arm, seeds in reversed([*each.items()])}
         for each in results.values()
     ]
-    rows = [["way", *(_JOBS[job] for job in results), "worst site against alone", "work", "a site's upload"]]
+    rows = [
+        ["method", *(_JOBS[job] for job in results), "worst site against alone", "compute", "a site's upload"]
+    ]
     for arm in (arm for arm in _IN_TABLE if all(arm in arms for arms in jobs)):
         sent = fmean(fmean(fmean(line.get("bytes", [0])) for line in arms[arm].values()) for arms in jobs)
         rows.append(

@@ -23,7 +23,7 @@ _HEADING = [
     "mean change",
     "at the largest site",
     "worst change",
-    "work",
+    "compute",
 ]
 
 

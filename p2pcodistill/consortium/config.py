@@ -26,7 +26,7 @@ class ConsortiumConfig(StrictModel):
     agreed: Digest
     """A digest of the settings to which this site has agreed. A run's file with other settings is refused."""
     address: Address | None = None
-    """Where the others can reach this site, as it has told the lead; none: it only dials out."""
+    """Where the others can reach this site, as reported to the lead; none: it only dials out."""
     pinned: Digest | None = None
     """A digest of the only members that this site accepts, which `p2pcodistill members --pin` writes; none: it accepts
     whomever the lead admits. Revocations count in any case."""

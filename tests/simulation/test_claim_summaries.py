@@ -40,13 +40,13 @@ def test_a_cell_holds_at_most_one_figure() -> None:
     assert crowded == [], "give each figure a row or a column of its own in tools/claims.toml"
 
 
-def test_each_table_gives_the_work_of_each_row() -> None:
+def test_each_table_gives_the_compute_of_each_row() -> None:
     for name, table in claims.tables().items():
         for _, *cells in table["rows"]:
             by_column = dict(zip(table["columns"], cells, strict=True))
-            works = [cell for column, cell in by_column.items() if column.startswith("work")]
-            assert works, f"the table {name} has no column for the work"
-            assert all(float(work) > 0 for work in works)
+            costs = [cell for column, cell in by_column.items() if column.startswith("compute")]
+            assert costs, f"the table {name} has no column for the compute"
+            assert all(float(cost) > 0 for cost in costs)
 
 
 def test_no_scenario_has_changed_since_its_summary() -> None:

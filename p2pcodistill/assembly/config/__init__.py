@@ -63,11 +63,12 @@ class NodeConfig(CoreConfig):
     """When this day has ended (UTC), such as `2027-03-31`, the node stops and does not start again; none: no limit. In a run
     with a lead, a site can only set an earlier day than the run's."""
     trains_baseline: bool = False
-    """After the run, train the same task or script alone, to see whether this site has gained. This doubles its
-    training time."""
+    """After the run, train a local-only baseline with the same task or script, to see whether this site has gained.
+    This doubles its training time."""
     cross_site: bool = False
-    """After the run, send the weights that this site has kept to all members that set this key or only test, also beyond
-    the neighbours. The site then tests their models, and saves the mean of those that have averaged: the consensus."""
+    """After the run, send this site's final weights to all members that set this key or only test, and not just to its
+    neighbours. The site then tests their models. It also saves the average of those that were trained with averaging,
+    which is the consensus model."""
     cards: _CardsConfig | None = None
     consortium: _ConsortiumConfig | None = None
     study: _StudyConfig | None = None

@@ -27,10 +27,10 @@ class TrainingConfig(StrictModel):
     """Length of the run in optimizer steps. With 0 and `[sums]`, a pretrained classifier only gets its head from sums.
     `global_model.num_tokens` replaces this key."""
     num_passes: Annotated[float, Field(ge=0, le=MAX_PASSES)] = 0.0
-    """With `[sums]`: make as many steps as the members need to read all their training rows this often, but at least
-    `num_steps`; 0: exactly `num_steps`, as always with `[privacy]`. If `num_steps` is not given, the default with `[sums]`
-    is 5 for pretrained classifiers and entities, 3 for chats, 1 for a pretrained language model, and 10 for new networks on
-    pictures or tables."""
+    """With `[sums]`: make as many steps as the members need to read all their training examples this often, but at
+    least `num_steps`; 0: exactly `num_steps`, as always with `[privacy]`. If `num_steps` is not given, the default with
+    `[sums]` is 5 for pretrained classifiers and entities, 3 for chats, 1 for a pretrained language model, and 10 for
+    new networks on pictures or tables."""
     batch_size: PositiveInt = 32
     """Examples (documents, for the language model) per batch and rank."""
     gradient_accumulation_steps: PositiveInt = 1
@@ -65,9 +65,10 @@ class TrainingConfig(StrictModel):
     decay_norms_and_biases: bool = True
     """Whether weight decay also applies to one-dimensional tensors: biases and norm scales (Goyal et al. 2017: false)."""
     label_smoothing: Annotated[float, Field(ge=0, lt=1)] = 0.0
-    """Share of the target probability that is taken from the label and spread over the classes; 0: no smoothing."""
+    """Fraction of the target probability that is taken from the label and spread over the classes; 0: no smoothing."""
     label_smoothing_prior: Literal["uniform", "unigram"] = "uniform"
-    """How that share is spread: evenly (`uniform`), or by how often each class has been the label so far (`unigram`)."""
+    """How that fraction is spread: evenly (`uniform`), or by how often each class has been the label so far
+    (`unigram`)."""
     average_decay: Annotated[float, Field(ge=0, lt=1)] = 0.0
     """Evaluate and save a moving average of the weights with this decay per step (0.99 averages about 100 steps); 0: the
     current weights."""

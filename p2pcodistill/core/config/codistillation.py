@@ -39,45 +39,47 @@ class CodistillationConfig(StrictModel):
     """How a site with nothing to resume starts. `fresh`: with a new model; `teacher`: wait for a teacher's checkpoint, then
     start from its weights and step."""
     shares_initial_weights: bool | None = None
-    """Whether neighbours may fetch this site's initial weights, so that those who have the same only get the change.
-    none: only if the site publishes after its first few updates anyway, as with `--average --wait` if the file does not set
-    `exchange_interval_steps`."""
+    """Whether neighbours may fetch this site's initial weights, so that those with the same initialisation only
+    download the difference from it. none: only if the site publishes after its first few updates anyway, as with
+    `--average --wait` if the file does not set `exchange_interval_steps`."""
     burn_in_steps: NonNegativeInt = USUAL_BURN_IN_STEPS
-    """Steps before distillation starts, as in the paper: early teachers know little, and models should stay diverse. By
-    default, checkpoints travel from a tenth of a run whose length is known, and teachers with fitted weights wait until the
-    student overfits or is clearly worse than them. It is 0 with `averaging_share = "auto"`."""
+    """Steps before distillation starts. As in the paper, this avoids distilling from untrained teachers, and keeps the
+    models diverse. If this key is not set, a run of known length publishes checkpoints after a tenth of its steps at
+    the latest, and distillation with fitted weights starts once the student overfits or a teacher has a clearly lower
+    validation loss. It is 0 with `averaging_share = "auto"`."""
     ramp_steps: NonNegativeInt = 0
     """Steps after burn-in over which the distillation weight grows from 0; 0: full weight at once, as in the paper."""
     exchange_interval_steps: PositiveInt = 50
     """Steps between published checkpoints. The first one is published at the end of burn-in, if there is any. Setting
-    this key also switches the common start off, so that the first checkpoint travels whole, unless
-    `shares_initial_weights = true`. At least four updates lie between two checkpoints, except before the last one,
-    unless this key is below 4."""
+    this key also means that the first checkpoint is sent in full, and not as a difference from common initial weights,
+    unless `shares_initial_weights = true`. At least four updates lie between two checkpoints, except before the last
+    one, unless this key is below 4."""
     wait_s: NonNegativeFloat = 0.0
-    """Keep pace with the neighbours: wait for them at the start, when this site is ahead in progress, and for
-    their last weights. One that makes no progress for this long is given up. Neighbours learn the site's number of steps.
-    0: never wait while training."""
+    """Timeout for waiting for the neighbours. The site waits for them at the start, whenever it is ahead of them in
+    progress, and for their final weights. It stops waiting for a neighbour that makes no progress for this long.
+    Neighbours learn the site's number of steps. 0: never wait while training."""
     min_exchanges: NonNegativeInt = 0
-    """Consent to shorten the interval, down to four steps, so that a run has this many exchanges. It applies with `wait_s`,
-    and to members of a global model whose numbers of steps differ by an interval or more. With `wait_s` in this table or
-    with `--wait`, the default is 30, unless the file sets `exchange_interval_steps`. 0: never shorten it. A site with
-    `wait_s` stands still for a weak link to get 15 exchanges, or as many as its file gives here, unless that is 0."""
+    """Allow the exchange interval to be shortened, down to four steps, so that a run has at least this many exchanges.
+    It applies with `wait_s`, and to members of a global model whose numbers of steps differ by an interval or more.
+    With `wait_s` in this table or with `--wait`, the default is 30, unless the file sets `exchange_interval_steps`. 0:
+    never shorten it. On a slow link, a site with `wait_s` pauses its training to get 15 exchanges, or as many as its
+    file gives here, unless that is 0."""
     weight: NonNegativeFloat | Literal["auto", "fitted"] = "auto"
-    """Factor by which the distillation loss is multiplied; the paper uses 1. `fitted`: each teacher gets the weight that it
-    earns on this site's validation data. `auto`: the same, but with `averaging_share = "auto"`, a neighbour that is averaged
-    does not teach. With 0 and an `averaging_share`, sites only average."""
+    """Factor by which the distillation loss is multiplied; the paper uses 1. `fitted`: each teacher's weight is fitted
+    on this site's validation data. `auto`: the same, but with `averaging_share = "auto"`, a neighbour that is averaged
+    with is not used as a teacher. With 0 and an `averaging_share`, sites only average."""
     written_text_weight: NonNegativeFloat = 0.0
-    """For language models: also distil, with this weight, on text that the teachers write at this site."""
+    """For language models: also distil, with this weight, on text that the teachers generate at this site."""
     averaging_share: Annotated[float, Field(ge=0, le=1)] | Literal["auto"] = 0.0
-    """Also learn from the neighbours' weights. `auto`: take the mean with them for 70 % of the run, and later if it lowers
-    the validation loss. A number: move by this share of the way towards their mean, if they started from the same weights
-    and the gate admits it. 0: never."""
+    """The mixing coefficient for averaging weights with the neighbours. `auto`: average with them in the first 70 % of
+    the run, and later only if that lowers the validation loss. A number: move the weights by this fraction towards the
+    neighbours' average, if they started from the same weights and the gate accepts the result. 0: never."""
     local: Annotated[tuple[str, ...], Field(strict=False)] = ()
     """Names or patterns of tensors that stay at this site, such as `["head.*"]`, besides the `local` of `join`. They are
     never sent or overwritten, and may differ in shape between sites. This also holds in a global model."""
     final_average_wait_s: NonNegativeFloat = 60.0
-    """With `averaging_share`: after the last step, wait at most this long for the teachers' last weights, unless `wait_s`
-    is set, and end with the mean of all if it is better on held-out data; 0: end with the site's own."""
+    """With `averaging_share`: after the last step, wait at most this long for the neighbours' final weights, unless
+    `wait_s` is set, and keep the average of all if it has a lower validation loss; 0: keep the site's own weights."""
     loss: DistillationLoss = "soft-cross-entropy"
     """The distillation loss: soft cross-entropy with the teachers' mean prediction, KL(teacher || student), or squared error
     on logits."""
@@ -88,14 +90,14 @@ class CodistillationConfig(StrictModel):
     """Divides the student's and the teachers' logits in the distillation loss, which is then multiplied by the square of the
     temperature; the paper uses 1."""
     agreement_interval_steps: PositiveInt = 5
-    """Steps between the ranks' votes on taking up new teachers and on stopping; steps of more than two seconds are each
-    followed by a vote."""
+    """Steps between the ranks' votes on switching to new teacher checkpoints and on stopping; steps of more than two
+    seconds are each followed by a vote."""
     teacher_precision: Literal["float32", "float16", "bfloat16", "int8"] = "float32"
     """How the teachers' parameters are kept in memory, however they were sent. `float32`: as exactly as in the student's
     own dtypes, which takes two bytes for the matrices that autocast casts."""
     teacher_batch_share: Annotated[float, Field(gt=0, le=1)] = 1.0
-    """Teachers only run on this share of each batch, its first rows. With 0.5, they add about two thirds as much time
-    to a step, and the student learns almost as much from them."""
+    """Teachers only run on this fraction of each batch, its first examples. With 0.5, they add about two thirds as much
+    time to a step, and the student learns almost as much from them."""
     published_average_decay: Annotated[float, Field(ge=0, lt=1)] = 0.0
     """Publish a moving average of the student with this decay per step (0.98 averages about 50 steps); 0: publish the
     student itself."""
@@ -247,8 +249,9 @@ class FramesConfig(StrictModel):
     target_error: Annotated[float, Field(gt=0, lt=1)] = 0.11
     """Constant quality: the rms error of the weights that students decode, relative to the rms of the weights."""
     device: Literal["cpu", "model"] = "cpu"
-    """Where the sender keeps its snapshot and reference. A GPU makes the frames either way. `model`: beside the model on the
-    GPU, which takes 1.5 times the memory of the weights; then only codes cross the bus."""
+    """Where the sender keeps its snapshot and reference. A GPU makes the frames either way. `model`: beside the model
+    on the GPU, which takes 1.5 times the memory of the weights; then only the quantised codes are copied to the
+    host."""
     delta_budget_bytes: PositiveInt | None = None
     """Constant rate instead of constant quality: make each delta frame as exact as this many bytes allow."""
 

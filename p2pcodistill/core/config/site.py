@@ -64,8 +64,8 @@ class GroupConfig(StrictModel):
     """Folders in which all runs of a study, a baseline or a simulation may read each other's files, such as a cache of
     prepared data. Missing ones are made. Keep splits and checkpoints out of them."""
     saves_model: bool = True
-    """Write the kept model to `kept-model.safetensors` in the run folder, for `p2pcodistill.load_weights`. This also holds
-    for a job, and for the lone model of a baseline."""
+    """Write the kept model to `kept-model.safetensors` in the run folder, for `p2pcodistill.load_weights`. This also
+    holds for a job, and for the local-only baseline."""
     launch: Literal["torchrun", "plain"] = "torchrun"
     """`torchrun`: even a single rank gets `RANK` and torchrun's other variables. `plain`: it gets none of them, as when you
     start it by hand. That is for scripts that take them for a distributed launch."""
@@ -117,8 +117,8 @@ class JobConfig(StrictModel):
     """Address at which the node waits for the job, such as `tcp://0.0.0.0:5610`, with an IPv6 host in brackets; none: the
     node launches its workers."""
     stops_with_node: bool = True
-    """Whether a node that is stopped asks its job to stop, and waits for that up to `group.stop_grace_s`. Otherwise, the job
-    trains on, and attaches again when the node is back."""
+    """Whether a node that is stopped asks its job to stop, and waits for that up to `group.stop_grace_s`. Otherwise,
+    the job keeps training, and attaches again when the node is back."""
 
 
 class PeerConfig(StrictModel):
@@ -133,10 +133,10 @@ class PeerConfig(StrictModel):
     max_upload_mbit: PositiveFloat | None = None
     """Upload cap for this peer, in megabits per second; none: no cap."""
     task: dict[str, Any] | None = None
-    """What this peer's model has other than this site's: keys of its `[task]`, such as `{ hidden_size = 512 }`. Each site
+    """How this peer's model differs from this site's: keys of its `[task]`, such as `{ hidden_size = 512 }`. Each site
     that learns from the other needs this."""
     only_relays: bool = False
-    """Whether the peer trains nothing, and only passes on what others send. It has no place in the topology."""
+    """Whether the peer trains nothing, and only forwards what others send. It has no place in the topology."""
     only_tests: bool = False
     """Whether the peer trains nothing, and only tests the models of the sites with `cross_site`. It has no place in the
     topology."""
@@ -161,7 +161,8 @@ class CoreConfig(StrictModel):
     run_folder: Path | None = None
     """Folder for everything that this site keeps of the run; none: `runs/<run>-<name>`."""
     topology: str = DEFAULT_TOPOLOGY
-    """Who teaches whom: a name such as `ring`, a graph file, or a schedule; see `p2pcodistill topology --help`."""
+    """The graph that says which sites exchange checkpoints: a name such as `ring`, a graph file, or a schedule; see
+    `p2pcodistill topology --help`."""
     peers: tuple[PeerConfig, ...] = ()
     """The other members, one `[[peers]]` table each; empty for a site on its own."""
     members: tuple[SiteName, ...] = ()
@@ -171,8 +172,8 @@ class CoreConfig(StrictModel):
     is_relay: bool = True
     """Whether this site relays checkpoints between members that cannot connect to each other, or whose link is slow."""
     only_relays: bool = False
-    """Train nothing, and only pass on the encrypted connections between sites that dial this one. It needs neither data nor
-    PyTorch. All others set the same key in their `[[peers]]` table of it."""
+    """Train nothing, and only forward the encrypted connections between sites that dial this one. It needs neither data
+    nor PyTorch. All others set the same key in their `[[peers]]` table of it."""
     only_tests: bool = False
     """Train nothing and send no weights: the script only tests the models of the sites with `cross_site`. All others set
     the same key in their `[[peers]]` table of it."""
@@ -185,12 +186,12 @@ class CoreConfig(StrictModel):
     no_proxy: tuple[Annotated[str, read_by(check_rule)], ...] = ()
     """Hosts, domains and networks that are dialled without the proxy, such as `["lab.example", "10.0.0.0/8"]`."""
     revoked: tuple[SiteName, ...] = ()
-    """Members whose keys are no longer trusted: they are refused, nobody waits for them, and nobody passes this site's
-    checkpoints on to them. In a global model, the site then only exchanges with members that have revoked the same. Takes
-    effect on reload."""
+    """Members whose keys are no longer trusted: they are refused, nobody waits for them, and nobody forwards this
+    site's checkpoints to them. In a global model, the site then only exchanges with members that have revoked the same.
+    Takes effect on reload."""
     retired: tuple[SiteName, ...] = ()
-    """Members that have left as friends, or lost their keys: they are refused, and nobody waits for them, but what they have
-    contributed stays in the model. Takes effect on reload."""
+    """Members that have left in good standing, or lost their keys: they are refused, and nobody waits for them, but
+    what they have contributed stays in the model. Takes effect on reload."""
     former_keys: dict[SiteName, tuple[PublicIdentityText, ...]] = Field(default_factory=dict)
     """The public identities of lost keys, such as `{ tokyo = ["p2p1-..."] }`, also this site's own. They cannot connect, but
     what they have signed stays in a global model. Never list a key that was stolen."""

@@ -40,10 +40,11 @@ class GlobalModelConfig(StrictModel):
     """All members end with the same model. The table switches this on, even if it is empty; every member needs it."""
 
     weight: Annotated[float, Field(gt=0, le=MAX_WEIGHT)] | None = None
-    """How much this site counts; the other members see it. none: its number of training examples, rounded to two digits,
-    which built-in tasks and the `Trainer` count and a script passes to `join`."""
+    """The size of this site, which determines its aggregation weight; the other members see it. none: its number of
+    training examples, rounded to two digits, which built-in tasks and the `Trainer` count and a script passes to
+    `join`."""
     stage: Annotated[int, Field(ge=1, le=MAX_STAGE)] = 1
-    """Raise this at all sites to go on from the last model, with new rows, more steps or new members. `p2pcodistill
+    """Raise this at all sites to continue from the last model, with new data, more steps or new members. `p2pcodistill
     continue` does that."""
     rollback: RollbackNumber = 0
     """How often the run has been rolled back. `p2pcodistill continue --from` sets this key and the next two."""
@@ -63,52 +64,53 @@ class GlobalModelConfig(StrictModel):
     shares_initial_weights: bool = False
     """Whether this site lets the others fetch its initial weights."""
     outer_optimizer: Literal["none", "nesterov", "orthogonal"] = "none"
-    """The optimizer that each site applies to its pseudo-gradient; the same at all sites. `orthogonal` is for
-    training from scratch, `nesterov` is DiLoCo, and `none` is for fine-tuning. With an outer optimizer, shares go by the
-    tokens of an interval, which the site tells the others, and not by `weight` and importance."""
+    """The optimizer that each site applies to its pseudo-gradient; the same at all sites. `orthogonal` is for training
+    from scratch, `nesterov` is DiLoCo, and `none` is for fine-tuning. With an outer optimizer, aggregation weights
+    depend on the tokens of an interval, which the site reports to the others, and not on `weight` and importance."""
     outer_rate: Annotated[float, Field(gt=0, le=20)] | None = None
     """The learning rate of the outer optimizer. none: it follows the number of members that train. For four, it is 1.5
     with `orthogonal` and 0.7 with `nesterov`, or 6 and 2.2 with `density`."""
     outer_momentum: Annotated[float, Field(ge=0, le=0.99)] | None = None
     """The Nesterov momentum of the outer optimizer; none: 0.6 for `orthogonal`, and 0.5 for `nesterov`."""
     density: Annotated[float, Field(ge=0.005, le=0.1)] | None = None
-    """The share of each matrix that an outer step changes, such as 0.03; the same at all sites. Frames are then several
-    times smaller, and the interval should be shorter. It needs an outer optimizer. none: steps are dense."""
+    """The fraction of each matrix that an outer step changes, such as 0.03; the same at all sites. Frames are then
+    several times smaller, and the interval should be shorter. It needs an outer optimizer. none: steps are dense."""
     num_tokens: Annotated[int, Field(gt=0, le=MAX_BUDGET_TOKENS)] | None = None
-    """The tokens that all members together train on; the same at all sites. It needs an outer optimizer. Nobody then waits
-    for a slow or offline site, and the share of this budget that is spent drives the learning rate and the end. none: each
-    site makes its own number of steps, and the members keep pace."""
+    """The tokens that all members together train on; the same at all sites. It needs an outer optimizer. Nobody then
+    waits for a slow or offline site, and the spent fraction of this budget drives the learning rate schedule and ends
+    the run. none: each site makes its own number of steps, and the members wait for each other."""
     guards_spikes: bool | None = None
-    """Whether this site drops or clips a pseudo-gradient far unlike its recent ones. none: it does with an outer optimizer.
-    Intervals in which training has diverged outright are dropped in any case."""
+    """Whether this site drops or clips a pseudo-gradient that differs strongly from its recent ones. none: it does with
+    an outer optimizer. Intervals in which training has diverged outright are dropped in any case."""
     wait_s: NonNegativeFloat = 600.0
     """The longest that this site waits for other members: at the start, when it is ahead of them, and at the end. After
-    that, it goes on without them. 0: never wait."""
+    that, it continues without them. 0: never wait."""
     max_lead_intervals: NonNegativeFloat = 0.2
-    """How long this site trains on, in exchange intervals, while another member's contribution is overdue; then it pauses.
-    With 0, all train in lockstep. More hides slow links and costs accuracy, the more so above 1. It is not used with
-    `num_tokens`."""
+    """How long this site keeps training, in exchange intervals, while another member's contribution is overdue; then it
+    pauses. With 0, all train in lockstep. A larger value hides slow links and costs accuracy, the more so above 1. It
+    is not used with `num_tokens`."""
     max_share: Annotated[float, Field(gt=0, le=0.5)] | None = None
-    """No member counts for more than this share, whatever size it claims, and every site shortens a contribution that is
-    longer than this share of all. It has to be the same at all sites, and most members have to train. none: no cap."""
+    """The cap on any member's aggregation weight, whatever size it claims. Every site also clips a contribution whose
+    norm is more than this fraction of that of all. It has to be the same at all sites, and most members have to train.
+    none: no cap."""
     corrects_label_shift: bool | None = None
-    """Whether a classifier trains for the class frequencies of all members instead of this site's. To this end, the site
-    tells the others roughly how frequent each class is in its data. none: it does, except while all members train
-    together from a head that sums have fitted to their rows. The tasks `table` and `token-classification` have `false` as
-    their default."""
+    """Whether a classifier trains for the class frequencies of all members instead of this site's. To this end, the
+    site reports to the others roughly how frequent each class is in its data. none: it does, except while all members
+    train together from a head that was fitted to their data by masked sums. The tasks `table` and
+    `token-classification` have `false` as their default."""
     uses_importance: bool = True
-    """Whether a site's share in each weight also depends on how large its gradients for that weight are. Otherwise, shares
-    go by `weight` alone, as in FedAvg."""
+    """Whether a site's aggregation weight for each parameter also depends on how large its gradients for that parameter
+    are. Otherwise, it depends only on `weight`, as in FedAvg."""
     tells_batch_size: bool = False
-    """Whether this site tells the size of its batches, to a power of two. Two sites that do are warned if unlike batches
-    distort their importance."""
+    """Whether this site reports its batch size, rounded to a power of two. Two sites that do are warned if different
+    batch sizes distort their importance."""
     distillation_weight: NonNegativeFloat = 1.0
     """A site that trains after others have finished learns from the predictions of the global model as they left it, so
     that the model does not forget them. This multiplies that loss; 0: no distillation, as with any outer optimizer."""
     own_model_share: Annotated[float, Field(ge=0, le=10)] = 0.3
-    """When the global model is done, the site codistils its own model from it, for this share of the run's steps. That needs
-    no peer, and sends nothing. 0: no own model, which is the default with an outer optimizer, and with more than 500
-    million trained weights."""
+    """When the global model is done, the site distils a personalised model from it, for this fraction of the run's
+    steps. That needs no peer, and sends nothing. 0: no personalised model, which is the default with an outer
+    optimizer, and with more than 500 million trained weights."""
 
     @model_validator(mode="after")
     def _check(self) -> Self:

@@ -37,8 +37,8 @@ class TableConfig(DataSource):
     )
 
     name: Literal["table"]
-    """A linear model or a small network for numbers, categories and gaps. Without `data`, it trains on scikit-learn's breast
-    cancer data (classes `benign` and `malignant`), or without classes on its diabetes data."""
+    """A linear model or a small network for numbers, categories and missing values. Without `data`, it trains on
+    scikit-learn's breast cancer data (classes `benign` and `malignant`), or without classes on its diabetes data."""
     label_column: str = "label"
     """The column to predict."""
     classes: tuple[Value, ...] = ()
@@ -54,8 +54,8 @@ class TableConfig(DataSource):
     """Columns of numbers, each with a rough mean and standard deviation: `{ age = [55, 10] }`. For the others, these are
     measured, and the other sites see them. The label may be listed, too."""
     may_differ: tuple[str, ...] = ()
-    """Columns whose codes, units and categories are right, however unlike they are at the sites or in new data; `["*"]`:
-    all. For an exact fit, all sites list the same."""
+    """Columns whose codes, units and categories are right, however much they differ between the sites or in new data;
+    `["*"]`: all. For an exact fit, all sites list the same."""
     hidden_sizes: tuple[PositiveInt, ...] = ()
     """Widths of the hidden layers, such as `[64, 64]` for many thousand rows; empty: logistic or linear regression."""
     family: Literal["gaussian", "binomial", "multinomial", "poisson", "cox"] | None = None
@@ -67,15 +67,16 @@ class TableConfig(DataSource):
     """For counts, which need `[sums]`: what each was counted over, such as person-years. Its logarithm is the offset of a
     Poisson regression, whose coefficients are then those of the rate."""
     complete_cases: bool = False
-    """With `[sums]`: leave out every row with a gap in a column of the model, as R does; false: fill gaps in. `p2pcodistill
-    new` writes true if `penalty` is 0."""
+    """With `[sums]`: leave out every row with a missing value in a column of the model, as R does; false: impute
+    missing values. `p2pcodistill new` writes true if `penalty` is 0."""
     penalty: NonNegativeFloat | None = None
     """With `[sums]`: the ridge penalty on standardised columns (scikit-learn's `alpha`, or 1/`C`), for predictions; none: it
     is chosen from the data. Estimates, intervals and p-values always come from the fit without a penalty."""
     site_intercepts: bool = False
     """With `[sums]`: whether each site has an intercept of its own, so that the coefficients are adjusted for the site."""
     num_buckets: Annotated[int, Field(ge=2, le=MAX_CATEGORIES)] = 4096
-    """Categories that are not listed are hashed into this many buckets, so sites need not tell each other theirs."""
+    """Categories that are not listed are hashed into this many buckets, so sites need not disclose theirs to each
+    other."""
     group_column: str | None = None
     """A column such as the patient's id: rows that agree in it are all held out, or none of them. With `[sums]`,
     standard errors allow for these clusters."""

@@ -76,7 +76,7 @@ class TextClassificationConfig(DataSource):
     max_held_out_examples: PositiveInt | None = None
     """Evaluate on at most this many texts."""
     balances_classes: bool = False
-    """Learn to predict as if all classes were equally frequent, whatever their shares are at this site."""
+    """Learn to predict as if all classes were equally frequent, whatever their frequencies are at this site."""
 
     @property
     def starts_alike(self) -> bool:

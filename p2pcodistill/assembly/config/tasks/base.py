@@ -53,8 +53,8 @@ class SharedExamplesConfig(StrictModel):
     batch_size: NonNegativeInt = 8
     """Shared examples per step and rank, beside the site's own; 0: exchange weights all the same, for comparisons."""
     num_labelled: NonNegativeInt = 0
-    """For texts: the first this many in `data` have labels, which only serve to judge the neighbours. Label 50 or more if
-    these have no class in common with this site."""
+    """For texts: the first this many in `data` have labels, which are only used to check the neighbours' predictions.
+    Label 50 or more if these have no class in common with this site."""
 
 
 class DataSource(StrictModel):
@@ -74,15 +74,15 @@ class DataSource(StrictModel):
     """What people call the examples that the task counts."""
 
     data: tuple[Path, ...] = ()
-    """Files or folders with this site's data; empty: this site's share of the data that comes with the task."""
+    """Files or folders with this site's data; empty: this site's part of the data that comes with the task."""
     held_out: tuple[Path, ...] = ()
     """Files or folders to evaluate on; empty: a part of `data`, which is then not trained on."""
     held_out_half: Literal["first", "second"] | None = None
     """Evaluate on this random half of the held-out data, and fit distillation weights on the other; none: both use all.
     The data are then loaded twice. Groups stay whole, except in a language model's text."""
     shards: tuple[NonNegativeInt, ...] = ()
-    """Which of the `num_shards` parts of the data this site trains on, counted from 0; empty: all parts of `data`, or this
-    site's share of the data that comes with the task."""
+    """Which of the `num_shards` parts of the data this site trains on, counted from 0; empty: all parts of `data`, or
+    this site's part of the data that comes with the task."""
     num_shards: PositiveInt = 1
     """Number of disjoint parts that the data is split into, with equal numbers of files or examples."""
     shared: SharedExamplesConfig | None = None

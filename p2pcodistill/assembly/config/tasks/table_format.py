@@ -67,4 +67,5 @@ class TableFormat(StrictModel):
     units: dict[str, Annotated[str, Field(min_length=1)]] = Field(default_factory=dict)
     """By column, the unit that its cells have beside the number: `{ sbp = "mmHg", ef = "%" }`. Any other is refused."""
     max_missing_share: Annotated[float, Field(ge=0, le=1)] = 0.5
-    """Rows that lack their text or label are left out and counted. Refuse the data if more than this share do."""
+    """Rows that lack their text or label are left out and counted. Refuse the data if more than this fraction of the
+    rows do."""
