@@ -119,7 +119,7 @@ def test_a_site_in_a_notebook_fits_the_pooled_rows_with_one_that_runs_from_a_fil
         tumours[FEATURES][:500], tumours["target"][:500]
     )
     np.testing.assert_allclose(names["odds_ratios"][FEATURES], np.exp(pooled.coef_[0]), rtol=1e-4)
-    assert {*names["figures"].index} == {"global", "own", "lone"}
+    assert {*names["results"].index} == {"global", "own", "lone"}
     assert names["cohort"].loc[("rows", "n"), ["all", "this site"]].tolist() == ["500", "100"]
     assert files_with('"worst area"') == [], "rows were kept"
     assert (
