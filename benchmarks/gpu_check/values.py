@@ -241,7 +241,7 @@ def _teach(
     bank = TeacherBank(student, ["tokyo"], _forward, precision=precision)
     bank.load("tokyo", reference, Version(1, 1))
     num_bytes = _allocated_bytes(scale) - before
-    error = _distance(bank.predict(inputs, ["tokyo"])["tokyo"], exact)
+    error = _distance(bank.runner.predict(inputs, ["tokyo"])["tokyo"], exact)
     yield Finding(f"{name}, {precision}: logits", error, f"at most {max_error} from them", error <= max_error)
     if scale.is_gpu:
         expected = teachers_bytes(bank)

@@ -221,7 +221,7 @@ def test_training_neither_waits_for_an_exchange_nor_carries_it(
                 weight.data *= 1.1
             site.step()
             take_echo(site, exchange)
-            predicted = site.context.teachers.predict(inputs, ["echo"])["echo"]
+            predicted = site.context.teachers.runner.predict(inputs, ["echo"])["echo"]
         assert not gpu.waits and not gpu.intrusions
         assert gpu.num_default_stream_bytes < model[0].bias.nbytes, "only the gate's figures"
         assert sum(gpu.num_launches.values()) - gpu.num_launches[threading.current_thread().name] > before

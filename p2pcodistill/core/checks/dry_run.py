@@ -100,7 +100,7 @@ def _run_teacher(context: Context, name: str, logits: Tensor, inputs: Any, own: 
     versions = [_version_of(tensor) for tensor in given]
     try:
         with torch.no_grad():
-            theirs = gather_like(bank.prepare(inputs, name), logits)
+            theirs = gather_like(bank.runner.prepare(inputs, name), logits)
         if outputs.kind != "none":
             # With its gradient, because the memory for it must not be missing only after burn-in.
             psi = outputs.distillation_loss(logits.detach().requires_grad_(), [theirs], [1.0], config)
@@ -196,7 +196,7 @@ def _foreign_weights(bank: TeacherBank, name: str, inputs: Any) -> set[int]:
     """The ids of the parameters into which a gradient would flow from a teacher's logits. Its own need none."""
     try:
         with torch.enable_grad():
-            logits = bank.dry_run(inputs, name)
+            logits = bank.runner.dry_run(inputs, name)
     except Exception as error:  # it did run without gradients, as teachers do
         if bank.student.is_sharded and is_transient_error(
             error

@@ -55,7 +55,7 @@ class SameBatchCheck(Check):
         given = batch.logits if outputs is None else outputs
         if (
             passes_own_inputs(self._context, batch)
-            or bank.carries_state
+            or bank.runner.carries_state
             or self._context.gate.outputs.kind == "none"
         ):
             self._finding = _MATCH

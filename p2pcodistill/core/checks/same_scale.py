@@ -70,7 +70,7 @@ class LogitScaleCheck(Check):
         context, self._is_followed = self._context, change.sight is TraceState.FOLLOWED
         # A script's own `forward` may sharpen or soften its teachers on purpose.
         is_meant = change.sight is TraceState.UNCHANGED and context.forward is not forward_stateless
-        if change.logits is None or is_meant or context.teachers.carries_state:
+        if change.logits is None or is_meant or context.teachers.runner.carries_state:
             self._finding = _SAME
             return
         given = some_rows(batch.logits if change.outputs is None else change.outputs).clone()

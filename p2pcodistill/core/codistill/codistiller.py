@@ -642,7 +642,7 @@ class CoreCodistiller:
         """Reset the recurrent state of all teachers. Call it where you reset the student's, as after a document or
         an epoch."""
         for name in self.context.teachers.teachers:
-            self.context.teachers.forget_state(name)
+            self.context.teachers.runner.forget_state(name)
 
     def publish(self, *, has_changed: bool = False) -> None:
         """Publish the final weights at the end of training, unless `step` has just done so. `finish` does this for

@@ -539,7 +539,7 @@ class TeacherCollaboration(Collaboration):
         self._bank.load_state_dict(teachers)
         if state.get("teacher_batch_share", 1.0) != self._config.teacher_batch_share:
             for name in self._bank.teachers:
-                self._bank.forget_state(name)  # carried states are for as many rows as teachers ran on
+                self._bank.runner.forget_state(name)  # carried states are for as many rows as teachers ran on
         self._bank.note_counters(state.get("counters", ()))
         self._ages.load_state_dict(state.get("ages", {}) if is_same_run else {})
         self._gate.load_state_dict(state.get("gate", {}))

@@ -271,7 +271,7 @@ class TeacherRounds:
         self._loaded.add(offer.teacher)
         self._gate.renew(offer.teacher)
         if offer.teacher in self._gate.gated:
-            self._bank.forget_state(offer.teacher)
+            self._bank.runner.forget_state(offer.teacher)
         self._exchange.report(TeacherSwapped(step, offer.teacher, offer.incarnation, offer.step))
         position = RunPosition.read_from(reference.tensors.get(METADATA))
         self.rollbacks.note_loaded(offer.teacher, rollback_mark(reference.tensors.get(METADATA)))

@@ -168,7 +168,7 @@ class Distillation(TeachingStrategy):
     @property
     def _takes_turns(self) -> bool:
         """Whether one teacher a step is enough. One that carries a state has to see every batch."""
-        if self._bank.carries_state or self._gate.judges_all:
+        if self._bank.runner.carries_state or self._gate.judges_all:
             return False
         is_linear = self.own_loss is None and self._gate.outputs.is_linear_in_teachers(self._config)
         return self._config.averaging_share == "auto" or (self.fit is not None and is_linear)
@@ -328,7 +328,7 @@ class Distillation(TeachingStrategy):
         self, batch: TeacherBatch, running: Collection[str], weights: Mapping[str, float], step: int
     ) -> Tensor | None:
         """The psi of this batch; None if nobody teaches. Of the `running` teachers, those without `weights` are probed."""
-        predicted = self._bank.predict(batch.inputs, running)
+        predicted = self._bank.runner.predict(batch.inputs, running)
         predicted = {name: self._like_student(name, predicted.pop(name), batch) for name in [*predicted]}
         if batch.mask is not None:
             predicted = {name: _blank_out(theirs, batch.mask) for name, theirs in predicted.items()}

@@ -1,18 +1,14 @@
 """The teacher bank: one frozen, stale copy of the model for each neighbour.
 
-Each slot is a copy of the student's module. A neighbour's checkpoint is loaded into it in place, including buffers, and it
-runs in eval mode without gradients: a teacher that updated its batch statistics, or kept its own, would not be the model
-that was saved. Its weights may take fewer bytes than the student's (see `precision` and `halving`), and it is compiled
-like the student (`compilation`).
-
-At a site that may only average, checkpoints stay on the host (`held`), and a slot is `hollow` until it has to run.
+The bank checks each checkpoint of a neighbour and loads it in place, buffers included. It also moves teachers between the
+host, the device and the ranks. `slot` holds the data of one teacher, and `runner` computes the teachers' predictions.
 """
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import replace
 from itertools import chain
 from types import MappingProxyType
 from typing import Any
@@ -23,152 +19,40 @@ from torch.nn.modules.loss import _Loss
 
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.checkpoint.manifest import Version
-from p2pcodistill.core.checkpoint.snapshot import START, Schema
+from p2pcodistill.core.checkpoint.snapshot import START
 from p2pcodistill.core.checkpoint.staging import CopyStream
 from p2pcodistill.core.distributed.barriers import try_barrier
-from p2pcodistill.core.distributed.devices import gpu_of, record_event
+from p2pcodistill.core.distributed.devices import gpu_of
 from p2pcodistill.core.distributed.ranks import Ranks
-from p2pcodistill.core.distributed.shards import full_tensor
 from p2pcodistill.core.distributed.transfers import RankTransfers
 from p2pcodistill.core.models.changed_tensors import describe_change
-from p2pcodistill.core.models.compilation import CompiledCalls, allow_more_graphs, compile_parts_like
-from p2pcodistill.core.models.copying import buffers_of, device_of, in_training_mode, same_random_numbers
+from p2pcodistill.core.models.compilation import compile_parts_like
+from p2pcodistill.core.models.copying import buffers_of, device_of, in_training_mode
 from p2pcodistill.core.models.device_memory import HalfPrecisionBudget, has_free_memory, teacher_bytes
-from p2pcodistill.core.models.forward import Forward, State, map_tensors, own_containers
-from p2pcodistill.core.models.half_precision import Autocast, HalfPrecisionWeights, autocast_of
+from p2pcodistill.core.models.forward import Forward, map_tensors
+from p2pcodistill.core.models.half_precision import HalfPrecisionWeights
 from p2pcodistill.core.models.local import SharedLocalTensors
 from p2pcodistill.core.models.part import ModelPart
-from p2pcodistill.core.models.precision import PackedTensor, Precision, copy_packed, load_packed
+from p2pcodistill.core.models.precision import Precision, copy_packed
 from p2pcodistill.core.models.unallocated import UnallocatedCopy
 from p2pcodistill.core.series.teachers import ShardedTeacher
 from p2pcodistill.core.teachers.gate import MEAN, GateDecision
 from p2pcodistill.core.teachers.host_checkpoint import HostCheckpoint
+from p2pcodistill.core.teachers.runner import TeacherRunner
+from p2pcodistill.core.teachers.slot import Teacher, TeacherArchitecture
 from p2pcodistill.core.telemetry.training_events import TeacherGated, TeacherReadmitted
-from p2pcodistill.errors import ConfigError, MalformedError
+from p2pcodistill.errors import ConfigError
 
 ADVICE_ON_ROOM = "lower the size of a batch, shard the model over more GPUs, or train adapters"
-_PACKING_COPIES = 6
-"""Packing a tensor takes up to so many times its size in fp16."""
-
-
-@dataclass(frozen=True)
-class TeacherArchitecture:
-    """What the models of teachers have in common that share a definition: that of the student, or one of their own."""
-
-    schema: Schema
-    indices: dict[str, Tensor]
-    """Integer buffers that hold lists of indices, for example: the forward pass would fail with others, on a GPU for good.
-    Counters are not among them, because they begin at zero."""
-
-    @classmethod
-    def of(cls, part: ModelPart) -> TeacherArchitecture:
-        """The kind of model that `part` belongs to."""
-        indices = {
-            name: tensor.to("cpu", torch.int64, copy=True)  # most unsigned ones cannot be compared
-            for name, tensor in part.integers().items()
-            if len(torch.unique(tensor)) > 1
-        }
-        return cls(part.schema(), indices)
-
-
-@dataclass(slots=True)
-class Teacher:
-    """One slot of the bank: the `part` of a frozen model that a neighbour's checkpoint replaces.
-
-    `version` is None until a checkpoint has been loaded. `start` is the tensor of that name in it, if any.
-    """
-
-    _part: ModelPart
-    kind: TeacherArchitecture = field(repr=False)
-    packed: Mapping[str, PackedTensor] = field(repr=False)
-    version: Version | None = None
-    start: Tensor | None = field(default=None, repr=False)
-    state: State = field(default=None, repr=False)
-    is_averaged: bool = False
-    """Whether the student may average its weights with these."""
-    teaches: bool = True
-    """False while it is neither run nor fitted; the same on every rank."""
-    hollow: UnallocatedCopy | None = field(default=None, repr=False)
-    """If the part only has memory while it is needed."""
-    is_on_host: bool = False
-    """Whether its checkpoints are `held` there; the same on every rank. A rank may have a model of them as well."""
-    held: HostCheckpoint | None = field(default=None, repr=False)
-    is_shown: bool = False
-    """Whether the script has been given the model, which then has to stay."""
-    _halves: HalfPrecisionWeights = field(default_factory=HalfPrecisionWeights, repr=False)
-    arrival: tuple[torch.device, torch.cuda.Event] | None = field(default=None, repr=False)
-    """Ends the copying of its checkpoint to a GPU, which goes on beside training."""
-
-    @property
-    def part(self) -> ModelPart:
-        """What is queued for it from now on finds its checkpoint there."""
-        self.await_arrival()
-        return self._part
-
-    @property
-    def halves(self) -> HalfPrecisionWeights:
-        """The matrices that rest in two bytes. The `part` has them as they are at present, and the `module` widened."""
-        self.await_arrival()
-        return self._halves
-
-    @property
-    def is_wide(self) -> bool:
-        """Whether they are widened at present."""
-        return self._halves.is_wide
-
-    def fill(self, tensors: Iterable[tuple[str, Tensor]]) -> None:
-        """Copy these `tensors` into its model."""
-        assert self.is_allocated, "the weights of a hollow copy may be the student's"
-        load_packed(self.part, self.packed, tensors)
-
-    @contextlib.contextmanager
-    def arriving(self, reference: Reference, lane: CopyStream) -> Iterator[None]:
-        """The context to `fill` it from this `reference` on a side stream, if it has a GPU with room. Training only waits
-        for that when it needs the teacher, or after its next update."""
-        largest_bytes = max((each.nbytes for each in reference.tensors.values()), default=0)
-        num_bytes = largest_bytes * (_PACKING_COPIES if self.packed else 1)
-        if lane.gpu is None or not lane.pool.claim(num_bytes):
-            yield
-            return
-        packed = (tensor for each in self.packed.values() for tensor in each.tensors)
-        with lane.after_training(chain(self.part.state().values(), packed)):
-            try:
-                yield
-            finally:
-                self.arrival = lane.gpu, record_event(lane.stream)
-
-    def await_arrival(self) -> None:
-        """Let the current stream wait for the checkpoint. The host goes on."""
-        if self.arrival is not None:
-            (gpu, event), self.arrival = self.arrival, None
-            torch.cuda.current_stream(gpu).wait_event(event)
-
-    @property
-    def is_allocated(self) -> bool:
-        """Whether the model has weights of its own."""
-        return self.hollow is None or self.hollow.is_allocated
-
-    @property
-    def module(self) -> nn.Module:
-        """The model, in eval mode and in the student's dtypes. It stays so until the end of the step."""
-        module = self.part.module
-        self.halves.widen()
-        return module
-
-    def rest(self) -> nn.Module:
-        """The model with its `halves` at rest."""
-        module = self.part.module
-        self.halves.narrow()
-        return module
 
 
 class TeacherBank:
-    """The teachers of one student, by name.
+    """The teachers of one student, by name. All `ranks` create their banks at the same point.
 
-    `precision` is how teachers' weights are stored; `float32` means in the student's own dtypes. Those in `models` have a
-    definition of their own, of which this is an instance. The others begin `on_host` if that is set. With `tries_means`,
-    there is one more hollow copy of the student, for a mean of weights on trial. If `halves`, they are halved (see
-    `should_use_half_precision`). All `ranks` create their banks at the same point.
+    `precision` is how the teachers' weights are stored; `float32` means in the student's own dtypes. `halves` keeps their
+    matrices in half precision (see `should_use_half_precision`). `models` has an instance for each teacher with a model
+    definition of its own. With `on_host`, the checkpoints of the others stay in host memory at first. `tries_means` adds
+    one more unallocated copy of the student, in which averaged weights are evaluated before they are accepted.
     """
 
     def __init__(
@@ -184,20 +68,15 @@ class TeacherBank:
         on_host: bool = False,
         ranks: Ranks | None = None,
     ) -> None:
-        self._forward, self._ranks = forward, ranks or Ranks()
+        self._ranks = ranks or Ranks()
         self.owners: Mapping[str, int] = {}
         """The weights of a checkpoint on the host that only one rank reads, and that rank."""
         self._transfers: dict[int, RankTransfers] = {}
-        self.carries_state = False
-        """Whether any model has returned a state in its `dry_run`."""
         self.student = student = ModelPart.of(student)
         self.device = device_of(student.module)
         """The device of the teachers: that of the student when the bank was created."""
         self._lane = CopyStream(gpu_of(student.module))
         self._kind = TeacherArchitecture.of(student) if names else None
-        self._compiled = CompiledCalls()
-        self._autocasts: dict[int, Autocast] = {}
-        """By the id of a kind: under which its halves have been tried."""
         may_halve = halves and bool(names) and precision == "float32" and not tries_means
         self._room = HalfPrecisionBudget(student, self._ranks, halves=may_halve)
         self.teachers: dict[str, Teacher] = {}
@@ -222,6 +101,7 @@ class TeacherBank:
             for slot in self._slots.values()
             if student.local
         ]
+        self.runner = TeacherRunner(self._slots, forward, student, self._kind, self.device, self._room)
 
     def _hollow_slot(self) -> Teacher:
         assert self._kind is not None, "there is a teacher"
@@ -279,21 +159,8 @@ class TeacherBank:
         Raise NoRoomError for matrices that have travelled too wide to be halved, if the teachers only fit halved."""
         kind = self.teachers[name].kind
         kind.schema.check(reference.schema)
-        self._require_indices(kind, reference)
+        kind.require_indices(reference, self.student if kind is self._kind else None)
         self._room.claim(name, reference.tensors)
-
-    def _require_indices(self, kind: TeacherArchitecture, reference: Reference) -> None:
-        state = self.student.integers() if kind.indices and kind is self._kind else kind.indices
-        for name, before in kind.indices.items():
-            theirs = reference.tensors.get(name, before).long()  # tied ones travel once
-            if theirs.is_meta:
-                continue  # the rank that owns it checks it
-            is_within = before.min() <= theirs.min() and theirs.max() <= before.max()
-            if not is_within and torch.equal(state[name].cpu().long(), before):
-                raise MalformedError(
-                    f"the buffer {name!r} has values that it cannot have, judging by this site's: if it holds something "
-                    "about a site's own data, such as counts, register it with persistent=False at all sites"
-                )
 
     def counters(self) -> list[str]:
         """The integer buffers that training changes, as far as it shows: `check` accepts any values for them."""
@@ -472,85 +339,6 @@ class TeacherBank:
                 if tensor_name not in of_criteria:
                     target.copy_(kept[tensor_name])
 
-    def prepare(self, inputs: Any, name: str) -> Tensor:
-        """The first `dry_run` for the kind of this teacher, on a training batch and without gradients. It shows which
-        matrices can stay halved, and compiles what the student has compiled. Raises TeachersTooLargeError if the others do
-        not fit."""
-        teacher, student = self.teachers[name], self.student.module
-        alike = [each for each in self._slots.values() if each.kind is teacher.kind]
-        allow_more_graphs()
-        state: State = None
-
-        def run() -> Tensor:
-            nonlocal state
-            with same_random_numbers(self.device):
-                logits, state = self._from_no_state(teacher, teacher.part.module, inputs)
-            return logits
-
-        def go_on() -> None:
-            """Some matrices are only used on a state. The batch need not be able to follow itself."""
-            if state is not None:
-                with same_random_numbers(self.device), contextlib.suppress(Exception):
-                    self._forward(teacher.part.module, own_containers(inputs), state)
-
-        logits, halved = teacher.halves.try_out(run, go_on)
-        self._autocasts[id(teacher.kind)] = autocast_of(self.device)
-        self._room.keep_only([each.halves for each in alike], halved)
-        teacher.rest()
-        is_compiled = self._compiled.follow(student)
-        for each in (
-            alike if teacher.kind is self._kind else ()
-        ):  # the script may have compiled blocks since `join`
-            is_compiled |= compile_parts_like(student, each.part.module)
-        if is_compiled and teacher.is_allocated:
-            del logits
-            return teacher.halves.run(lambda: self._compiled.run(teacher.part.module, run))
-        return run() if logits is None else logits
-
-    def dry_run(self, inputs: Any, name: str, *, follows: bool = True) -> Tensor:
-        """The logits of a teacher, whatever its weights are, starting without a state. Its own carried state stays.
-        `follows` is for `UnallocatedCopy.runnable`."""
-        teacher = self.teachers[name]
-        module = self._runnable(teacher)
-        return teacher.halves.run(lambda: self._from_no_state(teacher, module, inputs, follows=follows))[0]
-
-    def _from_no_state(
-        self, teacher: Teacher, module: nn.Module, inputs: Any, *, follows: bool = True
-    ) -> tuple[Tensor, State]:
-        with contextlib.nullcontext() if teacher.hollow is None else teacher.hollow.runnable(follows=follows):
-            logits, state = self._forward(module, own_containers(inputs), None)
-        self.carries_state |= state is not None
-        return full_tensor(logits), state
-
-    def _runnable(self, teacher: Teacher) -> nn.Module:
-        """Its model for the script's `forward`, under the present autocast."""
-        key = id(teacher.kind)
-        is_as_tried = key in self._autocasts and self._autocasts[key] == autocast_of(self.device)
-        return teacher.rest() if is_as_tried else teacher.module
-
-    def predict(self, inputs: Any, names: Collection[str]) -> dict[str, Tensor]:
-        """The logits of the copies with these names, which must have their weights. Advances their carried states.
-
-        The carried states of the others are dropped, as they would not fit the next batch.
-        """
-        logits = {}
-        for name, teacher in self._slots.items():
-            if name in names:
-                logits[name] = self._advance(teacher, inputs)
-            else:
-                teacher.state = None
-        return logits
-
-    @torch.no_grad()
-    def _advance(self, teacher: Teacher, inputs: Any) -> Tensor:
-        module = self._runnable(teacher)
-
-        def run() -> tuple[Tensor, State]:
-            return self._forward(module, own_containers(inputs), teacher.state)
-
-        logits, teacher.state = teacher.halves.run(lambda: self._compiled.run(module, run))
-        return full_tensor(logits)
-
     def event_of(self, verdict: GateDecision, step: int) -> TeacherGated | TeacherReadmitted:
         """What reports a verdict on the version of a teacher that is in use after `step` updates."""
         name, losses = verdict.teacher, (verdict.loss, verdict.student_loss)
@@ -558,10 +346,6 @@ class TeacherBank:
         if verdict.is_gated:
             return TeacherGated(step, name, *version, *losses, verdict.why, verdict.is_outdated)
         return TeacherReadmitted(step, name, *version, *losses)
-
-    def forget_state(self, name: str) -> None:
-        """Drop a teacher's carried state, which may be as ruined as its weights were."""
-        self.teachers[name].state = None
 
     def state_dict(self) -> dict[str, Any]:
         """The teachers' versions and carried states. The weights themselves are in the node's store."""

@@ -61,7 +61,7 @@ class CachedValidationBatches:
         if type(batch.logits) is Tensor:  # to gather others would take all ranks
             with contextlib.suppress(Exception):  # `predict` tells what is wrong with a batch
                 self._note_loss(batch)
-        if self._num_batches % self._stride == 0 and self._is_full and not self._bank.carries_state:
+        if self._num_batches % self._stride == 0 and self._is_full and not self._bank.runner.carries_state:
             self._thin_out()
         if self._num_batches % self._stride == 0 and not self._is_full:
             self._keep(self._with_masked_classes(batch))

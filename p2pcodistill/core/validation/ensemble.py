@@ -105,7 +105,7 @@ class Ensemble:
 
     def student_loss(self, expected: float | None, *, finds_label_loss: bool, tempers: bool) -> float:
         """That of the student alone. Raises UnusableError, also if it is not as `expected`."""
-        if self._bank.carries_state:
+        if self._bank.runner.carries_state:
             raise UnusableError("the model carries a state from batch to batch")
         watch = LabelLossProbe(self._outputs, self._num_classes, tempers=tempers)
         self._watch = watch if finds_label_loss or tempers else None
@@ -279,7 +279,7 @@ def changes_outputs(bank: TeacherBank, name: str, inputs: Any, outputs: OutputSp
     """Whether the script's `forward` does more than to pick positions from what this teacher returns."""
     returned: list[Any] = []
     with bank.teachers[name].part.module.register_forward_hook(lambda _, __, output: returned.append(output)):
-        logits = bank.dry_run(inputs, name)
+        logits = bank.runner.dry_run(inputs, name)
     leaves = [
         each
         for each in map(strip_metadata, pytree.tree_leaves(returned))

@@ -245,7 +245,7 @@ class TeacherWeightFit:
     ) -> None:
         """Measure a training batch, if teachers are `probed`. Its mask has the axes of the logits."""
         # A teacher that has rested lacks its carried state in the first batch.
-        if self._probe is None or (self._bank.carries_state and step == self._probe[0]):
+        if self._probe is None or (self._bank.runner.carries_state and step == self._probe[0]):
             return
         if self._probe[1].keys() - predicted.keys():
             return
@@ -262,7 +262,11 @@ class TeacherWeightFit:
     def _without_dropout(self, batch: Batch, change: BatchPostprocessing) -> Tensor:
         """The student's logits as a teacher would give them: dropout would make any teacher look better than it is."""
         model = self._bank.student.module
-        if has_dropout(model) and self._bank.student.can_run_before_backward and not self._bank.carries_state:
+        if (
+            has_dropout(model)
+            and self._bank.student.can_run_before_backward
+            and not self._bank.runner.carries_state
+        ):
             # The script's `forward` need only work on teachers.
             with contextlib.suppress(Exception), isolated_eval(model, keeps_hooks=False):
                 predicted, _ = self._judge.forward(model, own_containers(batch.inputs), None)
@@ -289,7 +293,7 @@ class TeacherWeightFit:
             all_run = (
                 self.weights
                 and all(self.weights.values())
-                and (len(teachers) == 1 or self._bank.carries_state)
+                and (len(teachers) == 1 or self._bank.runner.carries_state)
             )
             rest_steps = 0 if all_run else max(10 * (step - first_step), step // 4)
             self._schedule.note_fit(step, teachers, rest_steps=rest_steps)

@@ -79,5 +79,5 @@ class ReplayCheck:
     def _some_logits(self, batch: CachedBatch, *, follows: bool) -> Tensor:
         # Compiled code could overwrite the logits that the script has just shown, and rounds otherwise.
         with batch.opened() as (inputs, _, _):
-            logits = eagerly(lambda: self._bank.dry_run(inputs, self._name, follows=follows))
+            logits = eagerly(lambda: self._bank.runner.dry_run(inputs, self._name, follows=follows))
         return sample_of(full_tensor(getattr(logits, "hidden", logits))).nan_to_num(0, 0, 0)

@@ -87,7 +87,7 @@ def test_a_forward_may_take_what_it_needs_out_of_the_inputs() -> None:
     inputs = {"features": INPUTS, "labels": torch.zeros(6)}
     assert first_loss(model, model(INPUTS), inputs=inputs, forward=forward) == 0
     bank = TeacherBank(model, ["a", "b"], forward)
-    assert bank.predict(inputs, ["a", "b"]).keys() == {"a", "b"}
+    assert bank.runner.predict(inputs, ["a", "b"]).keys() == {"a", "b"}
     assert "labels" in inputs
 
 

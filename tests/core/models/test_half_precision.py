@@ -73,7 +73,7 @@ def taught(make: Callable[[], nn.Module], dtype: torch.dtype | None) -> tuple[Te
     peer.requires_grad_(False)  # which decides between kernels
     bank.load("a", reference_of(peer), Version(0, 1))
     with autocast(dtype):
-        bank.prepare(TOKENS, "a")
+        bank.runner.prepare(TOKENS, "a")
     bank.load("b", reference_of(peer), Version(0, 1))
     return bank, peer
 
@@ -91,7 +91,7 @@ def test_no_prediction_changes_by_a_bit(make: Callable[[], nn.Module], later: to
     bank, peer = taught(make, torch.bfloat16)
     for dtype in (torch.bfloat16, later, torch.bfloat16):
         with autocast(dtype):
-            found, expected = bank.predict(TOKENS.flip(0), ["a", "b"]), peer(TOKENS.flip(0))
+            found, expected = bank.runner.predict(TOKENS.flip(0), ["a", "b"]), peer(TOKENS.flip(0))
         assert torch.equal(found["a"], expected) and torch.equal(found["b"], expected)
 
 
@@ -101,7 +101,7 @@ def test_starts_and_the_scripts_models_are_exact() -> None:
     shown = bank.models(["b"])["b"]
     bank.rest()
     with autocast(torch.bfloat16):
-        bank.predict(TOKENS, ["a", "b"])
+        bank.runner.predict(TOKENS, ["a", "b"])
     for model in (bank.student.module, shown):
         torch.testing.assert_close(model.state_dict(), peer.state_dict(), rtol=0, atol=0)
     assert halved(bank, "a")
@@ -176,7 +176,7 @@ def test_a_teacher_that_only_fits_halved_is_refused_once_there_is_no_autocast(
         contextlib.nullcontext() if dtype else pytest.raises(ConfigError, match="teachers need 4e-05 GB")
     )
     with autocast(dtype), refusal:
-        bank.prepare(torch.ones(2, 100), "a")
+        bank.runner.prepare(torch.ones(2, 100), "a")
 
 
 @pytest.mark.parametrize("is_dry", [False, True])
@@ -190,7 +190,7 @@ def test_a_pass_that_takes_another_way_than_the_first_widens_for_good(is_dry: bo
     bank, peer = taught(lambda: Moody(5, 3), None)
 
     def run(tokens: Tensor) -> Tensor:
-        return bank.dry_run(tokens, "a") if is_dry else bank.predict(tokens, ["a"])["a"]
+        return bank.runner.dry_run(tokens, "a") if is_dry else bank.runner.predict(tokens, ["a"])["a"]
 
     with pytest.raises(RuntimeError, match="shapes"):
         run(TOKENS.mT)
@@ -209,7 +209,7 @@ def test_a_matrix_that_is_used_otherwise_on_a_state_is_found_at_the_first_batch(
 
     bank = TeacherBank(nn.Sequential(nn.Linear(5, 5), nn.Linear(5, 3)), ["a"], forward)
     with autocast(torch.bfloat16):
-        bank.prepare(TOKENS.float(), "a")
+        bank.runner.prepare(TOKENS.float(), "a")
     assert halved(bank) == {"1.weight"}
 
 
@@ -246,7 +246,7 @@ def _rank_main(rank: int, folder: Path) -> None:
     with mock.patch.object(device_memory, "spare_bytes", return_value=(30_000, 90_000)[rank]):
         bank = TeacherBank(nn.Linear(100, 100), ["a"], forward_stateless, ranks=Ranks(dist.group.WORLD))
     with pytest.raises(ConfigError, match="teachers need"), torch.no_grad():
-        bank.prepare(torch.ones(2, 100), "a")
+        bank.runner.prepare(torch.ones(2, 100), "a")
     dist.destroy_process_group()
 
 

@@ -57,7 +57,7 @@ def bank_of(student: nn.Module, peer: nn.Module, patterns: list[str], **options:
 def assert_teaches_with(bank: TeacherBank, body: nn.Module, head: nn.Module, tolerance: float = 2e-3) -> None:
     with torch.no_grad():
         expected = head(copy.deepcopy(body).eval()(INPUTS_BF))
-    assert torch.allclose(bank.predict(INPUTS_BF, ["a"])["a"], expected, atol=tolerance)
+    assert torch.allclose(bank.runner.predict(INPUTS_BF, ["a"])["a"], expected, atol=tolerance)
 
 
 def test_what_a_state_dict_leaves_out_stays_at_home_beside_local_tensors() -> None:

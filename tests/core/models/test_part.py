@@ -49,7 +49,7 @@ def test_only_adapters_travel_and_teachers_own_nothing_else() -> None:
     bank.load("a", reference, Version(0, 3))
     inputs = torch.randn(5, 64)
     with torch.no_grad():
-        assert torch.allclose(bank.predict(inputs, ["a"])["a"], peer(inputs), atol=1e-3)
+        assert torch.allclose(bank.runner.predict(inputs, ["a"])["a"], peer(inputs), atol=1e-3)
     assert bank.teachers["a"].module.base.weight is student.base.weight
 
 
@@ -196,7 +196,7 @@ def test_teachers_share_a_base_that_bitsandbytes_has_quantised(bits: int, has_ru
     part = ModelPart.of(student, "trained")
     assert part.state().keys() == {"down.weight", "up.weight"}
     bank = TeacherBank(part, ["a"], forward_stateless)
-    theirs = bank.dry_run(inputs, "a")
+    theirs = bank.runner.dry_run(inputs, "a")
     assert teachers_bytes(bank) == student.down.weight.nbytes + student.up.weight.nbytes
     assert torch.equal(student.eval()(inputs), theirs)
 

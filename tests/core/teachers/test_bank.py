@@ -73,7 +73,7 @@ def test_a_teacher_predicts_like_the_checkpointed_model_in_eval_mode() -> None:
     peer(torch.arange(10))  # updates its running statistics
     bank = TeacherBank(student, ["tokyo"], forward_stateless)
     bank.load("tokyo", reference_of(peer), (1, 5))
-    logits = bank.predict(torch.arange(10), ["tokyo"])["tokyo"]
+    logits = bank.runner.predict(torch.arange(10), ["tokyo"])["tokyo"]
     peer.eval()
     torch.testing.assert_close(logits, peer(torch.arange(10)), rtol=1e-2, atol=1e-2)
     module = bank.teachers["tokyo"].module
@@ -99,7 +99,7 @@ def test_a_bank_in_lower_precision_is_smaller_and_loads_in_place(
         bank.load("b", reference, (0, step))
         for tensor in reference.tensors.values():
             tensor.zero_()  # the next delta frame moves it
-        logits = bank.predict(torch.arange(10), ["b"])["b"]
+        logits = bank.runner.predict(torch.arange(10), ["b"])["b"]
         expected = peer.eval()(torch.arange(10))
         assert logits.dtype == torch.float32
         assert (logits - expected).norm() < 0.02 * expected.norm()
@@ -114,7 +114,7 @@ def test_teachers_neither_learn_nor_share_memory_with_the_student() -> None:
     bank.load("tokyo", reference_of(Tied()), (0, 1))
     module = bank.teachers["tokyo"].module
     statistics = module.get_buffer("norm.running_mean").clone()
-    logits = bank.predict(torch.arange(10), ["tokyo"])["tokyo"]
+    logits = bank.runner.predict(torch.arange(10), ["tokyo"])["tokyo"]
     assert not logits.requires_grad
     assert not module.training and not any(parameter.requires_grad for parameter in module.parameters())
     assert torch.equal(module.get_buffer("norm.running_mean"), statistics)
@@ -127,16 +127,16 @@ def test_only_those_who_are_asked_run_and_have_a_version_once_loaded() -> None:
     bank.load("a", reference_of(Tied()), (0, 1))
     bank.load("c", reference_of(Tied()), (0, 2))
     assert bank.versions == {"a": (0, 1), "c": (0, 2)}
-    assert bank.predict(torch.arange(10), ["c", "a"]).keys() == {"a", "c"}
-    assert bank.predict(torch.arange(10), ["c"]).keys() == {"c"}
-    assert bank.predict(torch.arange(10), []) == {}
+    assert bank.runner.predict(torch.arange(10), ["c", "a"]).keys() == {"a", "c"}
+    assert bank.runner.predict(torch.arange(10), ["c"]).keys() == {"c"}
+    assert bank.runner.predict(torch.arange(10), []) == {}
 
 
 def test_inputs_may_be_a_tuple() -> None:
     model = nn.Bilinear(2, 3, 4)
     bank = TeacherBank(model, ["a"], forward_stateless)
     bank.load("a", reference_of(model), (0, 1))
-    logits = bank.predict((torch.ones(5, 2), torch.ones(5, 3)), ["a"])["a"]
+    logits = bank.runner.predict((torch.ones(5, 2), torch.ones(5, 3)), ["a"])["a"]
     assert logits.shape == (5, 4)
 
 
@@ -156,14 +156,14 @@ def test_a_carried_state_survives_swaps_and_resumes(autocast: bool) -> None:
 
     with torch.autocast("cpu", torch.bfloat16, enabled=autocast):
         bank = bank_of(reference_of(student))
-        bank.predict(windows[0], ["a"])
+        bank.runner.predict(windows[0], ["a"])
         saved = bank.state_dict()
         bank.load("a", reference_of(student, step=2), (0, 2))
-        carried = bank.predict(windows[1], ["a"])["a"]
+        carried = bank.runner.predict(windows[1], ["a"])["a"]
         resumed = bank_of(reference_of(student))
         resumed.load_state_dict(saved)
-        again = resumed.predict(windows[1], ["a"])["a"]
-        fresh = bank_of(reference_of(student)).predict(windows[1], ["a"])["a"]
+        again = resumed.runner.predict(windows[1], ["a"])["a"]
+        fresh = bank_of(reference_of(student)).runner.predict(windows[1], ["a"])["a"]
     assert saved["a"]["version"] == [0, 1]
     assert torch.equal(carried, again)
     assert not torch.equal(carried, fresh)
@@ -177,15 +177,15 @@ def test_a_teacher_that_does_not_run_starts_from_no_state_again() -> None:
     bank = TeacherBank(student, ["a", "b"], run_recurrent)
     for name in "ab":
         bank.load(name, reference_of(student), (0, 1))
-    bank.predict(windows[0], ["a", "b"])
-    bank.predict(windows[0], ["a"])
-    logits = bank.predict(windows[1], ["a", "b"])
+    bank.runner.predict(windows[0], ["a", "b"])
+    bank.runner.predict(windows[0], ["a"])
+    logits = bank.runner.predict(windows[1], ["a", "b"])
     fresh = TeacherBank(student, ["a"], run_recurrent)
     fresh.load("a", reference_of(student), (0, 1))
-    assert torch.equal(logits["b"], fresh.predict(windows[1], ["a"])["a"])
+    assert torch.equal(logits["b"], fresh.runner.predict(windows[1], ["a"])["a"])
     assert not torch.equal(logits["a"], logits["b"])
-    bank.forget_state("a")
-    assert torch.equal(bank.predict(windows[1], ["a"])["a"], logits["b"])
+    bank.runner.forget_state("a")
+    assert torch.equal(bank.runner.predict(windows[1], ["a"])["a"], logits["b"])
 
 
 def test_a_state_of_a_former_teacher_is_left_out() -> None:
@@ -229,7 +229,7 @@ def test_a_teacher_that_has_resized_a_buffer_gets_the_next_checkpoint() -> None:
     bank = TeacherBank(student, ["tokyo"], forward_stateless)
     reference = reference_of(student)
     bank.load("tokyo", reference, Version(0, 1))
-    bank.predict(torch.zeros(5), ["tokyo"])
+    bank.runner.predict(torch.zeros(5), ["tokyo"])
     assert len(bank.teachers["tokyo"].module[0].positions) == 5
     bank.load("tokyo", reference, Version(0, 2))
     positions = bank.teachers["tokyo"].module[0].positions
@@ -276,7 +276,9 @@ def test_older_weight_and_spectral_norms_can_be_taught_by() -> None:
     student(inputs).sum().backward()  # leaves the result in the module
     bank = TeacherBank(student, ["a"], forward_stateless)
     bank.load("a", reference_of(peer), (0, 1))
-    torch.testing.assert_close(bank.predict(inputs, ["a"])["a"], peer.eval()(inputs), rtol=1e-2, atol=1e-2)
+    torch.testing.assert_close(
+        bank.runner.predict(inputs, ["a"])["a"], peer.eval()(inputs), rtol=1e-2, atol=1e-2
+    )
 
 
 def test_hooks_of_the_students_stay_with_the_student() -> None:
@@ -297,7 +299,7 @@ def test_hooks_of_the_students_stay_with_the_student() -> None:
     peer = nn.Sequential(nn.utils.spectral_norm(nn.Linear(3, 4)), nn.Linear(4, 5))
     bank.load("a", reference_of(peer), (0, 1))
     inputs = torch.ones(2, 3)
-    logits = bank.predict(inputs, ["a"])["a"]
+    logits = bank.runner.predict(inputs, ["a"])["a"]
     assert num_calls == 0
     peer.eval()
     torch.testing.assert_close(logits, peer(inputs), rtol=1e-2, atol=1e-2)
@@ -333,7 +335,7 @@ def test_a_hook_may_belong_to_what_cannot_be_copied(tmp_path: Path) -> None:
         student = nn.Linear(3, 4)
         student.register_forward_hook(lambda *_: None)
         student.register_forward_hook(Recorder(log).record)
-        TeacherBank(student, ["a"], forward_stateless).dry_run(torch.ones(2, 3), "a")
+        TeacherBank(student, ["a"], forward_stateless).runner.dry_run(torch.ones(2, 3), "a")
         assert log.tell() == 0, "nor is a teacher recorded"
         student(torch.ones(2, 3))
         assert log.tell() > 0
@@ -344,7 +346,7 @@ def test_a_hook_may_belong_to_a_module_around_the_model() -> None:
     trainer.lock, trainer.net, trainer.seen = threading.Lock(), nn.Linear(3, 4), []
     trainer.keep = types.MethodType(lambda trainer, *_: trainer.seen.append(1), trainer)
     trainer.net.register_forward_hook(trainer.keep)
-    TeacherBank(trainer.net, ["a"], forward_stateless).dry_run(torch.ones(2, 3), "a")
+    TeacherBank(trainer.net, ["a"], forward_stateless).runner.dry_run(torch.ones(2, 3), "a")
     assert not trainer.seen
     trainer.net(torch.ones(2, 3))
     assert trainer.seen
@@ -390,10 +392,10 @@ def test_a_frozen_part_that_two_modules_share_stays_frozen() -> None:
 def test_weights_that_are_merged_in_eval_mode_are_loaded_and_copied_unmerged() -> None:
     student, peer, inputs = Merged(), Merged(), torch.ones(2, 3)
     bank = TeacherBank(student, ["a"], forward_stateless)
-    bank.dry_run(inputs, "a")
+    bank.runner.dry_run(inputs, "a")
     bank.load("a", reference_of(peer), (0, 1))
     expected = peer(inputs)
-    torch.testing.assert_close(bank.predict(inputs, ["a"])["a"], expected, rtol=1e-2, atol=1e-2)
+    torch.testing.assert_close(bank.runner.predict(inputs, ["a"])["a"], expected, rtol=1e-2, atol=1e-2)
     bank.copy_to_student("a")
     torch.testing.assert_close(student(inputs), expected, rtol=1e-2, atol=1e-2)
 
