@@ -1,7 +1,8 @@
-"""Packages say what they are for, and docstrings list all arguments."""
+"""Packages say what they are for, docstrings list all arguments, and a class name means one thing."""
 
 import ast
 import re
+from collections import defaultdict
 from pathlib import Path
 
 PACKAGE = Path(__file__).parents[1] / "p2pcodistill"
@@ -31,3 +32,13 @@ def test_every_package_says_what_it_is_for() -> None:
     assert [
         folder for folder in FOLDERS if not ast.get_docstring(ast.parse((folder / "__init__.py").read_text()))
     ] == []
+
+
+def test_no_two_classes_share_a_name() -> None:
+    """The manual shows both classes called `Evaluation`, so they keep their name."""
+    fixed = {"Evaluation": ["notebook/model.py", "training/tasks/base.py"]}
+    homes = defaultdict(list)
+    for path in sorted(PACKAGE.rglob("*.py")):
+        for name in re.findall(r"^class ([A-Z]\w*)", path.read_text(), re.MULTILINE):
+            homes[name].append(path.relative_to(PACKAGE).as_posix())
+    assert {name: paths for name, paths in homes.items() if len(paths) > 1} == fixed

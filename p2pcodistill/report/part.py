@@ -15,7 +15,7 @@ if TYPE_CHECKING:
     from p2pcodistill.core.telemetry.event import Event
     from p2pcodistill.report.history import SiteHistory
     from p2pcodistill.report.outgoing import Item, SendingSite
-    from p2pcodistill.report.runs import Request
+    from p2pcodistill.report.runs import ReportRequest
     from p2pcodistill.training.report import RegressionResults
 
 
@@ -62,7 +62,7 @@ class ReportPart:
         """Print the status of a `folder` that is no site's, if it is the feature's. Returns whether it is."""
         return False
 
-    def report(self, request: Request) -> bool:
+    def report(self, request: ReportRequest) -> bool:
         """Likewise, write the report."""
         return False
 

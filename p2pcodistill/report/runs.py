@@ -26,7 +26,7 @@ from p2pcodistill.report.site_run import (
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class ReportRequest:
     """The arguments of `report_runs`. Each of the `runs` is a folder, after the name that it was given, if any."""
 
     runs: Sequence[tuple[str | None, Path]]
@@ -59,7 +59,7 @@ def report_runs(
     (name, folder), *others = runs = [*map(_parse_run, texts)]
     if out is None and not others and is_run(folder) and not os.access(folder, os.W_OK):
         out = Path(tempfile.mkdtemp(prefix="p2pcodistill-report-"))
-    request = Request(runs, baseline, out, stream)
+    request = ReportRequest(runs, baseline, out, stream)
     if is_site_run(folder) and not others and not (folder / STUDY_FILE).is_file():
         _report_site(folder, name or folder.resolve().name, request)
         return 0
@@ -79,7 +79,7 @@ def _parse_run(text: str) -> tuple[str | None, Path]:
     return None, Path(text)
 
 
-def _report_site(folder: Path, name: str, request: Request) -> None:
+def _report_site(folder: Path, name: str, request: ReportRequest) -> None:
     request.require_room()
     if request.baseline is not None:
         raise ConfigError(

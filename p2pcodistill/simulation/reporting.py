@@ -13,7 +13,7 @@ from p2pcodistill.errors import ConfigError, RunFolderError
 from p2pcodistill.report.part import ReportPart
 from p2pcodistill.report.recorded import RecordedRun
 from p2pcodistill.report.results import tell
-from p2pcodistill.report.runs import Request, is_run
+from p2pcodistill.report.runs import ReportRequest, is_run
 from p2pcodistill.report.site_run import (
     is_site_run,
     read_site_run,
@@ -33,7 +33,7 @@ _PICTURES = ("*-over-steps*", "loss-over-*", "final-loss.*", "churn.*", "calibra
 class SimulationReport(ReportPart):
     """See `ReportPart`."""
 
-    def report(self, request: Request) -> bool:
+    def report(self, request: ReportRequest) -> bool:
         """Of a simulation, or a comparison of several runs. Any other request is refused."""
         given, out = request.runs, request.out
         for _, folder in given:

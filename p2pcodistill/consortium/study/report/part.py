@@ -12,7 +12,7 @@ from p2pcodistill.errors import ConfigError
 from p2pcodistill.report.part import ReportPart
 
 if TYPE_CHECKING:
-    from p2pcodistill.report.runs import Request
+    from p2pcodistill.report.runs import ReportRequest
 
 
 class StudyReport(ReportPart):
@@ -24,7 +24,7 @@ class StudyReport(ReportPart):
             show_study(StudyResults.of(read_study(folder)), as_json=as_json, stream=stream)
         return is_study(folder)
 
-    def report(self, request: Request) -> bool:
+    def report(self, request: ReportRequest) -> bool:
         """How the models compare, over the runs."""
         folder = next((folder for _, folder in request.runs if is_study(folder)), None)
         if folder is None:
