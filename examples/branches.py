@@ -17,9 +17,9 @@ On scikit-learn's digits, with 200 labelled ones (100 at each site), and the mea
     with predictions                     37610    85.9 ± 3.1    0.469 ± 0.104
     with predictions and activations     37610    86.8 ± 1.3    0.451 ± 0.078
 
-Neither pays. Agreement only brings the branches back to where one wide layer is, and as compression it loses to training
+Neither helps. Agreement only brings the branches back to where one wide layer is, and as compression it loses to training
 the small model. Activations add nothing to predictions beyond the spread. All arms have the same settings, none of them
-searched. The run takes a minute.
+tuned. The run takes a minute.
 """
 
 import copy
