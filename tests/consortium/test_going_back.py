@@ -151,8 +151,12 @@ def test_revoking_costs_what_came_since_and_erasing_is_a_step_of_its_own(
     assert "--erase revoked" in desks.do("berlin", "revoke berlin.toml oslo").err
     assert start_at(desks, "berlin") == (1, clean, 1.0)
     assert "oslo" in desks.refuse("berlin", f"continue berlin.toml --from {owing}")
-    desks.do("berlin", "checkpoints runs/trial-berlin --erase revoked")
+    unkept = [store.folder.with_name(f"{kind}-model.safetensors") for kind in ("interrupted", "replaced")]
+    for file in unkept:
+        file.write_text("weights that oslo has trained")
+    told = desks.do("berlin", "checkpoints runs/trial-berlin --erase revoked").err
     assert store.has(clean) and not store.has(owing)
+    assert all(file.name in told and not file.exists() for file in unkept)
     assert "initial weights" in desks.do("berlin", "revoke berlin.toml tokyo").err
     assert start_at(desks, "berlin") == (2, None, 1.0)
 

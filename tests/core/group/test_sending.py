@@ -20,6 +20,7 @@ from p2pcodistill.assembly.events import from_record
 from p2pcodistill.core.checkpoint.codec.decoder import decode_frame
 from p2pcodistill.core.checkpoint.codec.encoder import EncodedFrame, FrameEncoder
 from p2pcodistill.core.checkpoint.codec.reference import Reference
+from p2pcodistill.core.checkpoint.log import LogFrame
 from p2pcodistill.core.checkpoint.manifest import FramePart
 from p2pcodistill.core.checkpoint.snapshot import Snapshot, take_snapshot
 from p2pcodistill.core.config.codistillation import FramesConfig
@@ -330,6 +331,20 @@ def test_closing_waits_for_the_disk_as_long_as_the_caller_does(tmp_path, monkeyp
     outgoing.sender.close(GENEROUS_S, awaits_disk)
     assert outgoing.steps == [(1, None)] * gets_room
     assert [each.why for each in outgoing.skipped] == [FULL_DISK] * (not gets_room)
+
+
+def test_closing_retries_the_last_entry_of_a_log(tmp_path, monkeypatch) -> None:
+    monkeypatch.setattr("p2pcodistill.core.group.sending.RETRY_S", 0.0)
+    disk = FullDisk()
+    outgoing, disk.is_full = Outgoing(tmp_path / "outbox", FramesConfig(), disk.machine), True
+
+    def awaits_disk() -> bool:
+        disk.is_full = disk.num_faults < 3
+        return True
+
+    outgoing.sender.log.append(LogFrame(b"step", 7, None, "", bytes(32), 0))
+    outgoing.sender.close(GENEROUS_S, awaits_disk)
+    assert outgoing.steps == [(7, None)] and disk.num_faults >= 3
 
 
 # --- keyframes that somebody needs -----------------------------------------------------------------------------

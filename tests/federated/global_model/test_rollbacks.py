@@ -1,5 +1,6 @@
 """Sites write checkpoints of the global model and go back to them, in virtual time."""
 
+import errno
 import functools
 import math
 import random
@@ -143,6 +144,30 @@ def test_all_go_back_although_one_is_offline_and_one_is_killed(
     assert (len(good.manifest.files) > 2) == is_cut
     assert not run.of(ContributionLeftOut, "a") and not run.of(TeacherRefused, "a")
     assert run.stores["a"].has(abandoned.digest)
+
+
+def test_a_final_checkpoint_that_the_disk_refuses_is_written_at_the_close(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    add, close, closing = CheckpointStore.add, writer.CheckpointWriter.close, []
+
+    def add_once_closing(store: CheckpointStore, *arguments: Any) -> str:
+        if store.folder.name == "a" and not closing:
+            raise OSError(errno.ENOSPC, "No space left on device")
+        return add(store, *arguments)
+
+    def note_closing(self: writer.CheckpointWriter) -> None:
+        if self._store.folder.name == "a":
+            closing.append(self)
+        close(self)
+
+    monkeypatch.setattr(CheckpointStore, "add", add_once_closing)
+    monkeypatch.setattr(writer.CheckpointWriter, "close", note_closing)
+    run = Labs(tmp_path)
+    run.start("abc", 20.0)
+    assert any("No space left" in each.why for each in run.of(WorkerWarned, "a"))
+    (final,) = run.stores["a"].listed()
+    assert final.is_pinned and run.holds("b", final.digest)
 
 
 def test_a_rollback_clears_the_error_of_sparse_steps(tmp_path: Path) -> None:
