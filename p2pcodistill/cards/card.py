@@ -17,6 +17,7 @@ from p2pcodistill.cards.config import FIELDS, FIGURES, CardsConfig
 from p2pcodistill.core.gossip.messages import Statement
 from p2pcodistill.core.gossip.statements import Topic
 from p2pcodistill.core.telemetry.state.scores import LOSS, MAX_CURVE_POINTS, figures_of
+from p2pcodistill.core.telemetry.state.throughput import current_wait, throughput_of
 from p2pcodistill.errors import MalformedError
 from p2pcodistill.own_model.events import ModelsCompared
 from p2pcodistill.results.events import LONE, MAX_FIGURES, MEMBER
@@ -53,8 +54,16 @@ class Progress(_Part):
     consensus: Word | None = None
 
 
+class TimeLeft(_Part):
+    """The length of a site's training in steps, and the estimated seconds until its last step. A site that makes no
+    steps, for example because it is blocked, has no estimate."""
+
+    num_steps: Count | None = None
+    seconds: Count | None = None
+
+
 class Waiting(_Part):
-    """For whom a site waits. `reason` is as in `MembersAwaited`, or `sum`."""
+    """For whom a site waits. `reason` is a key of `state.waits.WAITS`."""
 
     members: Names
     reason: Word
@@ -128,6 +137,7 @@ class Card(_Part):
 
     made_unix_s: Count | None = None
     progress: Progress | None = None
+    time_left: TimeLeft | None = None
     links: Names | None = None
     waiting: Waiting | None = None
     scores: CardScores | None = None
@@ -171,37 +181,30 @@ def full_card(state: SiteState, now_unix_s: float, *, has_failed: bool = False) 
     """All that a card could say of a site. Only `allowed_card` may leave the site. `has_failed`: its node is about to end
     with an error."""
     doing = "failed" if has_failed else state.state
-    model = state.global_model
-    finished, awaited = (model.finished, model.awaited) if model else (None, None)
+    finished = state.global_model.finished if state.global_model else None
     scores = state.scores
     left = state.peers.finished & state.peers.known  # or a finished run would seem to have had no links
     is_over = state.has_finished and doing in ("serving", "stopping", "stopped")
-    waiting = None
-    if awaited is not None:
-        waiting = {"members": tuple(awaited.members[:MAX_NAMES]), "reason": awaited.reason}
-    elif state.wait is not None:
-        waiting = {"members": tuple(state.wait.teachers[:MAX_NAMES]), "reason": state.wait.phase}
-    elif state.mean_awaited is not None and state.mean_awaited.teachers:
-        waiting = {"members": tuple(state.mean_awaited.teachers[:MAX_NAMES]), "reason": "end"}
-    elif state.cross_site and state.cross_site.kept_awaited:
-        waiting = {"members": tuple(state.cross_site.kept_awaited.members[:MAX_NAMES]), "reason": "end"}
-    elif state.sums and state.sums.awaited_sum:
-        waiting = {"members": tuple(state.sums.awaited_sum.members[:MAX_NAMES]), "reason": "sum"}
+    wait = None if has_failed else current_wait(state)
+    left_s = None if has_failed else throughput_of(state, now_unix_s).time_left_s
     parts: dict[str, Any] = {
         "progress": {
             "state": "finished" if is_over else doing,
             "step": state.step,
-            "num_steps": None
-            if state.counts_steps
-            else state.num_steps,  # a script's site has agreed to its step only
+            "num_steps": None if state.counts_steps else state.num_steps,  # a script's needs `time_left`
             "digest": finished and finished.digest,
             "consensus": state.consensus and state.consensus.digest,
         },
         "links": tuple(sorted(state.peers.connected | state.peers.last | left)[:MAX_NAMES]),
-        "waiting": waiting if doing in ("starting", "joining", "training", "averaging") else None,
+        "waiting": wait and {"members": wait.members[:MAX_NAMES], "reason": wait.reason},
         "test": _four_digits(_tested(state)),  # so that all members show the same table
         "script": state.script_digest,
     }
+    if state.num_steps or left_s is not None:
+        parts["time_left"] = {
+            "num_steps": state.num_steps,
+            "seconds": None if left_s is None else round(left_s),
+        }
     if doing == "failed":
         crash = state.crash
         cause = crash and (crash.exception or crash.signal or f"exit status {crash.exit_status}")

@@ -8,10 +8,11 @@ from p2pcodistill.core.config.strict import PositiveInt, StrictModel
 from p2pcodistill.metrics.scores import FEW_ROWS
 
 CardField: TypeAlias = Literal[
-    "progress", "links", "waiting", "scores", "curve", "gain", "test", "failure", "script"
+    "progress", "time_left", "links", "waiting", "scores", "curve", "gain", "test", "failure", "script"
 ]
 FIELDS: dict[CardField, str] = {
     "progress": "its state and step, and the digest of its final model",
+    "time_left": "the number of steps that it will make, and its estimated time left",
     "links": "the members to which it is connected",
     "waiting": "the members for which it waits, and why",
     "scores": "the number of its validation rows (all rows, for an exact regression), and the loss and main metric on them",
@@ -28,12 +29,18 @@ OF_SCRIPTS: tuple[CardField, ...] = ("test", "script")
 """The fields that stay empty with a built-in task."""
 
 
+def fields_of_flag(*, is_private: bool, has_task: bool = False) -> list[CardField]:
+    """What `--cards` puts on the card of a site, which may have `[privacy]`, or be known to train a built-in task."""
+    unfit = (*(FIGURES if is_private else ()), *(OF_SCRIPTS if has_task else ()))
+    return [name for name in FIELDS if name not in unfit]
+
+
 class CardsConfig(StrictModel):
     """What this site tells all members about itself, on a signed card. Without this table, it publishes none."""
 
     fields: tuple[CardField, ...]
-    """What is on the card: any of `progress`, `links`, `waiting`, `failure`, `script`, `scores`, `curve`, `gain` and
-    `test`. The last four are measured on the site's data, so a site with `[privacy]` cannot list them."""
+    """What is on the card: any of `progress`, `time_left`, `links`, `waiting`, `failure`, `script`, `scores`, `curve`,
+    `gain` and `test`. The last four are measured on the site's data, so a site with `[privacy]` cannot list them."""
     min_rows: PositiveInt = FEW_ROWS
     """With fewer validation rows than this, or an unknown number, `scores`, `curve` and `gain` are left off the card.
     With fewer test rows, `test` is."""

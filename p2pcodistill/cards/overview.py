@@ -15,7 +15,7 @@ from p2pcodistill.cards.notices import failure_in_words
 from p2pcodistill.core.telemetry.state.ending import tell_endings
 from p2pcodistill.core.telemetry.state.scores import MAIN_METRICS
 from p2pcodistill.core.telemetry.state.waits import wait_in_words
-from p2pcodistill.core.words import printable
+from p2pcodistill.core.words import duration, printable
 from p2pcodistill.metrics.scores import Estimate, few_rows_caveat, proportion, show
 from p2pcodistill.own_model.events import BaselineAdvanced
 from p2pcodistill.results.events import LONE
@@ -120,19 +120,32 @@ class MemberOverview:
         return progress is not None and progress.state == "baseline"
 
     @property
+    def num_steps(self) -> int | None:
+        """The length of its training; None if it is not on its card."""
+        parts = (self.card.time_left, self.card.progress) if self.card else ()
+        return next((part.num_steps for part in parts if part and part.num_steps), None)
+
+    @property
+    def time_left(self) -> str:
+        """As in `12:30 left`; empty if it is not on its card, or if that card is out of date."""
+        seconds = self.card.time_left.seconds if self.card and self.card.time_left else None
+        is_current = not self.is_cut_off and self.age_s < OLD_CARD_S
+        return f"{duration(seconds)} left" if seconds is not None and is_current else ""
+
+    @property
     def share_done(self) -> float | None:
         """Of its steps, from 0 to 1."""
         progress = self.card and self.card.progress
         if progress and progress.state == "finished":
             return 1.0
-        return min(1.0, progress.step / progress.num_steps) if progress and progress.num_steps else None
+        return min(1.0, progress.step / self.num_steps) if progress and self.num_steps else None
 
     @property
     def step(self) -> str:
         """As in `120/500`; empty if it is not told."""
         if not (progress := self.card and self.card.progress):
-            return ""
-        return f"{progress.step}/{progress.num_steps}" if progress.num_steps else str(progress.step or "")
+            return f"?/{self.num_steps}" if self.num_steps else ""
+        return f"{progress.step}/{self.num_steps}" if self.num_steps else str(progress.step or "")
 
     @property
     def waiting(self) -> str:

@@ -46,6 +46,7 @@ _KEYS_OF_FLAGS: dict[str, tuple[str, ...]] = {
     "data": ("task", "data"),
     "baseline": ("trains_baseline",),
     "cross_site": ("cross_site",),
+    "cards": ("cards", "fields"),
     "average": ("codistillation", "averaging_share"),
     "outer_optimizer": ("global_model", "outer_optimizer"),
     **{name: ("group", key) for name, key in GROUP_KEYS.items() if name != "arguments"},
@@ -159,6 +160,13 @@ def add_node(commands: Commands) -> None:
         default=None,
         help="cross-site evaluation: after the run, exchange final weights with all members that pass this flag, "
         "and test each model on this site's data; with --average, also save the mean of these models",
+    )
+    run.add_argument(
+        "--cards",
+        action="store_true",
+        default=None,
+        help="publish this site's progress, time left, links, and validation and test metrics to all members, for "
+        "'status --all'; if FILE lists cards.fields, only those",
     )
     run.add_argument(
         "--follow",
@@ -310,6 +318,7 @@ def _node(options: argparse.Namespace) -> int:
                 subscriber=show,
                 reload=reload if options.file else None,
             )
+            view.follow_node(config.run, config.name, node.state)
             # A built-in task is only back for its baseline, unless the run is extended. A script may train anew.
             is_back = config.trains_baseline and baseline is None and node.state.state == "finished"
             if is_back and not gain_in_words(node.state):
@@ -457,6 +466,7 @@ def _flags_of(options: argparse.Namespace) -> Flags:
 def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]:
     """All settings of a site, the folder from which their paths start, and what to call them in messages."""
     from p2pcodistill.assembly.config.tasks.base import entry_in
+    from p2pcodistill.cards.config import fields_of_flag
     from p2pcodistill.cli.site_file import completed_table
     from p2pcodistill.core.config.codistillation import CHOSEN_PACE, USUAL_MIN_EXCHANGES
     from p2pcodistill.core.config.site import parse_peer
@@ -500,6 +510,8 @@ def _node_table(options: argparse.Namespace) -> tuple[dict[str, Any], Path, str]
     source = str(options.file) if options.file else "the command line"
     both = f"{source} with --set" if options.file and options.set else source
     table = completed_table(table, base_folder, both)
+    if options.cards and isinstance(cards := table.setdefault("cards", {}), dict):
+        cards.setdefault("fields", fields_of_flag(is_private="privacy" in table))
     if (flag := global_model_flag(options)) and "global_model" not in table:
         raise ConfigError(f"the lead has signed this run without a global model: leave out {flag}")
     group = table.get("group")

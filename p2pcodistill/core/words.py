@@ -26,6 +26,13 @@ def counted(count: float, noun: str) -> str:
     return f"{count:,.0f} {noun}s"
 
 
+def duration(seconds: float) -> str:
+    """`seconds` as m:ss or h:mm:ss."""
+    minutes, rest = divmod(round(seconds), 60)
+    hours, minutes = divmod(minutes, 60)
+    return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"
+
+
 def named(site: str) -> str:
     """A site's name within a sentence, where a bare number would pass for a figure."""
     return f"site {site}" if site.isdigit() else site

@@ -61,11 +61,13 @@ class Codistillation(Callback):  # type: ignore[misc]
     Lightning's `Tuner` have no teachers.
 
     What the module logs as `train_loss`, `val_loss` and `val_...` also reaches the node, as do `val/loss` and the like.
-    The distillation loss and the teachers' lag are logged beside it.
+    The callback logs `distillation_loss` beside it.
 
     Args:
         published: What travels. By default, only weights that need a gradient when training begins; choose `"all"` if
             others change, such as those of a momentum encoder.
+        log_metrics: Log `codistiller.metrics()` to the trainer's loggers, every `log_every_n_steps`. It is off by default,
+            because the keys contain the neighbours' names.
         **options: The other keywords of `p2pcodistill.join`, such as `outputs`. By default, teachers are called like the
             module itself.
 
@@ -78,9 +80,12 @@ class Codistillation(Callback):  # type: ignore[misc]
         ```
     """
 
-    def __init__(self, *, published: Published = "trained", **options: Any) -> None:
+    def __init__(
+        self, *, published: Published = "trained", log_metrics: bool = False, **options: Any
+    ) -> None:
         check_options(options, "Codistillation")
         self._options = {"published": published, **options}
+        self._logs_metrics = log_metrics
         self._codistiller: Codistiller | None = None
         self._updates: Updates | None = None
         self._saved: Mapping[str, Any] = {}
@@ -195,8 +200,10 @@ class Codistillation(Callback):  # type: ignore[misc]
             codistiller.log(loss=loss)
         if codistiller.last_distillation_loss is not None:
             pl_module.log("distillation_loss", codistiller.last_distillation_loss)
-        for name, num_steps in codistiller.teacher_staleness_steps.items():
-            pl_module.log(f"teacher_staleness_steps/{name}", float(num_steps))
+        if self._logs_metrics and trainer.is_global_zero:
+            metrics = {name: float(value) for name, value in codistiller.metrics().items()}
+            metrics.pop("distillation_loss", None)  # logged above, on every rank
+            pl_module.log_dict(metrics, rank_zero_only=True)
 
     def on_validation_batch_start(
         self,

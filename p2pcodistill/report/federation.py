@@ -39,6 +39,7 @@ def overview_lines(overview: Overview) -> Iterator[str]:
     for member in overview.members:
         step = f", step {member.step}" if member.step and not overview.is_exact else ""
         step = ", only tests" if member.name in overview.testing_members else step
+        step += f", {member.time_left}" if member.time_left and not overview.is_exact else ""
         lacking = ", no card" if overview.has_cards and not member.card else ""
         yield f"{member.name}{' (here)' if member.is_here else ''}: {member.state}{step}{lacking}"
         linked = [
@@ -74,9 +75,10 @@ def show_federation(folder: Path, *, as_json: bool, stream: TextIO) -> int:
         raise RunFolderError(
             f"no node has run in {folder}: --all needs the run folder of a site, such as runs/trial-berlin"
         )
-    overview = read_overview(folder, SiteStatus.read(folder).state)
+    status = SiteStatus.read(folder)
+    overview = read_overview(folder, status.state)
     lines = [
-        *filter(None, [overview.lacking]),
+        *filter(None, [status.blocked, overview.lacking]),
         *overview_lines(overview),
         *(f"! {problem}" for problem in overview.problems),
     ]

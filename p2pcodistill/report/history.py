@@ -149,6 +149,8 @@ class SiteHistory:
     last_evaluation: Evaluated | None = None
     has_evaluated_global_model: bool = False
     """Whether the last evaluation came after the site had taken the final global model."""
+    _undistilled_step: int = 0
+    """The last logged step that had no distillation loss, although the events let a teacher teach."""
     _unlogged_steps: set[int] = field(default_factory=set)
     _counted: dict[bool, HeldOutCounted] = field(default_factory=dict)
     """The last count of a logged validation, and that of `validate`."""
@@ -299,13 +301,24 @@ class SiteHistory:
         self.num_steps = step
 
     def _measure(self, event: StepMeasured, *, num_new_steps: int) -> None:
-        if event.distillation_loss is not None and self.first_distilled_step is None:
-            learning = self.state.learning
+        learning = self.state.learning
+        if event.distillation_loss is None:
+            if any(each.teaching_since is not None for each in learning.teachers.values()):
+                self._undistilled_step = event.step
+        elif self.first_distilled_step is None:
             since = [
                 each.teaching_since for each in learning.teachers.values() if each.teaching_since is not None
             ]
             bounds = event.step - num_new_steps, learning.burn_in_steps, min(since, default=0)
-            self.first_distilled_step = min(event.step, max(bounds))
+            # A teacher may have taught and paused again between two logged losses. Members of a global model count as
+            # teachers from their first contribution on.
+            earlier = () if self.state.has_global_model else learning.teachers.values()
+            starts = [
+                max(each.first_taught_step, self._undistilled_step)
+                for each in earlier
+                if each.first_taught_step is not None
+            ]
+            self.first_distilled_step = min(event.step, max(bounds), *starts)
         _put(self.losses, event.step, _number(event.loss))
         self._reach(event.step)
         self.num_measured_steps += max(0, num_new_steps)

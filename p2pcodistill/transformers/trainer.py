@@ -60,7 +60,12 @@ from p2pcodistill.transformers.trials import copied, past_wrappers, replaced
 
 
 def codistil(
-    trainer: Trainer, *, published: Published = "trained", head_from_sums: bool = False, **options: Any
+    trainer: Trainer,
+    *,
+    published: Published = "trained",
+    head_from_sums: bool = False,
+    log_metrics: bool = False,
+    **options: Any,
 ) -> None:
     """Let `trainer` learn from this site's teachers, and publish its model. Call it once, before `trainer.train()`.
 
@@ -82,6 +87,8 @@ def codistil(
             as with gradual unfreezing.
         head_from_sums: Compute a classifier's last layer from masked sums of all members before the first step, and switch
             off dropout on its inputs. That needs the table `[sums]` and the same model at all sites.
+        log_metrics: Add `codistiller.metrics()` to the trainer's logs, which go to all loggers in `report_to` and into
+            `trainer_state.json`. It is off by default, because the keys contain the neighbours' names.
         **options: The other keywords of `p2pcodistill.join`. The model is asked for its `outputs`, `classes` and
             `vocabulary`, unless they are given. A `forward` gets the batch as a dict, and also runs for the student. A
             `criterion` gets the logits and the batch's labels; of classes, only the positions that have one. `shared`
@@ -127,6 +134,7 @@ def codistil(
     kind, is_plain = type(trainer), is_classifier(trainer) and has_plain_loss(trainer)
     trainer.__class__ = type(kind.__name__, (_CodistillingTrainer, kind), {"__module__": kind.__module__})
     trainer.begin_codistillation(codistiller, options, comparison, site, has_plain_loss=is_plain, head=head)
+    trainer.logs_codistiller_metrics = log_metrics
 
 
 def _join(trainer: Trainer, options: Mapping[str, Any]) -> Codistiller:
@@ -158,6 +166,8 @@ def _is_data_set(value: object) -> bool:
 
 class _CodistillingTrainer(Trainer):  # type: ignore[misc]
     """What `codistil` puts before the class of the user's trainer."""
+
+    logs_codistiller_metrics = False
 
     def begin_codistillation(
         self,
@@ -421,16 +431,16 @@ class _CodistillingTrainer(Trainer):  # type: ignore[misc]
                 self._save(folder, state_dict=weights)
 
     def log(self, logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
-        """Log to the node as well, and how the teachers do beside the user's own curves."""
+        """Log to the node as well, and add the distillation loss and, if asked to, the codistiller's metrics."""
         if "loss" in logs:
             self.codistiller.log(loss=logs["loss"])
             if logs.get("learning_rate") and (exchanging := self.codistiller.exchanging) is not None:
                 logs["learning_rate"] *= exchanging.rate_factor
-            if self._distillation_losses:
+            if self.logs_codistiller_metrics and self.own_model is None:
+                logs |= self.codistiller.metrics()
+            if self._distillation_losses:  # their mean over the logging interval, as for `loss`
                 logs["distillation_loss"] = torch.stack(self._distillation_losses).mean().item()
                 self._distillation_losses.clear()
-            for name, num_steps in self.codistiller.teacher_staleness_steps.items():
-                logs[f"teacher_staleness_steps/{name}"] = num_steps
         super().log(logs, *args, **kwargs)
 
     def begin_updates(self) -> None:

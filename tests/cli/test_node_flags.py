@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.cards.config import FIELDS
 from p2pcodistill.cli import main, node_ranks
 from p2pcodistill.cli.commands import _parser
 from p2pcodistill.cli.node import _node_config
@@ -178,3 +179,12 @@ def test_a_gpu_without_kernels_is_refused_if_a_rank_would_take_it(
 def test_a_gpu_that_is_only_busy_is_not_refused(gpus: Gpus) -> None:
     gpus(2, error="CUDA error: out of memory")
     assert config_of("--ranks gpu").group.num_ranks == 2
+
+
+def test_cards_are_switched_on_but_a_table_in_the_file_sends_nothing_more() -> None:
+    assert config_of("--script train.py").cards is None
+    cards = config_of("--script train.py --cards --set cards.min_rows=7").cards
+    assert cards is not None and (cards.fields, cards.min_rows) == (tuple(FIELDS), 7)
+    Path("sites/b.toml").write_text('[cards]\nfields = ["progress"]\n')
+    cards = config_of("sites/b.toml --script train.py --cards").cards
+    assert cards is not None and cards.fields == ("progress",)

@@ -82,7 +82,7 @@ def make_trainer(
     saving = lightning.pytorch.callbacks.ModelCheckpoint(folder, save_last=True, every_n_train_steps=1)
     callbacks = callbacks or (integration.Codistillation(),)
     return lightning.Trainer(
-        default_root_dir=folder, callbacks=[*callbacks, saving], log_every_n_steps=1, **quiet, **options
+        default_root_dir=folder, callbacks=[*callbacks, saving], log_every_n_steps=1, **quiet | options
     )
 
 
@@ -164,6 +164,29 @@ def test_the_module_learns_from_its_teacher(tmp_path: Path, monkeypatch: pytest.
         torch.manual_seed(0)
         biases.append(fit(exchange, tmp_path / name, monkeypatch, max_steps=8, config=FIXED).layer.bias[3])
     assert biases[1] > biases[0] + 0.02
+
+
+@pytest.mark.parametrize("options", [{}, {"log_metrics": True}])
+def test_tensorboard_only_gets_the_neighbours_names_on_request(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, options: dict[str, bool]
+) -> None:
+    from tensorboard.backend.event_processing.event_accumulator import EventAccumulator
+
+    exchange = ScriptedExchange(ready=reference_of(Classifier(), 1))
+    exchange.offer(1)
+    logger = lightning.pytorch.loggers.TensorBoardLogger(tmp_path / "board")
+    config = EACH_STEP.model_copy(update={"weight": 0.5})
+    callback = integration.Codistillation(**options)
+    fit(exchange, tmp_path, monkeypatch, callback, max_steps=4, config=config, logger=logger)
+    board = EventAccumulator(logger.log_dir).Reload()
+    assert board.Scalars("distillation_loss")[-1].value > 0
+    if not options:
+        assert "tokyo" not in str(board.Tags())
+        return
+    weights = board.Scalars("teacher_weight/tokyo")
+    assert [point.step for point in weights] == [point.step for point in board.Scalars("train_loss")]
+    assert weights[-1].value == 0.5
+    assert {"teacher_staleness_steps/tokyo", "waiting_seconds"} <= set(board.Tags()["scalars"])
 
 
 def test_the_callback_takes_the_keywords_of_join(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -31,6 +31,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TeacherGated,
     TeacherRefused,
     TeacherSwapped,
+    TeachersWeighed,
     TrainingEnded,
     TrainingStarted,
 )
@@ -64,6 +65,18 @@ def test_no_events_make_an_empty_history(tmp_path):
     assert history.mean_staleness_steps is None
     assert history.exchange_stall_ratio is None
     assert history.steps_per_s is None
+
+
+def test_distillation_began_when_a_teacher_first_taught_also_between_two_logged_losses():
+    def weighed(step: int, weight: float) -> TeachersWeighed:
+        return TeachersWeighed(step, {"tokyo": weight}, "own validation")
+
+    history = history_of(
+        *(node_started(), training_started(), TeacherSwapped(12, "tokyo", 1, 12), weighed(12, 0.0)),
+        *(measured(30), weighed(32, 0.25), weighed(52, 0.0), measured(60)),
+        *(weighed(78, 0.25), measured(90, distillation_loss=5.0)),
+    )
+    assert history.first_distilled_step == 32
 
 
 def test_curves_and_totals_of_an_uneventful_life(make_events, make_records):

@@ -243,7 +243,7 @@ def test_all_views_say_for_whom_a_site_waits_while_it_does(phase: str, why: str)
         for end in (WaitEnded(410, 2.0, []), NodeStopping("SIGINT"), GroupExited(1, 2.0)):
             assert "waits for" not in view(*waits, end)
     waiting = card_of(*waits).waiting
-    assert waiting is not None and (waiting.members, waiting.reason) == (("lagos",), phase)
+    assert waiting is not None and (waiting.members, waiting.reason) == (("lagos",), waits[-1].reason)
 
 
 def test_waits_at_every_exchange_do_not_flood_the_log() -> None:

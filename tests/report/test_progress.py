@@ -38,13 +38,13 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingEnded,
     TrainingStarted,
 )
-from p2pcodistill.core.words import MAX_SENTENCE_CHARACTERS, printable
+from p2pcodistill.core.words import MAX_SENTENCE_CHARACTERS, duration, printable
 from p2pcodistill.federated.sums.events import SumAwaited
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.figure_words import against_fp16
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.summary import summarise
-from p2pcodistill.report.terminal.progress import describe, duration
+from p2pcodistill.report.terminal.progress import describe
 
 NODE_STARTED = NodeStarted("berlin", "run", "tcp://127.0.0.1:1", 1, ["tokyo"], 1)
 TRAINING_STARTED = TrainingStarted(0, 100, 1000, 1, "cpu", "float32")

@@ -12,7 +12,7 @@ from torch import nn
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.telemetry.records import to_record
-from p2pcodistill.core.telemetry.state.diagnosis import waiting_share
+from p2pcodistill.core.telemetry.state.throughput import throughput_of
 from p2pcodistill.core.telemetry.training_events import StepMeasured
 from p2pcodistill.report.terminal.progress import describe
 from p2pcodistill.report.terminal.screen import _lay_out
@@ -32,7 +32,7 @@ def screen_of(state: SiteState) -> str:
 def test_a_wait_at_each_exchange_shows_as_its_share_of_the_interval() -> None:
     waits_s = [0.0, 0.0, 0.0, 8.0] * 5 + [0.0]
     state = state_after(*(StepMeasured(1, 1.0, None, 0.1, 1.0, wait_s, 10.0, 52_000.0) for wait_s in waits_s))
-    assert waiting_share(state) == pytest.approx(40 / 210, abs=0.005)
+    assert throughput_of(state).waiting_share == pytest.approx(40 / 210, abs=0.005)
     assert "52,000 tokens/s" in describe(state) and "19%" in describe(state)
     assert "52,000" in screen_of(state) and "19%" in screen_of(state)
 

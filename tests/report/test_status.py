@@ -40,6 +40,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TeacherSwapped,
     TrainingEnded,
     TrainingStarted,
+    WaitTimeoutChanged,
     WeightsAveraged,
     WeightsKept,
 )
@@ -95,7 +96,7 @@ def test_a_site_that_trains(tmp_path):
     folder = write(tmp_path / "berlin", *TRAINING)
     with lock_folder(folder, "node"):
         text, told = shown(folder), as_json(folder)
-    assert "training (process 4711, last heard 1:00 ago)" in text
+    assert "training (process 4711, last event 1:00 ago)" in text
     assert "80 of 200, 10.0 steps/s, 0:12 left" in text
     assert "tokyo: step 50, 1:00 old, 25 steps behind its newest" in text
     assert "lima: nothing has arrived yet" in text
@@ -168,8 +169,11 @@ def test_a_site_says_for_whose_last_weights_it_waits(tmp_path):
     folder = write(tmp_path, *TRAINING, FinalMeanAwaited(["tokyo"], 60.0))
     with lock_folder(folder, "node"):
         text = shown(folder)
-    assert "averaging" in text and text == Naming("waits", "60 s", "last weights", "tokyo")
+    assert text.partition("\n")[0] == Naming("berlin is blocked", "tokyo", "finish", "gives up in 0:00")
     assert " left" not in text
+    with lock_folder(write(folder, WaitTimeoutChanged(0.0)), "node"):
+        text = shown(folder)
+    assert "averaging" in text and "waits" not in text, "it now validates what has arrived"
 
 
 def test_each_site_of_a_simulation_has_a_line(tmp_path):

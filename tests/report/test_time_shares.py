@@ -172,11 +172,13 @@ def test_a_stored_log_tells_its_time_and_its_idle_neighbour() -> None:
     assert state.times.seconds["training"] == 8 and state.learning.teachers["lagos"].teaching_since is None
 
 
-@pytest.mark.parametrize(("is_resumed", "waiting_s"), [(True, 60.0), (False, 0.0)])
+@pytest.mark.parametrize(("is_resumed", "waiting_s"), [(True, 67.0), (False, 7.0)])
 def test_the_time_of_an_aborted_attempt_does_not_count(is_resumed: bool, waiting_s: float) -> None:
     state = SiteState()
     for event in (
         TimeSpent(5, 1.0, 0.0, 0.0, 0.0, 60.0),
+        GroupStarted(1, 1, 1),
+        TimeSpent(0, 0.0, 0.0, 0.0, 0.0, 7.0),  # this launch waits for the others before its first step
         AttemptBegun(1, is_resumed, ""),
         TimeSpent(5, 1.0, 0.0, 0.0, 0.0, 0.0),
     ):

@@ -586,7 +586,7 @@ def test_curves_show_the_label_loss_and_beside_it_how_the_teachers_do(site: Site
     logged = trainer.state.log_history[0]
     assert logged["loss"] == pytest.approx(plain.state.log_history[0]["loss"])
     assert logged["distillation_loss"] == pytest.approx(float(codistiller.last_distillation_loss))
-    assert logged["teacher_staleness_steps/tokyo"] == 0
+    assert "tokyo" not in str(trainer.state.log_history), "a logger may upload the neighbours' names"
     (measured,) = site.all(StepMeasured)
     assert (measured.loss, measured.distillation_loss) == (logged["loss"], logged["distillation_loss"])
 
@@ -854,11 +854,15 @@ def test_early_stopping_finishes_the_run_and_tensorboard_has_the_teachers(
     rows = texts(second_half)
     trainer = Trainer(varied(llama, seed=2), arguments(tmp_path, max_steps=9, **options), None, rows, rows)
     trainer.add_callback(EarlyStoppingCallback())
-    integration.codistil(trainer)
+    integration.codistil(trainer, log_metrics=True)
     trainer.train()
     assert [(event.step, event.finished) for event in site.all(TrainingEnded)] == [(2, True)]
-    curves = EventAccumulator(str(tmp_path / "board")).Reload().Tags()["scalars"]
-    assert {"train/loss", "train/distillation_loss", "train/teacher_staleness_steps/tokyo"} <= set(curves)
+    board = EventAccumulator(str(tmp_path / "board")).Reload()
+    names = "loss", "distillation_loss", "teacher_staleness_steps/tokyo", "waiting_seconds"
+    assert {f"train/{name}" for name in names} <= set(board.Tags()["scalars"])
+    weights = board.Scalars("train/teacher_weight/tokyo")
+    assert [point.step for point in weights] == [1, 2]
+    assert weights[-1].value == pytest.approx(trainer.codistiller.metrics()["teacher_weight/tokyo"])
 
 
 class Stream(torch.utils.data.IterableDataset):

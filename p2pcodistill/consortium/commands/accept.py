@@ -12,7 +12,7 @@ from typing import Any
 
 from p2pcodistill.assembly.config import NodeConfig
 from p2pcodistill.assembly.config.tasks.base import DATA_FRAME
-from p2pcodistill.cards.config import FIELDS, FIGURES, OF_SCRIPTS
+from p2pcodistill.cards.config import fields_of_flag
 from p2pcodistill.cli.output import tell
 from p2pcodistill.consortium.config import ConsortiumConfig, consortium_in
 from p2pcodistill.consortium.last_day import require_not_over
@@ -77,8 +77,8 @@ def own_table(options: argparse.Namespace) -> dict[str, Any]:
         raise ConfigError("give either --data or --data-frame")
     address = options.address and full_address(options.address)
     is_private = any(assignment.lstrip().startswith("privacy") for assignment in options.set)
-    unfit = (*(FIGURES if is_private else ()), *(OF_SCRIPTS if options.data or options.data_frame else ()))
-    fields = [name for name in FIELDS if options.cards and name not in unfit]
+    has_task = bool(options.data or options.data_frame)
+    fields = fields_of_flag(is_private=is_private, has_task=has_task) if options.cards else []
     tables: dict[str, dict[str, Any]] = {
         "cards": {"fields": fields},
         "consortium": {"address": address},

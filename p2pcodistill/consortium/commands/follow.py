@@ -202,6 +202,7 @@ class Following:
                 has_trained=self._follower.own.marks[number].stage == "trained",
                 stop=self._stop,
             )
+            view.follow_node(config.run, config.name, node.state)
             if node.warning is not None:
                 print(f"p2pcodistill: {node.warning}", file=sys.stderr)
             outcome = await run_guarded(node, originals, lambda: self._heed_guard(number))

@@ -26,6 +26,7 @@ from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checks.registry import checks_of_training
 from p2pcodistill.core.codistill.finalization import Finalizer, FinalModelHandler
 from p2pcodistill.core.codistill.loop_errors import LoopError, LoopErrors
+from p2pcodistill.core.codistill.metrics import MetricsCollector
 from p2pcodistill.core.codistill.reporter import StepReporter
 from p2pcodistill.core.codistill.schedule import Schedule, follower_of
 from p2pcodistill.core.codistill.state_dict import StateDictHandler
@@ -65,6 +66,7 @@ class CoreCodistiller:
         given = CodistillerOptions(**options)
         self._exchange, self._run, self._sleep = given.exchange, given.run, given.sleep
         self._num_steps = 0
+        self._metrics = MetricsCollector(given.exchange)
         self._has_ended = False
         self._failure: LoopError | None = None
         self.loop_errors = LoopErrors()
@@ -335,6 +337,7 @@ class CoreCodistiller:
         self._stopwatch.switch("training")
         self.reporter.begin()
         self._num_steps += 1
+        self._metrics.after_update(self._teaching.last_loss)
         self.loop_errors.note_step()
         self.ending.note_update()
         num_tokens = self._progress.end_update(num_tokens, self._ranks)
@@ -698,6 +701,7 @@ class CoreCodistiller:
         Args:
             event: One of `telemetry.training_events`.
         """
+        self._metrics.note_event(event)
         if self._exchange is not None:
             self._exchange.report(event)
 
@@ -734,6 +738,24 @@ class CoreCodistiller:
         if val_loss is not None and self.is_connected:
             named = {name: to_float(value) for name, value in metrics.items() if self._ranks.rank == 0}
             self.validations.add(Evaluated(self._num_steps, to_float(val_loss), 0.0, named))
+
+    def metrics(self) -> dict[str, float]:
+        """The latest metrics of the federated training, as a flat dictionary of numbers for any logger.
+
+        It uses no collective and does not synchronize with the GPU, so any rank may call it alone, at any time, also
+        without a node. Log it on rank 0, which is the only rank that knows the traffic and the totals of earlier launches.
+
+        Returns:
+            Those of `distillation_loss`, `teacher_weight/NAME`, `teacher_staleness_steps/NAME`, `averaging_steps`,
+            `outer_steps`, `sent_bytes`, `received_bytes` and `waiting_seconds` that apply to the training mode. The keys
+            contain the neighbours' names.
+
+        Examples:
+            ```python
+            wandb.log(codistiller.metrics())
+            ```
+        """
+        return self._metrics.read(self._parts, self._num_steps)
 
     def state_dict(self, *, sharded: bool = False) -> dict[str, Any]:
         """Return this rank's state, to be saved with the model and the optimizer in a training checkpoint.

@@ -61,6 +61,10 @@ class Collaboration:
     def plan_steps(self, num_steps: int) -> None:
         """The site now expects to make so many updates in all; 0 if it does not know."""
 
+    def metrics(self) -> dict[str, float]:
+        """What this training mode adds to `Codistiller.metrics`. Any rank may call it alone, and it never waits."""
+        return {}
+
     # --- between two updates -----------------------------------------------------------------------------------------
 
     def step(self, step: int, num_tokens: int | None, *, is_last: bool) -> float:

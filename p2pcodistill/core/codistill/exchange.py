@@ -15,6 +15,7 @@ from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.group.link_messages import RunTotals
 from p2pcodistill.core.run_state import LastAttempt
 from p2pcodistill.core.series.decoding import ChainDecoder
 from p2pcodistill.core.series.encoding import Series
@@ -131,6 +132,14 @@ class AttemptExchange(Protocol):
 
     def begin_attempt(self, number: int, *, is_resumed: bool) -> None:
         """Rank 0, before anything is published: training is under way. The first call counts."""
+
+
+@runtime_checkable
+class TotalsExchange(Protocol):
+    """An exchange whose node keeps totals of the run across restarts."""
+
+    totals: RunTotals | None
+    """Rank 0: the node's newest. None on other ranks."""
 
 
 @runtime_checkable

@@ -27,6 +27,7 @@ from p2pcodistill.core.codistill.teacher_rounds import TeacherRounds
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.teachers.run_clock import RunClock
 from p2pcodistill.core.telemetry.training_events import TeachersAwaited, WaitEnded
+from p2pcodistill.core.telemetry.wait_timeout import TimeoutReporter
 from p2pcodistill.core.words import named
 
 MAX_LEAD_EXCHANGES = 1.25
@@ -59,7 +60,7 @@ class TeacherWait:
     ) -> None:
         self._bank, self._ranks, self._limits = context.teachers, context.ranks, context.limits
         self._wait_s, self._report, self._now_s = context.config.wait_s, context.report, context.clock
-        self._warn = context.warn
+        self._warn, self._timeout = context.warn, TimeoutReporter(context.report)
         self._clock, self._rounds, self._deliveries = run_clock, rounds, deliveries
         self._fewest = context.config.fewest_exchanges
         self._absent: dict[str, float | None] = {}  # not waited for until they get further than this
@@ -178,6 +179,10 @@ class TeacherWait:
             if (self._awaited, phase) != (before, self._phase):
                 told = "host" if phase == "link" and self._clock.is_host_slower else phase
                 self._report(TeachersAwaited(step, [*self._awaited], told, self._wait_s))
+                self._timeout.begin(now_s, self._wait_s)
+            spent_s = min(self._silences[name].waited_s for name in self._awaited)
+            spent_s = max(spent_s, self._waited_for_link_s) if phase == "link" else spent_s
+            self._timeout.update(now_s, self._wait_s - spent_s)
         self._phase, self._uses_grace = phase, reasons == {"grace"}
         if self._awaited and all(map(self._is_under_way, self._awaited)):
             self._clock.postpone_sign_of_life(passed_s)  # it would only add to a link that is too slow

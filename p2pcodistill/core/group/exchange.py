@@ -57,6 +57,7 @@ from p2pcodistill.core.group.link_messages import (
     NodeOrder,
     OwnFramesRecovered,
     PaceTold,
+    RunTotals,
     ServiceAnswer,
     ServiceRequest,
     StartWanted,
@@ -130,6 +131,8 @@ class RankExchange:
     """See `AttemptExchange`."""
     program = ""
     """See `AttemptBegun`."""
+    totals: RunTotals | None = None
+    """See `TotalsExchange`."""
 
     def __init__(
         self, sender: FrameSender | None, receiver: FrameReceiver, clock: Callable[[], float]
@@ -217,6 +220,8 @@ class RankExchange:
         """See `AttemptExchange`."""
         if self._begun is None:
             self._begun = AttemptBegun(number, is_resumed, self.program)
+            if self.totals is not None and not is_resumed:  # the node forgets earlier attempts, too
+                self.totals = RunTotals()
             self.report(self._begun)
 
     def tell_pace(self, data: bytes) -> None:
@@ -350,6 +355,8 @@ class RankExchange:
             self._revoked.update(welcome.revoked)
             self._finished = frozenset()
             self._run_finished = welcome.finished
+            # A job's second welcome would count this launch twice.
+            self.totals = self.totals or welcome.totals
             if welcome.attempts is not None:
                 if not self.attempt:  # a job is welcomed again
                     self.attempt, self.last_attempt = welcome.attempts.incarnation, welcome.attempts.last
@@ -367,6 +374,9 @@ class RankExchange:
                 self._sender.budget.rate_bytes_per_s = rate_bytes_per_s
             case LinksKnown():
                 self._links = order
+            case RunTotals(num_sent, num_received):
+                totals = self.totals or RunTotals()
+                self.totals = replace(totals, num_bytes_sent=num_sent, num_bytes_received=num_received)
             case AttemptsKnown():
                 with self._lock:
                     self._note_proofs(order)

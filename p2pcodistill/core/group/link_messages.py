@@ -120,6 +120,17 @@ class AttemptsKnown:
 
 
 @dataclass(frozen=True, slots=True)
+class RunTotals:
+    """node -> rank, in the welcome and whenever the traffic has changed: the totals that `status` shows. The averaging
+    steps and the seconds of waiting are those of earlier launches, so only the welcome has them."""
+
+    num_bytes_sent: int = 0
+    num_bytes_received: int = 0
+    num_averaged_earlier: int = 0
+    waiting_earlier_s: float = 0.0
+
+
+@dataclass(frozen=True, slots=True)
 class Welcome:
     """node -> rank, answer to `Joined`: the checkpoints of teachers that the node holds, the versions that teachers have
     announced, and which teachers have had their key `revoked`. A member of a global model is also offered its own
@@ -130,6 +141,7 @@ class Welcome:
     revoked: tuple[str, ...] = ()
     finished: RunFinished | None = None
     attempts: AttemptsKnown | None = None
+    totals: RunTotals | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -283,6 +295,7 @@ NodeOrder: TypeAlias = (
     | FragmentArrived
     | AttemptsKnown
     | FinishRecorded
+    | RunTotals
 )
 """What the node sends after its welcome."""
 NodeMessage: TypeAlias = Welcome | NodeOrder
@@ -299,6 +312,7 @@ _TYPES: tuple[type[Any], ...] = (
     AttemptsKnown,
     Finishing,
     FinishRecorded,
+    RunTotals,
 )
 """A message names its type by its place here, so another order needs a new `JOB_LINK_VERSION`."""
 _PLAIN_TYPES: dict[str, tuple[type, ...]] = {
@@ -319,7 +333,9 @@ def encode_link_message(message: RankMessage | NodeMessage) -> bytes:
         fields = (offer_fields(message.offer),)
     elif isinstance(message, Welcome):
         fields = ([*map(offer_fields, message.offers)], [*map(astuple, message.known)], message.revoked)
-        fields += tuple(each and astuple(each) for each in (message.finished, message.attempts))
+        fields += tuple(
+            each and astuple(each) for each in (message.finished, message.attempts, message.totals)
+        )
     else:
         fields = astuple(message)
     return bytes(msgpack.packb([_TYPES.index(type(message)), *fields]))
@@ -335,13 +351,14 @@ def decode_link_message(data: bytes, event_types: EventTypes = CORE_EVENTS) -> R
             raise ValueError("unknown type")
         cls = _TYPES[index]
         if cls is Welcome:
-            offers, known, revoked, finished, attempts = fields
+            offers, known, revoked, finished, attempts, totals = fields
             return Welcome(
                 tuple(_read_offer(*offer) for offer in offers),
                 tuple(VersionKnown(*version) for version in known),
                 tuple(map(str, revoked)),
                 RunFinished(*finished) if finished else None,
                 _read_attempts(*attempts) if attempts else None,
+                RunTotals(*totals) if totals else None,
             )
         if cls is AttemptsKnown:
             return _read_attempts(*fields)

@@ -40,6 +40,7 @@ from p2pcodistill.core.group.link_messages import (
     FrameReady,
     Left,
     ReferenceReady,
+    RunTotals,
     Welcome,
 )
 from p2pcodistill.core.node.full_disk import FullDiskRetries
@@ -500,7 +501,11 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
         known = (*offers.known(), *offers.loose(self._site.role.name))
         finished = self._site.run_finished(self.state.refused_step)
         attempts = self._site.attempts_known(may_resume=self.state.has_checkpoints)
-        return Welcome(offers.newest(), known, void, finished, attempts)
+        state = self.state
+        num_averaged = sum(each.num_averaged for each in state.learning.teachers.values())
+        waiting_s = state.times.seconds.get("waiting", 0.0)
+        totals = RunTotals(state.num_bytes_sent, state.num_bytes_received, num_averaged, waiting_s)
+        return Welcome(offers.newest(), known, void, finished, attempts, totals)
 
     async def _hear(self, message: RankNews) -> None:
         match message:
@@ -537,6 +542,7 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
             await self._site.receive(await self._transport.receive())
 
     async def _pump_ticks(self) -> None:
+        traffic = RunTotals()
         while True:
             await asyncio.sleep(TICK_S)
             self._full_disk.retry()
@@ -544,6 +550,8 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
             if self.state.state in ("restarting", "failed"):
                 await self._site.feed(gossip.RanksStopped())
             await self._site.tick()
+            if traffic != (traffic := RunTotals(self.state.num_bytes_sent, self.state.num_bytes_received)):
+                await self._workers.send(traffic)
 
     async def _pump_uploads(self) -> None:
         while True:

@@ -9,6 +9,7 @@ from prometheus_client import generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
 
 from p2pcodistill.core.telemetry.state.site import CoreState
+from p2pcodistill.core.telemetry.state.throughput import blocking_wait, current_wait, throughput_of
 
 PREFIX = "p2pcodistill_"
 
@@ -54,13 +55,19 @@ def metrics_of(
     yield for_each("state", "state", "1 for what the site is doing now.", {state.state: 1})
     yield single("step", "Steps trained.", state.step)
     yield single("planned_steps", "Steps after which training ends.", state.num_steps)
-    yield single("steps_per_second", "Speed of training.", state.steps_per_s)
+    throughput, wait = throughput_of(state, now_s), current_wait(state)
+    yield single("steps_per_second", "Speed of training, while the site makes steps.", throughput.steps_per_s)
+    yield single("time_left_seconds", "Estimated time until the last step.", throughput.time_left_s)
+    is_blocked = blocking_wait(state, now_s) is not None
+    yield single("blocked", "Whether training is blocked by other sites (1) or not (0).", float(is_blocked))
+    if wait is not None:
+        awaited = {(peer, wait.reason): 1 for peer in wait.members}
+        yield _metric("waits_for", "1 for each site that this one waits for.", ["peer", "reason"], awaited)
+        yield single("gives_up_in_seconds", "Time until that wait times out.", wait.left_s(now_s))
     yield single("loss", "Training loss, averaged since the last report.", state.loss)
     yield single("held_out_loss", "Loss on held-out data.", state.val_loss)
-    yield for_each(
-        "activity", "time_seconds_total", "What the run's time has gone into.", state.times.seconds
-    )
-    yield for_each("activity", "time_share", "The same, as shares of the run so far.", state.times.shares)
+    yield for_each("activity", "time_seconds_total", "Time of the run, across restarts.", state.times.seconds)
+    yield for_each("activity", "time_share", "The same, as fractions of the total.", state.times.shares)
     peers = {
         peer: float(peer in state.peers.connected) for peer in {*state.neighbours, *state.peers.connected}
     }
@@ -94,9 +101,11 @@ def metrics_of(
         "teacher", "teacher_age_seconds", "Time since the checkpoint in use was announced here.", ages_s
     )
     is_resting = {name: float(teacher.resting is not None) for name, teacher in in_use.items()}
-    yield for_each("teacher", "teacher_resting", "Whether the teacher is kept from teaching now.", is_resting)
+    yield for_each(
+        "teacher", "teacher_resting", "Whether the teacher is left out of the loss now.", is_resting
+    )
     num_means = {name: teacher.num_averaged or None for name, teacher in in_use.items()}
-    yield for_each("teacher", "teacher_means_total", "Means taken with its weights.", num_means)
+    yield for_each("teacher", "teacher_means_total", "Averaging steps with its weights.", num_means)
     for name, text, factor, key in (
         ("link_upload_bits_per_second", "What the link carried to the peer recently.", 1e6, "upload_mbit"),
         ("link_download_bits_per_second", "What it carried from there.", 1e6, "download_mbit"),
@@ -105,8 +114,10 @@ def metrics_of(
         measured = {peer: getattr(link, key) for peer, link in state.links.items()}
         scaled = {peer: None if value is None else factor * value for peer, value in measured.items()}
         yield for_each("peer", name, text, scaled)
-    yield single("sent_bytes_total", "Bytes sent to other sites.", state.num_bytes_sent)
-    yield single("received_bytes_total", "Bytes received from other sites.", state.num_bytes_received)
+    yield single("sent_bytes_total", "Bytes sent to other sites, across restarts.", state.num_bytes_sent)
+    yield single(
+        "received_bytes_total", "Bytes received from other sites, across restarts.", state.num_bytes_received
+    )
     yield single("checkpoints_published_total", "Checkpoints published.", state.num_published)
     refused = {reason: float(count) for reason, count in state.refusals.by_reason.items()}
     yield for_each("reason", "refusals_total", "What the site refused, or was refused.", refused)

@@ -404,6 +404,10 @@ class TeachingStrategy(Strategy):
         """Who teaches in the next update, and with which weights, which add up to 1; the same on every rank."""
         return {}
 
+    def loss_weights(self, step: int) -> dict[str, float]:
+        """The coefficient of each teacher's distillation loss in the next update; the same on every rank."""
+        return {}
+
     def running(self, step: int) -> Collection[str]:
         """The models besides the student that run in the next update; the same on every rank."""
         return ()

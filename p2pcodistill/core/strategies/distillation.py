@@ -150,6 +150,11 @@ class Distillation(TeachingStrategy):
         """
         return self._weigh(self._eligible(step))[0]
 
+    def loss_weights(self, step: int) -> dict[str, float]:
+        """These include burn-in and the ramp. If teachers take turns, they are the means over the turns."""
+        shares, factor = self._weigh(self._eligible(step))
+        return {name: self._weight(step) * factor * share for name, share in shares.items()}
+
     def running(self, step: int) -> set[str]:
         """The teachers that teach, those that are probed, and the mean of weights that is on trial, if there is one."""
         probed = () if self.fit is None else self.fit.probed

@@ -331,6 +331,18 @@ class TeachersAwaited(Event, name="teachers-awaited"):
     phase: str
     wait_s: float
 
+    @property
+    def reason(self) -> str:
+        """The `phase` as a key of `state.waits.WAITS`. At the start, the teacher may be training already."""
+        return "first" if self.phase == "start" else self.phase
+
+
+class WaitTimeoutChanged(Event, name="wait-timeout-changed"):
+    """The present wait for other sites times out in `left_s`, unless they make progress; None: never, and 0: it is over.
+    Earlier waits for a neighbour shorten the limit, and its progress renews it."""
+
+    left_s: float | None
+
 
 class WaitEnded(Event, name="wait-ended"):
     """A wait is over after `waited_s`. Those that are `given_up` are not waited for until they send more. Their earlier

@@ -35,6 +35,7 @@ class CrossSiteStatus(StatePart):
                 self.consensus = event
             case KeptWeightsAwaited():
                 self.kept_awaited = event if event.members else None
+                state.note_wait(event.members, "end", None)
             case NodeStarted() | GroupExited() | NodeStopped():
                 self.kept_awaited = None
 

@@ -130,6 +130,10 @@ class GlobalModel(Collaboration):
         """The others learn of it at the next exchange."""
         self.plan.num_steps = num_steps or self.plan.num_steps
 
+    def metrics(self) -> dict[str, float]:
+        """Only rank 0 follows the members' contributions."""
+        return {} if (coordinator := self.syncer.coordinator) is None else coordinator.metrics()
+
     def note_stall(self) -> None:
         """See `SyncPolicy.has_stalled`."""
         self.syncer.has_stalled = True

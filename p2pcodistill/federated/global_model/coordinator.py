@@ -10,6 +10,7 @@ from torch import Tensor
 from torch.profiler import record_function
 
 from p2pcodistill.core.codistill.attempt import TrainingAttempt
+from p2pcodistill.core.codistill.metrics import per_teacher
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.strategies.base import Context
 from p2pcodistill.core.strategies.model_protocols import PoolsBuffers
@@ -155,6 +156,22 @@ class Coordinator:
         others = self.member.others
         finished = (name for name in self._far_ahead if name in others and others[name].is_final)
         return sorted({*self._gone, *finished})
+
+    def metrics(self) -> dict[str, float]:
+        """See `Collaboration.metrics`. The background thread may be at work: it replaces these values, and changes none."""
+        member, in_use = self.member, self.listener.versions
+        newest, teaching = member.arrivals.newest, self._teaching
+        staleness = {
+            name: max(0, member.number_of(newest.get(name, each).step) - member.number_of(each.step))
+            for name, each in in_use.items()
+        }
+        factor = member.config.distillation_weight
+        weights = {name: factor * teaching.get(name, 0.0) for name in member.roster.others}
+        return {
+            "outer_steps": member.own.metadata.num_exchanges,
+            **per_teacher("teacher_staleness_steps", staleness),
+            **per_teacher("teacher_weight", weights if member.config.distils else {}),
+        }
 
     # --- the member's work -------------------------------------------------------------------------------------------
 

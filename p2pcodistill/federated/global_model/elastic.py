@@ -6,6 +6,7 @@ frames, and goes on from there. The run ends at all sites when the tokens of all
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
@@ -40,8 +41,8 @@ class ElasticSyncPolicy(SyncPolicy):
     def __init__(self, member: LocalMember) -> None:
         super().__init__(member)
         self._gives_up_on_silence = member.config.wait_s > SILENCE_S
-        if self._gives_up_on_silence:
-            self.waiting = WaitTimeouts(member.config.wait_s, member.report, SILENCE_S)
+        silence_s = SILENCE_S if self._gives_up_on_silence else None
+        self.waiting = WaitTimeouts(member.config.wait_s, member.report, silence_s, self._patience_s)
         self._interval_steps = member.origin.empty.metadata.interval_steps
         self._budget_tokens = member.origin.empty.metadata.work.budget_tokens
         self._rounds = Rounds(self._interval_steps, self._num_turns)
@@ -183,16 +184,16 @@ class ElasticSyncPolicy(SyncPolicy):
 
     def worth_awaiting(self, members: Iterable[str]) -> list[str]:
         """Nor are those worth it that have yet to finish, and have fallen silent without sitting out."""
-        since_s = self._member.clock() - max(SILENCE_S, self.silent_rounds_s)
-        finished = {name for name, metadata in self._member.others.items() if metadata.is_final}
-        return [
-            name
-            for name in super().worth_awaiting(members)
-            if name in finished
-            or name in self._rounds.slow
-            or self._member.arrivals.is_newer_coming(name)
-            or self._heard_s.get(name, self._launched_s) > since_s
-        ]
+        return [name for name in super().worth_awaiting(members) if self._patience_s(name) > 0]
+
+    def _patience_s(self, name: str) -> float:
+        """How much longer this member may remain silent before it is no longer awaited."""
+        member = self._member
+        has_finished = (metadata := member.others.get(name)) is not None and metadata.is_final
+        if has_finished or name in self._rounds.slow or member.arrivals.is_newer_coming(name):
+            return math.inf
+        since_s = member.clock() - max(SILENCE_S, self.silent_rounds_s)
+        return self._heard_s.get(name, self._launched_s) - since_s
 
     def _unheard(self) -> set[str]:
         """Once the run is under way, only those whose frames are needed for its present model. Until a member has been

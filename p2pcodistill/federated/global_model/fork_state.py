@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.wait_timeout import TimeoutReporter
 from p2pcodistill.federated.global_model import forks
 from p2pcodistill.federated.global_model.arrivals import ContributionReceiver
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
@@ -44,7 +45,7 @@ class ForkState:
         self._vetting = vetting
         self._arrivals = arrivals
         self._clock = clock
-        self._report, self._warn = report, warn
+        self._report, self._warn, self._timeout = report, warn, TimeoutReporter(report)
         self.max_late = forks.LATE_INTERVALS * num_turns
         self.verdict = forks.ForkResolution()
         self.takes_mean = True
@@ -260,7 +261,8 @@ class ForkState:
         heard_s = max(self._waiting_s, *self._heard_s.values(), -math.inf)
         patience_s = max(self._config.wait_s, 2 * self._doubt_s)
         has_budget = self._site in self._told and self._told[self._site].work.budget_tokens
-        if now_s - heard_s >= patience_s and not (pruned and (is_finished or not has_budget)):
+        is_endless = bool(pruned) and (is_finished or not has_budget)
+        if now_s - heard_s >= patience_s and not is_endless:
             self._report(MembersGivenUp(step, awaited, reason, patience_s))
             self._waiting_s = now_s
             if reason == "revert":
@@ -269,6 +271,9 @@ class ForkState:
                 self.unreachable |= {*awaited, *filter(self.defers, winners)}
         if awaited != self.awaited or (awaited and reason != self._reason):
             self._report(MembersAwaited(step, awaited, reason, self._config.wait_s))
+            self._timeout.begin(now_s, self._config.wait_s)
+        if awaited:
+            self._timeout.update(now_s, math.inf if is_endless else max(0.0, heard_s + patience_s - now_s))
         self.awaited, self._reason = awaited, reason
 
     def extend_wait(self) -> None:

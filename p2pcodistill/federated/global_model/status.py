@@ -122,8 +122,9 @@ class GlobalModelStatus(StatePart):
                 self.launch.update(event)
                 if isinstance(event, MembersAwaited):
                     state.times.note_wait(event.reason if event.members else None, state.time_s)
+                    state.note_wait(event.members, event.reason, event.wait_s)
                 if isinstance(event, GlobalModelFinished):  # frames that only confirm the model are no steps
-                    state.step = event.step
+                    state.step, state.open_wait = event.step, None
 
     def state_in_words(self, state: SiteState) -> str | None:
         """A script may tell of no step, but its tokens show that it trains."""

@@ -8,6 +8,7 @@ from typing import Literal, TypeAlias
 
 from p2pcodistill.core.checkpoint.offer import CheckpointOffer
 from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.wait_timeout import TimeoutReporter
 from p2pcodistill.federated.global_model.contribution import ContributionMetadata
 from p2pcodistill.federated.global_model.events import MembersAwaited, MembersGivenUp
 from p2pcodistill.federated.global_model.guards.admission import REPAIR_WAIT_S
@@ -43,11 +44,16 @@ def intervals_ahead(
 
 class WaitTimeouts:
     """Limits every wait to `wait_s`. A member that has let one run out is not waited for again until it is back.
-    `silence_s` is only reported; see `MembersAwaited`."""
+    `silence_s` is only reported; see `MembersAwaited`. So is `patience_s`: how much longer a member may remain silent."""
 
     def __init__(
-        self, wait_s: float, report: Callable[[Event], None], silence_s: float | None = None
+        self,
+        wait_s: float,
+        report: Callable[[Event], None],
+        silence_s: float | None = None,
+        patience_s: Callable[[str], float] = lambda _member: math.inf,
     ) -> None:
+        self._patience_s, self._timeout = patience_s, TimeoutReporter(report)
         self._wait_s, self._report, self._silence_s = wait_s, report, silence_s
         self._given_up: set[str] = set()
         self._heard_s: dict[str, float] = {}
@@ -97,6 +103,11 @@ class WaitTimeouts:
                 self._report(MembersAwaited(step, awaited, "refused", min(self._wait_s, REPAIR_WAIT_S)))
             else:
                 self._report(MembersAwaited(step, missing, reason, self._wait_s, self._silence_s))
+                self._timeout.begin(now_s, self._wait_s)
+        if missing and told == self._told:
+            self._timeout.update(
+                now_s, min(since_s + self._wait_s - now_s, max(map(self._patience_s, missing)))
+            )
         return bool(awaited)
 
 

@@ -54,7 +54,7 @@ def check(config: NodeConfig) -> None:
     if figures := [name for name in (config.cards.fields if config.cards else ()) if name in FIGURES]:
         raise ConfigError(
             f"cards.fields lists {', '.join(figures)}, but [privacy] does not cover figures of this site's data: "
-            "list only progress, links, waiting, failure and script"
+            "list only progress, time_left, links, waiting, failure and script"
         )
 
 

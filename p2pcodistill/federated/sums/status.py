@@ -61,8 +61,11 @@ class SumsStatus(StatePart):
                 self.rows_lacking = event
             case SumAwaited():
                 self.awaited_sum = event
+                state.note_wait(event.members, "sum", event.wait_s)
             case SumTaken():
                 self.has_summed, self.awaited_sum = True, None
+                if state.open_wait is not None and state.open_wait.reason == "sum":
+                    state.open_wait = None
 
     def wait_in_words(self, state: SiteState) -> str | None:
         """`awaited_sum` in words."""

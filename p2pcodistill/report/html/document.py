@@ -19,6 +19,7 @@ from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.core.telemetry.state.scores import LOSS, MAIN_METRICS
 from p2pcodistill.core.telemetry.state.times import ACTIVITIES
 from p2pcodistill.core.topology.graph import Topology
+from p2pcodistill.core.words import duration
 from p2pcodistill.metrics.scores import few_rows_caveat, proportion
 from p2pcodistill.report.against_alone import verdict_table
 from p2pcodistill.report.arms import ArmResult
@@ -49,7 +50,6 @@ from p2pcodistill.report.site_baseline import baseline_lines
 from p2pcodistill.report.summary import Summary
 from p2pcodistill.report.table import has_pooled_read_less, headline, site_table, time_lost
 from p2pcodistill.report.teaching import ONLY_TAUGHT, teaching_of_arms
-from p2pcodistill.report.terminal.progress import duration
 from p2pcodistill.report.time_shares import shares_in_words
 
 if TYPE_CHECKING:

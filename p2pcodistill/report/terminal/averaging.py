@@ -22,11 +22,10 @@ def wait_in_words(awaited: FinalMeanAwaited) -> str:
     )
 
 
-def awaited_in_words(wait: TeachersAwaited, *, is_brief: bool = False) -> str:
+def awaited_in_words(wait: TeachersAwaited) -> str:
     """For whom a site with `wait_s` waits, and why."""
-    limit = "" if is_brief else f", or until {wait.wait_s:g} s pass without progress"
-    reason = "first" if wait.phase == "start" else wait.phase  # the teacher may be training already
-    return printable(waits.wait_in_words(wait.teachers, reason) + limit)
+    limit = f", or until {wait.wait_s:g} s pass without progress"
+    return printable(waits.wait_in_words(wait.teachers, wait.reason) + limit)
 
 
 def given_up_in_words(ended: WaitEnded) -> str | None:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import copy
 import threading
+import time
 from typing import Self
 
 from rich.console import Console, ConsoleOptions, RenderResult
@@ -25,6 +27,7 @@ class LiveView:
         self._jobs: RunProgress | None = None
         self._lock = threading.Lock()  # records come from one thread, another draws
         self._console = console
+        self._is_real_time = False  # simulated sites may have a clock of their own
 
     def __enter__(self) -> Self:
         self._live = Live(self, console=self._console, auto_refresh=False)
@@ -44,6 +47,12 @@ class LiveView:
         while not self._left.wait(REDRAW_INTERVAL_S):
             self._live.refresh()
 
+    def follow_node(self, group: str, site: str, state: SiteState) -> None:
+        """See `View.follow_node`."""
+        with self._lock:
+            self._groups.setdefault(group, {})[site] = copy.deepcopy(state)
+            self._is_real_time = True
+
     def update(self, group: str, site: str, record: Record) -> None:
         """See `View.update`."""
         with self._lock:
@@ -55,5 +64,9 @@ class LiveView:
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         with self._lock:
-            lines = screen(self._title, self._groups, options.max_width, console.size.height, jobs=self._jobs)
+            size, now_s = (
+                (options.max_width, console.size.height),
+                time.time() if self._is_real_time else None,
+            )
+            lines = screen(self._title, self._groups, *size, jobs=self._jobs, now_s=now_s)
         yield from lines

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import select
 import signal
 import time
@@ -136,6 +137,11 @@ class PlainView:
         for who, shown in self._sites.items():
             self._print_refusals(who, shown)
 
+    def follow_node(self, group: str, site: str, state: SiteState) -> None:
+        """See `View.follow_node`."""
+        shown = _PlainSite(copy.deepcopy(state), told_refusals=state.refusals.by_reason.copy())
+        self._sites[f"{group} {site}: "] = shown
+
     def update(self, group: str, site: str, record: Record) -> None:
         """See `View.update`."""
         who = f"{group} {site}: "
@@ -164,7 +170,7 @@ class PlainView:
             self._print(f"{who}{advice_in_words(progress)}")
         has_changed = (progress.state, progress.state_in_words) != state_before
         has_result = isinstance(event, Evaluated | OwnModelAdvanced | BaselineAdvanced | SyntheticMeasured)
-        goes_on = isinstance(event, StepMeasured | StepsCounted) or progress.wait is not None
+        goes_on = isinstance(event, StepMeasured | StepsCounted) or progress.open_wait is not None
         is_due = now_s - shown.line_s >= (1 if has_result else 4) * self._interval_s
         if has_changed or (is_due and (has_result or goes_on)):
             shown.line_s = now_s

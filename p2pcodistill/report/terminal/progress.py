@@ -13,15 +13,21 @@ from p2pcodistill.cards.advice import Advice
 from p2pcodistill.cards.card import full_card
 from p2pcodistill.cards.overview import MemberOverview, metric_in_words
 from p2pcodistill.core.telemetry.node_events import ConfigReloaded, GroupStalled, Refused
-from p2pcodistill.core.telemetry.state.diagnosis import arriving_teachers, frame_ratio, waiting_share
+from p2pcodistill.core.telemetry.state.diagnosis import arriving_teachers, frame_ratio
 from p2pcodistill.core.telemetry.state.scores import LOSS
 from p2pcodistill.core.telemetry.state.site import ENDED
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
-from p2pcodistill.core.words import counted, named, printable
+from p2pcodistill.core.telemetry.state.throughput import (
+    Throughput,
+    blocking_wait,
+    current_wait,
+    throughput_of,
+)
+from p2pcodistill.core.telemetry.state.waits import wait_in_words
+from p2pcodistill.core.words import counted, duration, named, printable
 from p2pcodistill.metrics.scores import few_rows_caveat, show
 from p2pcodistill.report.figure_words import ABSENT, against_fp16, byte_count, speed
 from p2pcodistill.report.sample import sample_in_words
-from p2pcodistill.report.terminal.averaging import awaited_in_words
 
 _MAX_NAMED_PEERS = 3
 _SERVING = "serving its result to its peers"
@@ -131,9 +137,9 @@ class _Need(IntEnum):
     TRAFFIC = auto()
 
 
-def describe(progress: SiteState, max_characters: float = math.inf) -> str:
+def describe(progress: SiteState, max_characters: float = math.inf, *, now_s: float | None = None) -> str:
     """One line about a site, with as much of what is known as fits into `max_characters`."""
-    parts = [*_parts_of(progress)]
+    parts = [*_parts_of(progress, now_s)]
     kept, room = set(), max_characters + len(", ")
     for index, (need, words) in sorted(enumerate(parts), key=lambda part: part[1][0]):
         if need is _Need.ALWAYS or len(words) + len(", ") <= room:
@@ -142,14 +148,17 @@ def describe(progress: SiteState, max_characters: float = math.inf) -> str:
     return ", ".join(parts[index][1] for index in sorted(kept))
 
 
-def _parts_of(progress: SiteState) -> Iterator[tuple[_Need, str]]:
+def _parts_of(progress: SiteState, now_s: float | None) -> Iterator[tuple[_Need, str]]:
     if progress.state in _LATER and (later := progress.later_progress):
         yield (
             _Need.ALWAYS,
             _LATER[progress.state] + (f", step {later.step}/{later.num_steps}" if later.num_steps else ""),
         )
         return
-    yield _Need.ALWAYS, _SERVING if progress.state == "serving" else progress.state_in_words
+    if blocked := blocked_in_words(progress, now_s):
+        yield _Need.ALWAYS, blocked
+    else:
+        yield _Need.ALWAYS, _SERVING if progress.state == "serving" else progress.state_in_words
     if progress.num_steps is not None:
         yield _Need.ALWAYS, f"step {progress.step}/{progress.num_steps}"
     elif progress.is_exact:
@@ -161,8 +170,8 @@ def _parts_of(progress: SiteState) -> Iterator[tuple[_Need, str]]:
         yield _Need.ALWAYS, printable(f"without the rows of {names}")
     if progress.budget is not None:
         yield _Need.TROUBLE, progress.budget.in_words
-    if progress.wait is not None:
-        yield _Need.TROUBLE, awaited_in_words(progress.wait, is_brief=True)
+    if not blocked and (wait := current_wait(progress)):
+        yield _Need.TROUBLE, printable(wait_in_words(wait.members, wait.reason))
     if progress.loss is not None:
         yield _Need.TRAINING if progress.val_loss is not None else _Need.RESULT, f"loss {progress.loss:.3f}"
     if progress.val_loss is not None:
@@ -194,19 +203,31 @@ def _parts_of(progress: SiteState) -> Iterator[tuple[_Need, str]]:
             yield _Need.TRAFFIC, f"received {byte_count(progress.num_bytes_received)}"
     if (ratio := frame_ratio(progress)) is not None:
         yield _Need.TRAFFIC, against_fp16(ratio)
-    yield from ((_Need.TRAINING, told) for told in speed_in_words(progress))
-    if progress.time_left_s is not None:
-        yield _Need.RESULT, f"{duration(progress.time_left_s)} left"
+    throughput = throughput_of(progress, now_s)
+    yield from ((_Need.TRAINING, told) for told in speed_in_words(throughput))
+    if throughput.time_left_s is not None:
+        yield _Need.RESULT, f"{duration(throughput.time_left_s)} left"
 
 
-def speed_in_words(progress: SiteState) -> list[str]:
+def blocked_in_words(progress: SiteState, now_s: float | None = None) -> str | None:
+    """For whom a blocked site waits and when it gives up; None unless it is blocked. See `blocking_wait` for `now_s`."""
+    now_s = now_s or progress.time_s
+    if (wait := blocking_wait(progress, now_s)) is None:
+        return None
+    left_s = wait.left_s(now_s)
+    limit = " with no timeout" if left_s is None else f", gives up in {duration(left_s)}"
+    whom = printable(wait_in_words(wait.members, wait.reason))
+    return f"blocked for {duration(wait.waited_s(now_s))}: {whom}{limit}"
+
+
+def speed_in_words(throughput: Throughput) -> list[str]:
     """How fast a site trains, as far as that is known. Waiting that rounds to nothing is left out."""
-    if progress.state != "training" or not progress.steps_per_s:
+    if not throughput.steps_per_s:
         return []
-    parts = [f"{speed(progress.steps_per_s)} steps/s"]
-    if progress.tokens_per_s:
-        parts.append(f"{progress.tokens_per_s:,.0f} tokens/s")
-    if (share := waiting_share(progress)) is not None and share >= 0.005:
+    parts = [f"{speed(throughput.steps_per_s)} steps/s"]
+    if throughput.tokens_per_s:
+        parts.append(f"{throughput.tokens_per_s:,.0f} tokens/s")
+    if (share := throughput.waiting_share) is not None and share >= 0.005:
         parts.append(f"waits {share:.0%} of the time")
     return parts
 
@@ -265,10 +286,3 @@ def refusals_in_words(refusals: Counter[str]) -> str:
         return str(refusals.total())
     reasons = ", ".join(f"{count} {reason}" for reason, count in refusals.most_common())
     return printable(f"{refusals.total()} ({reasons})")
-
-
-def duration(seconds: float) -> str:
-    """`seconds` as m:ss or h:mm:ss."""
-    minutes, rest = divmod(round(seconds), 60)
-    hours, minutes = divmod(minutes, 60)
-    return f"{hours}:{minutes:02}:{rest:02}" if hours else f"{minutes}:{rest:02}"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import math
 import textwrap
 from collections.abc import Iterable, Mapping, Sequence
@@ -11,10 +12,11 @@ from rich.text import Text
 
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.cards.overview import metric_in_words
-from p2pcodistill.core.telemetry.state.diagnosis import frame_ratio, quarantined_peers, waiting_share
+from p2pcodistill.core.telemetry.state.diagnosis import frame_ratio, quarantined_peers
 from p2pcodistill.core.telemetry.state.scores import LOSS, ScoreState
 from p2pcodistill.core.telemetry.state.site import ENDED, State
-from p2pcodistill.core.words import counted, named, printable
+from p2pcodistill.core.telemetry.state.throughput import blocking_wait, throughput_of
+from p2pcodistill.core.words import counted, duration, named, printable
 from p2pcodistill.metrics.scores import FEW_ROWS, show
 from p2pcodistill.report.figure_words import ABSENT, byte_count, number, speed, times
 from p2pcodistill.report.link_words import link_sentence, rate_mbit
@@ -24,9 +26,9 @@ from p2pcodistill.report.terminal.averaging import awaited_in_words, partner_in_
 from p2pcodistill.report.terminal.progress import (
     advice_in_words,
     arriving_in_words,
+    blocked_in_words,
     connected_in_words,
     describe_synthetic,
-    duration,
     gain_in_words,
     refusals_in_words,
     synthetic_steps_behind,
@@ -67,15 +69,22 @@ MAX_LINES_PER_NOTICE = 4
 
 
 def screen(
-    title: str, groups: Groups, num_columns: int, num_rows: int, *, jobs: RunProgress | None = None
+    title: str,
+    groups: Groups,
+    num_columns: int,
+    num_rows: int,
+    *,
+    jobs: RunProgress | None = None,
+    now_s: float | None = None,
 ) -> list[Text]:
     """The view of all sites, in lines of at most `num_columns`. There are at most `num_rows - 1`, as the cursor takes the
     last.
 
     If the height does not suffice, groups that have ended are folded into a line each, then those that wait, then the rest.
-    `jobs` are those that the sites belong to.
+    `jobs` are those that the sites belong to. Without the Unix time `now_s`, each site is shown as of its last event.
     """
-    lines = [Text(printable(title), style="bold")]
+    blocked = _blocked_lines(groups, now_s)
+    lines = [*_wrap(blocked, num_columns, num_rows // 6), Text(printable(title), style="bold")]
     lines += _wrap(_lacking_lines(groups), num_columns, num_rows // 6)
     if jobs is not None:
         lines.append(Text(jobs.describe()))
@@ -88,7 +97,7 @@ def screen(
             _fact_lines,
             _result_lines,
             _fault_lines,
-            _warning_lines,
+            functools.partial(_warning_lines, names_waits=not blocked),
             _peer_lines,
             _arriving_lines,
             _refusal_lines,
@@ -99,7 +108,7 @@ def screen(
     max_body_lines = num_rows - 1 - len(lines) - NUM_HEADING_LINES - len(notices)
     folded = _groups_to_fold(groups, max_body_lines)
     shown = [(site, p) for group, sites in groups.items() if group not in folded for site, p in sites.items()]
-    headings, rows = _lay_out(shown, num_columns)
+    headings, rows = _lay_out(shown, num_columns, now_s)
     lines += headings
     body: list[Text] = []
     for group, sites in groups.items():
@@ -114,7 +123,11 @@ def screen(
     room = max(0, max_body_lines - len(body))
     estimates = _estimate_lines(groups, room)
     lines, room = lines + estimates, room - len(estimates)
-    further = [*_averaging_lines(groups), *_link_lines(groups), *_weight_lines(groups)]
+    further = [
+        *_averaging_lines(groups, names_waits=not blocked),
+        *_link_lines(groups),
+        *_weight_lines(groups),
+    ]
     lines += _wrap(further[:room], num_columns, room)[:room]
     for line in lines:
         line.no_wrap = True
@@ -173,9 +186,11 @@ _HEADINGS_WITHOUT_TRAINING = {
 """Of simulations without training."""
 
 
-def _lay_out(sites: Sequence[tuple[str, SiteState]], num_columns: int) -> tuple[list[Text], list[Text]]:
+def _lay_out(
+    sites: Sequence[tuple[str, SiteState]], num_columns: int, now_s: float | None = None
+) -> tuple[list[Text], list[Text]]:
     """The two lines of headings and a line per site, in columns as wide as their contents."""
-    rows = [_cells(site, progress) for site, progress in sites]
+    rows = [_cells(site, progress, now_s) for site, progress in sites]
     is_trained = not sites or any(progress.synthetic is None for _, progress in sites)
     words = dict(_HEADINGS if is_trained else _HEADINGS_WITHOUT_TRAINING)
     metrics = {progress.scores.metric or LOSS for _, progress in sites} - {LOSS}
@@ -209,7 +224,8 @@ def _lay_out(sites: Sequence[tuple[str, SiteState]], num_columns: int) -> tuple[
     if room >= MIN_BAR_CHARACTERS:
         widths["state"] = max(widths["state"], min(room, MAX_BAR_CHARACTERS))
         for row, (_, progress) in zip(rows, sites, strict=True):
-            if progress.state in ("training", "simulating") and progress.done_share is not None:
+            is_moving = progress.state in ("training", "simulating") and not blocking_wait(progress, now_s)
+            if is_moving and progress.done_share is not None:
                 row["state"] = _bar(progress.done_share, widths["state"])
     headings = [
         _line({name: Text(words[name][index], style="dim") for name in widths}, widths, gap)
@@ -232,18 +248,19 @@ def _line(cells: Mapping[str, Text], widths: Mapping[str, int], gap: int) -> Tex
     return line
 
 
-def _cells(site: str, progress: SiteState) -> dict[str, Text]:
+def _cells(site: str, progress: SiteState, now_s: float | None) -> dict[str, Text]:
     is_cut_off = progress.state not in ENDED and not progress.peers.relays.keys() >= {
         *progress.missing_neighbours
     }
     name = Text(f"  {named(site)}", style="bold red" if progress.refusals.last_open else "")
     name.truncate(MAX_SITE_CHARACTERS, overflow="ellipsis")
     peers = connected_in_words(progress) if progress.neighbours else ABSENT
-    is_training = progress.state == "training"
+    now = throughput_of(progress, now_s)
+    state = Text(progress.state_in_words, style=_STATE_STYLES.get(progress.state, ""))
     shown = (progress.state in ("own model", "baseline") and progress.later_progress) or progress
     return {
         "site": name,
-        "state": Text(progress.state_in_words, style=_STATE_STYLES.get(progress.state, "")),
+        "state": Text("blocked", style="bold yellow") if blocking_wait(progress, now_s) else state,
         "step": Text(ABSENT if progress.is_exact else _of(shown.step, shown.num_steps or None)),
         "loss": Text(number(progress.loss, 3)),
         "val_loss": Text(number(progress.val_loss, 3), style="bold"),
@@ -253,10 +270,10 @@ def _cells(site: str, progress: SiteState) -> dict[str, Text]:
         "sent": Text(byte_count(progress.num_bytes_sent)),
         "received": Text(byte_count(progress.num_bytes_received)),
         "frame_ratio": Text(times(frame_ratio(progress))),
-        "speed": Text(speed(progress.steps_per_s) if is_training and progress.shows_steps else ABSENT),
-        "tokens": Text(f"{progress.tokens_per_s:,.0f}" if is_training and progress.tokens_per_s else ABSENT),
-        "waiting": Text(ABSENT if waiting_share(progress) is None else f"{waiting_share(progress):.0%}"),
-        "time_left": Text(ABSENT if progress.time_left_s is None else duration(progress.time_left_s)),
+        "speed": Text(speed(now.steps_per_s) if progress.shows_steps else ABSENT),
+        "tokens": Text(f"{now.tokens_per_s:,.0f}" if now.tokens_per_s else ABSENT),
+        "waiting": Text(ABSENT if now.waiting_share is None else f"{now.waiting_share:.0%}"),
+        "time_left": Text(ABSENT if now.time_left_s is None else duration(now.time_left_s)),
     }
 
 
@@ -338,6 +355,14 @@ def _running(groups: Groups) -> list[tuple[str, SiteState]]:
     return [(who, progress) for who, progress in _named(groups) if progress.state not in ENDED]
 
 
+def _blocked_lines(groups: Groups, now_s: float | None) -> list[Text]:
+    """The first line of a single site that is blocked. In a simulation, the table and the notices show who waits."""
+    sites = _named(groups)
+    if len(sites) != 1 or not (blocked := blocked_in_words(sites[0][1], now_s)):
+        return []
+    return [Text(f"{printable(sites[0][0])} is {blocked}", style="bold yellow")]
+
+
 def _fact_lines(groups: Groups) -> list[Text]:
     """Only of a single site: those of a simulation would fill the screen."""
     progresses = [progress for _, progress in _named(groups)]
@@ -378,11 +403,11 @@ def _fault_lines(groups: Groups) -> list[Text]:
     return [Text(line, style="yellow") for line in lines[-MAX_FAULT_LINES:]]
 
 
-def _warning_lines(groups: Groups) -> list[Text]:
+def _warning_lines(groups: Groups, *, names_waits: bool) -> list[Text]:
     """The last warnings in the order of their kinds, whichever site they are of."""
     by_kind: dict[str, list[str]] = {kind: [] for kind in troubles.KINDS}
     for who, progress in _unfinished(groups):
-        for kind, words, lead in troubles.troubles_of(progress):
+        for kind, words, lead in troubles.troubles_of(progress, names_wait=names_waits):
             if kind == "waiting" and _keeps_pace(progress):
                 continue
             if progress.state not in ENDED or kind in ("publishing", "warning", "model", "stop"):
@@ -419,7 +444,7 @@ def _keeps_pace(progress: SiteState) -> bool:
     return progress.wait is not None and progress.wait.phase in ("pace", "link", "host")
 
 
-def _averaging_lines(groups: Groups) -> list[Text]:
+def _averaging_lines(groups: Groups, *, names_waits: bool) -> list[Text]:
     """With whom each site averages, and for whom it waits to keep pace."""
     lines = [
         f"~ {who} {told}"
@@ -430,7 +455,7 @@ def _averaging_lines(groups: Groups) -> list[Text]:
     lines += [
         f"~ {who} {awaited_in_words(progress.wait)}"
         for who, progress in _named(groups)
-        if progress.wait is not None and _keeps_pace(progress)
+        if names_waits and progress.wait is not None and _keeps_pace(progress)
     ]
     return [Text(printable(line)) for line in lines]
 

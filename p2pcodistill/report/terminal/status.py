@@ -16,11 +16,12 @@ from typing import Any, TextIO
 
 from p2pcodistill.assembly.state import SiteState, read_state
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE, is_locked
-from p2pcodistill.core.telemetry.state.diagnosis import quarantined_peers, resting_teachers, waiting_share
+from p2pcodistill.core.telemetry.state.diagnosis import quarantined_peers, resting_teachers
 from p2pcodistill.core.telemetry.state.ending import ending_of
 from p2pcodistill.core.telemetry.state.site import ENDED
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
-from p2pcodistill.core.words import aligned_lines, counted, printable
+from p2pcodistill.core.telemetry.state.throughput import blocking_wait, current_wait, throughput_of
+from p2pcodistill.core.words import aligned_lines, counted, duration, printable
 from p2pcodistill.errors import RunFolderError, SchemaMismatchError
 from p2pcodistill.report.figure_words import byte_count, number
 from p2pcodistill.report.link_words import bottleneck_sentence, link_sentence
@@ -31,8 +32,8 @@ from p2pcodistill.report.terminal import troubles
 from p2pcodistill.report.terminal.averaging import final_mean_in_words
 from p2pcodistill.report.terminal.progress import (
     advice_in_words,
+    blocked_in_words,
     describe,
-    duration,
     gain_in_words,
     main_metric_in_words,
     next_start_in_words,
@@ -106,6 +107,7 @@ class SiteStatus:
     def as_json(self) -> dict[str, Any]:
         """For programs. Numbers that are not known are null."""
         state, staleness_steps = self.state, self.state.staleness_steps
+        throughput, wait = throughput_of(state, self.now_s), current_wait(state)
         return {
             "site": state.site,
             "run_folder": str(self.folder),
@@ -118,14 +120,20 @@ class SiteStatus:
             "done_share": state.done_share,
             "loss": state.loss,
             "val_loss": state.val_loss,
-            "steps_per_s": state.steps_per_s,
-            "tokens_per_s": state.tokens_per_s,
-            "waiting_share": waiting_share(state),
+            "steps_per_s": throughput.steps_per_s,
+            "tokens_per_s": throughput.tokens_per_s,
+            "waiting_share": throughput.waiting_share,
             "time_spent_s": state.times.seconds or None,
             "time_shares": state.time_shares or None,
-            "waits_for": state.wait.teachers if state.wait else [],
+            "num_bytes_sent": state.num_bytes_sent,
+            "num_bytes_received": state.num_bytes_received,
+            "is_blocked": blocking_wait(state, self.now_s) is not None,
+            "waits_for": [*wait.members] if wait else [],
+            "wait_reason": wait and wait.reason,
+            "waited_s": wait and wait.waited_s(self.now_s),
+            "gives_up_in_s": wait and wait.left_s(self.now_s),
             "stalled_s": state.stalled.silent_s if state.stalled else None,
-            "time_left_s": state.time_left_s,
+            "time_left_s": throughput.time_left_s,
             "teachers": {
                 name: {
                     "step": None if teacher.in_use is None else teacher.in_use[1],
@@ -180,15 +188,20 @@ class SiteStatus:
             "shortfalls": list(ending_of(state).shortfalls),
         }
 
+    @property
+    def blocked(self) -> str | None:
+        """The first line of a site that is blocked."""
+        blocked = blocked_in_words(self.state, self.now_s)
+        return blocked and f"{self.state.site} is {blocked}"
+
     def lines(self) -> Iterator[tuple[str, str]]:
         """For people: what each line is about, and what there is to say."""
         state = self.state
         about = f"process {state.pid}" if self.is_running else "its node is not running"
         silent_s = self.age_s(state.time_s or None) or 0.0
-        yield (
-            "state",
-            f"{state.state_in_words} ({about}{f', last heard {duration(silent_s)} ago' if self.is_running else ''})",
-        )
+        about += f", last event {duration(silent_s)} ago" if self.is_running else ""
+        is_blocked = blocking_wait(state, self.now_s) is not None
+        yield "state", f"{'blocked' if is_blocked else state.state_in_words} ({about})"
         if state.state == "killed":
             is_lost = state.counts_steps and not (state.has_checkpoints or state.has_finished)
             going_on = next_start_in_words(state) if is_lost else "run the same command again to go on"
@@ -202,8 +215,9 @@ class SiteStatus:
         of = "" if state.num_steps is None else f" of {state.num_steps}"
         if state.budget is not None:
             of = f", {state.budget.in_words}"
-        pace = "".join(f", {part}" for part in speed_in_words(state))
-        left = "" if state.time_left_s is None else f", {duration(state.time_left_s)} left"
+        throughput = throughput_of(state, self.now_s)
+        pace = "".join(f", {part}" for part in speed_in_words(throughput))
+        left = "" if throughput.time_left_s is None else f", {duration(throughput.time_left_s)} left"
         if not state.is_exact:
             yield "step", f"{state.step}{of}{pace}{left}"
             training = "" if state.loss is None and state.counts_steps else f"{number(state.loss, 3)}, "
@@ -248,6 +262,9 @@ class SiteStatus:
                 "published",
                 f"{state.num_published} {published_in_words(state)}{'' if state.num_published == 1 else 's'}{last}",
             )
+        if state.num_bytes_sent or state.num_bytes_received:
+            sent, received = byte_count(state.num_bytes_sent), byte_count(state.num_bytes_received)
+            yield "traffic", f"sent {sent}, received {received}"
         for peer in state.neighbours:
             yield "link", f"{peer}: {self._link_in_words(peer)}"
             if peer in state.links and (notice := bottleneck_sentence(state.links[peer])):
@@ -260,7 +277,7 @@ class SiteStatus:
         )
         if refusals.refused and not is_corrected:
             yield "refused", f"{refusals_in_words(refusals.refused)}, the last: {refusals.last_refused}"
-        for kind, words, _ in troubles.troubles_of(state):
+        for kind, words, _ in troubles.troubles_of(state, names_wait=not is_blocked):
             if kind in ("publishing", "stall"):
                 yield "warning", words
             elif kind not in ("teacher", "model"):  # these have their lines above
@@ -359,7 +376,7 @@ def show_status(folder: Path, *, as_json: bool, stream: TextIO) -> int:
         if as_json:
             print(json.dumps(status.as_json(), indent=2), file=stream)
             return 0
-        print(status.state.site or folder, file=stream)
+        print(status.blocked or status.state.site or folder, file=stream)
         for name, told in status.lines():
             print(
                 _line(name, told, shutil.get_terminal_size().columns if stream.isatty() else None),
@@ -378,5 +395,5 @@ def show_status(folder: Path, *, as_json: bool, stream: TextIO) -> int:
         print(json.dumps({name: of.as_json() for name, of in statuses.items()}, indent=2), file=stream)
     else:
         for name, of in statuses.items():
-            print(f"{name}: {describe(of.state)}", file=stream)
+            print(f"{name}: {describe(of.state, now_s=of.now_s)}", file=stream)
     return 0

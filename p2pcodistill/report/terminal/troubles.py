@@ -41,8 +41,9 @@ class Trouble(NamedTuple):
     lead: str = ""
 
 
-def troubles_of(state: SiteState) -> Iterator[Trouble]:
-    """All that holds the site up, or did so when it ended."""
+def troubles_of(state: SiteState, *, names_wait: bool = True) -> Iterator[Trouble]:
+    """All that holds the site up, or did so when it ended. A view that has said that the site is blocked need not name
+    the wait for its neighbours again."""
     if words := failed_publishing(state):
         yield Trouble("publishing", words)
     for teacher, why in resting_teachers(state).items():
@@ -67,13 +68,13 @@ def troubles_of(state: SiteState) -> Iterator[Trouble]:
         yield Trouble("job", printable(state.awaited.in_words))
     if state.state == "admission" and state.admission_awaited:
         yield Trouble("members", state.admission_awaited)
-    if state.state == "averaging" and state.mean_awaited is not None:
+    if names_wait and state.state == "averaging" and state.open_wait and state.mean_awaited is not None:
         yield Trouble("weights", wait_in_words(state.mean_awaited))
-    if state.cross_site and state.cross_site.kept_awaited:
+    if names_wait and state.cross_site and state.cross_site.kept_awaited:
         yield Trouble("weights", state.cross_site.kept_awaited.in_words)
     if state.figures_awaited is not None:
         yield Trouble("waiting", state.figures_awaited.in_words)
-    if state.wait is not None:
+    if names_wait and state.wait is not None:
         yield Trouble("waiting", awaited_in_words(state.wait))
     yield from (Trouble("model", words) for words in model_lines_of(state, is_final=False))
     if state.stalled is not None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 from typing import Protocol, Self, TextIO
 
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.errors import escaped
 from p2pcodistill.report.terminal.plain import PlainView, time_stamp
@@ -21,6 +22,11 @@ class View(Protocol):
     def __enter__(self) -> Self: ...
 
     def __exit__(self, *_: object) -> None: ...
+
+    def follow_node(self, group: str, site: str, state: SiteState) -> None:
+        """The records of `site` will come from a node in this process, whose log has led to `state` so far. The view goes
+        on from a copy of it, so that it shows the same totals as `status` after a restart."""
+        ...
 
     def update(self, group: str, site: str, record: Record) -> None:
         """Show what `record` says of `site`. Sites of one `group` (an arm, a run) are shown together."""

@@ -23,6 +23,8 @@ from p2pcodistill.core.checkpoint.position import POSITION_BYTES, RunPosition
 from p2pcodistill.core.checkpoint.snapshot import METADATA, Snapshot
 from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.node_events import FramePublished
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.state.site import CoreState
 from p2pcodistill.core.telemetry.training_events import (
     EndedAhead,
     FinalMeanTried,
@@ -126,6 +128,16 @@ class Run:
             if isinstance(event, TeachersAwaited) and event.phase in ("pace", "link")
         )
 
+    def forecast_errors_s(self, site: str) -> list[float]:
+        """For each time that the site gave up on a neighbour: how far off the deadline was that `status` had shown."""
+        state, errors_s = CoreState(), []
+        for time_s, event in self._events[site]:
+            if isinstance(event, WaitEnded) and event.given_up:
+                assert state.open_wait is not None and state.open_wait.deadline_s is not None
+                errors_s.append(abs(state.open_wait.deadline_s - time_s))
+            state.update(to_record(event, time_unix_s=time_s))
+        return errors_s
+
     def given_up(self, site: str) -> list[str]:
         return [name for each in self.told(site, WaitEnded) for name in each.given_up]
 
@@ -182,6 +194,7 @@ def test_a_peer_that_keeps_restarting_is_given_up_once() -> None:
     ]
     run = Run({"a": 120, "b": 120}, {"a": 0.1, "b": 0.25}, faults=faults)
     assert run.given_up("a")[:1] == ["b"] and run.told("a", WaitEnded)[1].waited_s < 2 * WAIT_S
+    assert max(run.forecast_errors_s("a")) < 2.5
 
 
 def test_a_neighbour_that_is_gone_costs_one_wait_and_is_the_only_one_given_up() -> None:
@@ -189,6 +202,7 @@ def test_a_neighbour_that_is_gone_costs_one_wait_and_is_the_only_one_given_up() 
     run = Run(dict.fromkeys("abcd", 60), {"a": 0.1, "b": 0.3, "c": 0.1, "d": 0.1}, faults=faults)
     assert [run.given_up(name) for name in "abd"] == [[], ["c"], ["c"]]
     assert max(each.waited_s for each in run.told("b", WaitEnded)) < WAIT_S + 1
+    assert max(run.forecast_errors_s("b") + run.forecast_errors_s("d")) < 2.5
 
 
 def test_a_latecomer_catches_up_and_halts_nobody() -> None:

@@ -25,6 +25,7 @@ from p2pcodistill.core.gossip.pacing import Pacing
 from p2pcodistill.core.group.exchange import RankExchange
 from p2pcodistill.core.group.sending import FrameSender
 from p2pcodistill.core.teachers.run_clock import RunClock
+from p2pcodistill.core.telemetry.state.waits import wait_in_words
 from p2pcodistill.core.telemetry.training_events import (
     TeachersAwaited,
     TeacherSwapped,
@@ -32,7 +33,6 @@ from p2pcodistill.core.telemetry.training_events import (
     WeightsKept,
     WorkerWarned,
 )
-from p2pcodistill.report.terminal.averaging import awaited_in_words
 from p2pcodistill.simulation import copies
 
 PAIR, STEP_S = {"a": 150, "b": 150}, 0.4
@@ -78,7 +78,7 @@ def test_a_site_stands_still_for_its_fewest_exchanges_and_says_early_for_how_lon
 def test_a_long_wait_for_the_first_checkpoint_is_blamed_on_the_link() -> None:
     for mbit, expected in ((None, []), (WEAKER / 4, ["waits for b to send a first, whole checkpoint"])):
         waits = Run({"a": 8, "b": 8}, mbit=mbit, wait_s=600.0).told("a", TeachersAwaited)
-        lines = [awaited_in_words(each, is_brief=True) for each in waits if each.step == 4]
+        lines = [wait_in_words(each.teachers, each.reason) for each in waits if each.step == 4]
         assert lines == [
             "waits for b to send a first checkpoint",
             *(f"{each} over a slow link" for each in expected),

@@ -20,7 +20,12 @@ from federated.global_model.labs import (
 )
 
 from benchmarks.sites.as_if_large import as_if_large, in_fragments
-from p2pcodistill.core.telemetry.training_events import TeacherRefused, TeacherSwapped, WorkerWarned
+from p2pcodistill.core.telemetry.training_events import (
+    TeacherRefused,
+    TeacherSwapped,
+    WaitTimeoutChanged,
+    WorkerWarned,
+)
 from p2pcodistill.federated.global_model import launching
 from p2pcodistill.federated.global_model.events import (
     BudgetSpent,
@@ -146,6 +151,10 @@ def test_a_site_whose_job_is_still_queued_joins_later(calm: Run, steps: dict[str
     assert run.differ() == []
     assert run.timed(BudgetSpent, "a")[0][0] < 61, "the others began without it after a minute"
     assert run.of(MembersAwaited, "a")[0] == MembersAwaited(0, ["c"], "start", 600.0, 60.0)
+    at_s, timeout = run.timed(WaitTimeoutChanged, "a")[0]
+    assert at_s + timeout.left_s == pytest.approx(run.timed(MembersGivenUp, "a")[0][0], abs=2), (
+        "as `status` says"
+    )
     assert run.of(MembersGivenUp, "a") == [MembersGivenUp(0, ["c"], "start", 60.0)]
     assert run.of(MembersGivenUp, "c") == []
     assert run.launches["c"][0].progresses[0] > 0.25

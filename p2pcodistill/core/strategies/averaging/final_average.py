@@ -34,6 +34,7 @@ from p2pcodistill.core.strategies.divergence import has_diverged
 from p2pcodistill.core.telemetry.training_events import (
     FinalMeanAwaited,
     FinalMeanTried,
+    WaitTimeoutChanged,
     WeightsAdopted,
     WeightsKept,
 )
@@ -103,6 +104,8 @@ class FinalAverage:
         if not (is_over or self._has_reported or self._link.stop_requested):
             self._has_reported = True
             self._report(FinalMeanAwaited(awaited, self._config.final_average_wait_s))
+        if is_over and self._has_reported:  # validating the candidates may take long
+            self._report(WaitTimeoutChanged(0.0))
         return not is_over
 
     def _has_ended(self, name: str) -> bool:

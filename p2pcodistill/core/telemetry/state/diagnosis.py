@@ -16,11 +16,6 @@ def kept_neighbour(state: CoreState) -> WeightsAdopted | None:
     return adopted if adopted.step == mean.step >= state.step else None
 
 
-def waiting_share(state: CoreState) -> float | None:
-    """The share of the recent time in which training has waited for the exchange; None for a site without one."""
-    return state.recent_waiting_s / state.recent_s if state.recent_s and state.neighbours else None
-
-
 def frame_ratio(state: CoreState) -> float | None:
     """How many times smaller than as raw fp16 the checkpoints that the site has learnt from travelled; None before the
     first. The report has the same figure."""

@@ -9,6 +9,7 @@ Text that peers may have influenced is stripped of control characters here, befo
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from typing import ClassVar, Literal, TypeAlias
 
@@ -44,6 +45,7 @@ from p2pcodistill.core.telemetry.state.scores import ScoreState
 from p2pcodistill.core.telemetry.state.teachers import TeacherTracker
 from p2pcodistill.core.telemetry.state.times import TimeTotals
 from p2pcodistill.core.telemetry.state.totals import TrafficTotals
+from p2pcodistill.core.telemetry.state.waits import Wait
 from p2pcodistill.core.telemetry.training_events import (
     AttemptBegun,
     EndedAhead,
@@ -68,6 +70,7 @@ from p2pcodistill.core.telemetry.training_events import (
     TrainingRefused,
     TrainingStarted,
     WaitEnded,
+    WaitTimeoutChanged,
     WarningWithdrawn,
     WeightsAdopted,
     WorkerWarned,
@@ -161,6 +164,8 @@ class CoreState:
     recent_s: float = 0.0
     recent_waiting_s: float = 0.0
     """Of the `recent_s` of training. Both fade, so that their ratio spans several exchanges."""
+    stepped_s: float = 0.0
+    """When the workers last reported a step."""
     neighbours: tuple[str, ...] = ()
     teachers: tuple[str, ...] = ()
     students: tuple[str, ...] = ()
@@ -203,6 +208,8 @@ class CoreState:
     """For whose last weights the site waits; None if it does not."""
     wait: TeachersAwaited | None = None
     """For whom a site with `wait_s` waits; None if it does not."""
+    open_wait: Wait | None = None
+    """The wait for other sites that is in progress, in any training mode."""
     ended_ahead: EndedAhead | None = None
     """The teachers that a site without that key has left far behind."""
     final_mean: FinalMeanTried | None = None
@@ -259,7 +266,9 @@ class CoreState:
             self.stalled = None
         if isinstance(event, StepMeasured | StepsCounted):  # most of a long log
             self.state = "stopping" if self.state == "stopping" else "training"
-            self.step, self.wait = event.step, None
+            if self.open_wait and self.open_wait.reason == "sum" and event.step > self.step:
+                self.open_wait = None  # the script has not blocked on that sum
+            self.step, self.stepped_s = event.step, self.time_s
             if isinstance(event, StepMeasured):
                 self.loss, self.tokens_per_s = event.loss, event.tokens_per_s
                 if not self.counts_steps or self.steps_per_s is None:
@@ -338,7 +347,7 @@ class CoreState:
     def take(self, event: Event) -> None:
         """Take any but the most frequent events into account. An override calls this method first."""
         if isinstance(event, _ENDS_OF_WAITS):
-            self.wait = None
+            self.wait = self.open_wait = None
         match event:
             case NodeStarted():
                 if event.only_relays and self.state == "finished":  # it is started for sites that go on
@@ -380,6 +389,7 @@ class CoreState:
                 self.ended_ahead, self._unpublished_step, self.is_fixed = None, 0, False
                 self._num_published_earlier, self._is_mean_earlier = self.num_published, True
                 self.warnings.clear()
+                self.steps_per_s = self.tokens_per_s = None
             case AttemptBegun(is_resumed=False):
                 self._forget_earlier_attempts()
             case GroupJoined():
@@ -435,15 +445,21 @@ class CoreState:
             case FinalMeanAwaited():
                 self.state = "stopping" if self.state == "stopping" else "averaging"
                 self.mean_awaited = event
+                self.note_wait(event.teachers, "end", event.wait_s)
             case TeachersAwaited() if self.state != "stopping":
                 self.wait, self.step = event, max(self.step, event.step)
                 self.state = "averaging" if event.phase == "end" else self.state
+                self.note_wait(event.teachers, event.reason, event.wait_s)
+            case WaitTimeoutChanged() if self.open_wait is not None:
+                members = () if event.left_s == 0 else self.open_wait.members
+                self.note_wait(members, self.open_wait.reason, event.left_s)
             case EndedAhead():
                 self.ended_ahead = event
             case WeightsAdopted():
                 self.adopted = event
             case FinalMeanTried():
                 self.final_mean, self.mean_awaited, self._is_mean_earlier = event, None, False
+                self.open_wait = None
             case Refused() if event.reason in ABSENCES and event.peer in self.peers.finished:
                 pass  # it only says that a peer which has finished is no longer there
             case Refused() | TeacherRefused():
@@ -452,6 +468,12 @@ class CoreState:
                 self.step = max(self.step, event.step)
                 self.unpublished = whole(f"step {event.step}: {event.why}")
                 self._unpublished_step = event.step
+
+    def note_wait(self, members: Sequence[str], reason: str, left_s: float | None) -> None:
+        """The site now waits for these `members`, for at most `left_s`; None: without a limit. No members end the wait."""
+        since_s = self.time_s if self.open_wait is None else self.open_wait.since_s
+        deadline_s = None if left_s is None else self.time_s + left_s
+        self.open_wait = Wait(tuple(members), reason, since_s, deadline_s) if members else None
 
     def _forget_earlier_attempts(self) -> None:
         """Keep only what this launch has counted. `learning` has done so already."""

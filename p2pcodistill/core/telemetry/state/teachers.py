@@ -95,6 +95,8 @@ class TeacherState:
     last_refusal: str = ""
     first_step: int | None = None
     """After how many steps it first came into use."""
+    first_taught_step: int | None = None
+    """The first of its `num_taught_steps`."""
     num_taught_steps: int = 0
     """Steps after burn-in in which it taught, up to `teaching_since`."""
     teaching_since: int | None = None
@@ -370,7 +372,10 @@ class TeacherTracker:
             teacher.teaching_since = self.step
 
     def _count(self, teacher: TeacherState) -> None:
-        teacher.num_taught_steps += self._steps_after_burn_in(teacher.teaching_since)
+        num_steps = self._steps_after_burn_in(teacher.teaching_since)
+        if num_steps and teacher.first_taught_step is None:
+            teacher.first_taught_step = self.step - num_steps
+        teacher.num_taught_steps += num_steps
         teacher.num_idle_steps += self._steps_after_burn_in(teacher.idle_since)
         teacher.teaching_since = teacher.idle_since = None
 

@@ -17,6 +17,7 @@ class TimeTotals:
 
     seconds: dict[str, float] = field(default_factory=dict)
     """By activity."""
+    _earlier: dict[str, float] = field(default_factory=dict)  # the seconds before this launch
     _waits_s: dict[str, float] = field(default_factory=dict)  # by phase
     _wait: tuple[str, float] | None = None  # the present one's phase and beginning
 
@@ -30,11 +31,12 @@ class TimeTotals:
             case TeachersAwaited() | WaitEnded():
                 self.note_wait(event.phase if isinstance(event, TeachersAwaited) else None, time_s)
             case GroupStarted():
-                self._wait = None
+                self._wait, self._earlier = None, dict(self.seconds)
 
     def begin_attempt(self) -> None:
-        """Forget the time of earlier ones."""
-        self.seconds, self._waits_s = {}, {}
+        """Forget the time of earlier launches. This one may have waited for other sites before its first step."""
+        own = {name: each - self._earlier.get(name, 0.0) for name, each in self.seconds.items()}
+        self.seconds, self._earlier, self._waits_s = own if any(own.values()) else {}, {}, {}
 
     def note_wait(self, phase: str | None, time_s: float) -> None:
         """From `time_s` on, the site waits in this `phase`; with None, in none."""

@@ -1,6 +1,7 @@
-"""For whom a site waits and why, in the words that its own views and the cards of others share."""
+"""For whom a site waits, why and until when, in the words that its own views and the cards of others share."""
 
 from collections.abc import Sequence
+from dataclasses import dataclass
 
 from p2pcodistill.core.words import named
 
@@ -19,6 +20,25 @@ WAITS = {
     "end": "to finish",
     "sum": "to add to a sum",
 }
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """Training is paused for these `members`. `reason` is a key of `WAITS`, and the times are Unix times."""
+
+    members: tuple[str, ...]
+    reason: str
+    since_s: float
+    deadline_s: float | None
+    """When the site gives up on them, unless they make progress; None if it never does."""
+
+    def waited_s(self, now_s: float) -> float:
+        """How long the wait has lasted."""
+        return max(0.0, now_s - self.since_s)
+
+    def left_s(self, now_s: float) -> float | None:
+        """The time until the deadline."""
+        return None if self.deadline_s is None else max(0.0, self.deadline_s - now_s)
 
 
 def wait_in_words(members: Sequence[str], reason: str) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.offer import CheckpointOffer
 from p2pcodistill.core.telemetry.training_events import TeacherRefused, TeacherSwapped
 from p2pcodistill.errors import BeginAgainError, RefusedError
@@ -31,6 +32,8 @@ class InboxProcessor:
         self._member, self._pace, self._gaps = member, pace, gaps
         self._greeting, self._giving_way = greeting, giving_way
         self._unjudged: dict[str, tuple[CheckpointOffer, Contribution | RefusedError]] = {}
+        self.versions: dict[str, Version] = {}
+        """The version of each other member's last frame that has been added to the global model."""
 
     def read_inbox(self) -> bool:
         """Poll the node's inbox without blocking. Returns whether there is anything to `listen` to.
@@ -148,6 +151,7 @@ class InboxProcessor:
             self._compare_settings(name, arrived.metadata.work)
         self._pace.on_counted(name)
         member.report(TeacherSwapped(step, name, *version))
+        self.versions = self.versions | {name: offer.version}
         if self._giving_way.scale_back(name, arrived.metadata, now_s):
             changed.add(member.roster.site)
         return changed

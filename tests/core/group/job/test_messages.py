@@ -31,7 +31,7 @@ OF_VERSION_14 = [
     "Stepping",
     "Left",
     "SumAsked name number form among is_lasting is_private data num_more_bytes patience num_rows",
-    "Welcome offers known revoked finished attempts",
+    "Welcome offers known revoked finished attempts totals",
     "FrameOffered offer",
     "VersionKnown origin incarnation step age_s",
     "TrustChanged teacher is_trusted",
@@ -52,6 +52,7 @@ OF_VERSION_14 = [
     "AttemptsKnown incarnation proven last holders",
     "Finishing",
     "FinishRecorded",
+    "RunTotals num_bytes_sent num_bytes_received num_averaged_earlier waiting_earlier_s",
 ]
 
 
@@ -76,5 +77,5 @@ def test_other_events_of_training_need_another_version():
     )
     assert (JOB_LINK_VERSION, hashlib.sha256(repr(fields).encode()).hexdigest()[:16]) == (
         14,
-        "7c1a168e664b9288",
+        "fb095f82940060d6",
     )
