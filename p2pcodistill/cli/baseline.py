@@ -97,7 +97,7 @@ class ScriptBaseline:
             if compare_with_baseline(self._run.path, history) is None:
                 if status := await self._train(history):
                     print(
-                        "The baseline was stopped: the same command begins it anew, and leaves the run as it is."
+                        "The baseline was stopped. The same command restarts it from step 0, and keeps the run's result."
                     )
                     return status
                 pass_on_late_warning(self._run.path)
@@ -116,7 +116,7 @@ class ScriptBaseline:
     async def _train(self, history: SiteHistory) -> int:
         """Raises UserError if the baseline can tell nothing."""
         if not self._plan.neighbours:
-            raise GroupError("this site has no peers, so it has trained alone already")
+            raise GroupError("this site has no peers, so its run is already local-only")
         if not history.evaluations:
             require_result("the script", self._run.path)
         LastScreen(warnings=site_warnings(history.state)).show(sys.stderr)  # the lone run may take long
@@ -146,10 +146,12 @@ class ScriptBaseline:
                 file=sys.stderr,
             )
         if not status:
-            require_result("the lone script", self._folder)
+            require_result("the baseline's script", self._folder)
             pass_on_late_warning(self._folder)
             if (start := SiteHistory.read(RunPaths(self._folder).events).start) and start.step:
-                raise GroupError(f"the lone script has resumed the run at step {start.step}: {OLD_FILES}")
+                raise GroupError(
+                    f"the baseline's script has resumed the run at step {start.step}: {OLD_FILES}"
+                )
         return status
 
     def _clear_folder(self) -> None:

@@ -51,7 +51,7 @@ def naming_saved_weights(folder: Path, read: Callable[[], SiteState]) -> Iterato
                     if state.has_checkpoints
                     else "starts the script again"
                 )
-                lines.append(f"To go on, remove the cause, and run the same command: it {start}.")
+                lines.append(f"To continue, fix the cause and run the same command: it {start}.")
             error.args = ("\n".join([str(error), *lines]),)
         raise
 
@@ -60,10 +60,10 @@ def earlier_training_lines(
     found: EarlierTrainingFound, words: Sequence[str], config: NodeConfig, base_folder: Path
 ) -> list[str]:
     """What the last screen of the command with these `words` says of such a result."""
-    what = "of an earlier attempt, which all sites in it have abandoned"
+    what = "from an earlier attempt, which all of its sites have abandoned"
     if found.changed:
         where = " and ".join("this site" if name == config.name else named(name) for name in found.changed)
-        what = f"from before the script or its arguments changed at {where}, or a start at step 0 followed Ctrl-C there"
+        what = f"from before the script or its arguments changed at {where}, or from before a restart at step 0 after Ctrl-C"
     return f"Warning: the result contains training {what}. {_clean_start(words, config, base_folder)}".split(
         "\n"
     )
@@ -81,15 +81,15 @@ def tell_what_comes_back(record: Record, words: Sequence[str], config: NodeConfi
     who = " and ".join(map(named, record["holders"])) or "the global model"
     with contextlib.suppress(OSError):  # nobody reads the output
         print(
-            f"Warning: this site {why}, but its earlier training will come back from {who}, also that on rows which you "
-            f"have removed or corrected. {_clean_start(words, config, base_folder)}",
+            f"Warning: this site {why}, but its earlier training will come back from {who}, including training on "
+            f"examples that you have removed or corrected. {_clean_start(words, config, base_folder)}",
             flush=True,
         )
 
 
 def after_replacement(words: Sequence[str], config: NodeConfig, base_folder: Path) -> list[str]:
     """How to go on if a finished run has kept its result in place of a new training."""
-    stage = ["To go on from the global model instead, see `p2pcodistill continue --help`."]
+    stage = ["To continue training from the global model instead, see `p2pcodistill continue --help`."]
     return [*_clean_start(words, config, base_folder).split("\n"), *stage * bool(config.global_model)]
 
 
@@ -119,4 +119,4 @@ def _new_run(words: Sequence[str], config: NodeConfig, base_folder: Path) -> str
         if before not in _REPLACED and word.partition("=")[0] not in _REPLACED
     ]
     folder = ["--run-folder", f"{base_folder / config.run_folder}-{run}"] if config.run_folder else []
-    return f"Here, that is:\n  {command_with([*kept, *words[end:]], '--run', run, *folder)}"
+    return f"At this site, run:\n  {command_with([*kept, *words[end:]], '--run', run, *folder)}"

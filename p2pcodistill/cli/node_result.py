@@ -23,10 +23,15 @@ from p2pcodistill.report.site_result import figure_lines, gain_lines, site_warni
 from p2pcodistill.report.teaching import sources_in_words
 from p2pcodistill.report.terminal.last_screen import LastScreen
 from p2pcodistill.report.time_shares import time_lines
-from p2pcodistill.report.unkept import missing_steps_lines, set_aside_lines
+from p2pcodistill.report.unkept import (
+    lacks_global_model,
+    local_weights_lines,
+    missing_steps_lines,
+    set_aside_lines,
+)
 
 _MAX_ESTIMATE_LINES = 10
-_UNMEASURED = "The gain against training alone is unmeasured: repeat this with --baseline."
+_UNMEASURED = "To measure the gain over local-only training, rerun with --baseline."
 
 
 def show_result(
@@ -56,9 +61,13 @@ def show_result(
                 result += overview.table_notes  # other sites do not expect their members' figures
         result += _verdict_and_files(config, folder, state)
     warnings = site_warnings(state) if state.has_finished else []
-    if not state.has_finished and state.kept_model is not None and state.kept_model.step == state.step:
+    if not state.has_finished and (kept := state.kept_model) is not None and kept.step == state.step:
         # A stop has ended its wait for other sites.
-        result, warnings = [*model_lines(folder, state, None)], site_warnings(state)
+        warnings = site_warnings(state)
+        if lacks_global_model(state):
+            result = local_weights_lines(state, kept.step, Path(kept.path), folder)
+        else:
+            result = [*model_lines(folder, state, None)]
     if result and state.earlier_training is not None:
         warnings[:0] = earlier_training_lines(state.earlier_training, words, config, base_folder)
     headline = []
@@ -66,7 +75,7 @@ def show_result(
         headline = [*unsaved_lines(folder, state, config.run if config.consortium is None else None)]
         warnings = [each for each in warnings if not each.endswith(whole(state.unsaved_model.why))]
     if is_repeated and state.has_finished:
-        result[:0] = [f"This run had finished before, so no step was made. {another_training(config)}"]
+        result[:0] = [f"This run was already finished, so nothing was trained. {another_training(config)}"]
     if result or headline:
         named = Path(state.set_aside.path).name if aside and state.set_aside else ""
         (result or headline).extend(earlier_lines(folder, state, but=named))
@@ -89,7 +98,7 @@ def _going_on(state: SiteState) -> Iterator[str]:
     if state.has_checkpoints or shows_finish(state):
         yield f"{stopped} The same command resumes the run."
     elif state.step and state.counts_steps:
-        yield f"{stopped} The same command starts it again, but its script only resumes from a checkpoint of its own."
+        yield f"{stopped} The same command restarts the script, which only resumes if it has saved a checkpoint."
     else:
         yield f"{stopped} The same command starts it again."
 

@@ -37,31 +37,34 @@ def model_lines(folder: Path, state: SiteState, entry: Mapping[str, Any] | None)
     if advice and lone is not None:
         yield from file_lines(f"Use {advice}:", Path(lone.path), folder, "alone")
     elif advice:
-        yield f"Use {advice}. What the lone script has saved is below {_short(folder / BASELINE_FOLDER)}"
+        yield f"Use {advice}. The files that its script saved are in {short_path(folder / BASELINE_FOLDER)}"
     if (kept := state.kept_model) is not None:
         words = "Use the run's model:" if has_gained else "The run's model is in"
         yield from file_lines(words, Path(kept.path), Path(kept.path).parent)
         if kept.has_changed:
-            yield "finish() changed the weights, so any file that the script saved before differs."
+            yield "finish() changed the weights, so files that the script saved earlier are outdated."
     elif has_gained and state.unsaved_model is None:
         yield "Use the run's model."
     if not (state.unsaved_model and state.unsaved_model.has_diverged):
         yield from _export_lines(read_exports(folder, kept.step if kept else state.step))
     if lone is not None and not (advice or has_gained):
-        yield from file_lines("The lone model is in", Path(lone.path), folder, "alone")
+        yield from file_lines("The local-only baseline is in", Path(lone.path), folder, "alone")
     if state.consensus is not None:
         yield from file_lines("The consensus model is in", Path(state.consensus.path), folder, "consensus")
 
 
 def _export_lines(places: Mapping[str, Path]) -> Iterator[str]:
     """The models in the formats of transformers or Lightning, which a colleague can load without p2pcodistill."""
-    names = {"kept": "The trainer has saved the run's model in", "own": "This site's own model is in"}
+    names = {
+        "kept": "The trainer has saved the run's model in",
+        "own": "This site's personalised model is in",
+    }
     if "script" in places:  # unlike a checkpoint, it has nothing but the model
         names = {"script": "The script has saved its model in", "own": names["own"]}
     for which, words in names.items():
         if (place := places.get(which)) is not None:
             is_pretrained = any((place / name).is_file() for name in ("config.json", "adapter_config.json"))
-            yield f"{words} {_short(place)}{' (for from_pretrained)' if is_pretrained else ''}"
+            yield f"{words} {short_path(place)}{' (for from_pretrained)' if is_pretrained else ''}"
 
 
 def unsaved_lines(folder: Path, state: SiteState, run: str | None) -> Iterator[str]:
@@ -73,10 +76,10 @@ def unsaved_lines(folder: Path, state: SiteState, run: str | None) -> Iterator[s
         f"start all sites with --run {next_run_name(run)}" if run else "have the lead give the run a new name"
     )
     if unsaved.has_diverged:
-        yield f"To train anew, such as with a lower learning rate, {anew}."
+        yield f"To train again, for example with a lower learning rate, {anew}."
     else:
-        resumes = "start this command again, if the script resumes from its checkpoint, or else "
-        yield f"Unless the script has saved the model itself, correct that, and {resumes * state.has_checkpoints}{anew}."
+        resumes = "rerun this command if the script resumes from its checkpoint, or else "
+        yield f"Unless the script has saved the model itself, fix the cause and {resumes * state.has_checkpoints}{anew}."
 
 
 def earlier_lines(folder: Path, state: SiteState, *, but: str = "") -> Iterator[str]:
@@ -89,9 +92,9 @@ def earlier_lines(folder: Path, state: SiteState, *, but: str = "") -> Iterator[
     for home in homes:
         found = [each for each in earlier_results(home) if each != home / but]
         if (num_more := len(found) - _MAX_EARLIER) > 0:
-            yield f"{counted(num_more, 'earlier result')} more: see {_short(home / EARLIER_FOLDER)}"
+            yield f"{counted(num_more, 'earlier result')} more: see {short_path(home / EARLIER_FOLDER)}"
         for each in found[-_MAX_EARLIER:]:
-            yield f"{_NO_RESULTS.get(each.name, 'An earlier result is')} in {_short(each)}"
+            yield f"{_NO_RESULTS.get(each.name, 'An earlier result is')} in {short_path(each)}"
 
 
 def task_model_lines(folder: Path, state: SiteState, task: str) -> list[str]:
@@ -102,15 +105,19 @@ def task_model_lines(folder: Path, state: SiteState, task: str) -> list[str]:
         return []
     words = "The recommended model is in" if compared and compared.place else "The model is in"
     if task == "custom":  # only its own code can load that
-        return [f"{words} {_short(file)}"]
-    return [f"{words} {_short(file)}", f"  p2pcodistill.load_model({_short(file)!r})"]
+        return [f"{words} {short_path(file)}"]
+    return [f"{words} {short_path(file)}", f"  p2pcodistill.load_model({short_path(file)!r})"]
 
 
 def file_lines(words: str, file: Path, folder: Path, which: str = "kept") -> list[str]:
     """`words` and the `file`, and how `load_weights` finds it from the run `folder`."""
     more = "" if which == "kept" else f", {which!r}"
-    return [f"{words} {_short(file)}", f"  p2pcodistill.load_weights(model, {_short(folder)!r}{more})"]
+    return [
+        f"{words} {short_path(file)}",
+        f"  p2pcodistill.load_weights(model, {short_path(folder)!r}{more})",
+    ]
 
 
-def _short(path: Path) -> str:
+def short_path(path: Path) -> str:
+    """The shorter of `path` and its form relative to the working folder."""
     return min(str(path), os.path.relpath(path), key=len)

@@ -37,8 +37,8 @@ def lone_advice(entry: Mapping[str, Any] | None) -> str | None:
     if entry is None or not entry["verdict"].endswith(("worse", "diverged")):
         return None
     if entry["verdict"] == "diverged":
-        return "the lone model"
+        return "the local-only baseline"
     needed = rows_needed(entry["together"]["val_loss"], entry["alone"]["val_loss"])
     if entry["sample"] is None:
-        return f"the lone model if the loss rests on {needed:,} rows or tokens, or more"
-    return "the lone model" if entry["sample"]["count"] >= needed else None
+        return f"the local-only baseline if the validation set has at least {needed:,} examples or tokens"
+    return "the local-only baseline" if entry["sample"]["count"] >= needed else None

@@ -50,8 +50,8 @@ def pass_on_late_warning(run_folder: Path) -> None:
     spoilers += refusal_in(run_folder, output.splitlines())
     if (inherited := run_folder / INHERITED_FILE).exists():
         spoilers.append(
-            f"the lone script has read {inherited.read_text(errors='replace')}, which has changed since the run began: "
-            "let the script write in p2pcodistill.site().folder, and download its data beforehand"
+            f"the baseline's script has read {inherited.read_text(errors='replace')}, which has changed since the run "
+            "began: let the script write in p2pcodistill.site().folder, and download its data beforehand"
         )
     warnings = []
     if (run_folder / programs.UNCONFINED_FILE).exists():

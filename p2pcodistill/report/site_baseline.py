@@ -21,7 +21,7 @@ from p2pcodistill.results.writing import retire
 
 _DONE_FILE = "steps-of-the-run"
 _UNCHECKED = (
-    "The run was made without --baseline, so this only holds if script, seed and data are as they were."
+    "The run was started without --baseline, so this only holds if script, seed and data are unchanged."
 )
 
 
@@ -87,8 +87,12 @@ def baseline_lines(entry: dict[str, Any]) -> list[str]:
         for name, of in entry.get("test", {}).items()
     ]
     return [
-        *([f"On the test data, which no choice has used: {', '.join(tests)}."] if tests else []),
-        *([f"At the end: {', '.join(figures)}."] if figures else []),
+        *(
+            [f"On the test data, which was not used for model selection: {', '.join(tests)}."]
+            if tests
+            else []
+        ),
+        *([f"Final validation: {', '.join(figures)}."] if figures else []),
         *verdict_lines([entry], "node"),
         *([] if entry["is_start_checked"] else [_UNCHECKED]),
     ]

@@ -14,7 +14,7 @@ from p2pcodistill.report.terminal import troubles
 from p2pcodistill.report.terminal.progress import advice_in_words, describe, gain_in_words
 
 _MAX_FIGURE_CHARACTERS = 80
-_OTHER_WAYS = "with one architecture at all sites, --average or --global-model would more likely gain"
+_OTHER_WAYS = "if all sites have the same architecture, --average or --global-model is more likely to help"
 
 
 def figure_lines(state: SiteState, file: str) -> Iterator[str]:
@@ -27,22 +27,22 @@ def figure_lines(state: SiteState, file: str) -> Iterator[str]:
         yield _capitalised(printable(state.regression.summary, max_characters=1000))
     yield from (f"{site} {told}." for told in model_lines_of(state))
     if has_declined_all(state):
-        teachers, why = state.learning.teachers.values(), "no teacher has helped on its data"
+        teachers, why = state.learning.teachers.values(), "no teacher has improved its validation loss"
         how = "as if"
         if any(teacher.idle for teacher in teachers):
-            why = "it has taken no mean with a neighbour"
+            why = "it has not averaged with any neighbour"
         elif any(map(state.learning.num_taught_steps, teachers)):
-            how, why = "almost as if", f"its teachers were hardly of use; {_OTHER_WAYS}"
+            how, why = "almost as if", f"its teachers hardly helped; {_OTHER_WAYS}"
         elif any(teacher.is_needless for teacher in teachers):
-            why = f"it did not overfit and no teacher was clearly better, so none had to teach; {_OTHER_WAYS}"
+            why = f"it did not overfit and no teacher was clearly better, so distillation never started; {_OTHER_WAYS}"
         elif any(teacher.is_waiting for teacher in teachers):
-            why = f"teachers wait until step 200, or until its validation loss rises; {_OTHER_WAYS}"
+            why = f"distillation only starts at step 200, or when its validation loss rises; {_OTHER_WAYS}"
         yield f"{site} has trained {how} alone: {why}."
     if (kept := kept_neighbour(state)) is not None:
         why = ""
         if kept.loss is not None and kept.student_loss is not None:
-            why = f": here, they have a held-out loss of {kept.loss:.3f}, and its own had {kept.student_loss:.3f}"
-        yield printable(f"{site} has kept the weights of {named(kept.teacher)} in place of its own{why}.")
+            why = f": their validation loss here is {kept.loss:.3f}, and that of its own was {kept.student_loss:.3f}"
+        yield printable(f"{site} has kept the weights of {named(kept.teacher)} instead of its own{why}.")
     yield from (f"{site} {told}." for told in never_averaged(state))
     yield from (_capitalised(words) for _, words in verdicts_of(state, file))
 

@@ -16,7 +16,7 @@ from p2pcodistill.report.figure_words import ABSENT
 if TYPE_CHECKING:
     from p2pcodistill.report.arms import ArmResult
 
-ONLY_TAUGHT = "has only taught: it has offered its model as it was, and trained nothing."
+ONLY_TAUGHT = "has only acted as a teacher: it published its model unchanged, and trained nothing."
 """Follows the name of such a site."""
 _MAX_NAMED = 3
 _CAPTIONS = {
@@ -64,7 +64,7 @@ def sources_in_words(state: SiteState) -> Iterator[str]:
         if state.learning.num_taught_steps(teacher)
     }
     averaged = {
-        name: f" ({counted(num_means, 'mean')})"
+        name: f" ({counted(num_means, 'averaging step')})"
         for name, teacher in loaded.items()
         if (num_means := teacher.num_averaged + _is_in_final_mean(state, name))
     }

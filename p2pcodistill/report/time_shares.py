@@ -43,7 +43,7 @@ def _remedy(activity: str, state: SiteState, config: NodeConfig) -> str | None:
         case "teachers" if config.global_model is None:
             return _for_teachers(state, config)
         case "validation":
-            return "validate on fewer rows"
+            return "validate on fewer examples"
         case "exchanges" if state.num_published >= _MANY_EXCHANGES:
             if table.wait_s and state.step < table.min_exchanges * table.exchange_interval_steps:
                 return "lower codistillation.min_exchanges"

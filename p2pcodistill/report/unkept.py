@@ -7,25 +7,49 @@ from pathlib import Path
 
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.words import counted, printable, whole
-from p2pcodistill.report.model_files import file_lines
+from p2pcodistill.report.model_files import file_lines, short_path
 
 
 def set_aside_lines(folder: Path, state: SiteState) -> Iterator[str]:
-    """Of the weights that the last command has trained in the run `folder`, and that are no result."""
+    """Describes the weights that the last command has trained in the run `folder`, and that are not its result. The line
+    that loads them is left out if resuming the run gives newer ones."""
     if (aside := state.set_aside) is None:
         return
+    file, is_behind = folder / Path(aside.path).name, aside.step < state.step
     if aside.cause == "replaced":
-        if aside.step < state.step:  # the training has gone on from that result
+        if is_behind:  # the training has gone on from that result
             return
-        yield "This run had finished before, so its earlier result stays, and lacks the training of this launch."
+        yield "This run was already finished, so its result is unchanged and does not include this launch's training."
+    elif is_behind and state.is_set_aside_earlier:
+        if not aside.failure:
+            yield (
+                f"Training has continued since an earlier launch saved the weights of step {aside.step}, so "
+                f"{short_path(file)} is outdated."
+            )
+        return
     elif aside.cause == "error" and state.state != "stopped":
         unfinished = "" if state.is_fixed else ", so the run has not finished"
         yield f"{printable(aside.error)} has ended the training after step {aside.step}{unfinished}."
     if aside.failure:
         yield f"The weights of step {aside.step} could not be saved: {whole(aside.failure)}."
+    elif aside.cause != "replaced" and lacks_global_model(state):
+        yield from local_weights_lines(state, aside.step, file, file)
     else:
-        file = folder / Path(aside.path).name
         yield from file_lines(f"The weights of step {aside.step} are in", file, file)
+
+
+def lacks_global_model(state: SiteState) -> bool:
+    """Whether the site's last launch was to end with a global model, and has not."""
+    return state.global_model is not None and state.global_model.finished is None
+
+
+def local_weights_lines(state: SiteState, step: int, file: Path, loaded: Path) -> list[str]:
+    """Describes a `file` with the weights of a site that `lacks_global_model`, which `load_weights` finds from `loaded`."""
+    named, *loading = file_lines(f"This site's local weights of step {step} are in", file, loaded)
+    lacking = "They are not the final global model, and may lack other members' training"
+    if state.has_checkpoints:
+        return [named, f"{lacking}: resume the run to get that model."]
+    return [named, *loading, f"{lacking}."]
 
 
 def missing_steps_lines(state: SiteState) -> Iterator[str]:

@@ -45,6 +45,8 @@ class ResultStatus(CoreState):
     unsaved_model: ModelNotSaved | None = None
     set_aside: WeightsSetAside | None = None
     """The last weights that were no result, since the node has started; None once a later launch has made up for them."""
+    is_set_aside_earlier: bool = False
+    """Whether the ranks have been launched again since then, as after a crash."""
     testing_members: tuple[str, ...] = ()
     _of_last_launch: tuple[dict[str, SiteMetrics], ModelSaved | None, ModelNotSaved | None] | None = None
 
@@ -56,6 +58,7 @@ class ResultStatus(CoreState):
                 self._of_last_launch = self.tested, self.kept_model, self.unsaved_model
                 self.tested, self.untested = {}, {}
                 self.kept_model = self.unsaved_model = None
+                self.is_set_aside_earlier = True
                 if self.set_aside and self.set_aside.cause == "replaced":
                     self.set_aside = None
             case TrainingRefused() if self._of_last_launch is not None:
@@ -73,7 +76,7 @@ class ResultStatus(CoreState):
             case ModelNotSaved():
                 self.kept_model, self.unsaved_model = None, event
             case WeightsSetAside():
-                self.set_aside = event
+                self.set_aside, self.is_set_aside_earlier = event, False
             case NodeStarted():
                 self.testing_members, self.set_aside = tuple(event.testing_members), None
 

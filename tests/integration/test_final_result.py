@@ -94,7 +94,7 @@ async def test_an_error_after_finish_leaves_the_result_and_only_the_last_lines_r
     await berlin.start("--set", "linger_s=0")
     assert await berlin.wait() == 0, berlin.log()
     assert (sites.folder / "berlin.pt").exists() and kept.read_bytes() == result
-    assert "replaced-model.safetensors" in berlin.log().rpartition("its earlier result stays")[2]
+    assert "replaced-model.safetensors" in berlin.log().rpartition("its result is unchanged")[2]
 
 
 @pytest.mark.parametrize(

@@ -61,13 +61,13 @@ async def test_a_late_student_learns_from_a_teacher_that_ends_well(sites, monkey
     assert int((lima.run_folder / "taught.txt").read_text()) > 100
     assert not (tokyo.all("frame-fetched") or lima.all("teacher-expired") or lima.all("teacher-gated"))
     screens = {name: Path(f"{name}.log").read_text() for name in ("lima", "tokyo")}
-    assert "it is offered" in screens["tokyo"] and "only taught" in screens["tokyo"]
+    assert "it is offered" in screens["tokyo"] and "only acted as a teacher" in screens["tokyo"]
     assert "warning" not in "".join(screens.values()).lower(), screens
 
     report_runs([str(tokyo.run_folder)], stream=io.StringIO())
     (line,) = csv.DictReader((tokyo.run_folder / "outgoing.csv").read_text().splitlines())
     assert (line["kind"], line["for"]) == ("frame of weights", "lima")
-    assert "only taught" in (tokyo.run_folder / "report.html").read_text()
+    assert "only acted as a teacher" in (tokyo.run_folder / "report.html").read_text()
 
 
 async def test_a_job_that_teaches_gets_over_a_link_that_breaks_after_its_finish(sites):

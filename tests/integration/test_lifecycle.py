@@ -75,10 +75,10 @@ async def test_a_killed_rank_and_a_killed_node_resume_bit_identically_without_pe
     evaluations = {record["step"]: record["val_loss"] for record in killed.all("evaluated")}
     assert evaluations == {record["step"]: record["val_loss"] for record in straight.all("evaluated")}
 
-    assert "finished before" not in killed.log()
+    assert "was already finished" not in killed.log()
     await killed.start()
     assert await killed.wait() == 0, killed.log()
-    assert "already finished, at step 100" in killed.log() and "finished before" in killed.log()
+    assert "already finished, at step 100" in killed.log() and "was already finished" in killed.log()
 
 
 IDLE_RANK = """

@@ -139,7 +139,7 @@ def test_a_site_that_has_learnt_nothing_is_told_the_true_reason(events: list[Eve
 )
 def test_a_site_that_has_turned_all_means_down_says_so_and_has_no_fault(refusal: Event, why: str) -> None:
     state = state_after(*loaded(900), refusal, *END)
-    assert [*figure_lines(state, "FILE")][1:] == [Naming("as if alone", "no mean"), Naming("tokyo", why)]
+    assert [*figure_lines(state, "FILE")][1:] == [Naming("as if alone", "not averaged"), Naming("tokyo", why)]
     assert [*_on_exchange(SiteHistory(state=state))] == [Naming("tokyo", why)]
     assert ending_of(state) == ExchangeOutcome()
 

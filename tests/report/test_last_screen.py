@@ -18,6 +18,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.log import EventLog
 from p2pcodistill.core.telemetry.node_events import (
     GroupExited,
+    GroupJoined,
     GroupStarted,
     NodeStarted,
     NodeStopped,
@@ -31,9 +32,10 @@ from p2pcodistill.core.telemetry.training_events import (
     WorkerWarned,
 )
 from p2pcodistill.federated.cross_site.events import ConsensusSaved
+from p2pcodistill.federated.global_model.events import GlobalModelJoined
 from p2pcodistill.report.terminal.last_screen import LastScreen
 from p2pcodistill.report.terminal.plain import PlainView
-from p2pcodistill.results.events import MEMBER, OWN, ModelNotSaved, ModelSaved, ModelTested
+from p2pcodistill.results.events import MEMBER, OWN, ModelNotSaved, ModelSaved, ModelTested, WeightsSetAside
 
 SCRIPT = {"group": {"script": "train.py"}}
 
@@ -81,13 +83,13 @@ def test_a_site_that_has_tied_is_told_why_and_how_to_load_the_lone_model() -> No
     assert lines[11].startswith("Warning: the link to tokyo is too slow") and lines[:11] == [
         "",
         "berlin: finished, step 60/60, held-out 0.398, sent 36.0 kB, received 34.5 kB",
-        "berlin has averaged with tokyo (9 means).",
-        "At the end: val_loss 0.3983 (alone 0.3660).",
+        "berlin has averaged with tokyo (9 averaging steps).",
+        "Final validation: val_loss 0.3983 (alone 0.3660).",
         "By the validation loss, site berlin tied with training alone.",
         "That rests on 200 rows, so few that chance may explain the gap.",
         "The run's model is in averaged/kept-model.safetensors",
         "  p2pcodistill.load_weights(model, 'averaged')",
-        "The lone model is in averaged/baseline/kept-model.safetensors",
+        "The local-only baseline is in averaged/baseline/kept-model.safetensors",
         "  p2pcodistill.load_weights(model, 'averaged', 'alone')",
         "Warning: the labels differ",
     ]
@@ -102,7 +104,9 @@ def test_the_table_of_all_models_shows_the_first_figure() -> None:
         ConsensusSaved("d", ["berlin", "tokyo"], [], "codistilled/consensus.safetensors"),
     )
     shown = screen_of("codistilled", SCRIPT)
-    assert shown == Naming("model of tokyo", "0.9000") and shown == Naming("unmeasured", "--baseline")
+    assert shown == Naming("model of tokyo", "0.9000") and shown == Naming(
+        "To measure the gain", "--baseline"
+    )
     assert "  p2pcodistill.load_weights(model, 'codistilled', 'consensus')" in shown.splitlines()
     assert "auc" not in shown and "Warning" not in shown
 
@@ -154,14 +158,42 @@ BEGUN = (
 )
 
 
-@pytest.mark.parametrize(
-    ("saved", "told"), [([StateKept()], "resumes the run"), ([], "a checkpoint of its own")]
-)
+@pytest.mark.parametrize(("saved", "told"), [([StateKept()], "resumes the run"), ([], "only resumes if")])
 def test_a_stopped_site_is_told_what_the_same_command_does(saved: list[Event], told: str) -> None:
     Path("stopped").mkdir()
     log("stopped", *BEGUN, NodeStopping("SIGTERM"), *saved, TrainingEnded(20, False, 0.0, 1.0))
     log("stopped", GroupExited(0, None), NodeStopped("berlin", "stopped"))
     assert " ".join(screen_of("stopped", SCRIPT).split()) == Naming("step 20", "same command", told)
+
+
+STOPPED = (GroupExited(0, None), NodeStopped("berlin", "stopped"))
+INTERRUPTED = "stopped/interrupted-model.safetensors"
+
+
+@pytest.mark.parametrize("last_step", [20, 50])
+def test_the_weights_of_a_crash_are_not_offered_once_a_restart_has_trained_further(last_step: int) -> None:
+    Path("stopped").mkdir()
+    log("stopped", *BEGUN, StateKept(), WeightsSetAside(20, INTERRUPTED, "error", "MemoryError"))
+    log("stopped", GroupExited(1, 1.0), GroupStarted(1, 1, 1), GroupJoined(), NodeStopping("SIGTERM"))
+    log("stopped", TrainingEnded(last_step, False, 0.0, 1.0), *STOPPED)
+    shown = " ".join(screen_of("stopped", SCRIPT).split())
+    assert "resumes the run" in shown and INTERRUPTED in shown
+    assert ("outdated" in shown, "load_weights" in shown) == (last_step > 20, last_step == 20)
+
+
+@pytest.mark.parametrize("can_resume", [True, False])
+@pytest.mark.parametrize(
+    "saved", [WeightsSetAside(40, INTERRUPTED, "stop"), ModelSaved(60, "stopped/kept-model.safetensors")]
+)
+def test_local_weights_are_not_offered_as_the_global_model(
+    saved: WeightsSetAside | ModelSaved, can_resume: bool
+) -> None:
+    Path("stopped").mkdir()
+    log("stopped", *BEGUN, GlobalModelJoined(["tokyo"], 1.0, False), *[StateKept()] * can_resume)
+    log("stopped", NodeStopping("SIGTERM"), saved, TrainingEnded(saved.step, False, 0.0, 1.0), *STOPPED)
+    shown = " ".join(screen_of("stopped", SCRIPT).split())
+    assert shown == Naming(saved.path, "not the final global model") and "The run's model" not in shown
+    assert ("resume the run to" in shown, "load_weights" in shown) == (can_resume, not can_resume)
 
 
 def test_a_site_that_is_stopped_while_it_only_serves_has_finished() -> None:

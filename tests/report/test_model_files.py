@@ -39,7 +39,7 @@ def test_the_file_of_the_better_model_is_named(tmp_path, monkeypatch, verdict, c
     losses = {"together": {"val_loss": 1.03}, "alone": {"val_loss": 1.0}}
     lines = [*model_lines(Path("run"), state, {"verdict": verdict, "sample": {"count": count}} | losses)]
     assert [line.partition(": ")[2] for line in lines if line.startswith("Use")] == advised
-    assert "  p2pcodistill.load_weights(model, 'run')" in lines and "saved before" in " ".join(lines)
+    assert "  p2pcodistill.load_weights(model, 'run')" in lines and "saved earlier" in " ".join(lines)
     assert ("  p2pcodistill.load_weights(model, 'run', 'alone')" in lines) == (verdict != "better")
 
 

@@ -43,14 +43,20 @@ def entry_of(count: int | None, loss: float, seeds: int = 1) -> dict[str, Any]:
     ("count", "loss", "verdict", "told", "advice"),
     [
         (15, 1.3, "tie", "15 rows, so few that chance", None),
-        (15, 9.0, "worse", "15 rows.", "the lone model"),
-        (500, 1.3, "worse", "500 rows.", "the lone model"),
+        (15, 9.0, "worse", "15 rows.", "the local-only baseline"),
+        (500, 1.3, "worse", "500 rows.", "the local-only baseline"),
         (15, 0.8, "tie", "15 rows, so few that chance", None),
         (500, 0.97, "tie", "500 rows, so few that chance", None),
         (500, 0.8, "better", "500 rows.", None),
         (10**6, 0.97, "probably better", "With one seed", None),
         (15, 1.0, "tie", "15 rows.", None),
-        (None, 2.0, "worse", "num_rows=", "the lone model if the loss rests on 27 rows or tokens, or more"),
+        (
+            None,
+            2.0,
+            "worse",
+            "num_rows=",
+            "the local-only baseline if the validation set has at least 27 examples or tokens",
+        ),
     ],
 )
 def test_the_verdict_and_the_advice_depend_on_the_sample(count, loss, verdict, told, advice) -> None:

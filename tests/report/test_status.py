@@ -142,7 +142,7 @@ def test_a_site_that_has_finished_says_what_came_of_it(tmp_path):
 def test_a_script_that_has_lost_is_pointed_to_its_lone_model(tmp_path, verdict):
     compared = ScriptCompared(80, verdict, None, {"val_loss": 0.5}, {"val_loss": 0.4})
     write(tmp_path, *TRAINING, Evaluated(80, 0.5, 0, {}), compared)
-    assert ("the lone model" in shown(tmp_path)) == (verdict == "worse")
+    assert ("the local-only baseline" in shown(tmp_path)) == (verdict == "worse")
 
 
 def test_what_came_of_averaging_weights_is_told(tmp_path):

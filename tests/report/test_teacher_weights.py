@@ -156,4 +156,7 @@ def test_the_last_screen_says_who_taught_and_who_was_averaged_with() -> None:
     steps = rows_of(state)[0]["steps taught"]
     state.learning.update(WeightsAveraged(25, "tokyo", 1, 25, 1.0, 1.1, 0.3, "validation"))
     taught, averaged = sources_in_words(state)
-    assert f"predictions of tokyo in {steps} steps" in taught and "averaged with tokyo (1 mean)" in averaged
+    assert (
+        f"predictions of tokyo in {steps} steps" in taught
+        and "averaged with tokyo (1 averaging step)" in averaged
+    )
