@@ -1,9 +1,10 @@
-"""The owner of what the ranks warn of. A warning reaches the script's output, the node's, `status` and the report.
+"""The one channel for warnings from the training ranks. A warning appears in the script's output, the node's output,
+`status` and the report.
 
-    context.warn("the validation gives no loss: ...")    # all ranks find it, and rank 0 speaks for the site
+    context.warn("the validation gives no loss: ...")    # all ranks call it, and rank 0 reports it for the site
     warn("the GPU of this rank has no room for ...")     # any rank or thread, also before `join` and after `close`
 
-A warning has to be nearly always true, and to say what the user can do. Anything else is a `note`, or nothing.
+A warning must have very few false positives, and say what the user can do. Anything else is a `note`, or is not reported.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ _logger = logging.getLogger("p2pcodistill")
 
 
 class Warner:
-    """Gives the warnings of one site to its `report`. A process may hold several sites, as in virtual time.
+    """Passes the warnings of one site to its `report`. A process may hold several sites, as in a simulation.
 
     Without a `report`, it prints every warning, as a command needs it, and keeps the last ones for `connect`.
     """

@@ -1,1 +1,2 @@
-"""Checkpoints on their way between sites: snapshots of tensors, their signed manifests, and chains of frames."""
+"""The checkpoints that sites exchange: snapshots of a model's tensors, their compression into *frames*, the signed
+manifests of these frames, and their storage."""

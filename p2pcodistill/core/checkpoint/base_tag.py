@@ -1,13 +1,14 @@
-"""What a site says of its frozen base and its adapters, beyond the digest in its schema.
+"""A tag by which sites that fine-tune adapters compare their frozen base model and their adapter settings.
 
-That digest cannot change, and no tensor can be added, without making stored frames invalid. So the tag travels in the
-lowest byte of the first seven values of the tensor `snapshot.START`, far below the tolerance with which starts are compared:
+The model's schema already has a digest of the base. But that digest cannot change, and no tensor can be added, without
+invalidating stored checkpoints. So the tag is stored in the lowest byte of the first seven values of the tensor
+`snapshot.START`, far below the tolerance with which initial weights are compared:
 
     3 bytes   `_MAGIC`, whose lowest bit says whether the base is in float16
     2 bytes   digest of the settings that decide what adapters compute
     2 bytes   digest of the signs of the frozen weights, which no rounding changes
 
-It finds accidents. A site without a tag is judged by its schema alone.
+It only detects accidental mismatches. A site without a tag is compared by its schema alone.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ _MAGIC = 0xB5E7A2
 
 
 class BaseTag(NamedTuple):
-    """See the module."""
+    """The dtype of a site's frozen base, and the digests of its adapter settings and of the base's signs."""
 
     is_half: bool
     settings: bytes

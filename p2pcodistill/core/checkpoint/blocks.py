@@ -1,7 +1,7 @@
-"""Many tensors as one sequence of blocks, which is cut into *pieces* of any size.
+"""Treats many tensors as one sequence of fixed-size blocks, and splits that sequence into *pieces* of any size.
 
-Each tensor is padded with zeros to whole blocks. So one operation on a piece serves thousands of small tensors, or a part
-of a large one, and no result depends on where the cuts are.
+Each tensor is padded with zeros to whole blocks. So one operation on a piece covers thousands of small tensors, or a part
+of a large one, and no result depends on the boundaries between pieces.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ def flat(tensor: Tensor) -> Tensor:
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """These `blocks` of a sequence, which belong to these `members` of it."""
+    """A range of `blocks` of the sequence, and the tensors (`members`) that they belong to."""
 
     blocks: slice
     members: slice

@@ -1,15 +1,17 @@
-"""Chains of frames: which frames lead from what a receiver holds to the newest version, and which are worth keeping.
+"""Finds the compressed checkpoints (*frames*) that lead from the version that a receiver has to the newest one, and
+decides which frames to keep.
 
-A keyframe stands alone; a delta frame names its *base*, the version it is applied to. Frames of one origin that lead to the
-same version yield the same reference, whichever way they get there. So the frames of an origin are the edges of a graph
+A keyframe is a complete checkpoint. A delta frame is a difference from an earlier version, its *base*. Frames of one site
+that lead to the same version decode to the same tensors, by whichever path. So a site's frames are the edges of a graph
 whose nodes are versions (plus "nothing", where keyframes start), and catching up means finding the cheapest path in it.
 
-The frames of a large checkpoint form a series, in which each names the frame before it as its base. Only the first frame of
-a chain has none. A series that lacks its record is on the way to a checkpoint, but replaces none.
+A large checkpoint is a *series* of frames, each with the frame before it as its base, which ends with a *record* of
+checksums. Only the first frame of a chain has no base. A series without its record is incomplete, and replaces no
+checkpoint.
 
-If an origin's newest frame is part of a `log`, all frames of that log make its chain, wherever they begin.
+If a site's newest frame is part of a `log`, all frames of that log make its chain, wherever they begin.
 
-Everything here is pure and concerns the frames of a single origin.
+All functions are pure, and concern the frames of a single publishing site (*origin*).
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ MAX_SERIES_CHAIN_FRAMES = 2048
 
 
 class ChainFrame(Protocol):
-    """What this module needs to know about a frame. `Manifest` implements it."""
+    """The attributes of a frame that this module reads. `Manifest` implements them."""
 
     @property
     def version(self) -> Version:

@@ -1,4 +1,4 @@
-"""How many cores there are for the work on a frame. This module is part of the byte plane."""
+"""The number of CPU cores available for encoding and hashing checkpoints. The node uses this too, so it imports no torch."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""How a large model is cut into fragments, which of them take their turn together, and which rank owns which.
+"""Splits a large model into *fragments* (groups of tensors), and assigns each to a sync slot and to an owning rank.
 
-The cut and the turns follow from the sizes of the tensors alone, so all members agree on them. They are part of the format
-of frames, and must never change. Who owns a fragment is each site's own matter. Everything here is pure, and needs no torch.
+The fragments of one sync slot (a *turn* in variable names) are exchanged together. The split and the slots follow from
+the tensors' sizes alone, so all sites agree on them. They are part of the checkpoint format, and must never change. Each
+site assigns the owning ranks by itself. All functions are pure, and need no torch.
 """
 
 from __future__ import annotations

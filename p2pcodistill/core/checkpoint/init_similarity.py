@@ -1,11 +1,14 @@
-"""Whether two starts are so near each other that a mean of the sites' weights is a model, as after a common earlier run.
+"""Tests whether two sites' initial weights are similar enough for averaging to give a working model, as they are after a
+common earlier run.
 
-Only the few values of each tensor that sites tell anyway are compared, matrix by matrix. The *gap* of a matrix is
+Only the few sampled values of each tensor that sites publish anyway are compared, matrix by matrix. The *gap* of a matrix
+is
 
     |a - b|^2 / (|a|^2 + |b|^2)
 
-which is 1 - cosine for equal sizes: 0 for the same matrix, and about 1 for unrelated ones. Vectors do not count, since the
-gains of norms agree in unrelated networks. Nor do equal matrices, since a common base says nothing of what is added to it.
+which is 1 - cosine for equal norms: 0 for the same matrix, and about 1 for unrelated ones. Vectors are ignored, since the
+gains of normalisation layers agree in unrelated networks. So are identical matrices, since a common base model says
+nothing about what is added to it.
 """
 
 from __future__ import annotations
@@ -32,7 +35,7 @@ Carrier = Literal["frame", "file"]
 
 
 class InitSimilarity:
-    """Compares what sites tell of the starts of a model whose parameters have these `shapes`."""
+    """Compares two sites' samples of the initial weights of a model whose parameters have these `shapes`."""
 
     def __init__(self, shapes: Iterable[tuple[int, ...]]) -> None:
         places: list[tuple[int, tuple[int, ...]]] = []

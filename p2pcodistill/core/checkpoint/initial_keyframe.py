@@ -1,7 +1,8 @@
-"""All of a site's initial weights, as an exact keyframe that never leaves the site.
+"""Stores all of a site's initial weights as a lossless checkpoint (*keyframe*), in a file that never leaves the site.
 
-A chain may begin with a keyframe of these weights, so that its first checkpoint is a delta frame. A student with the same
-weights writes the bytes of that keyframe itself, and only fetches the chunks whose hashes differ: see `node.local_init`.
+A site may publish a keyframe of these weights first, so that its first trained checkpoint is only a difference. A
+receiver with the same weights writes the bytes of that keyframe itself, and only downloads the chunks whose hashes
+differ: see `node.local_init`.
 """
 
 from __future__ import annotations

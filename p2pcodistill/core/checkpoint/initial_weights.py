@@ -1,8 +1,8 @@
-"""What a model started from: a few values of each tensor.
+"""A fingerprint of a model's initial weights (its *start*): a few sampled values of each tensor.
 
-They answer two questions without a copy of the weights. Have two sites started from the same weights, or from near ones,
-so that a mean of theirs is a model, too? And how far has a tensor moved since, so that a frame can keep most of that change?
-Weights that are fine-tuned hardly move in comparison to their size.
+It answers two questions without a copy of the weights. Have two sites started from the same or similar weights, so that
+their average is a working model? And how far has a tensor moved since, so that compression can preserve most of that
+change? Fine-tuned weights move very little relative to their norm.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _LAST_MARK = 0xA5
 
 
 class InitFingerprint:
-    """The start of the parameters in `state`, which is a snapshot or has a model's own tensors."""
+    """Samples of the initial parameters in `state`, which is a snapshot or has a model's own tensors."""
 
     def __init__(self, state: Snapshot) -> None:
         self._samples = _sample(state)

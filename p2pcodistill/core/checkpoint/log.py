@@ -1,11 +1,12 @@
-"""Logs: chains whose frames are added up, so that no later frame makes up for an earlier one.
+"""*Logs*: sequences of frames (compressed updates) that are summed, so that no later frame replaces an earlier one. The
+global model publishes its sparse steps in this way.
 
-A log has no keyframes. Instead, a site's ranks now and then store one *checkpoint* of what all logs add up to, and the
-node then prunes the old frames that it covers. So a log may begin anywhere, and a peer that is too far behind is only given
-its tail. The node does not mind such a gap. The ranks notice it, and ask for another site's checkpoint.
+A log has no keyframes. Instead, a site's ranks periodically store one *checkpoint* of the sum of all logs, and the node
+then prunes the old frames that it covers. So a log may begin anywhere, and a peer that is too far behind only receives
+its tail. The node accepts such a gap. The ranks detect it, and request another site's checkpoint.
 
-The store keeps the checkpoint as a series of the origin `CHECKPOINT`, whose record is an `LogCoverage`. Everything here is
-pure.
+The store keeps the checkpoint as a series of frames under the site name `CHECKPOINT`, with a `LogCoverage` as its last
+frame. All functions are pure.
 """
 
 from __future__ import annotations
@@ -30,8 +31,8 @@ FETCHED = "(fetched)"
 
 
 class LogFrame(NamedTuple):
-    """A frame as the ranks hand it over: its bytes, and what its manifest will say. `base_step` is None if the frame
-    makes the log so far worthless."""
+    """A frame as the ranks pass it to the node: its bytes, and the fields of its manifest. `base_step` is None if the
+    frame invalidates all earlier frames of the log."""
 
     data: bytes
     step: int
@@ -42,7 +43,7 @@ class LogFrame(NamedTuple):
 
 
 class LogCoverage(BaseModel, frozen=True, strict=True):
-    """How far a checkpoint reaches, or has to."""
+    """Up to which step of each log a checkpoint reaches, or has to reach."""
 
     epoch: Annotated[str, Field(max_length=64)]
     """It differs whenever the logs have begun again."""

@@ -1,22 +1,23 @@
-"""The signed description of a frame: who published which version, its encoding, and the hash of every chunk.
+"""The manifest: the signed description of a *frame*, which is a compressed checkpoint. It names the site that published
+the frame (its *origin*), the version and the encoding, and has the hash of every chunk in which the frame is transferred.
 
 A manifest's *body* is one msgpack array with its fields in a fixed order, the format version first:
 
     [2, run, origin, incarnation, step, base_incarnation, base_step, codec,
      schema_hash, num_fp16_bytes, num_bytes, chunk_bytes, digests]
 
-The base is the version that a delta frame is applied to; both its fields are nil for a keyframe. `schema_hash` is 32 bytes,
-and `digests` is the concatenated BLAKE3 hashes of the chunks, in order. The origin signs `SIGNATURE_DOMAIN + body` with its
-Ed25519 key; the SHA-256 of the body names the frame everywhere. What is verified, kept and passed on is the body as
-received, never a re-encoding of it.
+A *keyframe* is a complete checkpoint, and a *delta frame* a difference from an earlier version, its base. Both fields of
+the base are nil for a keyframe. `schema_hash` is 32 bytes, and `digests` is the concatenated BLAKE3 hashes of the chunks,
+in order. The origin signs `SIGNATURE_DOMAIN + body` with its Ed25519 key; the SHA-256 of the body names the frame
+everywhere. What is verified, kept and passed on is the body as received, never a re-encoding of it.
 
-`codec` is words with spaces between them. The first names the encoding, for people. A further word may be a `FramePart`;
-`stride=STEPS` if so many steps number the frames of one step of training; or `copies=STEP` if the frame only repeats what
-the origin's chain holds at that step of the same incarnation. `log=VERSIONS` marks a frame of a `log`, of which
-a peer that is too far behind is given so many versions. `start=BYTES` marks a keyframe of the origin's initial weights,
-whose footer and tail have that size. Words that a release does not know mean nothing.
+`codec` is a list of words, separated by spaces. The first names the encoding, for display. A further word may be a
+`FramePart`; `stride=STEPS` if the frames of one training step take up that many step numbers; or `copies=STEP` if the
+frame only repeats what the origin's chain holds at that step of the same incarnation. `log=VERSIONS` marks a frame of a
+`log`, of which a peer that is too far behind receives that many versions. `start=BYTES` marks a keyframe of the origin's
+initial weights, whose footer and tail have that size. A release ignores words that it does not know.
 
-This module is part of the byte plane: it does not know what is inside a frame, and imports neither torch nor numpy.
+The node uses this module, so it treats frames as opaque bytes, and imports neither torch nor numpy.
 """
 
 from __future__ import annotations
@@ -73,7 +74,8 @@ _STRIDE = re.compile(r" stride=([1-9][0-9]{0,5})(?: |$)")
 
 
 class FramePart(StrEnum):
-    """What a frame holds of a checkpoint. A large one travels as a *series*: some of its fragments, and then a record."""
+    """Which part of a checkpoint a frame holds. A large checkpoint is sent as a *series* of frames: some of its
+    fragments, and then a *record* with their checksums."""
 
     WHOLE = ""
     FRAGMENT = "fragment"
@@ -109,10 +111,10 @@ def start_footer_bytes_of(codec: str) -> int:
 
 
 class Version(NamedTuple):
-    """Orders the checkpoints of one origin: the newest wins. Wall clocks play no part.
+    """The version of a checkpoint. Among the checkpoints of one site, the highest version wins; wall clocks are not used.
 
-    `incarnation` is one launch of the origin's workers (the first is 1, and each later one is higher). `step` counts the
-    updates of the published model.
+    `incarnation` numbers the launches of that site's ranks (the first is 1, and each later one is higher). `step` counts
+    the updates of the published model.
     """
 
     incarnation: int
@@ -130,7 +132,7 @@ def is_overtaken(version: Version, later: Version) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    """Describes a frame. Every instance is consistent: types, ranges and the number of digests are checked.
+    """The description of a frame. Every instance is valid: types, ranges and the number of digests are checked.
 
     Constructing one raises MalformedError, or OversizedError if a number exceeds its cap.
     """
@@ -291,7 +293,7 @@ class Manifest:
 class SignedManifest:
     """A manifest with the exact bytes that were signed. Only `sign_manifest` and `verify_manifest` create one.
 
-    `frame_id` is the SHA-256 of the body in hex: the frame's name in files, wants and chunks.
+    `frame_id` is the SHA-256 of the body in hex: the frame's name in files, requests and chunks.
     """
 
     manifest: Manifest

@@ -1,4 +1,5 @@
-"""A teacher's checkpoint on offer: the node makes the offer, rank 0 passes it on, and every rank reads the files."""
+"""An *offer*: the file names of a teacher's downloaded checkpoint. The node makes the offer, rank 0 broadcasts it, and
+every rank reads the files."""
 
 from __future__ import annotations
 
@@ -24,8 +25,8 @@ class ChainFile(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class CheckpointOffer:
-    """A teacher's checkpoint that is ready to be read: a chain of verified frames, keyframe first, the last of which leads
-    to it.
+    """A teacher's checkpoint that is ready to be decoded: a chain of verified frames, which is a keyframe and the delta
+    frames that follow it.
 
     The files are in `folder`, which every rank can read. They never change, and stay at least until two newer offers of the
     same teacher have been made.

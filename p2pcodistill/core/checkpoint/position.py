@@ -1,8 +1,8 @@
-"""What a site that waits for its neighbours tells of its progress: a `RunPosition` in each checkpoint, and its
-`ProgressReport` in between.
+"""How a site that synchronises with its neighbours reports its training progress: a `RunPosition` in each checkpoint, and
+a `ProgressReport` between checkpoints.
 
-A position travels as the tensor `METADATA`, which is no part of the schema. That tensor also marks the checkpoints of a
-site whose script has rolled its weights back, with or without a position.
+A position is sent as the tensor `METADATA`, which is not part of the model's schema. That tensor also marks the
+checkpoints of a site whose script has rolled its weights back, with or without a position.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ POSITION_BYTES = _LAYOUT.size
 
 
 class RunPosition(NamedTuple):
-    """Both numbers are fractions of the site's run. `progress` exceeds 1 if the run is longer than was assumed."""
+    """The progress at which a checkpoint was taken. Both numbers are fractions of the site's run. `progress` exceeds 1 if
+    the run is longer than was assumed."""
 
     progress: float
     interval: float
@@ -78,7 +79,7 @@ ONLY_TEACHING = RunPosition(1.0, 1e-9, is_last=True)
 
 
 class ProgressReport(NamedTuple):
-    """All numbers are fractions of the site's run."""
+    """A site's progress between checkpoints. All numbers are fractions of its run."""
 
     progress: float
     published: float

@@ -1,4 +1,4 @@
-"""Memory on the host for the tensors of a checkpoint.
+"""Allocates host memory, pinned or not, for the tensors of a checkpoint.
 
 PyTorch rounds each block of pinned memory up to a power of two, and getting one takes a call to the driver. So pinned
 tensors share a few *slabs* of such sizes. A slab is used again once none of its tensors is left.
@@ -56,7 +56,7 @@ def pinned_size(size: int) -> int:
 
 
 class SlabLayout:
-    """Where tensors with these `specs` lie: the largest first, each in the first slab with room."""
+    """Assigns tensors with these `specs` to slabs: the largest first, each in the first slab with enough free space."""
 
     def __init__(self, specs: Mapping[str, Spec]) -> None:
         self._specs = specs

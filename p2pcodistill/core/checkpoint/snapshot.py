@@ -1,8 +1,8 @@
-"""Snapshots: the named tensors of a model after one step, copied to the CPU. Every published checkpoint starts as one.
+"""Snapshots: copies of a model's state dict after one step, usually on the CPU. Every published checkpoint starts as one.
 
-Names are those of the user's own module, without the prefixes that DDP (`module.`) or `torch.compile` (`_orig_mod.`) add, so
-that sites may wrap the same model differently. Persistent buffers are included, because a teacher runs in eval mode, with
-the statistics it was trained with. Tied tensors are recognised by identity and travel once.
+Names are those of the user's own module, without the prefixes that DDP (`module.`) or `torch.compile` (`_orig_mod.`) add,
+so that sites may wrap the same model differently. Persistent buffers are included, because a teacher runs in eval mode,
+with the statistics it was trained with. Tied tensors are recognised by identity and sent once.
 """
 
 from __future__ import annotations
@@ -74,7 +74,8 @@ _SCHEMA_DOMAIN = b"p2pcodistill schema 1\0"
 
 @dataclass(frozen=True, slots=True)
 class Schema:
-    """What two models must have in common so that one can load the weights of the other."""
+    """The names, shapes, dtypes and ties of a model's tensors. Two models need the same schema to load each other's
+    weights."""
 
     tensors: Mapping[str, tuple[str, tuple[int, ...]]]
     """The dtype (as in `dtype_name`) and shape of each tensor, by name."""
@@ -191,15 +192,16 @@ class Schema:
 
 @dataclass(frozen=True)
 class Snapshot:
-    """A model after `step` updates.
+    """A copy of a model's tensors after `step` updates.
 
-    `tensors` are contiguous copies, on the CPU unless asked otherwise, in the order of the model's state dict. `aliases`
-    maps the name of a tied tensor to the name under which its values travel. `buffers` are the names in `tensors` that are
-    not parameters. `tolerances` has the rms error that students' copies of a parameter may have, where that is limited.
-    `copied` are the events that end copying from GPUs, which goes on in the background: see `wait`. Frames are made on the
-    `gpu` that has the weights, if any. `base_tag` travels in the tensor `START`, if that is added.
-    If it `fits_links`, its frame is made as coarse as slow links need. If it `is_draft`, it has learnt next to nothing,
-    so its tolerances only say how exact later frames have to be: its keyframe may have `DRAFT_ROUNDING`.
+    `tensors` are contiguous copies, on the CPU by default, in the order of the model's state dict. `aliases` maps the
+    name of a tied tensor to the name under which its values are sent. `buffers` are the names in `tensors` that are not
+    parameters. `tolerances` has the rms error that receivers' copies of a parameter may have, where that is limited.
+    `copied` are the CUDA events that end the asynchronous copies from GPUs: see `wait`. The snapshot is encoded on the
+    `gpu` that has the weights, if any. `base_tag` is embedded in the tensor `START`, if that is added.
+
+    If it `fits_links`, it is quantised as coarsely as slow links need. If it `is_draft`, the model has hardly trained, so
+    the tolerances only apply to later frames: its keyframe may have `DRAFT_ROUNDING`.
     """
 
     step: int
@@ -253,8 +255,8 @@ def own_tensors(model: nn.Module) -> Iterator[tuple[str, Tensor]]:
 
 
 class ModuleIndex:
-    """Those of the unwrapped `model` as they are now. Searching them takes longer than copying adapters, so one search
-    serves several questions. It must not be kept, since a script may replace modules at any time."""
+    """The present submodules of the unwrapped `model`. Traversing them takes longer than copying adapters, so one
+    traversal serves several queries. Do not keep it, since a script may replace modules at any time."""
 
     def __init__(self, model: nn.Module) -> None:
         self._model, self._parts = model, dict(model.named_modules(remove_duplicate=False))

@@ -1,6 +1,6 @@
-"""Small tensors of one shape, stacked so that one operation serves all of them.
+"""Stacks small tensors of equal shape, so that one operation processes all of them.
 
-For a small tensor, calling an operation costs more than its work, and a mixture of experts has thousands.
+For a small tensor, dispatching an operation costs more than the computation, and a mixture of experts has thousands.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""The way of a checkpoint's tensors through a GPU, beside training.
+"""Streams a checkpoint's tensors through a GPU on a side CUDA stream, so that encoding and decoding overlap with
+training.
 
-Snapshots and references lie in pinned memory. For any work on them, they pass through the device piece by piece, on a side
-stream, so they need no room there beyond one piece. Without a GPU, the same work is done where they lie, in pieces that fit
-the processor's cache.
+Snapshots and decoded checkpoints are in pinned host memory. They pass through the device piece by piece, so they need no
+more GPU memory than one piece. Without a GPU, the same computation runs on the host, in pieces that fit the CPU's cache.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ and hands them out again and again. Those of 0, -1 and -3 go to FSDP2 and NCCL, 
 
 
 class CopyStream:
-    """Where the work on the frames of a model with `num_elements` is done: on a side stream of the `gpu`. Without one, it is
-    done where the tensors are, on the current stream."""
+    """Runs the copies and kernels for the checkpoints of a model with `num_elements` on a side stream of the `gpu`.
+    Without a GPU, they run on the tensors' own device and the current stream."""
 
     def __init__(self, gpu: torch.device | None = None, num_elements: int = 0) -> None:
         self.gpu = gpu
@@ -172,11 +172,12 @@ class CopyStream:
 
 
 class StagingBuffers:
-    """On the training thread: stand-ins for flat `pinned` tensors, in spare memory of the GPU of the `lane`.
+    """Temporary buffers for flat `pinned` tensors, in free memory of the GPU of the `lane`. For the training thread.
 
-    A script may use its weights at any time, so only its own stream can copy them. With a stand-in, that is far faster than
-    the bus, which the side stream crosses meanwhile. Tensors beyond `max_bytes`, or beyond the GPU's room, stand for
-    themselves, and training waits for their bus. The lane must not serve other threads: its stream waits for training.
+    A script may use its weights at any time, so only its own stream can copy them. A copy into such a buffer is far
+    faster than one to the host, which the side stream makes afterwards. Tensors beyond `max_bytes`, or beyond the GPU's
+    free memory, get no buffer, and training waits for their transfer. No other thread may use the `lane`, since its
+    stream waits for training.
     """
 
     def __init__(
@@ -221,8 +222,8 @@ class StagingBuffers:
 
 
 class DeviceToHostCopy:
-    """On the training thread: pinned copies of tensors with these `specs`, which lie on the GPU of the `lane`. They pass
-    through `StagingBuffers` of at most `max_bytes`."""
+    """Copies tensors with these `specs` from the GPU of the `lane` into pinned memory, through `StagingBuffers` of at
+    most `max_bytes`. For the training thread."""
 
     def __init__(self, lane: CopyStream, specs: Mapping[str, Spec], max_bytes: float = math.inf) -> None:
         slabs = SlabLayout(specs)

@@ -1,4 +1,5 @@
-"""How long ago the versions of teachers were first heard of. Both a node and its ranks keep track of this."""
+"""Tracks how long ago each version of a teacher's checkpoint was first announced to this site. Both the node and the
+ranks use it."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ _NOTHING: Mapping[str, Mapping[Version, float]] = MappingProxyType({})
 
 
 class VersionAges:
-    """Remembers when each version was first heard of. `clock` is monotonic, in seconds.
+    """Records when each version was first announced. `clock` is monotonic, in seconds.
 
     At most `max_versions` are remembered per teacher.
     """

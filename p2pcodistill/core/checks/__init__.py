@@ -1,1 +1,2 @@
-"""The checks of a user's script, for mistakes that would train on without an error. `registry` lists them all."""
+"""Runtime checks of a user's training script, for mistakes that would otherwise train on silently. `registry` lists them
+all."""

@@ -1,4 +1,4 @@
-"""Tells a script that has gone on after `finish`, so that its model is no longer the one in the result's file."""
+"""Warns if a script changes its model after `finish`, so that the model no longer matches the saved result."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from p2pcodistill.core.diagnostics import Warner
 
 
 class FinishedWeights(Protocol):
-    """What is known of the weights that `finish` has left."""
+    """What identifies the weights that `finish` has left in the model."""
 
     def has_outrun_result(self, step: int) -> bool:
         """Whether the script has trained on after the file was written."""
@@ -19,7 +19,7 @@ class FinishedWeights(Protocol):
 
 
 class AfterFinishCheck(Check):
-    """Compares the module with the `result` when the script closes."""
+    """Compares the module with the `result` when the script closes the codistiller."""
 
     def __init__(self, result: FinishedWeights, warn: Warner) -> None:
         self._result, self._warn = result, warn

@@ -1,4 +1,5 @@
-"""The hooks at which the codistiller calls its checks. A check raises ConfigError, or warns."""
+"""The base class of the checks of a training script, with the hooks that the codistiller calls. A check raises
+ConfigError, or warns."""
 
 from __future__ import annotations
 
@@ -8,8 +9,8 @@ from p2pcodistill.core.models.batch import Batch
 
 
 class Check:
-    """Its constructor is the hook for `join`. All ranks make the same calls, except for those of a batch. Every `step` is
-    the number of completed updates."""
+    """One check. Its constructor runs in `join`. All ranks call the same hooks, except for the per-batch ones. Every
+    `step` is the number of completed updates."""
 
     def before_loss(self, batch: Batch) -> Batch:
         """With each training batch. Returns the batch that the strategies get."""

@@ -1,7 +1,7 @@
-"""Finds out at a student's first batch, not when a neighbour's checkpoint arrives, whether the student can be taught.
+"""Tests on the first batch whether distillation will work, so that errors do not wait for a neighbour's first checkpoint.
 
-It runs a teacher on the batch, compares its prediction with the student's, and computes the loss that the gate judges by. It
-also looks for several mistakes that would not fail, but teach nonsense.
+It runs a teacher on the batch, compares its prediction with the student's, and computes the loss by which the gate will
+evaluate teachers. It also detects several mistakes that raise no error, but would make the soft targets meaningless.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _REARRANGING = ("Alias", "View", "Squeeze", "Select", "Slice", "Permute", "Maske
 
 
 class ClassAxisCheck(Check):
-    """Refuses a class axis that the first logits lack, or from which `teacher_batch_share` would be cut."""
+    """Refuses a class axis that the first logits lack, or that `teacher_batch_share` would slice as the batch axis."""
 
     def __init__(self, context: Context) -> None:
         self._gate, self._share = context.gate, context.config.teacher_batch_share
@@ -49,7 +49,8 @@ class ClassAxisCheck(Check):
 
 
 class DryRunCheck(Check):
-    """Runs a teacher of each kind on the first rows that `distillation` would give it, whatever its weights are."""
+    """Runs one teacher of each architecture on the first examples that `distillation` would give it, whatever its weights
+    are."""
 
     def __init__(self, context: Context, distillation: Distillation) -> None:
         self._context, self._distillation = context, distillation

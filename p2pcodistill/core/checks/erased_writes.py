@@ -1,9 +1,10 @@
-"""Finds master weights that no optimizer shows, by what they do: the next update erases what the site has written.
+"""Detects hidden master weights by their effect: the next update erases what averaging or the global model has written
+into the model.
 
-A sample of a weight is taken after each update, and again once the site has done its part of the step. The weights
-are only read, so nothing is found before the site's first exchange. It is a warning and no refusal, because a solver that
-finds the site's optimum anew in each update looks the same. A large step of plain SGD does so now and then, so it takes
-several erased writes, and few that have left a trace.
+A sample of a weight is taken after each update, and again after the codistiller's part of the step. The weights are only
+read, so nothing is detected before the site's first exchange. This is a warning and not an error, because a solver that
+recomputes the site's optimum in each update looks the same. So does an occasional large step of plain SGD. Therefore the
+warning needs several erased writes, and few that have persisted.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ _MAX_SURVIVED, _MAX_JUDGED = 2, 32
 
 
 class ErasedWritesCheck(Check):
-    """Watches some of the `parameters` from the first update on, at this rank alone, until it has warned."""
+    """Monitors some of the `parameters` from the first update on, at this rank alone, until it has warned."""
 
     def __init__(self, parameters: Callable[[], Mapping[str, Tensor]], warn: Callable[[str], None]) -> None:
         self._parameters, self._warn = parameters, warn

@@ -1,7 +1,7 @@
 """Recognises a regression, multi-label or segmentation loss in a user's script by its gradient at the logits.
 
 The gradient of a softmax adds up to 0 over the classes, and any classifier's pushes one logit of each position up. Many
-other losses do so now and then, so a gradient can only speak against classes, never for them.
+other losses do so now and then, so a gradient can only rule out classification, never confirm it.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class _Pass(NamedTuple):
 
 
 class LossGradientCheck:
-    """Watches the backward passes through `logits`."""
+    """Inspects the gradients that backward passes send through `logits`."""
 
     def __init__(self, logits: Tensor) -> None:
         self._logits = logits.detach()

@@ -1,5 +1,5 @@
-"""Refuses optimizers that update master copies of a model's weights, whether or not the script has named them. Each of
-their steps overwrites whatever other sites have changed in the model."""
+"""Refuses optimizers that update master copies of a model's weights, whether or not the script has passed them to `join`.
+Each of their steps would overwrite the changes that other sites have made to the model."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _SEARCHED_AT_ONCE = 1 << 22
 
 
 class MasterWeightsCheck(Check):
-    """Judges the `named` optimizers of `part`; without any, those that make steps from now on."""
+    """Checks the `named` optimizers of `part`; without any, it checks all optimizers that step from now on."""
 
     def __init__(self, part: ModelPart, ranks: Ranks, named: Optimizers | None) -> None:
         self._part, self._ranks, self._named = part, ranks, named

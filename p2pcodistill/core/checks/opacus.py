@@ -1,4 +1,4 @@
-"""Refuses models that a script has given to Opacus itself, since the epsilon that Opacus prints would not hold."""
+"""Refuses models that a script has wrapped with Opacus itself, since the epsilon that Opacus reports would not hold."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ def refuse_opacus(model: nn.Module) -> None:
 
 
 class OpacusCheck(Check):
-    """A script may wrap its model after it has joined."""
+    """Repeats the check during training, since a script may wrap its model after `join`."""
 
     def __init__(self, model: nn.Module) -> None:
         self._model, self._is_checked = model, False

@@ -1,8 +1,9 @@
-"""What the first batches show of a model's outputs, if nobody has said what they mean (see `losses.outputs`).
+"""Infers from the first batches whether a model's outputs are class logits, if the script has not declared their kind
+(see `losses.outputs`).
 
-Only classes on the last axis are ever inferred. They are certain if the targets are a class for each position, or if the
-script's criterion is that of a softmax there. Whatever speaks against them is refused, be it the gradient of the script's
-own loss. Scripts without any evidence have always been distilled as classifiers, and still are, with a warning.
+Only class logits on the last axis are ever inferred. They are confirmed if the targets are one class for each position,
+or if the script's criterion is a softmax loss on that axis. Any evidence against them, including the gradient of the
+script's own loss, raises an error. Without evidence either way, the model is distilled as a classifier, with a warning.
 """
 
 from __future__ import annotations
@@ -203,7 +204,8 @@ class OutputKindCheck(Check):
 
 
 class SharedOutputKindCheck(OutputKindCheck):
-    """The same for a site that only distils on shared examples. Just the targets of its own batches can tell."""
+    """The same check for a site that only distils on shared examples. Its only evidence is the targets of its own
+    batches."""
 
     def before_loss(self, batch: Batch) -> Batch:
         logits, targets = batch.logits, batch.targets

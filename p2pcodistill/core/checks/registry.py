@@ -1,4 +1,4 @@
-"""Which checks a student has: the only place in the codistiller that names one."""
+"""Selects the checks that run on a training script. No other part of the codistiller names a specific check."""
 
 from __future__ import annotations
 

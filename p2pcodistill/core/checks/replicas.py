@@ -1,6 +1,6 @@
-"""Refuses ranks that hold different parts of a model as plain tensors, as in Megatron. They would all be taken for copies
-of rank 0, and yield a wrong model without an error. Ranks may have their own values of a weight that DDP ignores, if it is
-local or a table of embeddings."""
+"""Refuses model parallelism with plain tensors, as in Megatron. All ranks would be treated as replicas of rank 0, which
+would give a wrong model without an error. Ranks may differ in a weight that DDP ignores, if it is a local tensor or an
+embedding table."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ _KEEP_LOCAL = "to keep it at each rank, name it in join(local=[...]) at all site
 
 
 class ReplicaCheck(Check):
-    """Compares the student `part` between several `ranks` when it joins, and in its first updates."""
+    """Compares the student's `part` across the `ranks` in `join`, and in the first updates."""
 
     def __init__(self, part: ModelPart, ranks: Ranks, warn: Warner) -> None:
         self._part, self._ranks, self._warn = part, ranks, warn

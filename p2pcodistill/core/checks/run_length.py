@@ -1,4 +1,4 @@
-"""Tells a site whose exchanges go by the length of its run if that length is unknown, or proves far off."""
+"""Warns if the exchange schedule depends on the length of the run, and that length is unknown or turns out to be far off."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ FAR_OFF = 1.5
 
 
 class RunLengthCheck(Check):
-    """Warns once of the length, and once of too few exchanges. A run that `has_budget` is planned in tokens."""
+    """Warns once about the length, and once about too few exchanges. A run that `has_budget` is planned in tokens."""
 
     def __init__(self, context: Context, clock: RunClock, *, has_budget: bool) -> None:
         self._config, self._clock = context.config, clock

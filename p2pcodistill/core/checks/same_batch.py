@@ -1,7 +1,8 @@
-"""Whether the logits that `loss` gets belong to its inputs. A loop may have fetched its next batch in between.
+"""Checks that the logits passed to `Codistiller.loss` belong to the inputs passed with them. A loop may have fetched its
+next batch in between.
 
-The student runs twice more on the inputs, as a teacher is called but in its own mode. These two passes show how far
-dropout lets the logits of one batch differ.
+The student runs twice more on the inputs, called like a teacher but in its own train or eval mode. These two passes
+measure how much dropout makes the logits of one batch vary.
 """
 
 from __future__ import annotations
@@ -36,7 +37,8 @@ _WARNING = (
 
 
 class SameBatchCheck(Check):
-    """Looks at one batch of each of the first updates. All ranks do so equally often, since a pass may need them all."""
+    """Tests one batch in each of the first updates. All ranks test equally often, since a forward pass may contain
+    collectives."""
 
     def __init__(self, context: Context, distillation: Distillation) -> None:
         self._context, self._distillation = context, distillation

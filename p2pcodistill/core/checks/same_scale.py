@@ -1,10 +1,11 @@
-"""Whether teachers answer in the scale of the logits that `loss` gets, once they have the loop's change (`loop_change`).
+"""Checks that the teachers' logits have the same scale as those passed to `Codistiller.loss`, after the loop's own
+post-processing has been applied to them (`teachers.logit_postprocessing`).
 
-In the first updates, the student runs once more as a teacher would, but with the statistics of its batch. That shows a
-factor which the graph has not: one in compiled code, beside `HeadLogits`, or behind a model that is called in parts.
+In the first updates, the student runs once more as a teacher would, but with batch statistics. That reveals a factor that
+the autograd graph does not show: one in compiled code, beside `HeadLogits`, or after a model that is called in parts.
 
-Whether it has to run depends on the batch, and the pass may hold collectives, as those of `SyncBatchNorm`. So several ranks
-put it off until the update is done, and run it if all of them need it.
+Whether this pass is needed depends on the batch, and it may contain collectives, such as those of `SyncBatchNorm`. So
+with several ranks, it is deferred until after the update, and runs if all of them need it.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ _SAME, _UNKNOWN, _GAP, _CERTAIN_GAP = range(4)
 
 
 class LogitScaleCheck(Check):
-    """Tells `distillation` the change of each batch, and raises ConfigError if a large one cannot be told."""
+    """Passes each batch's post-processing to `distillation`, and raises ConfigError if a large one cannot be determined."""
 
     def __init__(self, context: Context, distillation: Distillation) -> None:
         self._context, self._distillation = context, distillation

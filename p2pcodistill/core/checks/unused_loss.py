@@ -1,4 +1,5 @@
-"""Notices updates in which teachers were to teach, but the script has not called `loss`, or has dropped its result."""
+"""Detects updates in which distillation was due, but the script has not called `Codistiller.loss`, or has dropped its
+result."""
 
 from __future__ import annotations
 

@@ -1,1 +1,2 @@
-"""The `Codistiller`, which a training loop calls: it publishes, keeps the ranks in step, and runs the strategies."""
+"""The `Codistiller`, which a training loop calls. It publishes checkpoints, synchronises the ranks, and runs the
+strategies by which the model learns from other sites."""

@@ -1,7 +1,8 @@
-"""Whose training a launch may build on. Teachers, the global model and the files of the ending all ask here.
+"""Decides which earlier training a launch may build on. An *attempt* is a training from step 0, with all restarts that
+resume it. The teachers, the global model and the result files all use this module.
 
-Only the ranks know whether they resume or begin at step 0. Their node knows how the last attempt ended, and which attempts
-the other sites are running (`gossip.attempts`). Only rank 0 matters.
+Only the ranks can determine whether they resume or begin at step 0. Their node records how the last attempt ended, and
+which attempts the other sites are running (`gossip.attempts`). Only rank 0's instance is used.
 """
 
 from __future__ import annotations

@@ -1,8 +1,10 @@
-"""A site that averages or waits only publishes once its last exchange is complete, and trains on meanwhile.
+"""Backpressure: a site that averages or waits for its neighbours delays its next checkpoint until its last exchange is
+complete. Training continues meanwhile.
 
-Frames build on each other, so on a weak link they would queue up, and arrive ever later. Most would then be of no use to
-averaging: they were made before the last mean, whose difference they would bring a second time. For the same reason, the
-exchange includes the checkpoints that the teachers have made at about the same time.
+Each checkpoint is sent as a difference from the previous one, so on a slow link they would queue up, and arrive ever
+later. Most would then be useless for averaging: they were taken before the last averaging step, whose correction they
+would apply a second time. For the same reason, an exchange is only complete once the teachers' checkpoints of about the
+same time have arrived.
 """
 
 from __future__ import annotations
@@ -31,8 +33,8 @@ _PACES_PER_INTERVAL = 4
 
 
 class Backpressure:
-    """What is on its way between the student of `context` and its neighbours. All ranks make the same calls, and get what
-    rank 0 knows. Unless the site `averages` or waits, nothing is put off."""
+    """Tracks the transfers between the student of `context` and its neighbours. All ranks make the same calls, and get
+    rank 0's view. Unless the site `averages` or waits, nothing is delayed."""
 
     def __init__(
         self, context: Context, exchange: Exchange, clock: RunClock, rounds: TeacherRounds, *, averages: bool

@@ -1,4 +1,5 @@
-"""Where the batches go that a script passes to `loss`: in training to the strategies, and otherwise to the judge."""
+"""Routes the batches that a script passes to `Codistiller.loss`: training batches to the strategies, and validation
+batches to the `Validator`."""
 
 from __future__ import annotations
 
@@ -26,7 +27,7 @@ from p2pcodistill.errors import ConfigError
 
 
 class BatchRouter:
-    """Those of one rank. Every `step` is the number of completed updates."""
+    """Routes the batches of one rank. Every `step` is the number of completed updates."""
 
     def __init__(
         self,

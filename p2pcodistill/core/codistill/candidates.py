@@ -1,4 +1,5 @@
-"""Candidates: offered checkpoints on their way to becoming teachers. They are decoded, voted on, then loaded or refused."""
+"""*Candidates* are downloaded checkpoints of neighbours that are not loaded yet. Each rank decodes one, the ranks vote on
+it, and it is then loaded as a teacher or refused."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""How a site works with the others: the protocol between the codistiller and `TeacherCollaboration` or `GlobalModel`.
+"""The interface between the codistiller and a site's training mode: `TeacherCollaboration` for distillation and
+averaging, or `GlobalModel`.
 
 All ranks make the same calls, and all properties are the same on every rank unless they say otherwise. Every `step` is the
 number of completed updates.
@@ -17,7 +18,7 @@ from p2pcodistill.core.strategies.base import Context, Evaluate, Strategy
 
 
 class Collaboration:
-    """One rank's work with other sites. The defaults are those of a site that trains alone."""
+    """One rank's side of a training mode. The default methods are those of a site that trains locally only."""
 
     writes_weights = False
     """Whether it changes the model's weights between updates, so that master copies would undo its work."""

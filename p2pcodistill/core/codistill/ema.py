@@ -1,4 +1,5 @@
-"""An exponential moving average of the student, which can be published, or evaluated and kept, instead of its last weights.
+"""An exponential moving average (EMA) of the student's weights, which can be published, or evaluated and kept, instead of
+the last weights.
 
 Averaging over many steps removes the noise of the last few.
 """
@@ -18,11 +19,11 @@ from p2pcodistill.core.models.part import ModelPart
 
 class MovingAverage:
     """The average of `model`'s parameters and persistent buffers (such as the statistics of batch norm), with `decay` per
-    step; of a `ModelPart`, only what travels is averaged and copied.
+    step; of a `ModelPart`, only the exchanged tensors are averaged and copied.
 
-    Anything that is not a floating-point number, such as a counter, and buffers that are not persistent are the model's own.
-    The first 1 / (1 - decay) steps count equally, so that the first model in the average weighs no more than the others.
-    Memory: one more copy of what is averaged, plus one in float32 for tensors in half precision.
+    Anything that is not a floating-point number, such as a counter, and buffers that are not persistent are taken from
+    the model. The first 1 / (1 - decay) steps count equally, so that the first model in the average weighs no more than
+    the others. Memory: one more copy of what is averaged, plus one in float32 for tensors in half precision.
     """
 
     def __init__(self, model: nn.Module | ModelPart, decay: float) -> None:

@@ -1,4 +1,8 @@
-"""What codistillation needs from the outside world, as one small Protocol. `group.exchange` implements it on a node."""
+"""The interface through which a training rank publishes its checkpoints and receives those of its neighbours.
+
+`Exchange` is a small `typing.Protocol`, and the others add optional capabilities. `group.exchange` implements them on top
+of the site's node process, which does the networking.
+"""
 
 from __future__ import annotations
 
@@ -27,13 +31,14 @@ NO_VERSION = Version(2**63 - 1, 2**63 - 1)
 
 
 class ExchangeInbox(NamedTuple):
-    """What has arrived: the newest offer of each teacher, and whether training should stop early.
+    """What has arrived from the node: the newest complete checkpoint (*offer*) of each teacher, and whether to stop
+    early.
 
-    `announced` is the newest version that each teacher is known to have. It may be newer than the one on offer, and still be
-    on its way. `known_ages_s` tells how many seconds ago versions were announced, if that was before this launch.
-    `trusted_from` lists teachers whose key was revoked: versions before this one no longer teach. `finished` teachers
-    will announce nothing more. If the node `has_recovered` this site's own lost frames, it publishes nothing more of this
-    launch. `run_finished` says that the site has finished this run before.
+    `announced` is the newest version that each teacher is known to have. It may be newer than the offered one, and still
+    be downloading. `known_ages_s` has the seconds since versions were announced, if that was before this launch.
+    `trusted_from` lists teachers whose key was revoked: versions before this one are no longer used. `finished` teachers
+    will announce nothing more. If the node `has_recovered` this site's own lost checkpoints from its peers, it publishes
+    nothing more of this launch. `run_finished` is set if the site has finished this run before.
     """
 
     offers: Mapping[str, CheckpointOffer] = MappingProxyType({})
@@ -56,7 +61,7 @@ class ExchangeInbox(NamedTuple):
 
 
 class LinkStatus(NamedTuple):
-    """What is on its way. Neighbours without a session do not appear here."""
+    """The transfers in progress between this site and its neighbours. Neighbours that are not connected are omitted."""
 
     paces: Mapping[str, bytes] = MappingProxyType({})
     """What each teacher has last given to `tell_pace`."""
@@ -70,7 +75,7 @@ class LinkStatus(NamedTuple):
 
 
 class Exchange(Protocol):
-    """A group's connection to its neighbours. Nothing here waits for the network."""
+    """The connection of a site's ranks to its neighbours. No method blocks on the network."""
 
     def publish(self, snapshot: Snapshot, /) -> object:
         """Rank 0: hand over a snapshot to be encoded and sent. Never blocks."""
@@ -97,7 +102,8 @@ class Exchange(Protocol):
 
 @runtime_checkable
 class PacedExchange(Protocol):
-    """An exchange that knows its links. On any other, checkpoints are published as planned."""
+    """An exchange that reports the state of its links, for backpressure. On any other, checkpoints are published as
+    planned."""
 
     def tell_pace(self, data: bytes) -> None:
         """Rank 0: pass a few bytes on to the students, ahead of any frames. Never blocks."""
@@ -111,7 +117,7 @@ class PacedExchange(Protocol):
 
 @runtime_checkable
 class AttemptExchange(Protocol):
-    """An exchange that knows which attempts its teachers have aborted."""
+    """An exchange that reports which training attempts its teachers have aborted."""
 
     attempt: int
     """Rank 0: the number of an attempt that begins in this launch."""
@@ -144,7 +150,7 @@ class TotalsExchange(Protocol):
 
 @runtime_checkable
 class InitialWeightsExchange(Protocol):
-    """An exchange over which common initial weights need not travel."""
+    """An exchange that avoids transferring initial weights that both sites already have."""
 
     start_path: Path | None
     """Where rank 0 keeps them; None: in memory."""
@@ -159,7 +165,7 @@ class InitialWeightsExchange(Protocol):
 
 @runtime_checkable
 class SeriesExchange(Exchange, Protocol):
-    """An exchange over which large teachers travel in fragments. On any other, they stay whole."""
+    """An exchange that transfers large teachers in fragments. On any other, they are sent in one piece."""
 
     def publish(self, checkpoint: Snapshot | Series[Any], /) -> int | None:
         """Rank 0: also takes a checkpoint with many fragments. Returns the number of an older one that is skipped for it."""
@@ -179,7 +185,7 @@ class SeriesExchange(Exchange, Protocol):
 
 
 class MemberExchange(Exchange, Protocol):
-    """That of a member of a global model, who is also offered its own frames."""
+    """The exchange of a site that trains a global model. It is also offered the site's own published checkpoints."""
 
     @property
     def folder(self) -> Path | None:

@@ -1,12 +1,12 @@
-"""What happens after the last update of any loop, in one sequence that all ranks go through together:
+"""The sequence that all ranks run together after the last update of any training loop:
 
-choose   publish, wait for the others, combine, record the loss, (a trainer saves), publish what is kept
-write    the kept model goes into a file, which all later figures are about
-test     and tell the node the figures
-finish   the node records that the result is final
+    choose   publish, wait for the other sites, combine, record the loss, (a trainer saves), publish the kept model
+    write    save the kept model to a file; all later metrics refer to that model
+    test     evaluate it, and report the metrics to the node
+    finish   the node records that the result is final
 
-A stop ends all waiting and testing. If the run is trained by then (see `run_state`), its model is still written.
-Trained weights that do not become the result are saved under another name.
+A stop request ends all waiting and testing. If the run counts as trained by then (see `run_state`), its model is still
+written. Trained weights that do not become the result are saved under another name.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ def choose_evaluator(
 
 
 class FinalModelHandler:
-    """What is done with the kept model, which is then in the module. The core does nothing with it."""
+    """Hooks that save and test the kept model, which is in the module when they are called. The core's do nothing."""
 
     only_tests = False
     """Whether the site has trained nothing, so that there is nothing to choose or publish."""
@@ -89,7 +89,7 @@ class FinalModelHandler:
 
 
 class Finalizer:
-    """Decides which model the student of `context` ends with. `publish(has_changed)` hands it to the neighbours."""
+    """Selects the final model of the student of `context`. `publish(has_changed)` sends it to the neighbours."""
 
     def __init__(
         self,

@@ -1,7 +1,7 @@
-"""Notices weights that a script loads between `join` and its first update, in whatever way.
+"""Detects weights that a script loads between `join` and its first update, by whatever method.
 
-A loop that never calls `wait` is only heard from after that update. So hooks look at the weights when the first gradient
-arrives, and before an optimizer steps. They never wait for other ranks, and only copy weights that have changed.
+A loop that never calls `wait` first calls the codistiller after that update. So hooks inspect the weights when the first
+gradient arrives, and before an optimizer steps. They never wait for other ranks, and only copy weights that have changed.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ _ROUNDING = 1e-2
 
 
 class InitialWeightsTracker:
-    """Tells the `collaboration` from which weights training begins. Without a `part` that travels, it does nothing.
+    """Passes the weights from which training really begins to the `collaboration`. It does nothing unless a `part` of the
+    model is exchanged.
 
     All ranks make the same calls.
     """
@@ -78,7 +79,7 @@ class InitialWeightsTracker:
 
 
 class LateLoadDetector:
-    """Watches this rank's weights of `part`, from now until `close`."""
+    """Monitors this rank's weights of `part`, from now until `close`."""
 
     def __init__(self, part: ModelPart) -> None:
         self._part = part

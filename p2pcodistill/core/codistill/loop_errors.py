@@ -1,7 +1,7 @@
 """Finds the exception that has ended a script's training loop.
 
-One that is still under way, as in a `finally`, is in `sys.exception()`. One that the script has caught and logged leaves no
-trace, and its loop looks as if `break` had ended it. So the `except` clauses around the loop are watched with
+One that is still propagating, as in a `finally`, is in `sys.exception()`. One that the script has caught and logged
+leaves no trace, and its loop looks as if `break` had ended it. So the `except` clauses around the loop are watched with
 `sys.monitoring`, which costs a script without such clauses nothing, and any other one call for each line of its loop.
 """
 
@@ -25,7 +25,7 @@ _LIBRARIES = (*(sysconfig.get_path(name) for name in ("stdlib", "purelib", "plat
 
 
 class LoopError(NamedTuple):
-    """What is kept of an exception. The exception itself would keep the batch and the activations of its frames alive."""
+    """A summary of an exception. The exception itself would keep the batch and the activations in its stack frames alive."""
 
     kind: str
     is_clean_exit: bool = False
@@ -46,7 +46,7 @@ def _under_way() -> list[BaseException]:
 
 
 class LoopErrors:
-    """Those since the last step. An exception in whose handler the script has trained has not ended its loop."""
+    """The exceptions since the last step. An exception in whose handler the script has trained has not ended its loop."""
 
     def __init__(self) -> None:
         self._known = _under_way()

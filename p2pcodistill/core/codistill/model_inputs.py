@@ -1,4 +1,4 @@
-"""Which inputs a model needs to predict every position, if the script has passed no `forward`."""
+"""Determines which inputs a model needs to return logits for every position, if the script has passed no `forward`."""
 
 from __future__ import annotations
 

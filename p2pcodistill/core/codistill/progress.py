@@ -1,4 +1,5 @@
-"""How far a site's own training is, by its steps or its tokens. A global model with a budget counts all members instead."""
+"""The progress of a site's own training, in steps or tokens. A global model with a token budget counts all members
+instead."""
 
 from __future__ import annotations
 

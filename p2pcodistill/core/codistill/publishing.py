@@ -1,4 +1,4 @@
-"""What a student hands over to those who learn from it: copies of itself, or of the average of its weights."""
+"""Takes the snapshots that a site publishes to its neighbours: of the student's weights, or of their moving average."""
 
 from __future__ import annotations
 
@@ -38,10 +38,10 @@ _NO_STEP = -1
 
 
 class CheckpointPublisher:
-    """Publishes `model` on `exchange`. With `on_device`, snapshots stay on the model's device.
+    """Publishes snapshots of `model` through `exchange`. With `on_device`, they stay on the model's device.
 
-    With `tells_start`, snapshots tell what the model started from, which is `start`. Of a sharded model, every rank has a
-    publisher, and all but the one that `is_rank_zero` only hand their parts over.
+    With `tells_start`, snapshots include `start`, the fingerprint of the initial weights. Of a sharded model, every rank
+    has a publisher, and all but the one that `is_rank_zero` only contribute their shards.
     """
 
     def __init__(
@@ -183,10 +183,11 @@ class CheckpointPublisher:
 
 
 class FragmentPublisher(CheckpointPublisher):
-    """Publishes a model that is cut as in `layout`. All `ranks` have one, and create it at the same point.
+    """Publishes a large model in the fragments of `layout`. All `ranks` have one, and create it at the same point.
 
-    At an exchange, each rank copies the fragments that it owns. What only rank 0 may have goes to the owners over `rpc`: the
-    average, and the last weights of a model that is not sharded. The other arguments are those of `CheckpointPublisher`.
+    At an exchange, each rank copies the fragments that it owns. Tensors that only rank 0 may have are sent to the owning
+    ranks over `rpc`: the moving average, and the last weights of a model that is not sharded. The other arguments are
+    those of `CheckpointPublisher`.
     """
 
     def __init__(

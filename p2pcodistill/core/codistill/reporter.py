@@ -1,4 +1,4 @@
-"""What a script's loop tells the node: its steps and speed, and its losses."""
+"""Reports a training loop's steps, speed and losses to the site's node."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from p2pcodistill.core.telemetry.training_events import Evaluated, StateKept
 
 
 class StepReporter:
-    """That of one rank. Every `step` is the number of completed updates, and `exchange_s` the time that exchanges have
-    taken in all. `planned_steps` returns the length of the run, or 0."""
+    """The reporter of one rank. Every `step` is the number of completed updates, and `exchange_s` the total time that
+    exchanges have taken. `planned_steps` returns the length of the run, or 0."""
 
     def __init__(
         self,

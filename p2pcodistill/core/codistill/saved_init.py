@@ -1,5 +1,5 @@
-"""Rank 0 keeps the student's initial weights on its disk, so that they need not travel: see
-`checkpoint.initial_keyframe`."""
+"""Saves the student's initial weights on rank 0's disk, so that sites with the same initial weights need not transfer
+them: see `checkpoint.initial_keyframe`."""
 
 from __future__ import annotations
 
@@ -29,9 +29,11 @@ _SPARE_MODELS = 8
 
 
 class SavedInitialWeights:
-    """The weights of `student` of which `start` has samples, if they are of any use. All ranks make the same calls.
+    """The file with the weights of `student` whose fingerprint is `start`, if one is useful. All ranks make the same
+    calls.
 
-    Until it is known whether training resumes, they lie beside the file of an earlier launch."""
+    Until it is known whether training resumes, it is kept beside the file of an earlier launch.
+    """
 
     def __init__(
         self, student: ModelPart, start: InitFingerprint, exchange: Exchange, ranks: Ranks, *, is_useful: bool

@@ -1,4 +1,4 @@
-"""The layout of the codistiller's state, which suits both `torch.save` and `torch.distributed.checkpoint` (DCP).
+"""The layout of the codistiller's state dict, which suits both `torch.save` and `torch.distributed.checkpoint` (DCP).
 
 DCP only loads the keys that a new codistiller has, and keeps any one rank's value of a key. But it stores a tuple as one
 item. So whatever grows during training is wrapped in a tuple, and no key depends on the number of ranks:

@@ -1,4 +1,5 @@
-"""Learning rates that follow the progress of a run, which may jump, and may pass faster or slower than a site's steps."""
+"""Learning-rate schedules that follow the progress of the whole run. That progress may jump, and may advance faster or
+slower than the site's own steps."""
 
 from __future__ import annotations
 
@@ -52,9 +53,9 @@ def follower_of(
 class PeakRates:
     """The learning rates that these optimizers had before a state was loaded into them. Create it at `join`.
 
-    Loading overwrites them with decayed ones. The key `initial_lr` would tell the peak, but a run that sets its rates by
+    Loading overwrites them with decayed ones. The key `initial_lr` would give the peak, but a run that sets its rates by
     hand has none, and `torch.distributed.checkpoint` does not load it into a new optimizer. A rate that the script sets
-    after loading is meant as the peak. Before `join`, the two cannot be told apart.
+    after loading is meant as the peak. Before `join`, the two cannot be distinguished.
     """
 
     def __init__(self, optimizers: Optimizers | None) -> None:

@@ -1,4 +1,5 @@
-"""Which strategies a student has: the only place in this package that names one."""
+"""Selects a student's strategies, such as distillation or averaging. No other module of this package names a specific
+one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Collects a student's state for a training checkpoint, and hands it back. `saved_state` has the layout."""
+"""Implements the codistiller's `state_dict` and `load_state_dict`, for training checkpoints. `saved_state` has the
+layout."""
 
 from __future__ import annotations
 
@@ -15,7 +16,8 @@ from p2pcodistill.errors import GroupError
 
 
 class StateDictHandler:
-    """The state of one rank in `run`. The states of the `own_strategies`, which the script has added, stay at the top."""
+    """Saves and restores the state of one rank in `run`. The states of the `own_strategies`, which the script has added,
+    are top-level entries."""
 
     def __init__(
         self,

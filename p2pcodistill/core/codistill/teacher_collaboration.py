@@ -1,4 +1,5 @@
-"""Collaboration through teachers: between two updates, the student is published, and the ranks agree on newer teachers."""
+"""The training mode for distillation and averaging. Between two updates, it publishes the student's weights, and the
+ranks agree on which newer checkpoints of the neighbours (*teachers*) to load."""
 
 from __future__ import annotations
 
@@ -48,12 +49,11 @@ from p2pcodistill.errors import GroupError
 
 
 class TeacherCollaboration(Collaboration):
-    """Owns the bank of teachers and their gate. It is also the `StrategyLink` of the strategies, and calls those of their
-    methods that concern the exchange.
+    """Owns the teacher bank and the gate that excludes bad teachers. It is also the `StrategyLink` of the strategies, and
+    calls their hooks for the exchange.
 
-    `schedule` and `models` are the codistiller's `teachers` and `teacher_models`. Checkpoints stay `on_host`
-    until they teach if that is set. Raises ValueError for a teacher's weight
-    that cannot be used.
+    `schedule` and `models` are the codistiller's `teachers` and `teacher_models`. With `on_host`, checkpoints stay in
+    host memory until they are used for distillation. Raises ValueError for a teacher's weight that cannot be used.
     """
 
     def __init__(

@@ -1,4 +1,5 @@
-"""What follows from the ranks' rounds of agreement: teachers are loaded, refused, gated and expired.
+"""Applies the result of each consensus round among a site's ranks: teachers' checkpoints are loaded, refused, excluded by
+the gate, or expired as too stale.
 
 A round begins at one step boundary and is concluded at the next, with the same result on every rank.
 """
@@ -35,7 +36,7 @@ from p2pcodistill.errors import OtherArchitectureError, RefusedError, SecondTrai
 class TeacherRounds:
     """Updates `bank`, `gate`, `limits` and `run_clock` as the ranks agree. Rank 0 reads the inbox of `exchange`.
 
-    It tells the `strategies` of each teacher that it loads, and of the end of each round.
+    It notifies the `strategies` of each teacher that it loads, and of the end of each round.
 
     Every `step` passed in is the number of completed updates, which is also what events report.
     """

@@ -1,4 +1,4 @@
-"""What rank 0 knows about the teachers when a round begins, and broadcasts to the other ranks."""
+"""The state of the teachers' checkpoints that rank 0 broadcasts to the other ranks at the start of each consensus round."""
 
 from __future__ import annotations
 
@@ -16,7 +16,8 @@ _MAX_TEACHER_BYTES = 256 + 4096 + 128 * MAX_CHAIN_FRAMES
 
 
 class TeacherStatus(NamedTuple):
-    """The first three fields are those of the `ExchangeInbox`. Of an offer in fragments, only the last frame is encoded."""
+    """The broadcast message. The first three fields are those of the `ExchangeInbox`. Of a checkpoint in fragments, only
+    the last frame is included."""
 
     offers: Mapping[str, CheckpointOffer]
     newest: Mapping[str, Version]

@@ -1,4 +1,4 @@
-"""Turns what a user's own training loop logs into the events that live views and reports are made from."""
+"""Converts the values that a user's training loop logs into the events from which live views and reports are made."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def tokens_per_s(before: int | None, now: int | None, duration_s: float) -> floa
 
 
 class TimeLog:
-    """From `start` to `stop`, now and then passes on to `report` what the time on `stopwatch` has gone into."""
+    """Between `start` and `stop`, periodically passes the time per activity on `stopwatch` to `report`."""
 
     def __init__(
         self, stopwatch: Stopwatch, report: Callable[[Event], None], clock: Callable[[], float]

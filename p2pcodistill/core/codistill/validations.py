@@ -1,7 +1,8 @@
-"""The one record of a script's validations, and the only source of its `Evaluated` events.
+"""The record of a script's validation results, which is the only source of its `Evaluated` events.
 
-Each entry has a sample of the weights. So the last validation in the log can be made that of the model which the script
-keeps, such as its restored best epoch. A script that logs none gets a learning curve from the `validate` of `join`.
+Each entry has a fingerprint of the weights. So the last validation in the event log can be made that of the model which
+the script keeps, such as its restored best epoch. A script that logs no validation gets a learning curve from the
+`validate` function passed to `join`.
 """
 
 from __future__ import annotations
@@ -30,14 +31,14 @@ _MAX_WEIGHT = 1e4
 
 
 class ValidationRecord(NamedTuple):
-    """The `event` has the step, the figures and their source."""
+    """One validation result. The `event` has the step, the metrics and their source."""
 
     event: Evaluated
     weights: Sample
 
 
 class ValidationLog:
-    """Those of the student of `context`. Only rank 0 keeps them, and passes them to `report`."""
+    """The validation results of the student of `context`. Only rank 0 keeps them, and passes them to `report`."""
 
     def __init__(
         self, context: Context, collaboration: Collaboration, report: Callable[[Evaluated], None]

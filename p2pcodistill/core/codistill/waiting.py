@@ -1,19 +1,19 @@
-"""With `codistillation.wait_s`, a site waits for its teachers: for their first checkpoints, whenever it is ahead of them,
-and for their last weights.
+"""Bounded-staleness synchronisation. With `codistillation.wait_s`, a site blocks until its teachers catch up: for their
+first checkpoints, whenever it is ahead of them, and for their final weights.
 
-In between, it waits for their progress, and not for their weights. It only stands still for a transfer if the run would
-otherwise get too few exchanges, or if that takes no more than a moment (see `deliveries`).
+During training, it waits for their reported progress, and not for their weights. It only blocks for a transfer if the run
+would otherwise get too few exchanges, or if the transfer is nearly instant (see `backpressure`).
 
-Sites cannot wait for each other in a circle. Nodes finish a transfer whether or not anybody trains, and a site that is held
-still loads checkpoints, and makes an exchange that it has put off. So all waits for transfers end. After that, each site
-that is held has told its exact progress, and has a checkpoint that is less than an interval old. A site only waits for one
-that has told less than its own progress or, if it tells none, whose checkpoint is more than an interval behind. So the site
-with the least progress never waits.
+Sites cannot deadlock. Nodes complete a transfer whether or not the ranks train, and a blocked site still loads
+checkpoints, and makes an exchange that it has delayed. So all waits for transfers end. After that, each blocked site has
+reported its exact progress, and has a checkpoint that is less than an interval old. A site only waits for one that has
+reported less progress than its own or, if that reports none, whose checkpoint is more than an interval behind. So the
+site with the least progress never waits.
 
-A site must not look gone to those that wait for it. So it publishes at the latest after half of its limit, and makes the
-few steps that this needs even if it is waiting itself.
+A site must not time out at those that wait for it. So it publishes at the latest after half of its time limit, and makes
+the few steps that this needs even if it is waiting itself.
 
-A site that can no longer publish says so, and is not waited for. Nor does it wait.
+A site that can no longer publish reports that. It is then not waited for, and does not wait either.
 """
 
 from __future__ import annotations
@@ -53,7 +53,8 @@ class _Silence:
 
 
 class TeacherWait:
-    """Whom the student of `context` waits for. All ranks make the same calls, and the clock of rank 0 counts."""
+    """Decides which teachers the student of `context` waits for. All ranks make the same calls, and rank 0's clock is
+    used."""
 
     def __init__(
         self, context: Context, run_clock: RunClock, rounds: TeacherRounds, deliveries: Backpressure

@@ -1,4 +1,4 @@
-"""A few of a model's weights, by which these are recognised later."""
+"""Fingerprints a model by a few sampled weights, so that the same weights can be recognised later."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _NUM_TENSORS, _NUM_NUMBERS = 4, 32
 
 
 class WeightFingerprinter:
-    """Always reads the same places of `model`."""
+    """Samples `model`, always at the same indices."""
 
     def __init__(self, model: nn.Module) -> None:
         self._model = model

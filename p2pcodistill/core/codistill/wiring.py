@@ -1,4 +1,5 @@
-"""Puts a student together from the keywords of `join`: its collaboration, strategies, context and checks."""
+"""Builds the components of a codistiller from the keyword arguments of `join`: its training mode, strategies, context and
+checks."""
 
 from __future__ import annotations
 
@@ -85,7 +86,7 @@ class CodistillerOptions:
 
 
 class CodistillerComponents:
-    """What a codistiller works with. All ranks make them at the same time. Raises ConfigError."""
+    """The components of one codistiller. All ranks create them at the same time. Raises ConfigError."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""Repeats a write that fails at the end of a run. Unlike in training, no later checkpoint makes up for it."""
+"""Retries a write that fails at the end of a run. Unlike during training, no later checkpoint would replace it."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ from p2pcodistill.core.runfolder import RETRY_S, awaiting_disk
 
 
 class WriteRetries:
-    """At rank 0. All writes share the patience, so a disk that stays full delays the end only once. A stop ends the wait."""
+    """The retries at rank 0. All writes share one timeout, so a disk that stays full delays the end only once. A stop
+    request ends the wait."""
 
     def __init__(
         self, warn: Warner, hears_stop: Callable[[], bool], sleep: Callable[[float], None] | None

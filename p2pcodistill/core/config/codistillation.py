@@ -1,4 +1,5 @@
-"""The tables `[codistillation]` and `[frames]` of a site's file: how it learns from teachers, and how it teaches."""
+"""The tables `[codistillation]` and `[frames]` of a site's configuration file: how it learns from its teachers, and how
+its own checkpoints are compressed."""
 
 from __future__ import annotations
 

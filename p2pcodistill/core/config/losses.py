@@ -1,9 +1,10 @@
-"""The distillation losses that `codistillation.loss` can name, and what each of them needs.
+"""The table of distillation losses that the key `codistillation.loss` can select, with the properties of each.
 
-To add a loss, add a row to `LOSSES`. The site's file then accepts its name, and the gate, the fit of the distillation
-weights and the checks of a script go by its row. `core/losses/distillation.py` adds masks, temperature and several teachers.
+To add a loss, add a row to `LOSSES`. The configuration file then accepts its name, and the gate that excludes bad
+teachers, the fit of the distillation weights and the checks of a script all read its row. `core/losses/distillation.py`
+adds masks, temperature and several teachers.
 
-The node reads this table too, and never imports PyTorch. So write a loss with the methods of its tensors.
+The node process reads this table too, and never imports PyTorch. So write a loss with tensor methods only.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ if TYPE_CHECKING:
 
 @dataclass(frozen=True, slots=True)
 class Loss:
-    """One way to compare a student's outputs with its teachers'."""
+    """One distillation loss: a function that compares a student's outputs with those of its teachers."""
 
     needs_classes: bool
     """Whether the outputs have to be logits of a distribution. If not, any numbers can be compared."""

@@ -1,4 +1,4 @@
-"""The proxy through which a site dials its peers: its URL, its password, and the hosts that are dialled without it.
+"""The proxy through which a site connects to its peers: its URL, its password, and the hosts that bypass it.
 
 No message of this module repeats a URL, because that may hold a password.
 """

@@ -1,8 +1,9 @@
-"""The roster: the members of a run as one site sees them, each with its key and its status.
+"""The roster: the members of a run as one site sees them, each with its public key and its trust status.
 
-A roster has two sources. The site's file gives `[[peers]]`, `members`, `revoked`, `retired` and `former_keys`. In a run with
-a lead, the lead's list fills in those keys (`consortium.members.with_members`), and adds the `Departures`, which no file can
-state. `NodeConfig.roster` joins the two. A roster never changes: a reload or a newer list makes another one.
+A roster has two sources. The site's configuration file gives `[[peers]]`, `members`, `revoked`, `retired` and
+`former_keys`. In a run with a *lead*, the member that signs the list of members, the lead's list fills in those keys
+(`consortium.members.with_members`), and adds the `Departures`, which no file can state. `NodeConfig.roster` joins the
+two. A roster never changes: a reload or a newer list makes another one.
 """
 
 from __future__ import annotations
@@ -111,7 +112,7 @@ class Roster:
 
 @dataclass(frozen=True, slots=True)
 class Departures:
-    """What a lead's list says of the members that have left. Without a lead, it is empty."""
+    """The members that have left the run, according to the lead's list. Without a lead, it is empty."""
 
     withdrawals: tuple[str, ...] = ()
     """`NAME/FINGERPRINT` for each key that was revoked without `--keep`."""

@@ -1,4 +1,5 @@
-"""The core's keys: `CoreConfig` is its part of a site's file, and `CoreSpec` and `LaunchSpec` are what a node tells ranks.
+"""The core's configuration models. `CoreConfig` is its part of a site's configuration file. `CoreSpec` and `LaunchSpec`
+are the settings that a node passes to its training ranks.
 
 Subclasses add the tables of features, and override the properties by which a feature changes what the core does.
 """
@@ -440,7 +441,7 @@ def parse_peer(text: str) -> PeerConfig:
 
 
 class CoreSpec(StrictModel):
-    """What any ranks have to be told by their node to take part in the exchange."""
+    """The settings that any ranks need from their node to exchange checkpoints."""
 
     is_typed = False
 
@@ -466,7 +467,8 @@ class CoreSpec(StrictModel):
 
 
 class LaunchSpec(CoreSpec):
-    """What a node tells the ranks that it launches: a JSON file whose path is in the variable `P2PCODISTILL_GROUP`."""
+    """The settings that a node passes to the ranks that it launches: a JSON file whose path is in the variable
+    `P2PCODISTILL_GROUP`."""
 
     default_module: ClassVar[str | None] = None
     """The module that the ranks run if the site has no script."""

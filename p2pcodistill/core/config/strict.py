@@ -1,4 +1,4 @@
-"""Strict, frozen models of files that users write, with a clear one-line error for every mistake in them.
+"""Strict, frozen pydantic models of the files that users write, with a clear one-line error for every mistake in them.
 
 Errors about unknown keys name the nearest valid one. A site's file is `assembly.config.NodeConfig`.
 """
@@ -218,7 +218,8 @@ def parse_model[Model: StrictModel](
 
 
 class KeyProblem(NamedTuple):
-    """What is wrong with one key. `keys` lead to it, with the positions in lists as text. `source` gave the key."""
+    """A validation error of one key. `keys` is the path to it, with list indices as text. `source` is where the key was
+    set."""
 
     keys: tuple[str, ...]
     text: str

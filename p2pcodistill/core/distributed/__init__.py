@@ -1,1 +1,1 @@
-"""All that the ranks of one site say to each other, on top of `torch.distributed`. Begin with `ranks`."""
+"""All communication among the ranks of one site, on top of `torch.distributed`. Begin with `ranks`."""

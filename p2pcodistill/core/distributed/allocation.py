@@ -1,4 +1,4 @@
-"""New tensors for what passes between ranks and sites, which is made and freed again at every exchange."""
+"""Allocates the temporary tensors that are sent between ranks and sites, and are created and freed at every exchange."""
 
 from __future__ import annotations
 

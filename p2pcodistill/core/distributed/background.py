@@ -1,4 +1,4 @@
-"""Collectives for a thread beside training, which can be abandoned when the other ranks have ended."""
+"""Collectives for a background thread, which can be abandoned when the other ranks have exited."""
 
 from __future__ import annotations
 

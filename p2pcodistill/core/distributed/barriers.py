@@ -1,4 +1,4 @@
-"""Barriers that may fail, for calls that a training script need not make on all ranks."""
+"""Barriers that may time out, for calls that a training script need not make on all ranks."""
 
 from __future__ import annotations
 

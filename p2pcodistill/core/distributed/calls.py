@@ -1,7 +1,8 @@
-"""How a call from rank 0 to the owners, and its result, become bytes.
+"""Serialises the remote calls from rank 0 to the other ranks (see `rpc`), and their results.
 
-Nothing is pickled. A message can hold plain data, arrays, counterparts, and what is marked with `remote`: functions, and
-classes with their public methods. Anything else is refused, so no message can make a rank run other code.
+Nothing is pickled. A message can hold plain data, arrays, references to per-rank objects (*counterparts*), and what is
+marked with `remote`: functions, and classes with their public methods. Anything else is refused, so no message can make a
+rank run other code.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""How the ranks reach the same decision at the same step, without waiting for each other.
+"""Lets a site's ranks reach the same decision at the same step, with asynchronous collectives that do not block training.
 
-A round begins at one step boundary, runs in the background, and is concluded at the next. Rank 0's bulletin is broadcast,
-the ranks' votes are reduced to the lowest, and their tallies are summed. All calls are made from the training thread, at the
-same steps on every rank.
+A round begins at one step boundary, runs in the background, and is concluded at the next. Rank 0's message (`bulletin`)
+is broadcast, the ranks' votes are reduced to their minimum, and their counters (`tally`) are summed. All calls are made
+from the training thread, at the same steps on every rank.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Decision(NamedTuple):
 
 
 class RankConsensus:
-    """Rounds among `ranks`, one at a time. Rank 0's bulletins have at most `max_bulletin_bytes`."""
+    """Runs rounds among `ranks`, one at a time. Rank 0's messages have at most `max_bulletin_bytes`."""
 
     def __init__(self, ranks: Ranks, max_bulletin_bytes: int = 0) -> None:
         self._ranks = ranks

@@ -1,4 +1,5 @@
-"""The state of a thread on its device: what one beside training has to set, and when a hook must not read tensors."""
+"""Per-thread CUDA state: the device and stream that a background thread has to set, and whether a CUDA graph is being
+captured, during which hooks must not read tensors."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Keeps a scheduler's SIGTERM from ending the fork server of `multiprocessing`, without which a loader's workers exit.
+"""Keeps a cluster scheduler's SIGTERM from ending the fork server of `multiprocessing`, without which the workers of a
+`DataLoader` exit.
 
-`loader_workers` has that server import this module. In a server or a worker that was there before, it runs this file. In
-other processes, the import does nothing.
+`loader_workers` has that server import this module. In a server or a worker that was started earlier, it runs this file.
+In other processes, the import does nothing.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Work on a whole model that needs no copy of it: once for a site, and piece by piece.
+"""Processes a whole, possibly sharded model on rank 0 piece by piece, without a full copy of it.
 
-A `LazyFullTensor` is a tensor that is only read on demand, be it from a device, the ranks' shards, a file or a formula.
-Rank 0 does the work within `gathered`. Meanwhile, the other ranks wait in our gloo group. They only enter the job's own
-group for a piece that rank 0 has just asked for, since NCCL counts its timeout from the moment at which a collective is
+A `LazyFullTensor` is read on demand: from a device, the ranks' shards, a file or a formula. Rank 0 reads it within
+`gather_to_rank0`. Meanwhile, the other ranks wait in this library's gloo group. They only enter the job's own process
+group for a piece that rank 0 has just requested, since NCCL counts its timeout from the moment at which a collective is
 enqueued.
 """
 
@@ -37,13 +37,14 @@ _GATHERED_ELEMENTS = 1 << 22
 
 
 class GatheringError(Exception):
-    """The other ranks are still in a collective, so the job has to end. No caller may take this for a mishap of the host."""
+    """The other ranks are still in a collective, so the job has to end. Callers must not handle this as a recoverable
+    host error."""
 
 
 @dataclass(frozen=True, slots=True)
 class LazyFullTensor:
-    """A tensor of which `read(start, stop)` gives these numbers of the flattened whole: contiguous, and on any device. They
-    may be a model's own memory, so they must not be changed."""
+    """An unsharded tensor of which `read(start, stop)` returns that slice of the flattened values: contiguous, and on any
+    device. The slice may alias a model's memory, so it must not be modified."""
 
     dtype: torch.dtype
     shape: tuple[int, ...]

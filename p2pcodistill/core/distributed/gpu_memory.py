@@ -1,4 +1,4 @@
-"""How much of a GPU's memory the training leaves spare, and how much of that a side stream may take."""
+"""Measures how much GPU memory training leaves free, and how much of that a side CUDA stream may allocate."""
 
 from __future__ import annotations
 
@@ -59,11 +59,12 @@ def _unreserved_bytes(device: torch.device) -> int:
 
 
 class SidePool:
-    """The part of PyTorch's cache that belongs to a side `stream`.
+    """The part of PyTorch's caching allocator that belongs to a side `stream`.
 
-    A stream cannot use the idle blocks of another. If the driver has no memory left for it, PyTorch empties the whole cache,
-    and waits for the device to do so. That stalls training, and never ends at a rank whose collective waits for this very
-    work. So the stream only takes what the driver still has. Training takes it back in that way if it needs to.
+    A stream cannot use the idle blocks of another. If the driver has no memory left for it, PyTorch empties the whole
+    cache, and synchronises the device to do so. That stalls training, and deadlocks a rank whose collective waits for the
+    side stream. So the stream only allocates what the driver still has free. Training reclaims that memory by emptying
+    the cache if it needs to.
     """
 
     def __init__(self, stream: torch.cuda.Stream) -> None:

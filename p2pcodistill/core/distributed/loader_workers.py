@@ -1,7 +1,8 @@
-"""The worker processes of a `DataLoader` outlast a scheduler's SIGTERM, and end with their rank.
+"""Makes the worker processes of a `DataLoader` survive a cluster scheduler's SIGTERM, and exit with their rank.
 
-A scheduler signals all processes of a job, and a worker that dies raises an error in its rank before that has saved. So
-workers ignore SIGTERM, and so do the programs that they start. The rank's `terminate` sends them another signal instead.
+A scheduler signals all processes of a job, and a worker that dies raises an error in its rank before that rank has saved
+a checkpoint. So workers ignore SIGTERM, and so do the programs that they start. The rank's `terminate` sends them another
+signal instead.
 
 This module does not import PyTorch, since it may be needed before a script does.
 """
@@ -118,7 +119,7 @@ def _sigterm_blocked() -> Iterator[None]:
 
 
 class WorkerLoop:
-    """Runs the `loop` of a loader in a protected worker."""
+    """Runs the worker `loop` of a `DataLoader` with SIGTERM ignored."""
 
     def __init__(self, loop: Callable[..., None]) -> None:
         self._loop = loop

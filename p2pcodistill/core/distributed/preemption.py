@@ -1,5 +1,5 @@
-"""SIGTERM at a rank, with which Slurm and Kubernetes take a machine back: it is noted here, and the ranks then vote
-to stop (see `stopping`)."""
+"""Handles the SIGTERM with which Slurm and Kubernetes preempt a rank. The signal is recorded here, and the ranks then
+vote to stop (see `stopping`)."""
 
 from __future__ import annotations
 

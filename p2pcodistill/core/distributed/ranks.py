@@ -1,4 +1,4 @@
-"""Blocking collectives on a few numbers, with which the ranks of a site take the same decisions."""
+"""Blocking collectives on a few numbers, with which the ranks of a site reach the same decisions."""
 
 from __future__ import annotations
 

@@ -1,14 +1,15 @@
-"""Lets rank 0 run a function on all ranks of its site, each time on that rank's own data.
+"""Remote procedure calls from rank 0 to all ranks of its site, each of which runs the function on its own data.
 
-Rank 0 alone decides what happens to a large model, but its fragments are spread over the ranks. So an object at rank 0 has a
-*counterpart* at every other rank. Wherever such an object is among the arguments of a call, each rank uses its counterpart.
-The counterparts are freed when rank 0 drops its object. The other ranks answer on threads of their own, so their training
-goes on, and rank 0 may call at any time, as it does for a training checkpoint. With one rank, a call is a plain call.
+Rank 0 alone decides what happens to a large model, but the model's fragments are distributed over the ranks. So an object
+at rank 0 has a *counterpart* at every other rank. Wherever such an object is among the arguments of a call, each rank
+uses its counterpart. The counterparts are freed when rank 0 drops its object. The other ranks answer on background
+threads, so their training continues, and rank 0 may call at any time, as it does for a training checkpoint. With one
+rank, a call is a plain function call.
 
-`calls` says what can be called and passed. The messages have a gloo group of their own.
+`calls` defines what can be called and passed. The messages have a gloo group of their own.
 
-A call may take any time. So rank 0 also *watches* the other ranks, with messages on another channel: it gives up on all
-calls if a rank falls silent, or if the job waits for a rank whose script has ended (see `stalls`).
+A call has no timeout. Instead, rank 0 monitors the other ranks with heartbeats on another channel. It aborts all calls if
+a rank stops answering, or if the job waits for a rank whose script has ended (see `stalls`).
 """
 
 from __future__ import annotations
@@ -65,8 +66,8 @@ _LAST_ANSWER_S = 5.0
 
 
 class RankRpc:
-    """The calls among the ranks of the gloo `group`; None for a rank on its own. Any thread of rank 0 may call, but no
-    function that is being run."""
+    """Makes calls among the ranks of the gloo `group`, which is None for a single rank. Any thread of rank 0 may call,
+    but calls cannot be nested."""
 
     def __init__(self, group: dist.ProcessGroup | None = None) -> None:
         self._group = group

@@ -1,6 +1,7 @@
-"""Tensors of which each rank holds a part (`DTensor`s, as with FSDP2 and tensor parallelism), beside plain ones.
+"""Helpers that treat sharded tensors (`DTensor`s, as with FSDP2 and tensor parallelism) and plain tensors alike.
 
-Checkpoints always have whole tensors, so a site that shards its model and one that does not can teach each other.
+Published checkpoints always have full tensors, so a site that shards its model and one that does not can learn from each
+other.
 """
 
 from __future__ import annotations

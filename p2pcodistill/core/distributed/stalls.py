@@ -1,8 +1,9 @@
-"""Finds out that the ranks of a site wait, in a collective, for a rank whose script has ended.
+"""Detects that the ranks of a site are blocked in a collective, waiting for a rank whose script has ended.
 
-Such a rank stays to answer rank 0, which may still save a training checkpoint. Its connections stay open, and Python does
-not tell it its exit status, so neither the backend nor torchrun notices anything. But each process group counts its
-collectives, under gloo and NCCL alike, and a rank that has begun more of them than the ended rank waits in vain.
+Such a rank stays alive to answer rank 0, which may still save a training checkpoint. Its connections stay open, and
+Python does not expose its pending exit status, so neither the backend nor torchrun detects anything. But each process
+group counts its collectives, under gloo and NCCL alike, and a rank that has begun more of them than the ended rank will
+wait for ever.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ def mark_background_group(group: dist.ProcessGroup) -> None:
 
 @remote
 class ScriptState(NamedTuple):
-    """Where the script of one rank is."""
+    """The state of one rank's script."""
 
     has_ended: bool
     instruction: tuple[int, int]

@@ -1,4 +1,5 @@
-"""The one vote by which the ranks agree to stop, because their node has asked them to or one of them has got SIGTERM."""
+"""The vote by which a site's ranks agree to stop, because their node has requested it or one of them has received
+SIGTERM."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ DISREGARD_S = 10.0
 
 
 class StopVote:
-    """It is carried as soon as any of the `ranks` `wants_stop`. All of them make the same calls."""
+    """The vote passes as soon as any of the `ranks` `wants_stop`. All of them make the same calls."""
 
     def __init__(
         self,

@@ -1,8 +1,8 @@
-"""Tensors between their owning rank and the other ranks, over the job's own process group.
+"""Transfers tensors between the rank that owns them and the other ranks, over the job's own process group.
 
-All ranks make the same calls in the same order, on their training threads. Of a tensor that is cut once among all ranks,
-as by FSDP2, only the shards travel. On any other mesh it travels whole, and each rank cuts its own shard: sending a shard to
-every replica would take memory that grows with the number of ranks.
+All ranks make the same calls in the same order, on their training threads. Of a tensor that is sharded along one mesh
+dimension over all ranks, as by FSDP2, only the shards are sent. On any other mesh the full tensor is sent, and each rank
+slices its own shard: sending a shard to every replica would take memory that grows with the number of ranks.
 """
 
 from __future__ import annotations
@@ -65,7 +65,7 @@ def _shards_of(tensor: Any, world_size: int) -> _Shards | None:
 
 
 class RankTransfers:
-    """For the tensors of `part` with these `names`. The `ranks` are all those of the default process group."""
+    """Transfers the tensors of `part` with these `names`. The `ranks` are all those of the default process group."""
 
     def __init__(self, part: ModelPart, names: Collection[str], ranks: Ranks) -> None:
         self._part = part

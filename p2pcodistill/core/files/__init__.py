@@ -1,1 +1,1 @@
-"""Files as all packages use them: text encodings, atomic writes, and the limit on open files."""
+"""File utilities for all packages: text encodings, atomic writes, permissions, and the limit on open files."""

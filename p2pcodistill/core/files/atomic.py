@@ -1,5 +1,5 @@
-"""Replacing files so that a crash leaves either the old or the new one: write next to it, sync, rename. Unless a `mode` says
-otherwise, only the owner can read the new one."""
+"""Replaces files atomically, so that a crash leaves either the old or the new one: write a temporary file, sync, rename.
+Unless a `mode` is given, only the owner can read the new file."""
 
 from __future__ import annotations
 

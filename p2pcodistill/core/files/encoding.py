@@ -1,7 +1,7 @@
-"""Decodes every text file that a user gives us: UTF-8, or anything that its byte-order mark declares, or its user.
+"""Decodes users' text files: as UTF-8, or in the encoding that a byte-order mark or the user declares.
 
-Other encodings cannot be told apart, and a wrong guess would change letters without a word. So they are refused, with the
-line and the character that show it.
+Other encodings cannot be distinguished reliably, and a wrong guess would silently change letters. So they are refused,
+with the line and the character that fail to decode.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What somebody else has put where this project is about to write."""
+"""Refuses to write to a path at which a file or folder from another program or user already exists."""
 
 from __future__ import annotations
 

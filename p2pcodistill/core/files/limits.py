@@ -1,4 +1,5 @@
-"""The limit on open files. Every connection takes one, even a stranger's until its key has been checked."""
+"""Handles the limit on open file descriptors. Every connection takes one, even an unauthenticated one until its key has
+been checked."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Files and folders that only their owner can read, whatever the umask and the folder around them allow."""
+"""Creates files and folders that only their owner can read, whatever the umask and the parent folder allow."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""Writing a large file that will be flushed as soon as it is whole: the disk begins while the rest is being computed."""
+"""Starts the kernel's writeback of a large file while the rest of it is still being computed, so that the final `fsync`
+is short."""
 
 from __future__ import annotations
 

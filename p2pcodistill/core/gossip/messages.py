@@ -1,6 +1,7 @@
-"""What two nodes say to each other. `codec` has their form as bytes, and how large they may be.
+"""The messages of the peer-to-peer protocol between two sites' nodes. `codec` defines their bytes and their size limits.
 
-Frames are named by the SHA-256 of their manifest's body: 32 raw bytes on the wire, 64 hexadecimal digits everywhere else.
+A *frame* is a compressed checkpoint, and its *origin* is the site that has published it. Frames are identified by the
+SHA-256 of their manifest's body: 32 raw bytes on the wire, 64 hexadecimal digits everywhere else.
 """
 
 from __future__ import annotations

@@ -1,13 +1,19 @@
-"""The gossip protocol of one site as a pure state machine: events in, actions out.
+"""The gossip protocol, which spreads compressed checkpoints (*frames*) between sites, as a pure state machine: one site's
+events go in, and its actions come out.
 
-No I/O, no clock, no randomness: the same events at the same times give the same actions, whether they come from ZeroMQ,
-from links in memory or from a simulation in virtual time. Nothing that a peer sends makes it raise: what is not acceptable
-is refused, reported and forgotten.
+It has no I/O, clock or randomness. So the same events at the same times give the same actions, whether they come from
+ZeroMQ, from in-memory links or from a simulation. No input from a peer raises an exception: an unacceptable message is
+refused, reported and dropped.
 
-This module hands each event to whoever keeps the state that it concerns: `sessions` who may speak, `announcements`,
-`finishing` and `statements` what others have signed, `fetching` and `serving` which chunks are under way, and `publishing`
-and `relaying` who is told of frames, and `withholding`, `relay_filter` and `finished_run` who must not be.
-`pacing` knows how far the teachers are, and which students are still fetching. `attempts` knows what has been aborted.
+This module dispatches each event to the module that has the state that it concerns:
+
+    sessions                                  which peers are connected and authenticated
+    announcements, finishing, statements      what other sites have signed
+    fetching, serving                         which chunks are being downloaded and uploaded
+    publishing, relaying                      which peers are notified of frames
+    withholding, relay_filter, finished_run   which peers must not be notified
+    pacing                                    the teachers' progress, and which students are still downloading
+    attempts                                  which training attempts have been aborted
 """
 
 from __future__ import annotations
@@ -64,13 +70,14 @@ DEFAULT_PING_INTERVAL_S = 5.0
 
 
 class Gossip:
-    """What one site knows and says.
+    """The protocol state of one site.
 
-    It begins with its `role`, and with the `stored_state` from its store. It exchanges statements on the `topics`.
+    It starts from the site's `role` and the `stored_state` on its disk, and exchanges signed statements on the `topics`.
 
-    At most `window_bytes` are asked of a peer and not yet received, and nobody may ask this site for more in one message.
-    Requests to a peer that is silent for `stall_timeout_s` are made again. A teacher without a session for `relay_after_s`
-    is asked for through others. A peer that is silent for `ping_interval_s` is pinged. `verify` checks every manifest.
+    At most `window_bytes` are requested from a peer and outstanding, and no peer may request more than that in one
+    message. Requests to a peer that is silent for `stall_timeout_s` are repeated. A teacher that has been disconnected
+    for `relay_after_s` is fetched through other peers. A peer that is silent for `ping_interval_s` is pinged. `verify`
+    checks every manifest.
     """
 
     def __init__(

@@ -1,8 +1,8 @@
-"""The messages between rank 0 and the node. They are small; frames are passed as files.
+"""The messages between a site's training rank 0 and its node, the local process that does the networking.
 
-Rank 0 writes an encoded frame into the outbox folder, renames it to its final name, and sends `FrameReady`. The node takes
-the file and answers `FrameTaken`. For each teacher, the node sends `FrameOffered` with the newest checkpoint: a chain of
-verified files, which the ranks read.
+Messages are small. Compressed checkpoints (*frames*) are passed as files: rank 0 writes an encoded frame into the outbox
+folder, renames it to its final name, and sends `FrameReady`. The node takes the file and answers `FrameTaken`. For each
+teacher, the node sends `FrameOffered` with the newest checkpoint, as a chain of verified files that the ranks read.
 """
 
 from __future__ import annotations

@@ -1,15 +1,15 @@
-"""A real node: one asyncio process, which runs a `SiteRuntime` on this machine's clock, sockets and disk.
+"""The node process: the asyncio program that does a site's networking and supervises its training ranks (*workers*).
 
-It opens them, calls the site whenever something has arrived or is due, runs the workers, and has one TaskGroup and one
-shutdown path: when the workers have finished, it lingers and leaves.
+It opens the sockets and the store, and calls a `SiteRuntime` whenever something has arrived or is due. It has one
+TaskGroup and one shutdown path: when the workers have finished, it keeps serving its peers for a while, and exits.
 
-The node knows no feature by name. It is given `NodeFeatures`, most of which are services (`service.py`).
+The node imports no feature. It is given `NodeFeatures`, most of which are services (`service.py`).
 
-If the members change, the node ends in the same orderly way, and its `successor` takes over in the same process.
-So whatever follows from the members is worked out in one place, at the start.
+If the members of the run change, the node shuts down in the same orderly way, and its `successor` takes over in the same
+process. So everything that depends on the members is computed in one place, at the start.
 
-Nothing that a peer sends can stop the node: it is refused. Any other failure ends the node, once its workers have
-stopped in order.
+No input from a peer can stop the node: it is refused. Any other failure ends the node, once its workers have stopped in
+order.
 """
 
 from __future__ import annotations
@@ -88,8 +88,8 @@ Afterwards: TypeAlias = Callable[[Callable[[Event], None], StopSwitch], Awaitabl
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """How a node ended: `exit_status` is 0 when training finished, 2 if it did but nothing came of the exchange (see
-    state/ending.py), and 128 + signal when the node was stopped."""
+    """How a node ended. `exit_status` is 0 if training finished, 2 if it did but the exchange with the neighbours had no
+    effect (see telemetry/state/ending.py), and 128 + signal if the node was stopped."""
 
     reason: str
     exit_status: int
@@ -101,7 +101,7 @@ RESTARTING = Outcome("restarting", 1)
 
 @dataclass(frozen=True)
 class NodeFeatures[ConfigT: CoreConfig, StateT: CoreState]:
-    """What a node is given of the features. `NodeFeatures(CorePlan, CoreState)` is the core alone."""
+    """The extensions that features give a node. `NodeFeatures(CorePlan, CoreState)` is the core alone."""
 
     plan_type: type[CorePlan[ConfigT]]
     state_type: type[StateT]
@@ -110,7 +110,7 @@ class NodeFeatures[ConfigT: CoreConfig, StateT: CoreState]:
 
 
 class Node[ConfigT: CoreConfig, StateT: CoreState]:
-    """One site. Create it (invalid input raises UserError before anything starts), then `await run()` once."""
+    """The node of one site. Create it (invalid input raises UserError before anything starts), then `await run()` once."""
 
     def __init__(
         self,

@@ -1,13 +1,13 @@
-"""What a site does: it passes events to gossip, and carries out what that decides.
+"""The logic of a node: it feeds events to the gossip protocol, and carries out the actions that the protocol returns.
 
     transport ──events──▶ gossip ──actions──▶ store, transport, ranks, event log
     ranks     ──frames──▶ sign, store ──▶ gossip                                   (signer.py)
-    peers     ──wants───▶ chunks, as caps and links allow                          (uploads.py)
+    peers     ─requests─▶ chunks, as rate limits and links allow                   (uploads.py)
     all three ──hooks───▶ the services, which features add                         (service.py)
 
-A site has no task, timer, socket or file of its own: it acts on its `World`, and is called by a real node (`process`) or
-by one in virtual time (`simulation.virtual.node`). Its coroutines wait only for the world and for each other, so in a
-world where nothing takes time they need no event loop.
+*Frames* are compressed checkpoints. `SiteRuntime` has no task, timer, socket or file of its own. It does all I/O through
+its `World`, and is driven by a real node (`process`) or by a simulated one (`simulation.virtual.node`). Its coroutines
+await only the `World` and each other, so they need no event loop in a simulation, where I/O takes no time.
 """
 
 from __future__ import annotations
@@ -86,10 +86,12 @@ _FLUSH_BYTES = 32 << 20
 
 
 class SiteRuntime:
-    """A site from one start of its node to the stop. It continues from what the world's store holds.
+    """One site's networking, from the start of its node until it stops. It resumes from the contents of the world's
+    store.
 
-    Its node has to pass on what arrives (`receive`), call `tick` every TICK_S and `upload` when that is due, and give the
-    ranks' frames to the `signer`. Nothing that a peer sends makes it raise; a failure of its own store raises OSError.
+    The node has to pass on incoming payloads (`receive`), call `tick` every TICK_S and `upload` when that is due, and
+    give the ranks' frames to the `signer`. No input from a peer raises an exception; a failure of the site's own store
+    raises OSError.
     """
 
     def __init__(

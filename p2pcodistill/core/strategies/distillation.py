@@ -2,11 +2,15 @@
 
     loss += weight * psi(mean over teachers j of p_j(x), p_i(x))    for x in the student's own batch
 
-The teachers in an update are those whose turn it is in the schedule, provided that their checkpoints have arrived, are
-within the limits on staleness and age (`teachers.staleness`), and are not gated (`teachers.gate`). Unless the site's
-file fixes the weight, each of them has a weight of its own (`validation.fit`), and `weight` is their sum. They then
-take turns, one in each update, if that leaves the expected gradient as it is. Their gradient is held against the
-script's own (`losses.balance`).
+p_i is the prediction of the student, which is this site's model. p_j is that of a teacher, a frozen copy of a neighbour's
+model. psi is the distillation loss.
+
+A teacher takes part in an update if the topology's schedule lists it for this interval, its checkpoint has arrived, it is
+within the limits on staleness and age (`teachers.staleness`), and it has not been excluded for a high loss
+(`teachers.gate`). Unless the configuration fixes the distillation weight, each teacher's weight is fitted on validation
+data (`validation.fit`), and `weight` is their sum. Teachers then run round-robin, one in each update, if that leaves the
+expected gradient unchanged. The distillation gradient is bounded relative to that of the script's own loss
+(`losses.balance`).
 """
 
 from __future__ import annotations
@@ -74,7 +78,8 @@ def distil_from(teacher: nn.Module, context: Context, batch: Batch, state: State
 
 
 class TeacherBatch(NamedTuple):
-    """The rows of a batch on which teachers run. If its `logits` are just the first rows of others, these are `uncut`.
+    """The examples of a batch on which teachers run. If its `logits` are a slice of the first examples, `uncut` has the
+    logits of the whole batch.
 
     The `mask` has the axes of the logits.
     """
@@ -106,7 +111,8 @@ class TeacherBatch(NamedTuple):
 
 
 class Distillation(TeachingStrategy):
-    """The student learns from its teachers' predictions on its own batches. This also runs weights that are on trial."""
+    """The strategy by which the student learns from its teachers' predictions on its own batches. It also runs the
+    forward pass of averaged weights that the gate is evaluating."""
 
     name = "distillation"
     gathers_logits = True

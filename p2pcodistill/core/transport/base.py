@@ -1,6 +1,8 @@
-"""The seam where bytes leave the process: what a transport owes the node, and what it must not be given to send.
+"""The interface of a transport, which moves bytes between the nodes of different sites: its guarantees, and the limits on
+what it is given to send.
 
-A *session* with a peer lasts from one `Opened` to the next `Closed`. The node relies on this, for every implementation:
+A *session* with a peer lasts from one `Opened` to the next `Closed`. Payloads are either small *control* messages or
+*bulk* data, and each kind has its own connection (*lane*). Every implementation guarantees the following:
 
 - `peer` is the member whose key was authenticated, never a name that somebody claimed.
 - Both sides see the same sessions. Within one, the control payloads of each side all arrive, in order, or the session ends;
@@ -34,7 +36,7 @@ MAX_CONTROL_BYTES = 4 << 20
 
 @dataclass(frozen=True, slots=True)
 class Opened:
-    """A session with `peer` has begun: both lanes are there. They run through `relay`, which cannot read them."""
+    """A session with `peer` has begun: both lanes are connected. If there is a `relay`, they pass through it, encrypted."""
 
     peer: str
     relay: str | None = None
@@ -42,7 +44,8 @@ class Opened:
 
 @dataclass(frozen=True, slots=True)
 class Closed:
-    """The session with `peer` is over; the transport keeps trying to open another. `is_orderly`: the peer said goodbye."""
+    """The session with `peer` is over; the transport keeps trying to open another. `is_orderly`: the peer closed it on
+    purpose."""
 
     peer: str
     why: str
@@ -59,7 +62,7 @@ class Received:
 
 
 class RefusalCause(Enum):
-    """Causes of refusals that code acts on, and that their `reason` is too coarse to tell."""
+    """Causes of refusals that code acts on, and that the coarser `reason` does not distinguish."""
 
     OWN_KEY_UNKNOWN = auto()
     """The peer was reached, and has turned down this site's key."""
@@ -69,7 +72,7 @@ class RefusalCause(Enum):
 
 @dataclass(frozen=True, slots=True)
 class UnknownKey:
-    """The cause of a refusal at the door: somebody at `address` came with a key that belongs to no peer."""
+    """The cause of a refused connection: the client at `address` has a key that belongs to no peer."""
 
     address: str
     curve_key: bytes
@@ -83,9 +86,9 @@ class UnknownKey:
 
 @dataclass(frozen=True, slots=True)
 class Rejected:
-    """Something from outside was refused. `reason` is a word of `errors.RefusedError`, `why` the sentence.
+    """Input from the network was refused. `reason` is a keyword of `errors.RefusedError`, and `why` the explanation.
 
-    `peer` is None for somebody who is not a member. One event may stand for `num_times` refusals of a kind, so that a flood
+    `peer` is None if the sender is not a member. One event may stand for `num_times` refusals of a kind, so that a flood
     costs little; no refusal goes uncounted.
     """
 
@@ -101,11 +104,11 @@ TransportEvent: TypeAlias = Opened | Closed | Received | Rejected
 
 @dataclass(frozen=True, slots=True)
 class Traffic:
-    """Bytes handed to and received from one peer's connections since the transport was made, envelopes included.
+    """The bytes sent to and received from one peer since the transport was created, headers included.
 
-    `num_bytes_under_way` of bulk payloads were sent in this session, from the oldest one on that has not been received yet.
-    The other fields are what that shows of the link, where it is measured: the best recent rate at which the peer takes
-    bulk, the round trip, the mean rate while any bulk was under way, the connections that carry it, and what holds it up.
+    `num_bytes_under_way` counts this session's bulk payloads from the oldest unacknowledged one on. The other fields are
+    link measurements, where available: the best recent bulk throughput to the peer, the round-trip time, the mean
+    throughput while any bulk was in flight, the connections that carry it, and its bottleneck.
     """
 
     num_bytes_sent: int
@@ -119,7 +122,7 @@ class Traffic:
 
 
 class Sender(Protocol):
-    """The part of a `Transport` that a site uses. What arrives is passed to the site."""
+    """The sending half of a `Transport`, which `SiteRuntime` calls. The node passes received payloads to that runtime."""
 
     def send(self, peer: str, lane: Lane, payload: Sequence[bytes]) -> bool:
         """Queue `payload` for `peer`; never blocks.

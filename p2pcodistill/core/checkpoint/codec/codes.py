@@ -1,7 +1,7 @@
-"""The few-bit codes of a delta frame, made or applied on a `CopyStream` for all of its segments at once.
+"""Computes and applies the quantised weight differences (*codes*) of a delta frame, for all of its segments at once.
 
-A *segment* is a part of one large tensor, or several small ones that are joined. The host only sees its scales and its
-packed symbols.
+A *segment* is a part of one large tensor, or several small tensors concatenated. The arithmetic runs on a `CopyStream`,
+and only each segment's scales and packed symbols reach the host.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ def segments_of(tensors: Sequence[Tensor]) -> list[Segment]:
 
 
 class SegmentCodes(NamedTuple):
-    """On the host: a bf16 scale and a row of symbols for each block of a segment."""
+    """The codes of one segment on the host: a bf16 scale and a row of symbols for each block."""
 
     scales: Tensor
     symbols: Tensor
 
 
 class Codes:
-    """Room for the codes that move these segments of a `reference`."""
+    """The buffers for the codes that update these segments of a `reference`."""
 
     def __init__(self, reference: Sequence[Segment], alphabet: Alphabet, lane: CopyStream) -> None:
         self._reference, self._alphabet, self._lane = [*chain.from_iterable(reference)], alphabet, lane

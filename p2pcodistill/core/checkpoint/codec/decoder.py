@@ -1,4 +1,4 @@
-"""Frames to references: the inverse of the encoder, safe for untrusted bytes."""
+"""Decodes compressed checkpoints (*frames*) into tensors (a `Reference`). It is safe for untrusted bytes."""
 
 from __future__ import annotations
 

@@ -1,10 +1,11 @@
-"""Snapshots to frames: a keyframe first, then delta frames against what the receivers hold.
+"""Compresses snapshots of a model into *frames*: first a complete keyframe, then delta frames against the weights that
+the receivers already have.
 
-Buffers, integers, booleans, complex numbers, and tensors of at most one dimension with fewer elements than a block (biases,
-norms) always travel exactly. The other parameters travel in the keyframe's precision; one that exceeds the range of fp16
-(65504) travels in fp32, and one that exceeds that of fp32, as it is. Delta frames then update them with few-bit codes. A
-tensor that travels exactly is sent as a lossless difference if it is small, and otherwise as a whole. Small tensors are
-joined.
+Buffers, integers, booleans, complex numbers, and tensors of at most one dimension with fewer elements than a block
+(biases, norms) are always sent losslessly. The other parameters are sent in the keyframe's precision; one that exceeds
+the range of fp16 (65504) is sent in fp32, and one that exceeds that of fp32 in its own dtype. Delta frames then update
+them with few-bit codes. A lossless tensor is sent as a difference if it is small, and otherwise in full. Small tensors
+are concatenated.
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ _LARGEST = {dtype: float(torch.finfo(dtype).max) for dtype in CODABLE_DTYPES}
 
 @dataclass(frozen=True, slots=True)
 class EncodedFrame:
-    """What was written. `base_step` is None for a keyframe; `codec` is the name that the manifest gives."""
+    """Describes a frame that has been written. `base_step` is None for a keyframe; `codec` is the name for its manifest."""
 
     num_bytes: int
     step: int
@@ -87,16 +88,17 @@ class EncodedFrame:
 
 
 class InitialWeights(Protocol):
-    """What a chain may begin with."""
+    """A model's initial weights, with which a chain of frames may begin."""
 
     def before(self, name: str, tensor: Tensor) -> tuple[Tensor, Sequence[memoryview]]:
         """What this `tensor` of a snapshot was at step 0. If that is a new tensor, its exact pieces may come with it."""
 
 
 class FrameEncoder:
-    """One chain of frames, with the reference that its receivers hold, where the snapshots lie.
+    """Encodes one chain of frames. It keeps the receivers' copy of the weights (the *reference*) on the snapshots'
+    device.
 
-    Snapshots that come from a GPU are measured and quantised there; all must lie on the same device as the first. If an
+    Snapshots that come from a GPU are measured and quantised there; all must be on the same device as the first. If an
     error occurs after something has been written for a frame, the chain starts again with a keyframe.
     """
 

@@ -1,8 +1,9 @@
-"""How a frame describes each of its tensors, and which tensors share pieces. Implements part of FORMAT.md.
+"""The metadata of each tensor in a compressed checkpoint (*frame*), and the rule for which tensors are compressed
+together. Implements part of FORMAT.md.
 
 Small tensors of a delta frame are *joined*: an entropy coder's tables and a chunk's header cost as much for a few hundred
-numbers as for a million, so tensors with the same encoding and wire dtype travel as if they were one. Which ones are joined
-follows from the entries alone, and both sides compute it with the same function.
+numbers as for a million, so tensors with the same encoding and wire dtype are concatenated. Which ones are joined follows
+from the entries alone, and both sides compute it with the same function.
 """
 
 from __future__ import annotations
@@ -41,8 +42,8 @@ _FULL_SIZE = 1 << 20
 
 
 class TensorEntry(NamedTuple):
-    """How one tensor travels: its dtype at the origin and on the wire, and the size in bytes of each of its pieces in the
-    body."""
+    """How one tensor is encoded: its dtype in the sender's model and on the wire, and the size in bytes of each of its
+    pieces in the frame's body."""
 
     name: str
     dtype: torch.dtype
@@ -78,7 +79,7 @@ class TensorEntry(NamedTuple):
 
 
 class Bundle(NamedTuple):
-    """Tensors that share pieces, in the footer's order: several small ones, or a single one."""
+    """Tensors that are compressed together, in the footer's order: several small ones, or a single one."""
 
     members: tuple[TensorEntry, ...]
     whole: TensorEntry

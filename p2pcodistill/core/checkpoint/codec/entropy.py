@@ -1,4 +1,4 @@
-"""Lossless compression of arrays: the entropy coders that frames use, each from a library.
+"""Lossless compression of arrays: the entropy coders of the checkpoint codec, each from a library.
 
 *Raw* bytes (fp16 and other values) are Blosc2 chunks: a byte shuffle, then zstd. This comes within a percent of the order-0
 entropy of the byte planes, and decodes at memory speed. *Symbols* (packed codes of delta frames, scales, differences) go
@@ -7,9 +7,9 @@ coder inside zstd cannot go. But it encodes at an eighth of the speed, so from v
 about as small. Codes do not repeat, so zstd should hardly search them for matches. Blosc2 has no parameter for that, so
 their chunks are put together here, as its README_CHUNK_FORMAT specifies.
 
-Decoding trusts nothing. The caller says how many numbers must come out, and no more than that is ever written. A Blosc2
-chunk must look like one written here before Blosc2 sees it, because a chunk's header can name other codecs and filters, even
-ones that Blosc2 would search for on disk and load.
+Decoding treats its input as untrusted. The caller passes the expected number of values, and no more than that is ever
+written. A Blosc2 chunk must look like one written here before Blosc2 sees it, because a chunk's header can name other
+codecs and filters, even ones that Blosc2 would search for on disk and load.
 """
 
 from __future__ import annotations

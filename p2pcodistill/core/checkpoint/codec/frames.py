@@ -1,6 +1,7 @@
-"""The layout of a frame, as specified in FORMAT.md. The encoder and the decoder deal with the content of the pieces.
+"""Reads and writes the container format of a compressed checkpoint (*frame*): header, pieces and footer, as specified in
+FORMAT.md. The encoder and the decoder handle the content of the pieces.
 
-Reading trusts nothing: sizes are capped, and must add up before anything of that size is allocated.
+Input is untrusted: sizes are capped, and must add up before anything of that size is allocated.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""What has to be known of a tensor before it travels: its largest magnitude, its size, and its checksum.
+"""Computes the statistics of a tensor that the encoder needs: its largest magnitude, its sum of squares, and its
+checksum.
 
 All are computed for each block, on a `CopyStream`. The host only adds up the blocks of each tensor.
 """

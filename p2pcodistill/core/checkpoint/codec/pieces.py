@@ -1,5 +1,5 @@
-"""The jobs that turn tensors into the pieces of a frame, one function for each encoding. All but those for
-few-bit codes also update the reference."""
+"""The jobs that encode tensors into the pieces of a compressed checkpoint, one function for each encoding. All but those
+for few-bit codes also update the encoder's copy of the receivers' weights (the *reference*)."""
 
 from __future__ import annotations
 

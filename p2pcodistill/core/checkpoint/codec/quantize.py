@@ -1,16 +1,17 @@
-"""Quantisation: numbers to few-bit codes and back, block by block, with arithmetic that gives sender and receivers the same
-bits.
+"""Block-wise quantisation of weights to few-bit codes and back, with arithmetic that is bit-identical at sender and
+receivers.
 
-For each tensor, a delta frame holds codes q and block scales s such that reference <- round(reference + q * s). Only the
-encoder chooses scales, and these are bf16, while codes have at most 8 bits. So q * s is exact in fp32, the sum is rounded
-once, and the result is the same on CPU and GPU, fused or not. Nothing here is ever compiled.
+The *reference* is the receivers' copy of the weights. For each tensor, a delta frame holds codes q and block scales s
+such that reference <- round(reference + q * s). Only the encoder chooses scales, and these are bf16, while codes have at
+most 8 bits. So q * s is exact in fp32, the sum is rounded once, and the result is the same on CPU and GPU, fused or not.
+Nothing here is ever compiled.
 
 *Dead zone*: a difference below the threshold is sent as zero and left to later frames; it is not lost, because each frame is
 encoded against what receivers hold. The threshold is the same for a whole tensor, so that bits go where the change is.
 Ternary codes have one scale per block.
 
-The functions of tensors change no argument, return only tensors, and run where their arguments are. In names, B counts
-blocks, E the elements of a block, and S its symbols.
+The tensor functions modify no argument, return only tensors, and run on their arguments' device. In shape suffixes, B
+counts blocks, E the elements of a block, and S its symbols.
 """
 
 from __future__ import annotations

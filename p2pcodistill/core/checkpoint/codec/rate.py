@@ -1,8 +1,9 @@
-"""Rate control: how coarse the codes of the next delta frame are, as in a video encoder.
+"""Rate control, as in a video encoder: chooses how coarsely the next weight difference (*delta frame*) is quantised.
 
-Before a frame is encoded, a sample of the differences shows, for every alphabet and step, what error would remain and how
-many bytes it would take. The encoder chooses the cheapest plan that reaches the target quality, or the best one that fits
-the byte budget or the links. The real sizes of frames correct later estimates.
+Before a frame is encoded, a sample of the differences shows, for every number of quantisation levels (*alphabet*) and
+step size, what error would remain and how many bytes it would take. The encoder chooses the cheapest plan that reaches
+the target quality, or the best one that fits the byte budget or the links' bandwidth. The real sizes of frames correct
+later estimates.
 """
 
 from __future__ import annotations
@@ -51,7 +52,7 @@ _MIN_BLIND_BYTES, _MAX_AWAITED_BYTES = 1 << 16, 1 << 20
 
 
 class LinkBudget:
-    """How large a delta frame may be if it is to arrive before the next one leaves."""
+    """The largest size at which a delta frame arrives before the next one is sent."""
 
     def __init__(self) -> None:
         self.rate_bytes_per_s: float | None = None
@@ -97,8 +98,8 @@ class LinkBudget:
 
 
 class DeltaSample(NamedTuple):
-    """Some of a tensor's differences and their `rms`, the rms of the weights at the same places, and the tensor's total
-    number of elements. `tolerance` is the rms error that receivers may have, besides the target; None: any."""
+    """A sample of one tensor's differences and their `rms`, the rms of the weights at the same indices, and the tensor's
+    number of elements. `tolerance` further limits the receivers' rms error; None: no limit."""
 
     values: NDArray[np.float32]
     rms: float
@@ -109,7 +110,8 @@ class DeltaSample(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class QuantizationPlan:
-    """How to encode: `step` is in units of each tensor's rms. The other fields are predictions from the sample."""
+    """How to quantise: `step` is the step size in units of each tensor's rms. The other fields are predictions from the
+    sample."""
 
     alphabet: Alphabet
     step: float
@@ -159,7 +161,7 @@ def sample_differences(
 
 
 class RateControl:
-    """Plans one delta frame after another. `config` sets the alphabets, and the quality or budget."""
+    """Chooses the `QuantizationPlan` of each delta frame. `config` sets the alphabets, and the quality or budget."""
 
     def __init__(self, config: FramesConfig) -> None:
         names = tuple(ALPHABETS) if config.delta == "adaptive" else (config.delta,)

@@ -1,7 +1,7 @@
-"""The reference: the tensors that the sender and all receivers of a chain of frames agree on, bit for bit.
+"""The *reference*: the decoded copy of a model's tensors, which is bit-identical at the sender and at all receivers.
 
-Float parameters are fp16 here (or bf16 or fp32, as in their keyframe); everything else is exact. A delta frame updates the
-reference in place, and its checksum tells whether both sides have done the same.
+Float parameters are fp16 here (or bf16 or fp32, as in their keyframe); everything else is exact. A delta frame updates
+the reference in place, and its checksum verifies that both sides have the same result.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from p2pcodistill.core.distributed.shards import Cut
 
 @dataclass(slots=True)
 class Reference:
-    """A checkpoint as its receivers have it.
+    """A checkpoint as its receivers have decoded it.
 
-    `tensors` are contiguous and have the dtypes in which they travelled (fp16, fp32, ...), while `dtypes` are those of the
-    origin's model, to which they have to be cast. `aliases` maps the name of a tied tensor to the one in `tensors` that
-    holds its values. Of the tensors in `whole_shapes`, only this rank's shard is here.
+    `tensors` are contiguous and have the dtypes in which they were sent (fp16, fp32, ...), while `dtypes` are those of
+    the sender's model, to which they have to be cast. `aliases` maps the name of a tied tensor to the one in `tensors`
+    that holds its values. Of the tensors in `whole_shapes`, only this rank's shard is here.
     """
 
     step: int

@@ -1,4 +1,4 @@
-"""The threads that work on the pieces of one frame.
+"""The threads that encode or decode the pieces of one compressed checkpoint (*frame*) in parallel.
 
 A frame is cut into *jobs* in a way that depends on its tensors alone, and their results are used in order. So the bytes are
 the same whatever the number of threads. Jobs spend their time in PyTorch, NumPy, Blosc2 and Pcodec, which release the GIL.
@@ -41,8 +41,8 @@ def choose_num_threads(num_elements: int) -> int:
 
 
 class ConcurrencyLimit:
-    """How many threads may work at a time. If they get less than most of a core each, then training or another rank wants
-    the same cores, and some of them pause. After a calm while, one more tries again."""
+    """Adapts the number of active threads. If each gets less than most of a core, training or another rank is competing
+    for the cores, and some threads pause. After a while without contention, one more resumes."""
 
     def __init__(self, max_threads: int) -> None:
         self.num_threads = self._max_threads = max_threads
@@ -65,8 +65,8 @@ class ConcurrencyLimit:
 
 
 class CodecThreads:
-    """Does jobs on the calling thread and on helpers, which last for one call. `num_elements` are those of a whole frame,
-    or of all fragments that a rank owns. Helpers use the caller's stream on the `gpu`."""
+    """Runs jobs on the calling thread and on helper threads, which last for one call. `num_elements` are those of a whole
+    frame, or of all fragments that a rank owns. Helpers use the caller's CUDA stream on the `gpu`."""
 
     def __init__(self, num_elements: int = 0, gpu: torch.device | None = None) -> None:
         self._num_threads, self._gpu = choose_num_threads(num_elements), gpu

@@ -1,7 +1,7 @@
-"""Loads the kernels that frames need, before training begins.
+"""Loads the CUDA kernels of the checkpoint codec before training begins, to avoid a deadlock.
 
 CUDA loads a kernel at its first launch, and may wait for an idle device to do so. A rank's device is never idle while it
-waits in a collective for rank 0, which may in turn be waiting for that rank's frames.
+waits in a collective for rank 0, which may in turn be waiting for that rank to encode or decode.
 """
 
 from __future__ import annotations

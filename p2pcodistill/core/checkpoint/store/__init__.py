@@ -1,1 +1,1 @@
-"""The store, which keeps a site's own frames and those of its peers on disk. Begin with `store`."""
+"""The store, which keeps the compressed checkpoints (*frames*) of a site and of its peers on disk. Begin with `store`."""

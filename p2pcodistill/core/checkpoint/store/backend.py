@@ -1,6 +1,7 @@
-"""What a store keeps the bytes of its frames on: files at a real site (`frame_files`), memory in virtual time.
+"""The interface between the store of compressed checkpoints (*frames*) and its storage: files at a real site
+(`frame_files`), or memory in a simulation.
 
-A medium decides nothing. Which frames there are, and which stay, is up to the `store`.
+A backend has no policy. The `store` decides which frames exist, and which are kept.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from p2pcodistill.core.checkpoint.offer import CheckpointOffer
 
 @dataclass(frozen=True, slots=True)
 class FrameRecord:
-    """A complete frame. `is_local` marks a local keyframe (see `store`). Each medium adds where the bytes are."""
+    """A complete frame. `is_local` marks a local keyframe (see `store`). Each backend adds the location of the bytes."""
 
     signed: SignedManifest
     is_local: bool
@@ -47,7 +48,7 @@ class FrameRecord:
 
 
 class FrameInProgress(Protocol):
-    """A frame that is being fetched."""
+    """A frame that is being downloaded."""
 
     signed: SignedManifest
 
@@ -69,8 +70,8 @@ class FrameInProgress(Protocol):
 
 
 class StorageBackend[F: FrameRecord, Source](Protocol):
-    """Any method may raise OSError. A frame is written with `stage` or `open_partial`, made durable together with its
-    manifest, and then admitted. A `Source` is a whole frame as this site's ranks hand it over."""
+    """Holds the bytes of frames. A frame is written with `stage` or `open_partial`, made durable together with its
+    manifest, and then admitted. A `Source` is a whole frame as this site's ranks pass it. Any method may raise OSError."""
 
     def size_of(self, source: Source) -> int:
         """Its bytes. Raises FileNotFoundError if it is gone."""

@@ -1,12 +1,13 @@
-"""The files of a store's frames: their names, the manifests next to them, and what is left of them after a crash.
+"""The files in which the store keeps compressed checkpoints (*frames*) and their manifests, and their recovery after a
+crash.
 
     manifests/<frame_id>.manifest    msgpack [body, signature] of every frame below
     frames/<frame_id>.frame          a complete frame: gets this name when it is whole, and is only ever unlinked after that
     frames/<frame_id>.part           a frame being fetched, see `partial`
     *.tmp                            any of these being written; worthless after a crash
 
-A complete frame is *stamped*: its file and its manifest's have the same modification time, set back by a second. Any later
-write to either changes that. So a file that has been verified once need not be hashed again while nobody touches it.
+A complete frame is *stamped*: its file and its manifest's have the same modification time, set back by a second. Any
+later write to either changes that. So a file that has been verified once need not be hashed again while it is unmodified.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A frame that is being fetched into the store: one file of its full size, with each chunk at its offset."""
+"""A compressed checkpoint (*frame*) that is being downloaded: one file of its full size, with each chunk at its offset."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ for memory for large ones: writes of 512 KiB took five times as long on some mac
 class PartialFrame:
     """The chunks of one frame that have arrived.
 
-    They are written without fsync. What the file really holds after a crash is found out by hashing it.
+    They are written without fsync. After a crash, the file is hashed to determine which chunks it has.
     """
 
     def __init__(self, path: Path, signed: SignedManifest) -> None:

@@ -1,6 +1,7 @@
-"""How much a site's store may hold, and whether that is enough for checkpoints that travel as series.
+"""The disk quota of a site's checkpoint store, and a check that it suffices for large checkpoints, which are sent in
+fragments.
 
-The cap keeps other members from filling the disk, so it only follows from the site's own file and its own checkpoints.
+The quota keeps other members from filling the disk, so it only depends on the site's own configuration and checkpoints.
 """
 
 from __future__ import annotations

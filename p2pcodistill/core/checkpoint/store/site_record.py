@@ -1,4 +1,4 @@
-"""What a site remembers besides frames, in `site.json` in the store's folder."""
+"""The node's persistent state other than checkpoints, in `site.json` in the store's folder."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ _FORMAT_VERSION = 1
 
 
 class SiteRecord:
-    """The site's incarnation, the schema hash pinned for each origin, the members' keys, present and past, whether the
-    run has finished, and what is known of attempts.
+    """The site's launch counter (*incarnation*), the hash of each other site's model schema, the members' present and
+    former keys, whether the run has finished, and the known training attempts.
 
     Everything saved is durable. Any thread may save.
     """

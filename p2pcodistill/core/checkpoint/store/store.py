@@ -1,5 +1,5 @@
-"""A site's frames: content-addressed, atomic, crash-safe, bounded. `Store` decides what is kept, on any `medium`;
-`FrameStore` is the store of a real site, in a folder:
+"""The store of a site's compressed checkpoints (*frames*): content-addressed, atomic, crash-safe and bounded in size.
+`Store` decides what is kept, on any backend (`medium`); `FrameStore` is the store of a real site, in a folder:
 
     site.json     the site's incarnation, and the schema hash pinned for each origin (see `site_record`)
     manifests/    the signed description of every frame
@@ -8,11 +8,12 @@
 A frame is complete as soon as its file has been renamed, and its manifest is durable before that. So a crash between any two
 writes leaves the last complete chain readable, with at most some stray files, which are removed when the store is opened.
 
-For every teacher, the store keeps the shortest chain that leads to the newest version it can reach (see `chain`). A *local
-keyframe* is a teacher's reference that this site's own ranks have encoded again, so that a long chain need not be kept. Its
-manifest names the teacher as origin but bears this site's signature, and it is never announced or served.
+For every teacher, the store keeps the shortest chain that leads to the newest version it can reach (see `chain`). A
+*local keyframe* is a teacher's decoded checkpoint that this site's own ranks have encoded again, so that a long chain
+need not be kept. Its manifest names the teacher as origin but bears this site's signature, and it is never announced or
+served.
 
-Other processes may map a `.frame` file; pruning it does not disturb them. This module is part of the byte plane and imports
+Other processes may map a `.frame` file; pruning it does not disturb them. The node uses this module, so it imports
 neither torch nor numpy.
 """
 
@@ -44,9 +45,9 @@ class Store(Generic[F_co, Source]):  # noqa: UP046 (mypy would not infer that it
     """The frames that `site` keeps on `medium`, its own and those of others, and its `record`.
 
     Every method blocks on the disk. Threads may share a store. Methods that make something durable (`adopt`, `begin`,
-    `complete`) run one at a time, and wait while the process cannot open more files; meanwhile, only `abandon` and `close`
-    have to wait for them. A full disk raises OSError from the method that runs into it; a frame for which the store's own
-    cap leaves no room raises OversizedError. Both leave the store as it was before the call, except for what `begin` has
+    `complete`) run one at a time, and wait while the process cannot open more files; meanwhile, only `abandon` and
+    `close` have to wait for them. A full disk raises OSError from the method that runs into it; a frame that exceeds the
+    store's quota raises OversizedError. Both leave the store as it was before the call, except for what `begin` has
     removed to make room.
     """
 
