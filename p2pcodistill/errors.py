@@ -103,6 +103,10 @@ class GroupError(UserError):
     """The site's workers cannot be started, or gave up because of something that the user has to fix."""
 
 
+class NeedsRealNodesError(GroupError):
+    """A script in virtual time has turned out to train in several processes."""
+
+
 class SeparationError(GroupError):
     """A study's run would have used another's files. The other sites only hear the `cause`, a fixed word."""
 

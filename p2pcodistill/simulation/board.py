@@ -52,6 +52,7 @@ class _MemoryExchange:
     """One student's view of a board. Frames are encoded synchronously, and students get what these would decode to."""
 
     folder = None
+    is_repeatable = False
 
     def __init__(
         self,

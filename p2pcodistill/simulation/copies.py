@@ -50,13 +50,11 @@ from p2pcodistill.simulation.faults import absentees, impostor_of
 from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.virtual.clock import VirtualClock
 from p2pcodistill.simulation.virtual.node import VirtualNode
-from p2pcodistill.simulation.virtual.run import Shapes, VirtualRun
+from p2pcodistill.simulation.virtual.run import STUCK_S, Shapes, VirtualRun
 from p2pcodistill.simulation.virtual.surroundings import OnEvent, VirtualSettings
 from p2pcodistill.simulation.virtual.wiring import VirtualExchange
 from p2pcodistill.training.trainer.rng import random_states, restore_random_states
 
-STUCK_S = 3600.0
-"""If nobody makes a step for this many virtual seconds, and no fault is due, nobody ever will."""
 _CPU = torch.device("cpu")
 
 

@@ -1,9 +1,9 @@
 """The jobs of a scenario: the order in which they start, and how many threads each gets. Pure functions.
 
 A job consists of sites that have to run at the same time: all sites of an arm if they communicate, else a pair or a
-single one. In virtual time, a job is one process. Jobs are assigned to cores by list scheduling, the widest and then the
-longest first. The number of threads is planned from estimated durations, not from measured ones, so that runs on machines
-with the same number of cores give the same results.
+single one. In virtual time, a job is one process, unless it runs scripts. Jobs are assigned to cores by list scheduling,
+the widest and then the longest first. The number of threads is planned from estimated durations, not from measured ones, so
+that runs on machines with the same number of cores give the same results.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ def make_jobs(scenario: ScenarioConfig) -> list[Job]:
     A lone site has the same name (hence the same initialisation and order of examples) and the same data as in a codistilled
     arm.
     """
-    jobs, is_virtual = [], scenario.mode == "virtual"
+    jobs, is_one_process = [], scenario.mode == "virtual" and not scenario.has_script
     group = scenario.group.with_exported_threads() if scenario.has_script else scenario.group
     for seed in scenario.seeds:
         for arm in scenario.arms:
@@ -94,7 +94,14 @@ def make_jobs(scenario: ScenarioConfig) -> list[Job]:
             cost = _cost(scenario, arm)
             jobs += [
                 Job(
-                    arm, seed, part, group.num_ranks, group.num_threads, cost, is_virtual, len(components) > 1
+                    arm,
+                    seed,
+                    part,
+                    group.num_ranks,
+                    group.num_threads,
+                    cost,
+                    is_one_process,
+                    len(components) > 1,
                 )
                 for part in parts
             ]
@@ -111,8 +118,8 @@ def _cost(scenario: ScenarioConfig, arm: ArmConfig) -> float:
             topology = scenario.graph_of(arm)
             schedules = [topology.schedule_of(name) for name in names]
             num_teachers = [sum(map(len, tables)) / len(tables) for tables in schedules]
-            # In virtual time, one process trains all sites in turn.
-            per_step = (sum if scenario.mode == "virtual" else max)(
+            # In virtual time, one process trains all sites of a built-in task in turn.
+            per_step = (sum if scenario.mode == "virtual" and not scenario.has_script else max)(
                 1 + _TEACHER_COST * n for n in num_teachers
             )
             return num_steps * (arm.num_workers or 1) * per_step

@@ -14,7 +14,7 @@ from p2pcodistill.simulation.virtual import job, pool
 class WorkerHere:
     """Replaces a worker process: runs jobs in this process."""
 
-    def __init__(self, folder: Path, _log: Path, _lock: object) -> None:
+    def __init__(self, folder: Path, _log: Path, _lock: object, _environment: object) -> None:
         self.scenario, self.folder = load_scenario(folder / SCENARIO_FILE), folder
         self.statuses: dict[int, int] = {}
 

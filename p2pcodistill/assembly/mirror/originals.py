@@ -22,6 +22,7 @@ from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import psutil
 
@@ -47,11 +48,20 @@ _OUTPUT_PATH = re.compile(
 _HARMLESS = re.compile(r"\..*|__pycache__|site-packages|.*\.(log|out|err|pyc?)")
 
 
+class Handover(NamedTuple):
+    """What all runs of one simulation are told alike: see the guard's `Run`."""
+
+    roots: list[Path]
+    since_s: float
+    temporary: str
+
+
 class Originals:
     """The files in the working folder `started_in`, beside the `script`, and at the paths that its text and
     `arguments` name. Call `release` once all scripts have ended.
 
-    Missing `shared` folders are made. The journal of what runs write only lasts in a `study_folder`. Raises ConfigError."""
+    Missing `shared` folders are made. The journal of what runs write only lasts in a `study_folder`. With the `handover`
+    of another process's object, this one guards on behalf of that. Raises ConfigError."""
 
     def __init__(
         self,
@@ -61,17 +71,23 @@ class Originals:
         *,
         shared: Iterable[Path] = (),
         study_folder: Path | None = None,
+        handover: Handover | None = None,
     ) -> None:
         self._script = script if script is not None and script.is_file() else None
         code = [self._script.read_text(encoding="utf-8", errors="replace")] if self._script else []
         self.text = "\n".join([*arguments, *code])
         self.started_in = started_in.resolve()
         self.shared = [_shared_folder(folder, self.started_in) for folder in shared]
-        self.roots = _roots(self._script, self.text, self.started_in)
-        self._since_s = time.time()
+        self.handover = handover or Handover(
+            _roots(self._script, self.text, self.started_in),
+            time.time(),
+            tempfile.mkdtemp(prefix="p2p"),  # short, as the paths of sockets have to be
+        )
+        self.roots, self._since_s, self._temporary = self.handover
         self._leases: dict[Path, int] = {}
-        self._temporary = tempfile.mkdtemp(prefix="p2p")  # short, as the paths of sockets have to be
         self._remove_temporary = weakref.finalize(self, shutil.rmtree, self._temporary, ignore_errors=True)
+        if handover is not None:
+            self._remove_temporary.detach()
         self.journal = Journal(study_folder or Path(self._temporary))
 
     def environment(

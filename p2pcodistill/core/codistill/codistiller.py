@@ -65,6 +65,7 @@ class CoreCodistiller:
     def __init__(self, model: nn.Module | ModelPart, config: CodistillationConfig, **options: Any) -> None:
         given = CodistillerOptions(**options)
         self._exchange, self._run, self._sleep = given.exchange, given.run, given.sleep
+        self._end_update = given.end_update or (lambda: None)
         self._num_steps = 0
         self._metrics = MetricsCollector(given.exchange)
         self._has_ended = False
@@ -325,6 +326,7 @@ class CoreCodistiller:
         self._check_call("step")
         with self._in_call():
             self._step(num_tokens, is_last=is_last)
+        self._end_update()
 
     @contextlib.contextmanager
     def _in_call(self) -> Iterator[None]:
@@ -606,7 +608,9 @@ class CoreCodistiller:
                 "a student with shared examples has no neighbour's weights to start from: train it from its own"
             )
         step = self._collaboration.start_from_teacher(self._num_steps, last_step=last_step)
-        if step is not None:
+        if step is None:
+            self._end_update()  # nothing else would let virtual time pass before the next try
+        else:
             self._start.stop_watching()
             self._count_from(step)
         return step

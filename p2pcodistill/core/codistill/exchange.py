@@ -187,6 +187,9 @@ class SeriesExchange(Exchange, Protocol):
 class MemberExchange(Exchange, Protocol):
     """The exchange of a site that trains a global model. It is also offered the site's own published checkpoints."""
 
+    is_repeatable: bool
+    """Whether nothing may depend on the speed of a thread, as for a script in virtual time."""
+
     @property
     def folder(self) -> Path | None:
         """Where rank 0 may keep temporary files. None in a simulation, which has neither files nor threads."""

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
+import torch
 import torch.distributed as dist
 from torch import nn
 
@@ -60,6 +61,8 @@ class CodistillerOptions:
     """Monotonic seconds, for the age of teachers and the time of steps."""
     sleep: Callable[[float], None] | None = time.sleep
     """None if nothing may wait, as in virtual time: the caller has to `poll` while the student `is_held`."""
+    end_update: Callable[[], None] | None = None
+    """For a script in virtual time: lets the time of the next update pass on the `clock`."""
     process_group: dist.ProcessGroup | None = None
     """A gloo group of all ranks. By default, one is created if there is more than one rank."""
     snapshots_on_device: bool = False
@@ -141,7 +144,8 @@ class CodistillerComponents:
         self.stop_vote = StopVote(ranks, hears_stop, config.agreement_interval_steps, given.clock)
         self.collaboration.stop_vote = self.stop_vote
         no_teachers = TeacherBank(part, (), forward_stateless)
-        self.stopwatch = Stopwatch(given.clock, no_teachers.device)
+        timed_on = no_teachers.device if given.end_update is None else torch.device("cpu")
+        self.stopwatch = Stopwatch(given.clock, timed_on)  # a GPU's events measure real time
 
         context = self._context(student, no_teachers, ranks, warn)
         if given.exchange is not None:

@@ -39,6 +39,8 @@ GROUP_SPEC_VARIABLE = "P2PCODISTILL_GROUP"
 RUN_FOLDER_VARIABLE = "P2PCODISTILL_RUN_FOLDER"
 START_FILE_VARIABLE = "P2PCODISTILL_START_FILE"
 """For sites on one machine that begin together: ranks wait in `join` until this file exists."""
+VIRTUAL_TIME_VARIABLE = "P2PCODISTILL_VIRTUAL_TIME"
+"""For a script in virtual time: the descriptor of its connection to the simulator."""
 NODE_VARIABLE = "P2PCODISTILL_NODE"
 JOB_KEY_VARIABLE = "P2PCODISTILL_JOB_KEY"
 
@@ -498,6 +500,11 @@ class LaunchSpec(CoreSpec):
     def unfinished_path(self) -> Path:
         """The mark that rank 0 keeps while its run has only begun, so that it outlasts any kind of exit."""
         return self.error_path.with_name("group-unfinished")
+
+    @property
+    def needs_node_path(self) -> Path:
+        """The mark that a rank leaves if its site cannot run in virtual time."""
+        return self.error_path.with_name("group-needs-real-node")
 
     @property
     def warnings_path(self) -> Path:

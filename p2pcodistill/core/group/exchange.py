@@ -17,7 +17,6 @@ import shutil
 import sys
 import tempfile
 import threading
-import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from dataclasses import replace
@@ -41,7 +40,7 @@ from p2pcodistill.core.distributed import preemption
 from p2pcodistill.core.distributed.shards import Cut
 from p2pcodistill.core.files.private import FILE_MODE
 from p2pcodistill.core.group.job.attach import Attachment
-from p2pcodistill.core.group.link import RankLink
+from p2pcodistill.core.group.link import LaunchLink, RankLink
 from p2pcodistill.core.group.link_messages import (
     AttemptsKnown,
     CheckpointWanted,
@@ -68,6 +67,7 @@ from p2pcodistill.core.group.link_messages import (
     VersionKnown,
     Welcome,
 )
+from p2pcodistill.core.group.machine import THIS_MACHINE, Machine
 from p2pcodistill.core.group.program import digest_program
 from p2pcodistill.core.group.receiving import FrameReceiver
 from p2pcodistill.core.group.sending import FrameSender
@@ -124,6 +124,8 @@ class RankExchange:
     start_path: Path | None = None
     """See `InitialWeightsExchange`."""
     folder: Path | None = None
+    """See `MemberExchange`."""
+    is_repeatable = False
     """See `MemberExchange`."""
     attempt = 0
     """See `AttemptExchange`."""
@@ -434,7 +436,7 @@ class RankExchange:
 
 
 class GroupExchange(RankExchange):
-    """A real rank's exchange. Rank 0 (`is_rank_zero`) talks to the node; the others only read and decode frames.
+    """A rank process's exchange. Rank 0 (`is_rank_zero`) talks to the node; the others only read and decode frames.
 
     With the `schema` of the student, frames of other models are refused before they are decoded; teachers in `schemas` have
     one of their own. `cuts` are for sharded teachers, and `gpu` applies their frames (see `FrameReceiver`). Raises
@@ -454,22 +456,23 @@ class GroupExchange(RankExchange):
         schemas: Mapping[str, Schema] = MappingProxyType({}),
         cuts: Mapping[str, Cut] = MappingProxyType({}),
         gpu: torch.device | None = None,
+        machine: Machine = THIS_MACHINE,
     ) -> None:
         self.spec: CoreSpec = node if isinstance(node, LaunchSpec) else node.spec
         """What the node has told the ranks."""
-        self._pid = os.getpid()
+        self._pid, self._machine = os.getpid(), machine
         self._told_s = -math.inf
         self._only_teaches = False
         self._has_finished, self._finish_recorded = False, threading.Event()
         self._terminated_path: Path | None = None
-        self._link: RankLink | JobLink | None = None
+        self._link: LaunchLink | JobLink | None = None
         self._frame_broadcast: FrameBroadcast | None = None
         own_source = None
         if isinstance(node, LaunchSpec):
             self._outbox = node.outbox_folder
             self.start_path = self._outbox.parent / START_FILE
             if is_rank_zero:
-                self._link = RankLink(node.link_address, node.link_token, self.obey)
+                self._link = self._link_to(node)
                 self._terminated_path = node.terminated_path
             if (group := node.group).program is not None:
                 self.program = digest_program(group.script, group.module, group.script_arguments)
@@ -495,11 +498,12 @@ class GroupExchange(RankExchange):
             gpu=gpu,
             source=self._frame_broadcast,
             own_source=own_source,
+            machine=machine,
         )
-        sender = FrameSender(self._outbox, self.spec.frames, send) if send else None
-        super().__init__(sender, receiver, time.monotonic)
+        sender = FrameSender(self._outbox, self.spec.frames, send, machine) if send else None
+        super().__init__(sender, receiver, machine.clock)
         self.ask_service = send
-        if isinstance(self._link, RankLink):
+        if isinstance(self._link, LaunchLink):
             try:
                 self.greet(self._link.connect(CONNECT_TIMEOUT_S))
             except BaseException:
@@ -509,14 +513,20 @@ class GroupExchange(RankExchange):
             self.greet(self._link.first_welcome)
             self._link.start(self.obey, self._greet_again)
         if isinstance(node, LaunchSpec):
-            warn.connect(functools.partial(append_to, node.warnings_path))
+            warn.connect(self._warnings_to(node))
         elif is_rank_zero:  # the other ranks of a job only have its output
             warn.connect(self.report)
         atexit.register(self._close_at_exit)  # a user's script may end without closing it
 
+    def _link_to(self, launch: LaunchSpec) -> LaunchLink:
+        return RankLink(launch.link_address, launch.link_token, self.obey)
+
+    def _warnings_to(self, launch: LaunchSpec) -> Callable[[Event], None]:
+        return functools.partial(append_to, launch.warnings_path)
+
     def inbox(self) -> ExchangeInbox:
         """Also tells the node that training goes on."""
-        now_s = time.monotonic()
+        now_s = self._clock()
         if self._link is not None and now_s - self._told_s >= SIGN_INTERVAL_S:
             self._link.send(Stepping())
             self._told_s = now_s
@@ -548,7 +558,7 @@ class GroupExchange(RankExchange):
         if self._link is not None:
             self._has_finished = True
             self._link.send(Finishing())
-            self._finish_recorded.wait(CLOSE_TIMEOUT_S)
+            self._machine.wait(self._finish_recorded, CLOSE_TIMEOUT_S)
 
     def close(self) -> None:
         """To the node of a job, this says that training has finished, unless it was stopped or an exception is being
@@ -576,7 +586,7 @@ class GroupExchange(RankExchange):
         error = sys.exception() or getattr(sys, "last_value", None)
         if isinstance(error, KeyboardInterrupt) and not self._has_finished:
             self.report(TrainingInterrupted())
-        if not isinstance(self._link, RankLink | None):
+        if not isinstance(self._link, LaunchLink | None):
             is_hasty = bool(why_unfinished) and not self._has_finished
             self._end_threads(CLOSE_TIMEOUT_S if is_hasty else RETURN_TIMEOUT_S)
             self._link.close(0 if is_hasty else CLOSE_TIMEOUT_S, why_unfinished)
@@ -589,7 +599,7 @@ class GroupExchange(RankExchange):
 
     def _greet_again(self, welcome: Welcome) -> None:
         """The node of a job is back, and may have forgotten everything."""
-        assert self._sender is not None and not isinstance(self._link, RankLink | None)
+        assert self._sender is not None and not isinstance(self._link, LaunchLink | None)
         self.greet(welcome)
         if self._begun is not None:
             self.report(replace(self._begun, is_resumed=True))

@@ -35,6 +35,7 @@ from p2pcodistill.core.distributed.devices import gpu_of
 from p2pcodistill.core.distributed.ranks import Ranks, new_gloo_group
 from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.core.files.private import FILE_MODE
+from p2pcodistill.core.group import virtual_time
 from p2pcodistill.core.group.arguments import common_count, common_function, require_same
 from p2pcodistill.core.group.capacity import Capacity
 from p2pcodistill.core.group.exchange import CONNECT_TIMEOUT_S, GroupExchange
@@ -136,6 +137,8 @@ def join(
     if published == "all" and predictions is None and is_rank_zero:
         _tell_of_frozen(part.module)
     reached = find_node(launch, is_rank_zero=is_rank_zero, spec_type=extension.spec_type)
+    if (virtual := virtual_time.of(reached)) is not None:
+        options |= {"clock": virtual.clock, "sleep": virtual.sleep, "end_update": virtual.end_update}
     ranks = Ranks(new_gloo_group())
     with _leaving(reached, "has ranks whose arguments of join do not fit together"):
         described = {
@@ -190,6 +193,8 @@ def join(
     preemption.listen()
     atexit.register(codistiller.close_at_exit)
     sys.excepthook = functools.partial(_tell_last_step, weakref.ref(codistiller), sys.excepthook)
+    if virtual is not None:
+        virtual.begin(codistiller)
     return codistiller
 
 
@@ -295,7 +300,8 @@ def connect(
 ) -> GroupExchange:
     """The exchange of this rank. Its teachers have models like `part`, except for the `others`."""
     schema, schemas = part.schema(), {name: other.schema() for name, other in others.items()}
-    return GroupExchange(
+    make_exchange = virtual.connect if (virtual := virtual_time.of(reached)) else GroupExchange
+    return make_exchange(
         reached,
         is_rank_zero=is_rank_zero,
         max_frame_bytes=max(map(_max_frame_bytes, (schema, *schemas.values()))),

@@ -5,6 +5,7 @@ Each launch of the group has its own token, so that a rank from an earlier launc
 
 from __future__ import annotations
 
+import abc
 import contextlib
 import os
 import queue
@@ -135,7 +136,23 @@ def _remove_own_folder(folder: Path) -> None:
             folder.rmdir()
 
 
-class RankLink:
+class LaunchLink(abc.ABC):
+    """Rank 0's end of the link to the node that has launched it, which is a real one or one in virtual time."""
+
+    @abc.abstractmethod
+    def connect(self, timeout_s: float) -> Welcome:
+        """Join the node, and return its answer."""
+
+    @abc.abstractmethod
+    def send(self, message: RankMessage) -> None:
+        """Queue one message for the node."""
+
+    @abc.abstractmethod
+    def close(self, timeout_s: float) -> None:
+        """Send all queued messages, and leave. Safe to call twice."""
+
+
+class RankLink(LaunchLink):
     """Rank 0's end: a DEALER socket on its own thread. `send` may be called from any thread and never blocks.
 
     After the welcome, `on_message` is called on that thread for each message.

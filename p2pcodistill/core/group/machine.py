@@ -90,11 +90,13 @@ def _create(path: Path) -> Iterator[BinaryIO]:
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """`create` opens a file of the outbox, which gets its name when it is complete, and is removed if writing fails."""
+    """`create` opens a file of the outbox, which gets its name when it is complete, and is removed if writing fails.
+    `wait` is `threading.Event.wait`, for the events that an answer of the node sets."""
 
     clock: Callable[[], float]
     start_thread: Callable[[str], Thread]
     create: Callable[[Path], contextlib.AbstractContextManager[BinaryIO]]
+    wait: Callable[[threading.Event, float], bool] = threading.Event.wait
 
 
 THIS_MACHINE = Machine(time.monotonic, _DaemonThread, _create)

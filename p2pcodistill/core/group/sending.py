@@ -176,7 +176,7 @@ class FrameSender:
         while not self._thread.is_closed:
             if submit(self._thread, self._awaits_answer).result():
                 num_bytes = max(self._num_untaken_bytes, self.log.largest_bytes)
-                if not self._answered.wait(timeout_s + num_bytes / _SLOW_DISK_BYTES_PER_S):
+                if not self._machine.wait(self._answered, timeout_s + num_bytes / _SLOW_DISK_BYTES_PER_S):
                     break  # the node has ended or is too slow
             elif (self._unwritten or self.log.is_unwritten) and awaits_disk():
                 if not submit(self._thread, lambda: self._thread.sleep(RETRY_S)).result():

@@ -23,6 +23,11 @@ class Stopwatch:
         self._since_s = clock()
         self._queued: deque[tuple[Any, Any]] = deque()  # the events before and after teachers on a GPU
 
+    @property
+    def activity(self) -> Activity | None:
+        """What this moment counts for."""
+        return self._stack[-1]
+
     def _lap(self) -> None:
         now_s = self._clock()
         if (activity := self._stack[-1]) is not None:

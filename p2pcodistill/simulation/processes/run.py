@@ -22,7 +22,7 @@ from p2pcodistill.assembly.mirror.originals import Originals
 from p2pcodistill.cli.node_ranks import has_gpu_driver
 from p2pcodistill.core.node.workers.program import require_program
 from p2pcodistill.core.runfolder import SCENARIO_FILE, lock_folder
-from p2pcodistill.errors import ConfigError, GroupError
+from p2pcodistill.errors import ConfigError, GroupError, NeedsRealNodesError
 from p2pcodistill.report.terminal.run_progress import JobProgress, RunProgress
 from p2pcodistill.report.terminal.view import View, make_view
 from p2pcodistill.simulation.correction import correct, is_edited, lay_out
@@ -63,6 +63,7 @@ from p2pcodistill.simulation.scripts.doubts import doubts
 from p2pcodistill.simulation.scripts.gpus import Gpus, visible_gpus
 from p2pcodistill.simulation.scripts.job import ScriptJob, originals_of
 from p2pcodistill.simulation.search import SEARCH_FOLDER, choose, describe_choice
+from p2pcodistill.simulation.virtual.forked.template import ScriptTemplate
 from p2pcodistill.simulation.virtual.pool import VirtualJobs
 from p2pcodistill.training.tasks.preflight import refuse_own_files
 
@@ -295,26 +296,60 @@ class _Simulation:
         note_start(self._folder, self._num_cores)
         with self._show(title) as view:
             watch = JobWatch(scenario, stage, progress=progress, finished=finished, view=view)
-            if scenario.mode == "virtual":
-                virtual = VirtualJobs(scenario, folder, watch=watch)
-                return virtual.run(waiting, num_cores=self._num_cores)
-            nodes = NodeProcesses(
-                scenario,
-                folder,
-                node_command=self._node_command,
-                watch=watch,
-                setup=self._setup,
-                run_root=self._folder.resolve().parent,
-                originals=originals,
-            )
             try:
                 if originals is not None:
                     originals.lease()
+                if scenario.mode == "virtual":
+                    return self._run_virtually(scenario, folder, waiting, watch, originals)
+                nodes = NodeProcesses(
+                    scenario,
+                    folder,
+                    node_command=self._node_command,
+                    watch=watch,
+                    setup=self._setup,
+                    run_root=self._folder.resolve().parent,
+                    originals=originals,
+                )
                 return asyncio.run(nodes.run(waiting, num_cores=self._num_cores))
             finally:
                 if originals is not None:
                     originals.release()
                     note_shared_files(self._folder, originals.written())
+
+    def _run_virtually(
+        self,
+        scenario: ScenarioConfig,
+        folder: Path,
+        jobs: Sequence[Job],
+        watch: JobWatch,
+        originals: Originals | None,
+    ) -> signal.Signals | None:
+        if originals is None:
+            return VirtualJobs(scenario, folder, watch=watch).run(jobs, num_cores=self._num_cores)
+        run_root, gpus = self._folder.resolve().parent, _gpus_for(scenario)
+        with ScriptTemplate(
+            scenario, originals, run_root=run_root, num_cores=self._num_cores, gpus=gpus
+        ) as template:
+            virtual = VirtualJobs(scenario, folder, watch=watch, template=template)
+            try:
+                return virtual.run(jobs, num_cores=self._num_cores)
+            except (ConfigError, GroupError) as error:
+                if virtual.failed is not None and not isinstance(error, NeedsRealNodesError):
+                    _leave_out_if_extra(virtual.failed, scenario, error)
+                raise
+
+
+def _leave_out_if_extra(job: Job, scenario: ScenarioConfig, error: BaseException) -> None:
+    """Raise _ExtraArmError if the simulation can do without the `job` that has failed with this `error`."""
+    if job.arm.name in scenario.report.extra_arms and isinstance(error, ConfigError | GroupError):
+        lines = str(error).splitlines()
+        raise _ExtraArmError(job.arm.name, ": ".join([lines[0], *lines[1:][-1:]])) from None
+
+
+def _gpus_for(scenario: ScenarioConfig) -> list[str]:
+    """Those that are dealt to the sites of a script."""
+    deals_gpus = scenario.has_script and scenario.group.device != "cpu" and has_gpu_driver()
+    return visible_gpus() if deals_gpus else []
 
 
 def available_cores() -> int:
@@ -343,8 +378,7 @@ class NodeProcesses:
         self._originals = originals
         self._setup = setup
         self._run_root = run_root
-        deals_gpus = scenario.has_script and scenario.group.device != "cpu" and has_gpu_driver()
-        self._gpus = Gpus(visible_gpus() if deals_gpus else [])
+        self._gpus = Gpus(_gpus_for(scenario))
         self._scenario = scenario
         self._folder = folder
         self._node_command = tuple(node_command)
@@ -435,12 +469,7 @@ class NodeProcesses:
         try:
             await run.run()
         except (ExceptionGroup, ConfigError, GroupError) as error:
-            first = _first_leaf(error)
-            if job.arm.name in self._scenario.report.extra_arms and isinstance(
-                first, ConfigError | GroupError
-            ):
-                lines = str(first).splitlines()
-                raise _ExtraArmError(job.arm.name, ": ".join([lines[0], *lines[1:][-1:]])) from None
+            _leave_out_if_extra(job, self._scenario, _first_leaf(error))
             raise
         self._gpus.release(job)
         self._watch.end(job)

@@ -35,8 +35,6 @@ def check_script(scenario: ScenarioConfig, arm: ArmConfig) -> None:
                 "there are arguments for a script, but no script: set group.script, or remove them"
             )
         return
-    if scenario.mode == "virtual":
-        raise ConfigError('a script needs real nodes: remove mode = "virtual"')
     if arm.kind not in ("codistilled", "alone"):
         raise ConfigError(
             f"the arm {arm.name!r} is {arm.kind}, which a script cannot be: choose codistilled, global-model or alone"

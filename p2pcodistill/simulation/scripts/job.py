@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from p2pcodistill.assembly.mirror.folders import own_folder
-from p2pcodistill.assembly.mirror.originals import Originals, mirrored
+from p2pcodistill.assembly.mirror.originals import Handover, Originals, mirrored
 from p2pcodistill.assembly.this_site import (
     NUM_SITES_VARIABLE,
     NUMBER_VARIABLE,
@@ -74,12 +74,13 @@ class ScriptJob:
             )
         )
 
-    def environment(self, site: str, others: Mapping[str, str]) -> dict[str, str]:
-        """The variables for the node of `site`, on top of `others`. A lone site keeps its number, and so its data."""
+    def environment(self, site: str, others: Mapping[str, str], *, machine: str = "") -> dict[str, str]:
+        """The variables for the node of `site`, or for its impostor's `machine`, on top of `others`. A lone site keeps its
+        number, and so its data."""
         python_path = {**os.environ, **others}.get("PYTHONPATH")
         simulation = Simulation(start_file=self._start_file, **budget_shares(self._scenario, self._job.arm))
         variables = {
-            **self._originals.environment(self._start_file.parent / site, python_path),
+            **self._originals.environment(self._start_file.parent / (machine or site), python_path),
             NUMBER_VARIABLE: str(self._scenario.site_names.index(site)),
             NUM_SITES_VARIABLE: str(len(self._scenario.sites)),
             SEED_VARIABLE: str(self._job.seed),
@@ -112,6 +113,10 @@ class ScriptJob:
             for why in obstacles_of(place.site, SiteHistory.read(place.events)):
                 raise GroupError(f"at site {place.site}, {why}")
 
+    def start(self) -> None:
+        """Let the scripts train as soon as they have joined. In virtual time, none can be late."""
+        self._start_file.touch()
+
     def start_if_ready(self) -> None:
         """Let the scripts train, once all have joined and their nodes have connected."""
         self._start_line.open_if_ready()
@@ -121,12 +126,13 @@ class ScriptJob:
         self._folders.close()
 
 
-def originals_of(scenario: ScenarioConfig, started_in: Path) -> Originals:
+def originals_of(scenario: ScenarioConfig, started_in: Path, handover: Handover | None = None) -> Originals:
     """The user's files, with the arguments of all sites and arms."""
     arguments = [*scenario.group.script_arguments]
     arguments += [argument for site in scenario.sites for argument in site.script_arguments]
     arguments += [argument for arm in scenario.arms for argument in arm.script_arguments]
-    return Originals(scenario.group.script, arguments, started_in, shared=scenario.group.shared_folders)
+    group = scenario.group
+    return Originals(group.script, arguments, started_in, shared=group.shared_folders, handover=handover)
 
 
 def script_failure(job: Job, place: NodeFiles, exited: GroupExited) -> str:

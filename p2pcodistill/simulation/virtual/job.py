@@ -22,7 +22,7 @@ from p2pcodistill.core.group.orphans import die_with_parent
 from p2pcodistill.core.runfolder import SCENARIO_FILE
 from p2pcodistill.errors import UserError
 from p2pcodistill.simulation.faults import impostor_of
-from p2pcodistill.simulation.files import write_node_files
+from p2pcodistill.simulation.files import NodeFiles, write_node_files
 from p2pcodistill.simulation.jobs import Job, make_jobs
 from p2pcodistill.simulation.loopback import loopback
 from p2pcodistill.simulation.processes.machines import add_impostor
@@ -30,6 +30,8 @@ from p2pcodistill.simulation.scenario.loading import load_scenario
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.gpus import only_gpus, visible_gpus
 from p2pcodistill.simulation.synthetic.job import SyntheticJob
+from p2pcodistill.simulation.virtual.forked.failures import note_failure
+from p2pcodistill.simulation.virtual.forked.template import SCRIPTS_VARIABLE, ScriptSetup
 from p2pcodistill.simulation.virtual.logs import VirtualLogs
 from p2pcodistill.training.config.common_keys import pretrained_of
 from p2pcodistill.training.tasks.folder import task_module
@@ -51,7 +53,9 @@ def main(arguments: Sequence[str]) -> int:
     scenario = load_scenario(Path(folder, SCENARIO_FILE))
     # Imports leave next to no garbage, and each job that searched them for some would copy their memory.
     gc.disable()
-    if scenario.synthetic is None and sys.platform == "linux":  # elsewhere, torch may not outlive a fork
+    if scenario.has_script:  # its template has torch
+        importlib.import_module("p2pcodistill.simulation.virtual.forked.job")
+    elif scenario.synthetic is None and sys.platform == "linux":  # elsewhere, torch may not outlive a fork
         _import_libraries(scenario)
     gc.freeze()
     if "triton" in sys.modules:  # it would report its frozen objects as leaks
@@ -73,9 +77,9 @@ def main(arguments: Sequence[str]) -> int:
         if (pid := os.fork()) == 0:
             die_with_parent(worker_pid)
             _print_to(Path(log))
-            if scenario.synthetic is None:
+            if scenario.synthetic is None and not scenario.has_script:
                 take_gpu(int(seat))
-            status = do_job(scenario, Path(folder), int(index), num_threads=int(num_threads))
+            status = do_job(scenario, Path(folder), int(index), num_threads=int(num_threads), seat=int(seat))
             sys.stdout.flush()
             sys.stderr.flush()
             os._exit(status)  # as a real rank does: to take all modules apart can take longer than the job
@@ -109,21 +113,27 @@ def _print_to(log: Path) -> None:
             os.dup2(printed.fileno(), stream.fileno())
 
 
-def do_job(scenario: ScenarioConfig, folder: Path, index: int, *, num_threads: int) -> int:
-    """Run a job of the run folder's `scenario` and return its exit status: 0, or 2 with one line on standard error."""
+def do_job(scenario: ScenarioConfig, folder: Path, index: int, *, num_threads: int, seat: int = 0) -> int:
+    """Run a job of the run folder's `scenario` and return its exit status: 0, or 2 with one line on standard error. Why a
+    script has failed is also left for `take_failure`."""
+    job = replace(make_jobs(scenario)[index], num_threads=num_threads)
     try:
-        run_job(replace(make_jobs(scenario)[index], num_threads=num_threads), scenario, folder)
+        run_job(job, scenario, folder, seat=seat)
     except UserError as error:
         print(f"p2pcodistill: {error}", file=sys.stderr)
+        if scenario.has_script:
+            note_failure(job, folder, error)
         return 2
     return 0
 
 
-def run_job(job: Job, scenario: ScenarioConfig, folder: Path) -> None:
+def run_job(job: Job, scenario: ScenarioConfig, folder: Path, *, seat: int = 0) -> None:
     """Run all sites of `job`. `scenario` is that of the run folder."""
     logs = VirtualLogs()
     try:
-        if scenario.synthetic is None:
+        if scenario.has_script:
+            _run_scripts(job, scenario, folder, logs, seat)
+        elif scenario.synthetic is None:
             _train(job, scenario, folder, logs)
         else:
             SyntheticJob(job, scenario, folder, logs).run()
@@ -131,16 +141,29 @@ def run_job(job: Job, scenario: ScenarioConfig, folder: Path) -> None:
         logs.flush()
 
 
-def _train(job: Job, scenario: ScenarioConfig, folder: Path, logs: VirtualLogs) -> None:
-    import torch  # late, with all that trains: synthetic jobs do not need it
-
-    from p2pcodistill.simulation.virtual.training_job import TrainingJob
-
+def _lay_out(job: Job, scenario: ScenarioConfig, folder: Path) -> dict[str, NodeFiles]:
+    """Write the files of each machine, be it a site's or an impostor's."""
     addresses = [loopback(_FIRST_PORT + index) for index in range(len(job.sites))]
     places = {place.site: place for place in write_node_files(job, scenario, folder, addresses=addresses)}
     for fault in scenario.of_arm(job.arm).faults:
         for name in fault.sites if fault.kind == "impostor" else ():
             places[impostor_of(name)] = add_impostor(places[name], port=_FIRST_PORT + len(places))
+    return places
+
+
+def _run_scripts(job: Job, scenario: ScenarioConfig, folder: Path, logs: VirtualLogs, seat: int) -> None:
+    from p2pcodistill.simulation.virtual.forked.job import ForkedJob  # late: no other job needs it
+
+    setup = ScriptSetup.model_validate_json(os.environ.pop(SCRIPTS_VARIABLE))
+    ForkedJob(job, scenario, folder, _lay_out(job, scenario, folder), logs, setup=setup, seat=seat).run()
+
+
+def _train(job: Job, scenario: ScenarioConfig, folder: Path, logs: VirtualLogs) -> None:
+    import torch  # late, with all that trains: synthetic jobs do not need it
+
+    from p2pcodistill.simulation.virtual.training_job import TrainingJob
+
+    places = _lay_out(job, scenario, folder)
     torch.set_num_threads(job.num_threads)
     if job.arm.of_kind.module is None:
         TrainingJob(job, scenario.of_arm(job.arm), folder, places, logs).run()

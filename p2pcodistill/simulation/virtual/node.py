@@ -31,6 +31,7 @@ from p2pcodistill.core.group.link_messages import (
     ServiceRequest,
     StartWanted,
     VersionKnown,
+    Welcome,
 )
 from p2pcodistill.core.node.site import TICK_S, SiteRuntime
 from p2pcodistill.core.node.world import World
@@ -44,7 +45,12 @@ from p2pcodistill.core.telemetry.node_events import (
     NodeStopped,
     VersionAnnounced,
 )
-from p2pcodistill.core.telemetry.training_events import AttemptBegun, TeacherSwapped, TrainingRefused
+from p2pcodistill.core.telemetry.training_events import (
+    AttemptBegun,
+    OnlyTeaches,
+    TeacherSwapped,
+    TrainingRefused,
+)
 from p2pcodistill.core.transport.base import Closed, Opened, Rejected
 from p2pcodistill.federated.global_model.config import GlobalModelConfig
 from p2pcodistill.federated.global_model.sparse.service import SparseSumService
@@ -64,9 +70,6 @@ _Call: TypeAlias = Callable[..., Coroutine[Any, Any, None]]
 class VirtualNode:
     """A machine of a site, which is an `Endpoint` of its links. It is down until `start`."""
 
-    is_heard = True
-    """See `world.RankZero`: ranks are there as long as their node is."""
-
     def __init__(self, role: Role, surroundings: Surroundings) -> None:
         self.name, self.teachers, self.students = role.name, role.teachers, role.students
         self.store = empty_store(role.name)
@@ -80,6 +83,10 @@ class VirtualNode:
         """The table with which the site starts next."""
         self.program = ""
         """Stands for the script and the arguments of the next launch."""
+        self.is_heard = True
+        """See `world.RankZero`. Unless they say otherwise, ranks are there as long as their node is."""
+        self.logged_at_start: dict[str, Any] = {}
+        """The further fields of `NodeStarted`."""
         self._sum_store: dict[SumId, StoredSum] = {}
         self.num_starts = self._refused_step = 0
         self.shut_out: dict[str, bool] = {}
@@ -126,7 +133,10 @@ class VirtualNode:
         services = SparseSumService.of_table(self.global_model()), sums
         self._site = SiteRuntime(self._role, world, [service for service in services if service is not None])
         neighbours = list(dict.fromkeys((*self.teachers, *self.students)))
-        self.report(NodeStarted(self.name, self._role.run, "virtual", self.store.incarnation, neighbours, 0))
+        run, incarnation = self._role.run, self.store.incarnation
+        self.report(
+            NodeStarted(self.name, run, "virtual", incarnation, neighbours, 0, **self.logged_at_start)
+        )
         for member, is_retired in self.shut_out.items():
             status = MemberStatus.RETIRED if is_retired else MemberStatus.REVOKED
             self._run(SiteRuntime.change_status, member, status, "it has left the run")
@@ -199,8 +209,20 @@ class VirtualNode:
         if isinstance(event, TrainingRefused):
             self._refused_step = max(self._refused_step, event.step)
         self._around.on_event(self._clock.now_s, self.name, event)
-        if isinstance(event, AttemptBegun | TeacherSwapped):
+        if isinstance(event, AttemptBegun | OnlyTeaches | TeacherSwapped):
             self._run(SiteRuntime.feed, gossip.RanksReported(event))
+
+    def feed(self, event: gossip.Event) -> None:
+        """Tell gossip what has become of the ranks."""
+        self._run(SiteRuntime.feed, event)
+
+    def welcome(self, *, may_resume: bool) -> Welcome:
+        """The answer to ranks that join some time after their launch, as a real node gives it."""
+        site = self._site
+        assert site is not None, "the node is up"
+        known = (*site.offers.known(), *self.loose_fragments())
+        attempts = site.attempts_known(may_resume=may_resume)
+        return Welcome(site.offers.newest(), known, (), self.run_finished(), attempts)
 
     def attempts_known(self) -> AttemptsKnown | None:
         """See `SiteRuntime`."""

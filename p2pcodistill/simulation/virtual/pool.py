@@ -10,9 +10,10 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from types import MappingProxyType
 from typing import IO
 
 from p2pcodistill.assembly.simulation_events import FaultInjected
@@ -23,6 +24,8 @@ from p2pcodistill.simulation.files import node_files, remove_job, simulator_even
 from p2pcodistill.simulation.jobs import Job, make_jobs, startable
 from p2pcodistill.simulation.processes.watch import JobWatch
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.virtual.forked.failures import take_failure
+from p2pcodistill.simulation.virtual.forked.template import ScriptTemplate
 
 WORKER_COMMAND = (sys.executable, "-m", "p2pcodistill.simulation.virtual.job")
 POLL_INTERVAL_S = 0.25
@@ -37,14 +40,17 @@ _FORKABLE = {
     "PYTORCH_NVML_BASED_CUDA_CHECK": "1",
 }
 """Environment for processes that will fork: keeps libraries from starting threads or initialising CUDA beforehand."""
+_FOR_TASKS = MappingProxyType(_FORKABLE | BRIEF_SPINNING)
 
 
 class Worker:
     """A process that imports torch once, and runs each job in a fork of its own."""
 
-    def __init__(self, folder: Path, log: Path, lock: IO[bytes]) -> None:
+    def __init__(
+        self, folder: Path, log: Path, lock: IO[bytes], environment: Mapping[str, str] = _FOR_TASKS
+    ) -> None:
         """Start a worker for jobs in the run folder `folder`, which holds `lock` as long as it or a job lives. Its own error
-        messages are appended to `log`."""
+        messages are appended to `log`. `environment` has the defaults of its variables."""
         with log.open("ab") as stderr:
             self._process = subprocess.Popen(
                 [*WORKER_COMMAND, str(os.getpid()), str(folder)],
@@ -52,7 +58,7 @@ class Worker:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=stderr,
-                env={**_FORKABLE, **BRIEF_SPINNING, **os.environ},
+                env={**environment, **os.environ},
                 start_new_session=True,
                 pass_fds=[lock.fileno()],
             )
@@ -118,10 +124,19 @@ class _Running:
 
 
 class VirtualJobs:
-    """The jobs of one simulation, for a single run."""
+    """The jobs of one simulation, for a single run. Those of a script need its `template`."""
 
-    def __init__(self, scenario: ScenarioConfig, folder: Path, *, watch: JobWatch) -> None:
-        self._scenario, self._folder, self._watch = scenario, folder, watch
+    def __init__(
+        self,
+        scenario: ScenarioConfig,
+        folder: Path,
+        *,
+        watch: JobWatch,
+        template: ScriptTemplate | None = None,
+    ) -> None:
+        self._scenario, self._folder, self._watch, self._template = scenario, folder, watch, template
+        self.failed: Job | None = None
+        """The job whose error `run` has raised."""
         self._order = [(job.run, job.sites) for job in make_jobs(scenario)]
         self._worker: Worker | None = None
         self._running: list[_Running] = []
@@ -167,7 +182,9 @@ class VirtualJobs:
         index = self._order.index((job.run, job.sites))
         log = arm / f"virtual-{index}.log"
         seat = min({*range(len(self._running) + 1)} - {running.seat for running in self._running})
-        self._worker = self._worker or Worker(self._folder, log, self._lock)
+        if self._worker is None:
+            environment = _FOR_TASKS if self._template is None else self._template.environment
+            self._worker = Worker(self._folder, log, self._lock, environment)
         self._worker.begin(index, seat=seat, num_threads=job.num_threads, log=log)
         tails = [("", EventTail(simulator_events(job, self._folder)))]
         if self._scenario.synthetic is None:
@@ -177,6 +194,8 @@ class VirtualJobs:
     def _collect(self) -> None:
         assert self._worker is not None
         self._worker.wait()
+        if self._template is not None:
+            self._template.originals.require_no_writer()
         for running in list(self._running):
             status = self._worker.poll(running.index)
             self._read_events(running)  # after `poll`, so that none are missed when the job has ended
@@ -184,7 +203,8 @@ class VirtualJobs:
                 continue
             self._running.remove(running)
             if status != 0:
-                raise GroupError(
+                self.failed = running.job
+                raise take_failure(running.job, self._folder) or GroupError(
                     f"the arm {running.job.arm.name} (seed {running.job.seed}) ended with status {status}; "
                     f"the end of its log, {running.log}:\n{log_tail(running.log)}"
                 )

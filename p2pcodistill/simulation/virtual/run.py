@@ -28,6 +28,8 @@ from p2pcodistill.simulation.virtual.node import VirtualNode
 from p2pcodistill.simulation.virtual.surroundings import OnEvent, Surroundings, VirtualSettings
 from p2pcodistill.simulation.virtual.wires import VirtualLink
 
+STUCK_S = 3600.0
+"""If nobody makes a step for this many virtual seconds, and no fault is due, nobody ever will."""
 _MAX_VERIFIED = 20_000
 
 Shapes = Mapping[tuple[str, str], tuple[LinkShape, LinkShape]]
@@ -121,6 +123,11 @@ class VirtualRun:
     def has_pending_faults(self) -> bool:
         """Whether there are faults that have not happened yet."""
         return bool(self._schedule.pending)
+
+    @property
+    def has_timed_faults(self) -> bool:
+        """Whether any of these will happen even if no site makes another step."""
+        return (next_s := self._schedule.next_s) is not None and next_s > self.clock.now_s
 
     def apply(self, fault: FaultConfig) -> None:
         """Inject `fault` now."""

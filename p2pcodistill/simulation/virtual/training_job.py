@@ -13,18 +13,15 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.own_model.events import ModelsCompared
 from p2pcodistill.simulation.copies import Copies, Student
-from p2pcodistill.simulation.faults import told
-from p2pcodistill.simulation.files import NodeFiles, simulator_events
+from p2pcodistill.simulation.files import NodeFiles
 from p2pcodistill.simulation.jobs import Job
-from p2pcodistill.simulation.processes.links import connected_pairs, link_shapes, upload_caps
 from p2pcodistill.simulation.processes.machines import replace_machine
-from p2pcodistill.simulation.scenario.faults import FaultConfig
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.virtual.job_network import JobNetwork
 from p2pcodistill.simulation.virtual.logs import VirtualLogs
 from p2pcodistill.simulation.virtual.specs import spec_of_node
 from p2pcodistill.simulation.virtual.stale_gradients import StaleGradients
 from p2pcodistill.simulation.virtual.step_time import StepTimes
-from p2pcodistill.simulation.virtual.surroundings import VirtualSettings
 from p2pcodistill.training.config.sums import is_exact
 from p2pcodistill.training.tasks.device import choose_device
 from p2pcodistill.training.trainer.loop import Training
@@ -76,14 +73,12 @@ class TrainingJob:
         places: Mapping[str, NodeFiles],
         logs: VirtualLogs,
     ) -> None:
-        self._places, self._logs = places, logs
-        self._simulator_path = simulator_events(job, folder)
-        self._offsets_s = dict.fromkeys(places, 0.0)  # of the sites' wall clocks
-        self._is_codistilled = job.arm.kind == "codistilled"
+        self._places = places
         self._staleness_steps = staleness_steps = job.arm.gradient_staleness_steps or 0
         step_times = StepTimes(scenario.virtual, seed=job.seed, num_workers=job.arm.num_workers or 1)
         self._members = [site.name for site in job.sites]
         topology = build_topology(scenario.topology, self._members)
+        self._network = network = JobNetwork(job, scenario, folder, topology, places, logs)
         self._copies = Copies(
             topology,
             self._make_student,
@@ -95,16 +90,11 @@ class TrainingJob:
             step_time_s=lambda site: step_times(site) / (1 + staleness_steps),
             teacher_time_ratio=scenario.virtual.teacher_time_ratio,
             name=job.run,
-            settings=VirtualSettings(
-                seed=job.seed,
-                fault_poll_s=scenario.virtual.step_time_s,
-                caps=upload_caps(scenario, topology) if self._is_codistilled else {},
-                pairs=connected_pairs(scenario, topology) if self._is_codistilled else None,
-            ),
-            shapes=link_shapes(scenario, topology) if self._is_codistilled else None,
+            settings=network.settings,
+            shapes=network.shapes,
             faults=scenario.faults,
             on_event=self._note_event,
-            on_fault=self._note_fault,
+            on_fault=lambda time_s, fault: network.note_fault(self._copies.network, time_s, fault),
             forget=lambda name: replace_machine(places[name]),
             drop_checkpoints=lambda name: AttemptCounter(
                 RunPaths(spec_of_node(places[name]).training_folder.parent)
@@ -113,10 +103,8 @@ class TrainingJob:
 
     def run(self) -> None:
         """Train to the end. Raises GroupError if a fault never happened or training gets stuck."""
-        copies = self._copies
-        copies.run()
-        for link in copies.network.links.values() if self._is_codistilled else ():
-            self._logs.write(self._simulator_path, copies.now_s, link.measure())
+        self._copies.run()
+        self._network.note_links(self._copies.network)
 
     def _make_student(self, name: str, join: Join) -> Student:
         clock = self._copies.network.clock
@@ -130,13 +118,7 @@ class TrainingJob:
         return ReferenceStudent(spec, join, clock=lambda: clock.now_s, staleness_steps=self._staleness_steps)
 
     def _note_event(self, time_s: float, site: str, event: Event) -> None:
-        if isinstance(event, ModelsCompared):  # on rows of all sites, which do not tell what is best at one
-            return
-        self._logs.write(self._places[site].events, time_s + self._offsets_s[site], event)
-
-    def _note_fault(self, time_s: float, fault: FaultConfig) -> None:
-        for name in fault.sites:
-            step = self._copies.network.sites[name].ranks.num_steps
-            self._logs.write(self._simulator_path, time_s, told(fault, name, step))
-            if fault.offset_s is not None:
-                self._offsets_s[name] = fault.offset_s
+        if not isinstance(
+            event, ModelsCompared
+        ):  # on rows of all sites, which do not tell what is best at one
+            self._network.note_event(time_s, site, event)

@@ -41,10 +41,10 @@ class VirtualExchange(RankExchange):
 
     def __init__(self, node: VirtualNode, frames: FramesConfig, offers: Sequence[CheckpointOffer]) -> None:
         self._node = node
-        self._outbox: dict[str, bytes] = {}
+        self._outbox = MemoryOutbox()
         self.ruin: torch.Generator | None = None
         """If set, random numbers of the right size, drawn from it, are published instead of the model."""
-        machine = Machine(lambda: node.now_s, lambda _name: _AtOnce(), self._create)
+        machine = Machine(lambda: node.now_s, lambda _name: AtOnce(), self._outbox.create)
         super().__init__(
             FrameSender(Path(), frames, self._send, machine),
             FrameReceiver(Path(), MAX_DECODED_BYTES, self._send, source=_Frames(node), machine=machine),
@@ -59,7 +59,7 @@ class VirtualExchange(RankExchange):
     def publish(self, checkpoint: Snapshot | Series[Any]) -> int | None:
         """See `codistill.exchange.Exchange`."""
         if self.ruin is not None and isinstance(checkpoint, Snapshot):
-            checkpoint = _ruined(checkpoint, self.ruin)
+            checkpoint = ruined(checkpoint, self.ruin)
         return super().publish(checkpoint)
 
     def report(self, event: Event) -> None:
@@ -70,12 +70,6 @@ class VirtualExchange(RankExchange):
             self._node.report_traffic()  # so that losses can also be compared over bytes
         self._node.report(event)
 
-    @contextlib.contextmanager
-    def _create(self, path: Path) -> Iterator[BinaryIO]:
-        file = io.BytesIO()
-        yield file
-        self._outbox[str(path)] = file.getvalue()
-
     def _send(self, message: FrameReady | ReferenceReady | ChainBroken | EventHappened) -> None:
         if isinstance(message, EventHappened):
             self._node.report(from_record(message.record))
@@ -85,7 +79,18 @@ class VirtualExchange(RankExchange):
             self._node.take(message, self._outbox.pop(message.path))
 
 
-class _AtOnce:
+class MemoryOutbox(dict[str, bytes]):
+    """The frames that the node has yet to get, by their paths."""
+
+    @contextlib.contextmanager
+    def create(self, path: Path) -> Iterator[BinaryIO]:
+        """See `Machine`."""
+        file = io.BytesIO()
+        yield file
+        self[str(path)] = file.getvalue()
+
+
+class AtOnce:
     """A `machine.Thread` that is the caller's own. It never ends, so a group that has finished still makes keyframes."""
 
     is_closed = False
@@ -128,7 +133,7 @@ class _Frames:
         raise FileNotFoundError(file.file_name)
 
 
-def _ruined(snapshot: Snapshot, generator: torch.Generator) -> Snapshot:
+def ruined(snapshot: Snapshot, generator: torch.Generator) -> Snapshot:
     """The same names, shapes and dtypes, with valid but meaningless numbers."""
     tensors = {
         name: torch.randn(tensor.shape, generator=generator).to(tensor.dtype)

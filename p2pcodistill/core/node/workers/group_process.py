@@ -19,10 +19,12 @@ import shutil
 import signal
 import socket
 import sys
+from collections.abc import Callable, Iterator
 from datetime import datetime
 from pathlib import Path
+from typing import BinaryIO
 
-from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, RUN_FOLDER_VARIABLE, LaunchSpec
+from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, RUN_FOLDER_VARIABLE, GroupConfig, LaunchSpec
 from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.core.files.private import FILE_MODE, private
 from p2pcodistill.core.node.workers.program import require_program
@@ -82,42 +84,8 @@ class Group:
         Raises what `require_program` raises.
         """
         require_program(spec.group, spec_path)
-        exported = spec.group.exported_threads()
-        spec = spec.model_copy(update={"group": spec.group.with_exported_threads()})
-        write_whole(spec_path, spec.model_dump_json(indent=2).encode())
-        for path in (
-            spec.error_path,
-            spec.machine_error_path,
-            spec.begin_again_path,
-            spec.terminated_path,
-            spec.unfinished_path,
-            spec.warnings_path,
-        ):
-            path.unlink(missing_ok=True)
-        environment = {
-            **BRIEF_SPINNING,
-            # How long torchrun lets the ranks save after SIGTERM.
-            "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": str(math.ceil(spec.group.stop_grace_s)),
-            **os.environ,
-            GROUP_SPEC_VARIABLE: str(spec_path),
-            RUN_FOLDER_VARIABLE: str(spec.model_path.parent.absolute()),
-            "OMP_NUM_THREADS": exported or str(spec.group.num_threads),
-            "PYTHONUNBUFFERED": "1",
-        }
-        # Scripts with accelerate, or the trainer of transformers, do not find this out.
-        if spec.group.device == "cpu":
-            environment.setdefault("ACCELERATE_USE_CPU", "true")
-        if spec.group.launch == "plain":
-            for name in (*_ALONE, *_OF_A_SLURM_TASK, "MASTER_PORT", "TORCHELASTIC_RUN_ID"):
-                environment.pop(name, None)
-        elif spec.group.num_ranks == 1:
-            environment |= _ALONE | {"MASTER_PORT": str(_free_port())}
-        # Keep the ranks' sockets off the network, as they share a machine.
-        loopback = "lo" if sys.platform == "linux" else "lo0"
-        environment |= {"GLOO_SOCKET_IFNAME": loopback, "NCCL_SOCKET_IFNAME": loopback}
-        with open(log_path, "ab", opener=private) as log:  # noqa: ASYNC230
-            log.write(f"--- {datetime.now().astimezone():%Y-%m-%d %H:%M:%S%z}: the workers start\n".encode())
-            log.flush()
+        environment = environment_of(spec.group, _free_port) | write_launch(spec, spec_path)
+        with open_log(log_path) as log:
             log_offset_bytes = log.tell()
             process = await asyncio.create_subprocess_exec(
                 *command_of(spec),
@@ -167,17 +135,69 @@ class Group:
         return signal.Signals(number).name if number in {*signal.Signals} else None
 
 
+def write_launch(spec: LaunchSpec, spec_path: Path) -> dict[str, str]:
+    """Write `spec`, and remove the marks of the last launch. Returns the variables by which the ranks find it."""
+    spec = spec.model_copy(update={"group": spec.group.with_exported_threads()})
+    write_whole(spec_path, spec.model_dump_json(indent=2).encode())
+    for path in (
+        spec.error_path,
+        spec.machine_error_path,
+        spec.begin_again_path,
+        spec.terminated_path,
+        spec.unfinished_path,
+        spec.warnings_path,
+    ):
+        path.unlink(missing_ok=True)
+    return {GROUP_SPEC_VARIABLE: str(spec_path), RUN_FOLDER_VARIABLE: str(spec.model_path.parent.absolute())}
+
+
+def environment_of(group: GroupConfig, take_port: Callable[[], int]) -> dict[str, str]:
+    """This process's variables, as the ranks of `group` get them. A single rank may need a port for its process group."""
+    environment = {
+        **BRIEF_SPINNING,
+        # How long torchrun lets the ranks save after SIGTERM.
+        "TORCH_ELASTIC_SHUTDOWN_TIMEOUT": str(math.ceil(group.stop_grace_s)),
+        **os.environ,
+        "OMP_NUM_THREADS": group.exported_threads() or str(group.num_threads),
+        "PYTHONUNBUFFERED": "1",
+    }
+    # Scripts with accelerate, or the trainer of transformers, do not find this out.
+    if group.device == "cpu":
+        environment.setdefault("ACCELERATE_USE_CPU", "true")
+    if group.launch == "plain":
+        for name in (*_ALONE, *_OF_A_SLURM_TASK, "MASTER_PORT", "TORCHELASTIC_RUN_ID"):
+            environment.pop(name, None)
+    elif group.num_ranks == 1:
+        environment |= _ALONE | {"MASTER_PORT": str(take_port())}
+    # Keep the ranks' sockets off the network, as they share a machine.
+    loopback = "lo" if sys.platform == "linux" else "lo0"
+    return environment | {"GLOO_SOCKET_IFNAME": loopback, "NCCL_SOCKET_IFNAME": loopback}
+
+
+@contextlib.contextmanager
+def open_log(path: Path) -> Iterator[BinaryIO]:
+    """The ranks' log, with the line that begins a launch."""
+    with open(path, "ab", opener=private) as log:
+        log.write(f"--- {datetime.now().astimezone():%Y-%m-%d %H:%M:%S%z}: the workers start\n".encode())
+        log.flush()
+        yield log
+
+
+def python_arguments_of(spec: LaunchSpec) -> list[str]:
+    """What follows `python` in the command line of one rank."""
+    if spec.group.script is not None:
+        return [str(spec.group.script), *spec.group.script_arguments]
+    if spec.group.module is not None:
+        return ["-m", spec.group.module, *spec.group.script_arguments]
+    if spec.default_module is not None:
+        return ["-m", spec.default_module]
+    raise GroupError("this node has nothing to launch: set group.script, or job.listen")
+
+
 def command_of(spec: LaunchSpec) -> list[str]:
     """The command line of the guard, followed by that of torchrun (if needed) and of the training script."""
     guard = [sys.executable, "-m", "p2pcodistill.core.group.reaper", sys.executable]
-    if spec.group.script is not None:
-        training = [str(spec.group.script), *spec.group.script_arguments]
-    elif spec.group.module is not None:
-        training = ["-m", spec.group.module, *spec.group.script_arguments]
-    elif spec.default_module is not None:
-        training = ["-m", spec.default_module]
-    else:
-        raise GroupError("this node has nothing to launch: set group.script, or job.listen")
+    training = python_arguments_of(spec)
     if spec.group.num_ranks == 1:
         return [*guard, *training]
     torchrun = ["-m", "p2pcodistill.core.group.torchrun", "--max-restarts", "0"]

@@ -124,6 +124,7 @@ class CheckpointWriter:
         manifest = self._manifest()
         write = None
         waits = self._is_closed or not threading.main_thread().is_alive()  # at exit, executors take no jobs
+        waits |= member.exchange.is_repeatable
         # At the end, the site's own contribution has become what its frames decode to.
         if is_final or manifest != self._last:
             self._last = manifest

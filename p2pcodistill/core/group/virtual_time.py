@@ -1,0 +1,59 @@
+"""How a simulator puts a script into virtual time: the script's process `enter`s it before the script begins.
+
+`join` then takes its exchange, its clock and its waits from there. Everything else is as under a real node.
+"""
+
+from __future__ import annotations
+
+import os
+from typing import TYPE_CHECKING, Any, Protocol
+
+import torch.distributed as dist
+
+from p2pcodistill.core.config.site import VIRTUAL_TIME_VARIABLE, LaunchSpec
+from p2pcodistill.errors import NeedsRealNodesError
+
+if TYPE_CHECKING:
+    from p2pcodistill.core.codistill.codistiller import CoreCodistiller
+    from p2pcodistill.core.group.exchange import GroupExchange
+    from p2pcodistill.core.group.job.attach import Attachment
+
+
+class VirtualTime(Protocol):
+    """The time of a site's only rank."""
+
+    def clock(self) -> float:
+        """The virtual seconds so far."""
+
+    def sleep(self, duration_s: float) -> None:
+        """Let this time pass, or a little more."""
+
+    def end_update(self) -> None:
+        """Let the time of the next update pass."""
+
+    def connect(self, node: Any, /, **options: Any) -> GroupExchange:
+        """The exchange with the simulated node. The arguments are those of `GroupExchange`."""
+
+    def begin(self, codistiller: CoreCodistiller) -> None:
+        """`join` is about to return this `codistiller`."""
+
+
+_entered: dict[int, VirtualTime] = {}
+"""By process id, since the children that a script forks inherit it."""
+
+
+def enter(time: VirtualTime) -> None:
+    """From now on, this process joins in this `time`."""
+    _entered[os.getpid()] = time
+
+
+def of(node: LaunchSpec | Attachment) -> VirtualTime | None:
+    """The time of this rank; None if its `node` is real. Raises NeedsRealNodesError if the script trains in further
+    processes, which the simulator does not hear."""
+    if VIRTUAL_TIME_VARIABLE not in os.environ or not isinstance(node, LaunchSpec):
+        return None
+    time = _entered.get(os.getpid())
+    if time is None or (dist.is_initialized() and dist.get_world_size() > 1):
+        node.needs_node_path.touch()
+        raise NeedsRealNodesError("a script that starts ranks of its own needs real nodes")
+    return time

@@ -1,0 +1,114 @@
+"""In the simulator: lets forks compute side by side, about as many as there are cores. All real time is spent here.
+
+Which fork computes when changes nothing that it sees: its `Resumption` is settled before it is queued.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+import itertools
+import select
+import time
+from collections.abc import Callable
+from multiprocessing import Pipe
+from multiprocessing.connection import Connection
+
+from p2pcodistill.simulation.forking.fork import Fork
+from p2pcodistill.simulation.virtual.forked.meeting import Resumption, Turn, receive, send
+
+LOOK_INTERVAL_S = 1.0
+
+
+class Script:
+    """One launch of a script. `start` forks it, given the descriptor of its connection, when its first turn has come.
+
+    While a turn lasts, `look` is called every `LOOK_INTERVAL_S` with its real seconds so far.
+    """
+
+    def __init__(self, start: Callable[[int], Fork], look: Callable[[float], None]) -> None:
+        self._start, self.look = start, look
+        self.fork: Fork | None = None
+        self.connection: Connection | None = None
+        self.is_busy = False
+        """Whether its turn is queued or under way."""
+        self.busy_s = 0.0
+        self.turn: Turn | None = None
+        """The last one; None if the script has ended instead."""
+
+    def begin_turn(self, resumption: Resumption) -> tuple[Fork, Connection]:
+        """Let it compute. Returns what tells of its end, and of that of its turn. Raises MachineError."""
+        if self.fork is None or self.connection is None:
+            self.connection, theirs = Pipe()
+            with theirs:
+                self.fork = self._start(theirs.fileno())
+        self.turn, self.busy_s = None, 0.0
+        with contextlib.suppress(OSError):  # it has died
+            send(self.connection, resumption)
+        return self.fork, self.connection
+
+    def close(self) -> None:
+        """Kill it with all that it has started."""
+        if self.fork is not None and self.connection is not None:
+            self.fork.close()
+            self.connection.close()
+
+
+class Cores:
+    """Runs `num_at_once` turns at a time, in the order in which they are needed. `meanwhile` is called now and then."""
+
+    def __init__(self, num_at_once: int, meanwhile: Callable[[], None]) -> None:
+        self._num_at_once, self._meanwhile = num_at_once, meanwhile
+        self._queue: list[tuple[float, int, Script, Resumption]] = []
+        self._numbers = itertools.count()
+        self._running: dict[Script, list[int]] = {}
+        self._by_descriptor: dict[int, Script] = {}
+        self._poller = select.poll()
+        self._look_s = time.monotonic() + LOOK_INTERVAL_S
+
+    def resume(self, script: Script, resumption: Resumption) -> None:
+        """Queue a turn of `script`."""
+        script.is_busy = True
+        heapq.heappush(self._queue, (resumption.now_s, next(self._numbers), script, resumption))
+        self._advance(0.0)
+
+    def turn_of(self, script: Script) -> Turn | None:
+        """Wait for the turn of `script`. None if the script has ended instead."""
+        while script.is_busy:
+            self._advance(LOOK_INTERVAL_S)
+        return script.turn
+
+    def _advance(self, timeout_s: float) -> None:
+        if self._running:
+            for descriptor, _ in self._poller.poll(1000 * timeout_s):
+                if descriptor in self._by_descriptor:
+                    self._read(self._by_descriptor[descriptor], descriptor)
+        while self._queue and len(self._running) < self._num_at_once:
+            _, _, script, resumption = heapq.heappop(self._queue)
+            self._running[script] = [each.fileno() for each in script.begin_turn(resumption)]
+            for descriptor in self._running[script]:
+                self._poller.register(descriptor, select.POLLIN)
+                self._by_descriptor[descriptor] = script
+        if (now_s := time.monotonic()) >= self._look_s:
+            self._look_s = now_s + LOOK_INTERVAL_S
+            self._meanwhile()
+            for script in self._running:
+                script.busy_s += LOOK_INTERVAL_S  # not by the clock, which goes on while a job is suspended
+                script.look(script.busy_s)
+
+    def _read(self, script: Script, descriptor: int) -> None:
+        assert script.connection is not None, "it is running"
+        if descriptor == script.connection.fileno():
+            try:
+                script.turn = receive(script.connection, Turn)
+            except EOFError, OSError:  # its end will follow
+                self._running[script].remove(descriptor)
+                self._forget(descriptor)
+                return
+        script.is_busy = False
+        for each in self._running.pop(script):
+            self._forget(each)
+
+    def _forget(self, descriptor: int) -> None:
+        self._poller.unregister(descriptor)
+        del self._by_descriptor[descriptor]

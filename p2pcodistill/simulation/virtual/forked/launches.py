@@ -1,0 +1,169 @@
+"""In the simulator: the files, variables and exits of one site's script, as under a real node."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+from collections.abc import Callable
+from pathlib import Path
+from typing import Literal, TypeAlias
+
+from p2pcodistill.assembly.config import NodeConfig
+from p2pcodistill.assembly.plan import SitePlan
+from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.core.config.site import VIRTUAL_TIME_VARIABLE
+from p2pcodistill.core.config.strict import load_toml, parse_model
+from p2pcodistill.core.node.attempts import AttemptCounter
+from p2pcodistill.core.node.workers.group_process import (
+    environment_of,
+    log_tail,
+    open_log,
+    python_arguments_of,
+    shorten_log,
+    write_launch,
+)
+from p2pcodistill.core.node.workers.supervise import STALL_TOLD_S
+from p2pcodistill.core.node.workers.traceback_type import exception_in, library_error_in
+from p2pcodistill.core.run_state import RunState, after_exit
+from p2pcodistill.core.runfolder import RunPaths
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.node_events import GroupExited, GroupHung, GroupStalled
+from p2pcodistill.errors import GroupError, NeedsRealNodesError
+from p2pcodistill.simulation.files import NodeFiles
+from p2pcodistill.simulation.forking.fork import Fork
+from p2pcodistill.simulation.jobs import Job
+from p2pcodistill.simulation.processes.machines import replace_machine
+from p2pcodistill.simulation.scripts.job import ScriptJob, script_at, script_failure
+from p2pcodistill.simulation.virtual.forked.template import RANK_MODULE
+
+Sequel: TypeAlias = Literal["none", "restart", "begin again"]
+Report: TypeAlias = Callable[[Event], None]
+
+_TRACEBACK_LINES = 200
+
+
+class Launches:
+    """Launches the script of the site with the files `place` as forks of the `template` in that folder.
+
+    Its methods raise GroupError if the script has failed for good, and NeedsRealNodesError if it has several ranks.
+    """
+
+    def __init__(
+        self, job: Job, place: NodeFiles, scripts: ScriptJob, *, template: str, take_port: Callable[[], int]
+    ) -> None:
+        self._job, self._place, self._scripts, self._template = job, place, scripts, template
+        config = parse_model(NodeConfig, load_toml(place.node_file), source=str(place.node_file))
+        plan = SitePlan(config, base_folder=place.node_file.parent)
+        plan.open_run_folder().close()
+        self._paths = paths = RunPaths(place.run_folder.absolute())
+        self._description = {path: path.read_bytes() for path in paths.path.glob("*.json")}
+        self._spec = plan.group_spec(paths, link_address=f"ipc://{paths.outbox / 'link'}", link_token="")
+        self._stage = plan.stage
+        self.group = config.group
+        self.logged_at_start = plan.logged_at_start | {
+            "teachers": [*plan.teachers],
+            "students": [*plan.students],
+            "burn_in_steps": config.codistillation.burn_in_steps,
+        }
+        """See `VirtualNode`."""
+        self._environment = environment_of(config.group, take_port)
+        self._environment |= scripts.environment(config.name, {}, machine=place.site)
+        self._working_folder: Path | None = None
+        self._log_offset_bytes = 0
+        self._next_stall_s = STALL_TOLD_S
+        self._last_reason: str | None = None
+
+    def prepare(self) -> None:
+        """Write what the next launch is told."""
+        for leftover in self._paths.outbox.iterdir():
+            leftover.unlink()
+        (attempts := AttemptCounter(self._paths)).enter(self._stage)
+        spec = self._spec.model_copy(update={"attempt": attempts.number})
+        self._environment |= write_launch(spec, self._paths.group_spec)
+
+    def fork(self, connection: int) -> Fork:
+        """Start the script, which meets the simulator over this descriptor. Raises MachineError."""
+        self._working_folder = self._working_folder or self._scripts.working_folder(self._place)
+        with open_log(self._paths.group_log) as log, Path(os.devnull).open("rb") as nothing:
+            self._log_offset_bytes, self._next_stall_s = log.tell(), STALL_TOLD_S
+            return Fork(
+                self._template,
+                python_arguments_of(self._spec),
+                environment=self._environment,
+                folder=self._working_folder,
+                streams=(nothing.fileno(), log.fileno(), log.fileno()),
+                descriptors={VIRTUAL_TIME_VARIABLE: connection},
+                prepare=f"{RANK_MODULE}:enter",
+            )
+
+    def replace_machine(self) -> None:
+        """Empty the site's disk, on which the user then puts the project again."""
+        replace_machine(self._place)
+        self._working_folder = None
+        for folder in (self._paths.outbox, self._paths.training):
+            folder.mkdir()
+        for path, data in self._description.items():
+            path.write_bytes(data)
+
+    def look(self, busy_s: float, report: Report) -> None:
+        """The script has been computing for so many real seconds without a word."""
+        self._require_one_rank()
+        shorten_log(self._paths.group_log)
+        if 0 < self.group.hang_timeout_s < busy_s:
+            report(GroupHung(busy_s))
+            raise GroupError(
+                f"{script_at(self._job, self._place)} has made no step for {busy_s:.0f} s, so it was ended: if it needs "
+                f"longer, raise group.hang_timeout_s; its output is in {self._paths.group_log}\n{self._tail()}".strip()
+            )
+        if busy_s >= self._next_stall_s:
+            report(GroupStalled(busy_s, self._tail(1)))
+            self._next_stall_s *= 2
+
+    def judge(
+        self, status: int, state: SiteState, report: Report, restart_in_s: float | None, *, is_stopped: bool
+    ) -> Sequel:
+        """Report the script's exit with this `status`, and return what follows. `restart_in_s` is None if a crash is the
+        last that is allowed."""
+        self._require_one_rank()
+        spec = self._spec
+        if status and spec.begin_again_path.exists():
+            reason, last_reason = spec.begin_again_path.read_text(encoding="utf-8").strip(), self._last_reason
+            AttemptCounter(self._paths).begin_again()
+            self._last_reason = reason
+            if reason != last_reason:
+                report(GroupExited(0, None))
+                return "begin again"
+            restart_in_s = None
+        tail = self._tail(_TRACEBACK_LINES) if status else ""
+        would_repeat = spec.error_path.exists() or library_error_in(tail) is not None
+        reached = RunState.BEGUN if spec.unfinished_path.exists() else RunState.TRAINED
+        reached = RunState.FINISHED if state.is_fixed else reached
+        how = after_exit(reached, status, is_stopped=is_stopped, would_repeat=would_repeat)
+        exited = GroupExited(
+            status if status >= 0 else 128 - status,
+            restart_in_s if how == "crashed" else None,
+            tail.rpartition("\n")[2],
+            _signal_name(-status),
+            exception=exception_in(tail),
+            is_unfinished=how == "unfinished",
+        )
+        report(exited)
+        if exited.restart_in_s is not None:
+            return "restart"
+        if how not in ("finished", "stopped"):
+            raise GroupError(script_failure(self._job, self._place, exited))
+        return "none"
+
+    def _require_one_rank(self) -> None:
+        if self._spec.needs_node_path.exists():
+            raise NeedsRealNodesError("the script starts ranks of its own")
+
+    def _tail(self, max_lines: int = 12) -> str:
+        return log_tail(self._paths.group_log, max_lines=max_lines, from_bytes=self._log_offset_bytes)
+
+
+def _signal_name(number: int) -> str | None:
+    with contextlib.suppress(ValueError):
+        return signal.Signals(number).name
+    return None

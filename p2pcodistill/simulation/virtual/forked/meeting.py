@@ -1,0 +1,54 @@
+"""What a fork and the simulator say to each other whenever they meet.
+
+The simulator resumes a fork at the virtual time t, with what its node has sent until then, and tells it how long it is
+busy: for an update, or for a pause. The fork sets its clock to the end of that, and computes until its next `Turn` is over.
+The simulator only needs that turn when its own clock gets there, and goes on with other sites meanwhile.
+
+So the forks compute side by side, but what each one sees, and when, never depends on the machine. In return, ranks hear of
+their node up to one update late, much as they do beside a real one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from multiprocessing.connection import Connection
+from typing import NamedTuple
+
+import msgpack
+
+
+class Resumption(NamedTuple):
+    """simulator -> fork."""
+
+    orders: Sequence[bytes]
+    """The node's link messages since the last one."""
+    now_s: float
+    """When the fork is no longer busy."""
+    step_time_s: float
+    """What an update takes, without teachers."""
+    teacher_time_ratio: float
+    """What a teacher's forward pass on the same batch adds to that."""
+    ruin_seed: int | None
+    """After the fault `corrupt`: that of the numbers which the site publishes in place of its weights."""
+
+
+class Turn(NamedTuple):
+    """fork -> simulator."""
+
+    sent: Sequence[tuple[float, bytes, bytes | None]]
+    """The rank's link messages, each with its time and, if it hands over a frame, with that."""
+    now_s: float
+    """When the fork wants to be resumed. Teachers and validation have taken their time by then."""
+    pause_s: float | None
+    """How long it will be busy then; None: for an update."""
+    num_steps: int
+
+
+def send(connection: Connection, message: Resumption | Turn) -> None:
+    """Raises OSError if the other side has gone."""
+    connection.send_bytes(msgpack.packb(message))
+
+
+def receive[M: (Resumption, Turn)](connection: Connection, kind: type[M]) -> M:
+    """Wait for the next message. Raises EOFError or OSError if the other side has gone."""
+    return kind(*msgpack.unpackb(connection.recv_bytes()))

@@ -1,0 +1,220 @@
+"""In a fork: the clock, the waits and the exchange of a script's only rank. The fork calls `enter` before its script."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Callable
+from dataclasses import replace
+from multiprocessing.connection import Connection
+from typing import Any
+
+import torch
+
+from p2pcodistill.core.checkpoint.snapshot import Snapshot
+from p2pcodistill.core.codistill.codistiller import POLL_S, CoreCodistiller
+from p2pcodistill.core.codistill.exchange import ExchangeInbox
+from p2pcodistill.core.config.site import VIRTUAL_TIME_VARIABLE, LaunchSpec
+from p2pcodistill.core.group import virtual_time
+from p2pcodistill.core.group.exchange import GroupExchange
+from p2pcodistill.core.group.link import LaunchLink
+from p2pcodistill.core.group.link_messages import (
+    FrameReady,
+    Joined,
+    Left,
+    NodeOrder,
+    RankMessage,
+    ReferenceReady,
+    Stepping,
+    Welcome,
+    decode_link_message,
+    encode_link_message,
+)
+from p2pcodistill.core.group.machine import Machine
+from p2pcodistill.core.models.stopwatch import Activity
+from p2pcodistill.core.series.encoding import Series
+from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.training_events import StepMeasured, StepsCounted, TrainingEnded
+from p2pcodistill.simulation.virtual.forked.meeting import Resumption, Turn, receive, send
+from p2pcodistill.simulation.virtual.forked.work import FORWARD_SHARE, WorkMeter
+from p2pcodistill.simulation.virtual.wiring import AtOnce, MemoryOutbox, ruined
+
+_LATENESS_SHARE = 0.02
+_MAX_PAUSE_S = 1.0
+"""A long wait looks at its node less and less often: after this share of its time so far, up to this pause."""
+_MAX_LOOKS = 1000
+"""A script that looks at its node so often, without a step or a wait of ours, waits in a loop of its own."""
+
+
+def enter() -> None:
+    """Put this process into the virtual time of the simulator that has asked for it."""
+    connection = Connection(int(os.environ[VIRTUAL_TIME_VARIABLE]))
+    virtual_time.enter(ForkTime(connection))
+
+
+class ForkTime:
+    """The `VirtualTime` of a fork, which meets the simulator over `connection`."""
+
+    def __init__(self, connection: Connection) -> None:
+        self._connection = connection
+        self._resumption = receive(connection, Resumption)
+        self._now_s = self._updated_s = self._resumption.now_s
+        self._sent: list[tuple[float, bytes, bytes | None]] = []
+        self._has_sent_frame = False
+        self._num_looks = 0
+        self._outbox = MemoryOutbox()
+        self._codistiller: CoreCodistiller | None = None
+        self._work: WorkMeter | None = None
+        self.hear: Callable[[Welcome | NodeOrder], None] = lambda _message: None
+        """Gets the node's messages."""
+
+    @property
+    def ruin_seed(self) -> int | None:
+        """See `Resumption`."""
+        return self._resumption.ruin_seed
+
+    def clock(self) -> float:
+        """See `VirtualTime`."""
+        return self._now_s
+
+    def sleep(self, duration_s: float) -> None:
+        """See `VirtualTime`."""
+        self.meet(max(duration_s, min(_MAX_PAUSE_S, _LATENESS_SHARE * (self._now_s - self._updated_s))))
+
+    def end_update(self) -> None:
+        """See `VirtualTime`."""
+        if self._work is not None:
+            self._work.end_update()
+        self.meet(None)
+        self._updated_s = self._now_s
+
+    def connect(self, node: LaunchSpec, /, **options: Any) -> GroupExchange:
+        """See `VirtualTime`."""
+        machine = Machine(self.clock, lambda _name: _Inline(self._spend), self._outbox.create, self._wait)
+        return _Exchange(self, node, machine=machine, **options)
+
+    def begin(self, codistiller: CoreCodistiller) -> None:
+        """See `VirtualTime`."""
+        self._codistiller = codistiller
+        self._work = WorkMeter(codistiller.context.judge.stopwatch, self._charge)
+        self.end_update()
+
+    def tell(self, message: RankMessage) -> None:
+        """Send `message` now. The simulator gets it at the next meeting."""
+        frame = self._outbox.pop(message.path) if isinstance(message, FrameReady | ReferenceReady) else None
+        self._sent.append((self._now_s, encode_link_message(message), frame))
+        self._has_sent_frame |= isinstance(message, FrameReady)
+
+    def note_look(self) -> None:
+        """The rank looks at what its node has sent."""
+        self._num_looks += 1
+        if self._num_looks > _MAX_LOOKS and threading.current_thread() is threading.main_thread():
+            self.sleep(POLL_S)
+
+    def meet(self, pause_s: float | None) -> None:
+        """End this turn, and begin the next after `pause_s`, or with None, after the time of an update."""
+        # A node takes a frame at once, and only then is the next one encoded. Links alone decide how long a series takes.
+        while self._has_sent_frame:
+            self._has_sent_frame = False
+            self._take_turn(0.0)
+        self._take_turn(pause_s)
+
+    def _take_turn(self, pause_s: float | None) -> None:
+        sent, self._sent, self._num_looks = self._sent, [], 0
+        num_steps = 0 if self._codistiller is None else self._codistiller.num_steps
+        send(self._connection, Turn(sent, self._now_s, pause_s, num_steps))
+        self._resumption = receive(self._connection, Resumption)
+        self._now_s = self._resumption.now_s
+        for data in self._resumption.orders:
+            message = decode_link_message(data)
+            assert isinstance(message, Welcome | NodeOrder), "the simulator has encoded it"
+            self.hear(message)
+
+    def _wait(self, event: threading.Event, timeout_s: float) -> bool:
+        deadline_s = self._now_s + timeout_s
+        while not event.is_set() and self._now_s < deadline_s:
+            self.sleep(POLL_S)
+        return event.is_set()
+
+    def _charge(self, activity: Activity, num_passes: float) -> None:
+        ratio = self._resumption.teacher_time_ratio if activity == "teachers" else FORWARD_SHARE
+        self._spend(num_passes * ratio * self._resumption.step_time_s)
+
+    def _spend(self, duration_s: float) -> None:
+        self._now_s += duration_s
+
+
+class _Inline(AtOnce):
+    """A `machine.Thread` that is the caller's own, so its sleep holds up training."""
+
+    def __init__(self, spend: Callable[[float], None]) -> None:
+        self._spend = spend
+
+    def sleep(self, duration_s: float) -> bool:
+        self._spend(duration_s)
+        return True
+
+    def close(self) -> None:
+        self.is_closed = True
+
+
+class _Link(LaunchLink):
+    def __init__(self, time: ForkTime, token: str, obey: Callable[[NodeOrder], None]) -> None:
+        self._time, self._token, self._obey = time, token, obey
+        self._welcome: Welcome | None = None
+        self._has_left = False
+
+    def connect(self, timeout_s: float) -> Welcome:
+        self._time.hear = self._hear
+        self.send(Joined(self._token))
+        self._time.meet(POLL_S)
+        assert self._welcome is not None, "a node in virtual time answers at once"
+        return self._welcome
+
+    def send(self, message: RankMessage) -> None:
+        if not (self._has_left or isinstance(message, Stepping)):  # each turn is a sign of life
+            self._time.tell(message)
+
+    def close(self, timeout_s: float) -> None:
+        if not self._has_left:
+            self.send(Left())
+            self._has_left = True
+            self._time.meet(None)  # what the script does next, such as a test, runs beside the other sites
+
+    def _hear(self, message: Welcome | NodeOrder) -> None:
+        if isinstance(message, Welcome):
+            self._welcome = message
+        elif not self._has_left:
+            self._obey(message)
+
+
+class _Exchange(GroupExchange):
+    is_repeatable = True
+
+    def __init__(self, time: ForkTime, launch: LaunchSpec, **options: Any) -> None:
+        self._time = time
+        self._ruin: torch.Generator | None = None
+        super().__init__(launch, **options)
+        self.folder = None  # so nothing is left to threads, whose speed would decide what happens
+
+    def _link_to(self, launch: LaunchSpec) -> LaunchLink:
+        return _Link(self._time, launch.link_token, self.obey)
+
+    def _warnings_to(self, launch: LaunchSpec) -> Callable[[Event], None]:
+        return self.report
+
+    def inbox(self) -> ExchangeInbox:
+        self._time.note_look()
+        return super().inbox()
+
+    def publish(self, checkpoint: Snapshot | Series[Any]) -> int | None:
+        if (seed := self._time.ruin_seed) is not None and isinstance(checkpoint, Snapshot):
+            self._ruin = self._ruin or torch.Generator().manual_seed(seed)
+            checkpoint = ruined(checkpoint, self._ruin)
+        return super().publish(checkpoint)
+
+    def report(self, event: Event) -> None:
+        """Coding frames takes no virtual time, and the real seconds would differ between runs."""
+        if isinstance(event, StepMeasured | StepsCounted | TrainingEnded):
+            event = replace(event, exchange_s=0.0)
+        super().report(event)

@@ -1,0 +1,261 @@
+"""In the simulator: the script of one site, as its node's `Ranks`. It does what a real node's supervisor and link do."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+
+from p2pcodistill.assembly.state import SiteState
+from p2pcodistill.core.checkpoint.offer import CheckpointOffer
+from p2pcodistill.core.gossip import events as gossip
+from p2pcodistill.core.group.link_messages import (
+    ChainBroken,
+    CheckpointWanted,
+    EventHappened,
+    Finishing,
+    FinishRecorded,
+    FragmentArrived,
+    FrameOffered,
+    FrameReady,
+    Joined,
+    Left,
+    NodeMessage,
+    NodeOrder,
+    PaceTold,
+    ReferenceReady,
+    ServiceRequest,
+    StopRequested,
+    decode_link_message,
+    encode_link_message,
+)
+from p2pcodistill.core.node.workers.group_process import restart_delay_s
+from p2pcodistill.core.telemetry.node_events import GroupJoined, GroupStarted, ResultFixed
+from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.training_events import Evaluated
+from p2pcodistill.simulation.virtual.clock import VirtualClock
+from p2pcodistill.simulation.virtual.forked.cores import Cores, Script
+from p2pcodistill.simulation.virtual.forked.frame_files import FrameFiles, OfferedFiles
+from p2pcodistill.simulation.virtual.forked.launches import Launches
+from p2pcodistill.simulation.virtual.forked.meeting import Resumption, Turn
+from p2pcodistill.simulation.virtual.node import VirtualNode
+
+START_S = 1.0
+"""The virtual time from a launch to the script's `join`, in which the nodes connect."""
+_MOMENT_S = 1e-6
+"""A fork is resumed this much after the end of its turn, when all else of that instant has happened."""
+
+
+@dataclass(frozen=True, slots=True)
+class Shared:
+    """What the scripts of a job share."""
+
+    clock: VirtualClock
+    cores: Cores
+    files: FrameFiles
+    step_time_s: Callable[[str], float]
+    """Draws that of a site's next update."""
+    teacher_time_ratio: float
+    seed: int
+    on_first_join: Callable[[int], None]
+    """Is given the id of a process."""
+
+
+@dataclass(eq=False, slots=True)
+class _Launch:
+    script: Script
+    offered: OfferedFiles
+    orders: list[bytes] = field(default_factory=list)
+    state: SiteState = field(default_factory=SiteState)
+    on_stopped: Callable[[], None] | None = None
+
+
+class ScriptRanks:
+    """See `virtual.ranks.Ranks`. Whatever ends the job is raised from the clock's callbacks, as `Launches` describes."""
+
+    def __init__(
+        self, node: VirtualNode, launches: Launches, shared: Shared, finish: Callable[[], None]
+    ) -> None:
+        """`finish` is called whenever `has_finished` has changed."""
+        self._node, self._launches, self._shared, self._note_finish = node, launches, shared, finish
+        self._clock = shared.clock
+        self._launch: _Launch | None = None
+        self._num_restarts = 0
+        self._has_checkpoints = False
+        self._factor, self.step_time_s = 1.0, 0.0
+        self._ruin_seed: int | None = None
+        self.num_steps = 0
+        self.stepped_s = 0.0
+        """When it was launched, or has last made a step."""
+        self.has_finished = False
+        node.is_heard = False
+
+    # --- for the node --------------------------------------------------------------------------------------------------
+
+    def launch(self, offers: Sequence[CheckpointOffer]) -> None:
+        """See `Ranks`. The script gets its offers when it joins."""
+        self._launches.prepare()
+        script = Script(self._launches.fork, lambda busy_s: self._launches.look(busy_s, self._node.report))
+        self._launch = launch = _Launch(script, OfferedFiles(self._shared.files))
+        self.num_steps, self.stepped_s, self.has_finished = 0, self._clock.now_s, False
+        self._note_finish()
+        self._node.report(GroupStarted(attempt=self._num_restarts, num_ranks=1, pid=0))
+        self._resume(launch, self._clock.now_s, START_S)
+
+    def kill(self) -> None:
+        """See `Ranks`. The turn that is under way is completed, or chance would decide what the script has saved."""
+        if self._launch is not None:
+            self._shared.cores.turn_of(self._launch.script)
+        self.close()
+        self._num_restarts, self._ruin_seed = 0, None
+
+    def close(self) -> None:
+        """End the script at once."""
+        launch, self._launch, self._node.is_heard = self._launch, None, False
+        if launch is not None:
+            launch.script.close()
+            launch.offered.close()
+
+    def leave(self, done: Callable[[], None]) -> None:
+        """See `Ranks`."""
+        if (launch := self._launch) is None:
+            done()
+            return
+        launch.on_stopped = done
+        self.obey(StopRequested())
+        grace_s = self._launches.group.stop_grace_s if launch.state.has_joined else 0.0
+        self._clock.call_later(grace_s, self._stop_by_force, launch, done)
+
+    def obey(self, order: NodeOrder) -> None:
+        """See `Ranks`."""
+        if self._launch is None or not self._node.is_heard:
+            return
+        if isinstance(order, FrameOffered | FragmentArrived):
+            is_complete = isinstance(order, FrameOffered)
+            order = type(order)(
+                self._launch.offered.add(order.offer, self._node.store, is_complete=is_complete)
+            )
+        self._send(self._launch, order)
+
+    def slow_down(self, factor: float) -> None:
+        """See `Ranks`."""
+        self._factor = factor
+
+    def forget(self) -> None:
+        """See `Ranks`."""
+        self._has_checkpoints = False
+        self._launches.replace_machine()
+
+    def corrupt(self) -> None:
+        """See `Ranks`."""
+        self._ruin_seed = self._shared.seed
+
+    # --- turns ---------------------------------------------------------------------------------------------------------
+
+    def _send(self, launch: _Launch, message: NodeMessage) -> None:
+        launch.orders.append(encode_link_message(message))
+
+    def _resume(self, launch: _Launch, from_s: float, pause_s: float | None) -> None:
+        shared = self._shared
+        if pause_s is None:
+            pause_s = self.step_time_s = shared.step_time_s(self._node.name) * self._factor
+        until_s = max(from_s + pause_s, self._clock.now_s + _MOMENT_S)
+        orders, launch.orders = launch.orders, []
+        launch.offered.begin_turn()
+        resumption = Resumption(orders, until_s, self.step_time_s, shared.teacher_time_ratio, self._ruin_seed)
+        shared.cores.resume(launch.script, resumption)
+        self._clock.call_at(until_s, self._collect, launch)
+
+    def _collect(self, launch: _Launch) -> None:
+        if launch is not self._launch:
+            return
+        if (turn := self._shared.cores.turn_of(launch.script)) is None:
+            self._note_exit(launch)
+            return
+        for time_s, data, frame in turn.sent:
+            self._clock.call_at(time_s, self._hear, launch, data, frame)
+        self._clock.call_at(turn.now_s + _MOMENT_S, self._end_turn, launch, turn)
+
+    def _end_turn(self, launch: _Launch, turn: Turn) -> None:
+        if launch is self._launch:
+            if turn.num_steps != self.num_steps:
+                self.num_steps, self.stepped_s = turn.num_steps, turn.now_s
+            self._resume(launch, turn.now_s, turn.pause_s)
+
+    def _hear(self, launch: _Launch, data: bytes, frame: bytes | None) -> None:
+        if launch is not self._launch:
+            return
+        node, state = self._node, launch.state
+        match message := decode_link_message(data, state.event_types):
+            case EventHappened(record):
+                state.update(record)
+                self._has_checkpoints |= state.has_checkpoints
+                if isinstance(event := state.event_types.from_record(record), Evaluated):
+                    node.report_traffic()  # so that losses can also be compared over bytes
+                node.report(event)
+            case FrameReady() | ReferenceReady():
+                assert frame is not None, "the fork sends both together"
+                node.take(message, frame)
+            case ChainBroken():
+                node.break_chain(message)
+            case ServiceRequest() | CheckpointWanted() | PaceTold():
+                node.ask_service(message)
+            case Joined():
+                self._welcome(launch)
+            case Finishing():
+                if launch.on_stopped is None:
+                    state.update(to_record(ResultFixed()))
+                    node.report(ResultFixed())
+                self.obey(FinishRecorded())
+            case Left():
+                self._part(state)
+
+    def _welcome(self, launch: _Launch) -> None:
+        node = self._node
+        assert launch.script.fork is not None, "it has had a turn"
+        self._shared.on_first_join(launch.script.fork.pid)
+        launch.state.update(to_record(GroupJoined()))
+        node.report(GroupJoined())
+        welcome = node.welcome(may_resume=self._has_checkpoints)
+        offers = tuple(launch.offered.add(offer, node.store) for offer in welcome.offers)
+        self._send(launch, replace(welcome, offers=offers))
+        node.is_heard = True
+
+    def _part(self, state: SiteState) -> None:
+        """The rank has left its node, or has died."""
+        if self._node.is_heard:
+            self._node.is_heard = False
+            self._node.feed(gossip.KeyframeUnavailable())
+            if not (state.has_finished or state.is_fixed):
+                self._node.feed(gossip.RanksStopped())
+
+    # --- the end of a launch -------------------------------------------------------------------------------------------
+
+    def _note_exit(self, launch: _Launch) -> None:
+        assert launch.script.fork is not None, "it has ended"
+        status, node = launch.script.fork.wait(), self._node
+        self._part(launch.state)
+        self.close()
+        group, is_stopped = self._launches.group, launch.on_stopped is not None
+        delay_s = restart_delay_s(group.restart_delay_s, self._num_restarts)
+        restart_in_s = delay_s if self._num_restarts < group.max_restarts else None
+        sequel = self._launches.judge(status, launch.state, node.report, restart_in_s, is_stopped=is_stopped)
+        if launch.on_stopped is not None:
+            launch.on_stopped()
+        elif sequel == "begin again":
+            node.launch()
+        elif sequel == "restart":
+            self._num_restarts += 1
+            self._clock.call_later(delay_s, self._restart, node.num_starts)
+        else:
+            self.has_finished = True
+            node.finish()
+            self._note_finish()
+
+    def _restart(self, start: int) -> None:
+        if self._node.is_up and self._node.num_starts == start:
+            self._node.launch()
+
+    def _stop_by_force(self, launch: _Launch, done: Callable[[], None]) -> None:
+        if launch is self._launch:
+            self.kill()
+            done()

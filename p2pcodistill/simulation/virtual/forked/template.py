@@ -1,0 +1,84 @@
+"""In the process of `simulate`: starts the template of a scenario's script, and says what the jobs need to know of it."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+
+from p2pcodistill.assembly.mirror.originals import Handover, Originals
+from p2pcodistill.core.config.strict import StrictModel
+from p2pcodistill.core.node.workers.group_process import environment_of
+from p2pcodistill.errors import NeedsRealNodesError
+from p2pcodistill.simulation.forking.imports import imports_of
+from p2pcodistill.simulation.forking.template import CAN_FORK, Template
+from p2pcodistill.simulation.scenario.model import ScenarioConfig
+from p2pcodistill.simulation.scripts.gpus import only_gpus
+
+SCRIPTS_VARIABLE = "P2PCODISTILL_SCRIPTS"
+"""Tells the jobs their `ScriptSetup`, as JSON."""
+RANK_MODULE = f"{__package__}.rank"
+
+_ALWAYS_USED = (RANK_MODULE, "p2pcodistill.assembly.simulated")
+_OF_GLOBAL_MODELS = ("p2pcodistill.federated.global_model.joining",)
+_SAME_HASHES = {"PYTHONHASHSEED": "0"}
+"""Or the order of a set of names would differ between two simulations."""
+
+
+class ScriptSetup(StrictModel):
+    """What all jobs of one simulation share, besides the scenario."""
+
+    template: str
+    """Its folder."""
+    originals: Handover
+    started_in: Path
+    run_root: Path
+    num_cores: int
+    gpus: tuple[str, ...]
+
+
+class ScriptTemplate(Template):
+    """The template for all runs of the scenario's script, which are guarded as `originals` says. It imports while the first
+    job is prepared. Raises NeedsRealNodesError and MachineError."""
+
+    def __init__(
+        self,
+        scenario: ScenarioConfig,
+        originals: Originals,
+        *,
+        run_root: Path,
+        num_cores: int,
+        gpus: Sequence[str],
+    ) -> None:
+        if (why := why_real_nodes(scenario)) is not None:
+            raise NeedsRealNodesError(why)
+        environment = _SAME_HASHES | environment_of(scenario.group, take_port=lambda: 0)
+        if scenario.group.device == "cpu":
+            environment |= only_gpus("")
+        has_global_model = any(scenario.of_arm(arm).global_model for arm in scenario.arms)
+        own = (*_ALWAYS_USED, *(_OF_GLOBAL_MODELS if has_global_model else ()))
+        imports = [*imports_of(scenario.group.script, environment), *(f"import {name}" for name in own)]
+        super().__init__(imports, environment)
+        self.originals = originals
+        setup = ScriptSetup(
+            template=self.folder,
+            originals=originals.handover,
+            started_in=originals.started_in,
+            run_root=run_root,
+            num_cores=num_cores,
+            gpus=tuple(gpus),
+        )
+        self.environment = _SAME_HASHES | {SCRIPTS_VARIABLE: setup.model_dump_json()}
+        """For the process that runs the jobs."""
+
+
+def why_real_nodes(scenario: ScenarioConfig) -> str | None:
+    """What keeps the scenario's script out of virtual time, as far as that is known before it runs."""
+    if not CAN_FORK:
+        return "only Linux lets PyTorch outlive a fork"
+    if scenario.cross_site:
+        return "cross_site passes files between the nodes"
+    for arm in scenario.arms:
+        table = scenario.of_arm(arm).global_model
+        if table is not None and (table.checkpoint or table.initial_weights_from):
+            return "the global model's initial weights are fetched from a node"
+    return None
