@@ -10,6 +10,7 @@ from p2pcodistill.core.words import counted, printable
 from p2pcodistill.metrics.scores import few_rows_caveat, show
 from p2pcodistill.own_model.events import ModelsCompared
 
+_NAMES = {"own": "personalised model", "lone": "local-only baseline"}
 _ORDER = ("own", "global", "lone")
 _TINY = 0.0005
 _FEW_OF_A_CLASS = 10
@@ -66,7 +67,7 @@ class Advice:
         """For people."""
         if model == "global" and not self.has_global_model:
             return "codistilled model"
-        return f"{printable(model)} model"
+        return _NAMES.get(model, f"{printable(model)} model")
 
     def loss_of(self, model: str) -> str:
         """With as many decimals as it takes to tell the losses apart."""
@@ -113,11 +114,9 @@ class Advice:
         if not difference or (len(difference) > 1 and difference[-1] <= 0):
             return ""
         if len(difference) == 1:
-            return " These rows give no confidence interval, and cannot tell whether it beats the lone model."
+            return " These data give no confidence interval, and cannot tell if it beats the local-only baseline."
         most = show(difference[-1])
-        return (
-            f" These rows are too few to tell whether it beats the lone model: its loss may be {most} higher."
-        )
+        return f" There are too few examples to tell if it beats the local-only baseline: its loss may be {most} higher."
 
     @property
     def in_words(self) -> str:
@@ -139,11 +138,11 @@ class Advice:
                 told += f" and the {self.name_of(chosen)} is usually the better choice."
             told += self._doubt_of_gain
             if others and (num_rarer := self._num_rarer_rows) is not None and num_rarer < _FEW_OF_A_CLASS:
-                told += f" The rarer class has only {num_rarer} of these rows, so this choice is uncertain."
+                told += f" The rarer class has only {num_rarer} examples, so this choice is uncertain."
         if chosen != "global" and self.has_global_model:
             told += " For data of other sites, use the global model."
         if self.is_private and "own" in compared.losses:
-            told += " The own model must not leave the site: differential privacy does not cover it."
+            told += " The personalised model must not leave the site: differential privacy does not cover it."
         return told
 
     @property

@@ -41,7 +41,7 @@ def test_the_page_leads_with_the_verdict_and_the_recommendation() -> None:
     told = [
         "Did oslo gain",
         "Log loss 0.410 against 0.500 alone, a difference of -0.090 (-0.120 to -0.050)",
-        "Use the own model",
+        "Use the personalised model",
         "0.818",
         "Calibration plot",
     ]
@@ -101,7 +101,7 @@ def test_the_advice_tells_close_losses_apart_and_warns_a_private_site() -> None:
     close = replace(COMPARED, losses={"own": 0.43214, "global": 0.43208}, num_rows=12)
     told = Advice(close, is_private=True).in_words
     assert "on only 12 validation rows is 0.43214, against 0.43208 for the global model" in told
-    assert told == Naming("within chance", "own model", "better")
+    assert told == Naming("within chance", "personalised model", "better")
     assert "must not leave the site" in told
 
 
@@ -117,8 +117,8 @@ def test_the_advice_says_if_the_rows_cannot_rule_out_that_training_alone_is_bett
     def told(*difference: float) -> str:
         return Advice(replace(COMPARED, differences={"own-lone": [*difference]})).in_words
 
-    assert told(-0.05, -0.455, 0.246) == Naming("too few", "lone model", "0.246")
-    assert told(-0.05) == Naming("cannot tell", "lone model")
+    assert told(-0.05, -0.455, 0.246) == Naming("too few", "local-only baseline", "0.246")
+    assert told(-0.05) == Naming("cannot tell", "local-only baseline")
     assert "tell" not in told(-0.05, -0.08, -0.02)
 
 
@@ -127,8 +127,8 @@ def test_the_advice_names_the_model_whose_lower_loss_it_passes_over() -> None:
         return Advice(replace(COMPARED, losses={"own": 0.19, "global": 0.16} | losses)).in_words
 
     assert told(lone=0.21) == Naming("lower loss", "global model", "within chance")
-    assert told(lone=0.21) != Naming("lower loss", "lone model", "within chance")
-    assert told(lone=0.18) == Naming("lower loss", "global model", "lone model", "within chance")
+    assert told(lone=0.21) != Naming("lower loss", "local-only baseline", "within chance")
+    assert told(lone=0.18) == Naming("lower loss", "global model", "local-only baseline", "within chance")
     assert "within chance" not in told(own=0.15, lone=0.21)
 
 

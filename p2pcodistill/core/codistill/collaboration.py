@@ -133,7 +133,7 @@ class Collaboration:
     @property
     def advice_after_stop(self) -> str:
         """On rank 0: what to add to the warning that the result of a stopped site lacks the others' last weights."""
-        return "it has tried no final mean"
+        return "the final averaging step was skipped"
 
     @property
     def has_only_repeated(self) -> bool:

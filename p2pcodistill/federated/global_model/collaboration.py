@@ -348,8 +348,8 @@ class GlobalModel(Collaboration):
     @property
     def advice_after_stop(self) -> str:
         if (coordinator := self.syncer.coordinator) is not None and coordinator.member.vetting.refused:
-            return "mend what it has refused before you start it again"
-        return "resume it to take the global model"
+            return "fix the contributions that it has refused before you start it again"
+        return "resume it to get the global model"
 
     def after_finish(self) -> None:
         if not self.stop_requested:

@@ -20,8 +20,8 @@ if TYPE_CHECKING:
 MAX_OWN_MODEL_WEIGHTS = 500_000_000
 """With more trained weights, a site only makes an own model if its file asks for one: that adds hours on GPUs."""
 _UNWEIGHED = (
-    "this site tells no size, so all sites count alike in the global model: to count by size, pass join weight=, the "
-    "number of training examples"
+    "this site has no aggregation weight, so all sites count equally in the global model: to weight them "
+    "by size, pass the number of training examples to join as weight="
 )
 
 

@@ -35,7 +35,7 @@ def test_an_own_model_is_made_later_and_compared_with_the_baseline(
 ) -> None:
     before, told = weights(folder / "model"), json.loads((folder / "recommendation.json").read_text())
     assert main(["own-model", str(folder), "--steps", "40"]) == 0
-    assert capsys.readouterr().out == Naming("use the own model", "(own-model)")
+    assert capsys.readouterr().out == Naming("use the personalised model", "(own-model)")
     assert "predict own-model " in (folder / "own-model/README.md").read_text()
     later = json.loads((folder / "recommendation.json").read_text())
     assert later["losses"] == told["losses"] | {"own": later["losses"]["own"]}

@@ -600,7 +600,7 @@ def test_the_command_makes_the_own_model_that_the_node_would_have_made(
     made = [file.read_bytes() for file in files]
     forget(lima / "own-model", lima / "recommendation.json")
 
-    assert own_model(lima) == 0 and "use the own model" in capsys.readouterr().out
+    assert own_model(lima) == 0 and "use the personalised model" in capsys.readouterr().out
     assert [file.read_bytes() for file in files] == made
     assert own_model(lima, "--steps", 5) == 2 and "makes no steps" in capsys.readouterr().err
     patients(seed=1).to_csv(tmp_path / "lima.csv", index=False)
