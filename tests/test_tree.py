@@ -35,8 +35,11 @@ def test_every_package_says_what_it_is_for() -> None:
 
 
 def test_no_two_classes_share_a_name() -> None:
-    """The manual shows both classes called `Evaluation`, so they keep their name."""
-    fixed = {"Evaluation": ["notebook/model.py", "training/tasks/base.py"]}
+    """The manual shows both classes called `Evaluation` and both called `Site`, so they keep their names."""
+    fixed = {
+        "Evaluation": ["notebook/model.py", "training/tasks/base.py"],
+        "Site": ["assembly/this_site.py", "testing/federation.py"],
+    }
     homes = defaultdict(list)
     for path in sorted(PACKAGE.rglob("*.py")):
         for name in re.findall(r"^class ([A-Z]\w*)", path.read_text(), re.MULTILINE):

@@ -19,7 +19,7 @@ SIMULATION_VARIABLE = "P2PCODISTILL_SIMULATION"
 
 
 @dataclass(frozen=True, slots=True)
-class CurrentSite:
+class Site:
     """Describes the site at which the script runs. `p2pcodistill.site()` returns it.
 
     Attributes:
@@ -41,7 +41,7 @@ class CurrentSite:
     only_tests: bool = False
 
 
-def site() -> CurrentSite:
+def site() -> Site:
     """Return this site's name and index, the number of sites, the run's seed, and a folder for the script's files.
 
     You can call it on any rank at any time, also before `join`. In a simulation, a site's local-only baseline gets
@@ -90,9 +90,7 @@ def site() -> CurrentSite:
         raise ConfigError(
             f"there is no site number {number} of {num_sites}: count {NUMBER_VARIABLE} from 0, and set {NUM_SITES_VARIABLE}"
         )
-    return CurrentSite(
-        name, number, num_sites, seed, Path(os.environ.get(RUN_FOLDER_VARIABLE, ".")), only_tests
-    )
+    return Site(name, number, num_sites, seed, Path(os.environ.get(RUN_FOLDER_VARIABLE, ".")), only_tests)
 
 
 def _whole_number(variable: str, default: int) -> int:

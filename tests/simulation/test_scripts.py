@@ -148,7 +148,7 @@ def test_an_unknown_flag_may_be_meant_for_the_script(capsys: pytest.CaptureFixtu
 
 
 def test_a_script_learns_its_site_from_a_real_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    assert p2pcodistill.site() == this_site.CurrentSite("alone", 0, 1, 0, Path())
+    assert p2pcodistill.site() == this_site.Site("alone", 0, 1, 0, Path())
     scenario = prepared("--sites", "3", "--seeds", "7")
     place = files_of(make_jobs(scenario)[0], scenario)[2]
     plan = SitePlan(
@@ -157,7 +157,7 @@ def test_a_script_learns_its_site_from_a_real_node(monkeypatch: pytest.MonkeyPat
     spec = plan.group_spec(RunPaths(place.run_folder), link_address="ipc://link", link_token="")
     Path("group.json").write_text(spec.model_dump_json())
     monkeypatch.setenv("P2PCODISTILL_GROUP", "group.json")
-    assert p2pcodistill.site() == this_site.CurrentSite("2", 2, 3, 7, Path())
+    assert p2pcodistill.site() == this_site.Site("2", 2, 3, 7, Path())
 
 
 def test_a_job_never_guesses_its_number(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -169,7 +169,7 @@ def test_a_job_never_guesses_its_number(monkeypatch: pytest.MonkeyPatch) -> None
         with pytest.raises(ConfigError, match=this_site.NUMBER_VARIABLE):
             p2pcodistill.site()
         monkeypatch.setenv(this_site.NUMBER_VARIABLE, next_number)
-    assert p2pcodistill.site() == this_site.CurrentSite("lima", 1, 2, 0, Path())
+    assert p2pcodistill.site() == this_site.Site("lima", 1, 2, 0, Path())
 
 
 def test_scripts_start_together_and_lone_ones_get_their_share_of_the_budget(project: Path) -> None:
