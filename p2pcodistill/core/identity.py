@@ -1,8 +1,8 @@
 """A site's identity: an Ed25519 key that signs its checkpoints and an X25519 key that authenticates its connections.
 
 An *identity*, both secret keys, stays on its machine in a file of mode 0600. The *public identity* is one line to give to
-the peers. It includes a checksum, so that a truncated paste is noticed right away. Signatures are verified with the signing
-key; on the wire, a peer is whoever holds the X25519 key that ZeroMQ's CURVE authenticated.
+the peers. It includes a checksum, so that a truncated paste is noticed right away. Signatures are verified with the
+signing key; on the wire, a peer is identified by the X25519 key that ZeroMQ's CURVE authenticated.
 """
 
 from __future__ import annotations

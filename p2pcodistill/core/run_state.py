@@ -1,13 +1,14 @@
-"""How far a site's run has come, and what follows from that. The run folder, the ending and the supervisor ask here.
+"""The state machine of a site's run. The run folder, the end of training and the supervisor all base their decisions on
+it.
 
     NEW ── a step, or anything sent ──> BEGUN ── the last declared step ───────────────────────────> TRAINED
                                           └───── finish() or close(), unless a stop or an error came first ───┘
 
     TRAINED ── finish() is through, and no stop came first ──> FINISHED
 
-A NEW run binds nothing, a TRAINED one has a result that no stop takes away, and no error makes a FINISHED one train again.
-A script that has trained has to say that it is through, by `finish` or `close`.
-`after_exit` says what the node does once the workers have gone. Nothing here does I/O.
+A NEW run may still change its configuration. A TRAINED one has a result that no stop discards, and no error makes a
+FINISHED one train again. A script that has trained has to call `finish` or `close`. `after_exit` decides what the node
+does once the training ranks have exited. Nothing here does I/O.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _BINDING_EVENTS = ("frame-published", "part-published", "sum-served", "sum-taken
 
 
 class RunState(Enum):
-    """See the module."""
+    """The states of a run; the module's docstring has their transitions."""
 
     NEW = auto()
     BEGUN = auto()

@@ -1,4 +1,4 @@
-"""The folder that holds everything of one run at one site. Only one node at a time can have it open.
+"""The run folder, which holds all files of one run at one site. Only one node at a time can have it open.
 
 <run folder>/
   config.json        what this run is; once it has begun (run_state.py), a node with another configuration is refused
@@ -220,7 +220,7 @@ def blame_machine_if_trained(path: Path) -> Iterator[None]:
 
 
 class RunPaths:
-    """Where what is in the run folder `path`, which may not exist yet."""
+    """The paths within the run folder `path`, which may not exist yet."""
 
     def __init__(self, path: Path) -> None:
         self.path = path

@@ -1,6 +1,7 @@
-"""The newest statement of each signer on each topic, as files in the store of a run folder: `statements/TOPIC/SIGNER`.
+"""Stores the members' signed statements, the newest of each signer on each topic, as files in a run folder's store:
+`statements/TOPIC/SIGNER`.
 
-A file holds the message as it travels. Others may read the folder while the node writes. Nothing is verified here.
+A file holds the message in its wire format. Others may read the folder while the node writes. Nothing is verified here.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Counts, names and tables as plain text, and text from outside in a form that is safe to show."""
+"""Formats counts, names and tables as plain text, and sanitises untrusted text for display."""
 
 import re
 from collections.abc import Collection, Sequence

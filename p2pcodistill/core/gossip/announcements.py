@@ -1,9 +1,11 @@
-"""How far each origin is: the versions that it has signed, and the paths that lead to them.
+"""Verifies announcements of new checkpoints, and tracks the newest version of each *origin*, the site that has published
+it.
 
-A frame is announced by its origin, and by every peer that has fetched it from there. What counts is the origin's signature,
-checked against its key in the member list, not who passes the announcement on. A known one is not verified again.
+A compressed checkpoint (*frame*) is announced by its origin, and by every peer that has downloaded it from there. An
+announcement is trusted for the origin's signature, checked against its key in the member list, whichever peer forwards
+it. A known one is not verified again.
 
-Nothing here sends anything: `fetching` acts on what is accepted, and `relaying` tells others.
+This module sends nothing: `fetching` downloads what is accepted, and `relaying` forwards the announcements.
 """
 
 from __future__ import annotations
@@ -57,7 +59,7 @@ def max_manifest_bytes(signed: SignedManifest) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Accepted:
-    """Verified announcements: one frame, or a whole path, oldest first.
+    """Verified announcements: one frame, or a *path* of frames that build on each other, oldest first.
 
     `is_new`: the last frame's version was not known before. `pins_schema`: its schema is not the pinned one. `is_behind`: a
     newer version is known.
@@ -80,7 +82,7 @@ class _Path:
 
 
 class Announcements:
-    """The newest version known of each origin whose frames are accepted, and the paths being announced.
+    """The newest known version of each origin whose frames are accepted, and the paths that are being announced.
 
     An origin announces a version when it is published, and its newest one again in each new session; anything older than
     that is refused. A peer that passes frames on may simply be behind, and on a slow link, the origin's own
@@ -89,8 +91,8 @@ class Announcements:
     delta frame, and the keyframe of the reference that it yields.
 
     An origin's schema (names, shapes and dtypes of its tensors) is pinned. Only a later incarnation may replace it:
-    somebody changed the configuration and restarted the workers. Whether it fits this site's student is for the ranks to
-    decide.
+    somebody changed the configuration and restarted the workers. The training ranks decide whether it fits this site's
+    model.
     """
 
     def __init__(

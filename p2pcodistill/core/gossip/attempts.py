@@ -1,10 +1,12 @@
-"""Which attempts the teachers are running now, so that a script which begins anew does not learn from aborted ones.
+"""Tracks which training *attempt* each teacher is running, so that a script which starts again does not learn from
+aborted ones. An attempt is a training from step 0, with all restarts that resume it.
 
-Each site signs its `provenance.AttemptStatement`. That travels ahead of the site's frames, whoever announces these, and
-students keep it. Whether the attempt still runs is not signed or kept: it holds for the session in which it was said. A
-peer passes that on as long as it holds for itself, and counts the hops, so that hearsay cannot go round in circles.
+Each site signs a `provenance.AttemptStatement`. It is sent ahead of the site's checkpoints, whichever peer announces
+these, and receivers store it. Whether the attempt is still running is neither signed nor stored: it is valid for the
+session in which it was received. A peer forwards that flag while its own copy is valid, and counts the hops, so that it
+cannot circulate for ever.
 
-Nothing is known of frames that come without a standing.
+Checkpoints that arrive without a statement belong to an unknown attempt.
 """
 
 from __future__ import annotations
@@ -49,8 +51,8 @@ class _Heard(NamedTuple):
 
 
 class AttemptTracker:
-    """What the site with this `role` knows and tells. It goes on from the `record` of its last `KeepAttempts`. The keys of
-    the `members` change outside."""
+    """The attempts that the site with this `role` has recorded and forwards. It resumes from the `record` of its last
+    `KeepAttempts`. The caller updates the keys of the `members`."""
 
     def __init__(self, role: Role, members: Mapping[str, PublicIdentity], record: Mapping[str, Any]) -> None:
         self._role, self._members = role, members

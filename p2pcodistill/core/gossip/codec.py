@@ -1,8 +1,7 @@
-"""Messages as bytes, and back.
+"""Serialises and parses the messages of the protocol between nodes.
 
-A message travels as a payload of one or two parts. The first is a msgpack array `[type code, fields…]` of at
-most 16 KiB; the second, which only some have, is their bulk, so that it is never copied into or out of a
-packed array.
+A message is sent as a payload of one or two parts. The first is a msgpack array `[type code, fields…]` of at most 16 KiB;
+the second, which only some have, is their bulk data, so that it is never copied into or out of a packed array.
 
     code  message   first part                                                              second part
     1     Hello     version, run, members digest, topology digest, incarnation, your incarnation
@@ -31,9 +30,9 @@ packed array.
     32    ServiceMessage  -                                                                 the service's own bytes
     33    ServicePiece    id of a body, index                                               the piece
 
-Hello and Terms keep their form in every version of the protocol, so that nodes of different versions can tell each other
-which of them has to update. Terms have the form of a Gone for a frame that nobody has. Decoding checks caps first, then
-parses, then checks every field; whether a message makes sense at this moment is for `gossip.protocol` to say.
+Hello and Terms keep their form in every version of the protocol, so that nodes of different versions can determine which
+of them has to update. Terms have the form of a Gone for a frame that nobody has. Decoding checks caps first, then parses,
+then checks every field; `gossip.protocol` decides whether a message is valid in the current state.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""What goes into the protocol (events, past tense) and what comes out of it (actions, imperative).
+"""The inputs (events, named in the past tense) and outputs (actions, named in the imperative) of the gossip state
+machine.
 
 The node feeds events to `gossip.protocol.Gossip.handle` one by one, and carries out the actions that it returns, in order,
 before it feeds the next. `peer` is always the member name of the key that the transport authenticated.

@@ -1,13 +1,16 @@
-"""How a site knows that it has finished its run before, so that a second training does not inherit the first.
+"""Detects that a site has already finished this run, so that a second training under the same name does not inherit the
+first.
 
-The store remembers it. A site with a new folder is told by a peer that is still there: that shows the site its own
-statement that it has finished, or has finished itself and knows frames that this folder has never announced, or has
-training of another folder in its weights. That also happens to a replacement machine, so the site first looks for such a
-teacher that still trains, and exchanges nothing meanwhile. A site of which no peer knows anything is a latecomer.
+The site's store records it. A site with a new run folder can only detect it from a peer that is still running: the peer
+returns the site's own signed statement that it has finished; or the peer has finished itself, and has checkpoints of the
+site that this folder has never announced, or has training from another folder in its weights. A replacement machine sees
+the same, so the site first looks for such a teacher that is still training, and exchanges nothing meanwhile. A site of
+which no peer has any record is a late joiner.
 
-Only the ranks know whether they resume or begin at step 0, so it is they who refuse. Until they have gone on, the site
-announces nothing: a peer with a new folder would take the old frames for those of the new training. Members of a global
-model do announce, since their ranks need each other's frames to resume, and find the end in their own contribution.
+Only the training ranks can determine whether they resume or begin at step 0, so they are the ones that refuse. Until they
+have resumed, the site announces nothing: a peer with a new folder would mistake the old checkpoints for those of the new
+training. Members of a global model do announce, since their ranks need each other's checkpoints to resume, and detect the
+end from their own contribution.
 """
 
 from __future__ import annotations
@@ -29,7 +32,7 @@ def leaves_weights(role: Role, *, has_published: bool) -> bool:
 
 
 class FinishedRun:
-    """What the site with this `role` knows of the end of its run. It looks for teachers for at most `patience_s`."""
+    """Whether the site with this `role` has finished its run before. It looks for teachers for at most `patience_s`."""
 
     def __init__(self, role: Role, stored: StoredState, *, patience_s: float) -> None:
         self._role, self._patience_s = role, patience_s

@@ -1,4 +1,4 @@
-"""Which members have signed that their training is over."""
+"""Tracks which members have finished training, by their signed statements."""
 
 from __future__ import annotations
 
@@ -25,10 +25,10 @@ one for each earlier incarnation that it is told of."""
 
 
 class FinishedMembers:
-    """Which other members have finished training. Each says so itself in a signed statement, which others pass on unchanged.
+    """The other members that have finished training. Each signs a statement of that, which others forward unchanged.
 
-    The signature covers the run, the member and its incarnation. So a statement counts in no other run and for nobody else,
-    and no longer once the member has been launched again.
+    The signature covers the run, the member and its launch number (*incarnation*). So a statement is valid for no other
+    run or member, and expires when the member is launched again.
     """
 
     def __init__(

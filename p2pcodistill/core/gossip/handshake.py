@@ -1,4 +1,5 @@
-"""What two sites must agree on before they talk: the protocol's version, the run, its members and its topology."""
+"""The handshake that opens a session. Two sites must agree on the protocol's version, the run, its members and its
+topology."""
 
 from __future__ import annotations
 
@@ -17,9 +18,11 @@ class DigestMismatchError(HelloMismatchError):
 
 
 class MismatchAdvice(NamedTuple):
-    """What the user is told after the name of a peer whose digest of the `members`, or of the `topology`, differs.
+    """The text that follows a peer's name in the error message if its digest of the `members`, or of the `topology`,
+    differs.
 
-    Whoever puts more than the topology into that digest has to say so here."""
+    A feature that hashes more than the topology into that digest has to explain that here.
+    """
 
     members: str = "lists different members: both sites must list the same names in the same order"
     topology: str = "has a different topology: use the same topology, with the same weights, on both sites"

@@ -1,10 +1,11 @@
-"""What lets exchanges follow the links: a site tells its students how far it is, and asks them for receipts.
+"""Progress reports and delivery receipts, by which a site adapts its exchanges to its links. A site reports its progress
+to its *students*, the sites that download its checkpoints, and requests receipts from them.
 
-A student answers a request for a receipt once it has nothing more to fetch from that teacher. The request travels right
-behind an announcement, so the answer means that the frame has arrived, or that it never will because it was refused.
+A student sends the receipt once it has nothing more to download from that teacher. The request directly follows an
+announcement, so the receipt means that the checkpoint has arrived, or that it never will because it was refused.
 
-None of this is signed or passed on, and all of it ends with the session. A site only sends it once its ranks have asked,
-or if it only teaches.
+These messages are neither signed nor forwarded, and their state ends with the session. A site only sends them once its
+ranks have asked for that, or if it only teaches.
 """
 
 from __future__ import annotations
@@ -24,8 +25,8 @@ MAX_PACES_PER_S = 100.0
 
 
 class Pacing:
-    """One site's side of it. `is_fetching` tells whether frames of a teacher are still to come, and `is_suspect` whether a
-    ready peer has stopped answering."""
+    """One site's progress reports and receipts. `is_fetching` returns whether downloads from a teacher are pending, and
+    `is_suspect` whether a connected peer has stopped answering."""
 
     def __init__(
         self, role: Role, is_fetching: Callable[[str], bool], is_suspect: Callable[[str], bool]

@@ -1,9 +1,9 @@
-"""Whose training is in a site's weights, and whether that has been given up since.
+"""Tracks which members' training is in a site's weights, and whether any of that training has since been aborted.
 
-An *attempt* begins when ranks train from step 0, and goes on in every launch that resumes from it. For each member whose
-training has reached the weights, directly or through others, the site keeps a `ProvenanceEntry`. All numbers in it are
-incarnations of that member, so no clocks are compared. A new run folder counts from 1 again, so each folder has a random
-mark, too.
+An *attempt* begins when ranks train from step 0, and continues in every launch that resumes from it. For each member
+whose training has reached the weights, directly or through others, the site keeps a `ProvenanceEntry`. All numbers in it
+are launch numbers (*incarnations*) of that member, so no clocks are compared. A new run folder counts from 1 again, so
+each folder has a random mark, too.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ _MARK_CHARS = 8
 
 
 class ProvenanceEntry(NamedTuple):
-    """The `oldest` incarnation of a member that has trained the weights. As far as is known, its present attempt has `begun`
-    with this one, and it has last `changed` its script or arguments with that one (0: never). To begin anew after Ctrl-C
-    counts as such a change, since the node sees neither data nor imported files."""
+    """The `oldest` incarnation of a member that has trained the weights. As far as is known, its present attempt has
+    `begun` with this incarnation, and it has last `changed` its script or arguments with that one (0: never). Starting
+    again after Ctrl-C counts as such a change, since the node sees neither data nor imported files."""
 
     oldest: int
     begun: int = 0
@@ -38,7 +38,7 @@ class ProvenanceEntry(NamedTuple):
 
 
 class AttemptStatement(NamedTuple):
-    """What a site signs of its attempt: the checkpoints of the incarnations from `first` to `last` belong to it."""
+    """A site's signed statement of its attempt: the checkpoints of the incarnations from `first` to `last` belong to it."""
 
     first: int
     last: int
@@ -81,7 +81,8 @@ def _read_folders(pairs: Any) -> dict[str, str]:
 
 
 class Provenance:
-    """That of the weights of `site`. It goes on from what `to_record` has returned, and only follows the `members`."""
+    """The provenance of the weights of `site`. It resumes from what `to_record` has returned, and only tracks the
+    `members`."""
 
     def __init__(self, site: str, members: Collection[str], record: Mapping[str, Any]) -> None:
         self._site, self._members = site, members

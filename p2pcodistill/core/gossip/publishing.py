@@ -1,6 +1,7 @@
-"""Who is told of this site's own frames.
+"""Announces this site's own compressed checkpoints (*frames*) to its peers.
 
-Peers are told of a frame by its manifest, and of a path if they are behind. Then they ask for chunks: see `serving`.
+An announcement is a frame's signed manifest. A peer that is behind gets a *path*: the manifests of all frames that it
+needs. Peers then request chunks: see `serving`.
 """
 
 from __future__ import annotations
@@ -35,15 +36,16 @@ BELIEVE_AGAIN_AFTER_S = 3600.0
 
 
 class FrameAnnouncer:
-    """What one site says of itself, to its students and to the peers that follow it to relay its frames.
+    """Announces one site's frames to its students, which learn from them, and to the peers that relay them.
 
-    A new version is announced to every student when it is published, and the newest one again at the beginning of a session.
-    A student that cannot build on what it holds asks to catch up, and is told the cheapest path. If a keyframe of the newest
-    version would be cheaper, or there is no path, the ranks are asked for one. The student is then answered with the next
-    frame that is published, whichever it is, or with what there is if the ranks cannot make one.
+    A new version is announced to every student when it is published, and the newest one again at the beginning of a
+    session. A student that lacks a frame's base asks to catch up, and is sent the cheapest path. If a keyframe (a
+    complete checkpoint) of the newest version would be cheaper, or there is no path, the ranks are asked for one. The
+    student is then answered with the next frame that is published, whichever it is, or with the existing frames if the
+    ranks cannot make one.
 
-    A peer would refuse frames of an earlier incarnation than the one that it knows of this site, so it is told nothing until
-    the incarnation has been raised.
+    A peer would refuse frames of an earlier launch (*incarnation*) than the last one that it has seen of this site. So
+    nothing is announced to it until the incarnation has been raised.
     """
 
     def __init__(

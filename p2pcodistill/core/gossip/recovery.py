@@ -1,8 +1,9 @@
-"""A member of a global model fetches its own frames from the others if its disk has lost them, or is an older copy.
+"""Lets a member of a global model download its own published contribution from its peers, if its disk has lost it or was
+restored from a backup.
 
-The others have trained on that contribution, so no newer frame may replace it. A peer whose hello shows that it has seen
-frames of this site is therefore asked for them, and is told nothing new until it has answered. The first answer may
-come from a peer that was away itself, so every peer is asked once.
+The others have trained on that contribution, so no newer version may replace it. If a peer's hello shows that it has seen
+checkpoints of this site, they are therefore requested, and nothing new is announced to that peer until it has answered.
+The first answer may come from a peer that was offline itself, so every peer is asked once.
 """
 
 from __future__ import annotations
@@ -27,10 +28,10 @@ SECOND_OPINION_S = 20.0
 
 
 class OwnFrameRecovery:
-    """Fetches the lost frames of `site`, whose key is `public`.
+    """Downloads the lost checkpoints of `site`, whose key is `public`.
 
-    A site that `was_in_touch` with any member before its node started has published on top of what the others held. Another
-    one may have begun anew on an empty disk, so that the numbers of its versions say nothing.
+    A site that `was_in_touch` with any member before its node started has published on top of what the others held. Any
+    other site may have started again on an empty disk, so its version numbers are meaningless.
     """
 
     def __init__(

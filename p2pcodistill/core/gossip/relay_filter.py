@@ -1,7 +1,7 @@
-"""What a member that only relays gets to know.
+"""Restricts the messages that are sent to a member that only relays, and does not train.
 
-Such a relay splices the connections of other members (`transport.splicing.splicer`), so it has no need to hear of their
-frames.
+Such a relay forwards the encrypted connections of other members (`transport.splicing.splicer`), so it needs no
+announcements of their checkpoints.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ _HARMLESS = (
 
 
 class RelayFilter:
-    """What a site keeps from the members that only relay. Of the `topics`, they get those that precede agreement, which
-    they need to admit members, unless these describe a site."""
+    """Filters what a site sends to the members that only relay. Of the `topics`, they get those that precede agreement,
+    which they need to admit members, unless these describe a site."""
 
     def __init__(self, role: Role, topics: Mapping[str, Topic]) -> None:
         self._site, self._relays, self._topics = role.name, role.relay_members, topics

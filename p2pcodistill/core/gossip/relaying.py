@@ -1,5 +1,9 @@
-"""Who is told of the frames of other origins: fellow students, and those for whom this site is a relay. And how
-this site finds relays for the teachers with which it cannot connect."""
+"""Forwards other sites' compressed checkpoints (*frames*), and finds relays for the teachers that this site cannot
+connect to.
+
+A frame's *origin* is the site that has published it, and its *students* are the sites that learn from it. Frames are
+forwarded to the origin's other students, and to the peers for which this site is a relay.
+"""
 
 from __future__ import annotations
 
@@ -68,25 +72,29 @@ class _Waiting:
 
 
 class FrameForwarder:
-    """What this site passes on for others: the frames of its teachers and of origins that it relays, and who has finished.
+    """Forwards the frames of this site's teachers and of the origins that it relays, and the statements of who has
+    finished.
 
-    Students of one origin that are connected tell each other what they have of it, so that the origin need not send every
-    frame to each of them: the manifest of a frame once it is stored, and, while it is being fetched, which chunks have
-    arrived. Each tells only a few others about chunks, chosen so that whatever one has is only a few steps away from all.
+    Connected students of one origin notify each other of what they have downloaded, so that the origin need not send
+    every frame to each of them. They send a frame's manifest once it is stored and, during the download, the list of
+    chunks that have arrived. Each sends chunk lists to only a few others, chosen so that every student is a few hops from
+    all.
 
-    A frame of a single chunk is not worth sharing: most others have it from the origin by then, or soon will. They are only
-    told of the newest such frame once the origin cannot be reached from here, because it may be gone. A peer that *follows*
-    an origin here, because the two cannot connect, hears of a frame as soon as this site does. One for which the origin is
-    slow hears of each frame and chunk once it is here (`fetching.detour`). A peer that is behind may ask for a path.
-    The answer is made of what is held here, to which only the origin can add.
+    A frame of a single chunk is not worth forwarding: most others have it from the origin by then, or soon will. The
+    newest such frame is only announced once the origin is unreachable from here, because it may be down. A peer that
+    *follows* an origin through this site, because the two cannot connect, gets each announcement at once. A peer for
+    which the origin is slow is notified of each frame and chunk once it has arrived here (`fetching.detour`). A peer that
+    is behind may request the frames that it lacks. The answer consists of frames that are stored here, since only the
+    origin can make new ones.
 
-    A student that has had no session with a teacher for a while asks its ready peers to let it follow the teacher there. A
-    peer that has a session with the teacher agrees, and becomes a *relay*: it follows the teacher itself, fetches its
-    frames, and passes them on. Either side may end that at any time (`Unfollow`). A member may only follow its own teachers.
-    There can be no loops, because a relay follows only the origin itself, and only while it has a session with it.
+    A student that has been disconnected from a teacher for a while asks its connected peers to let it follow the teacher.
+    A peer that has a session with the teacher agrees, and becomes a *relay*: it follows the teacher itself, downloads its
+    frames, and forwards them. Either side may end that at any time (`Unfollow`). A member may only follow its own
+    teachers. There can be no loops, because a relay follows only the origin itself, and only while it has a session with
+    it.
 
-    For a global model, every member needs the frames of all others, which are then *flooded*: each frame that is stored here
-    is announced to the peers that are no neighbours of its origin, and so is the news that a member has finished.
+    For a global model, every member needs the frames of all others, so they are *flooded*: each frame that is stored here
+    is announced to the peers that are not neighbours of its origin, and so is each statement that a member has finished.
     """
 
     def __init__(

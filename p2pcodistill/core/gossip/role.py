@@ -1,4 +1,4 @@
-"""What the protocol of a site begins with: who the site is in its run, and what its store remembers."""
+"""The initial state of a site's gossip protocol: its role in the run, and the contents of its store."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from p2pcodistill.core.transport.shaper import UploadCaps
 
 @dataclass(frozen=True, slots=True)
 class Role:
-    """Who a site is in its run."""
+    """A site's identity and its place in the run's topology."""
 
     name: str
     run: str

@@ -1,4 +1,5 @@
-"""What peers may ask of this site, and which frames it keeps for those who are still reading them."""
+"""Validates peers' requests for chunks of compressed checkpoints (*frames*), and retains the frames that they are still
+downloading."""
 
 from __future__ import annotations
 
@@ -37,16 +38,16 @@ class _Reader:
 
 
 class FrameServer:
-    """The frames that this site holds for others to fetch, and who is in the middle of fetching them.
+    """The frames that this site serves, and the peers that are in the middle of downloading them.
 
-    Peers may ask for every frame of this site's own chain, for what the store holds of other origins, and for those chunks
-    of a frame still being fetched that have arrived. A frame that a peer has begun to fetch must stay available beyond that,
-    however slowly it travels: if frames vanished half-way, nothing would ever arrive over a slow link. So a frame is kept
-    for a reader until it asks for another one of the same origin, asks for nothing for a long time, or has been away for a
-    while. If the store has pruned a frame all the same, the node answers for it.
+    Peers may request every frame of this site's own chain, the stored frames of other sites, and those chunks of a partly
+    downloaded frame that have arrived. A frame that a peer has begun to download must stay available even after it is
+    superseded: if frames vanished half-way, nothing would ever arrive over a slow link. So a frame is retained for a
+    reader until that requests another one of the same site, requests nothing for a long time, or has been disconnected
+    for a while. If the store has pruned a frame all the same, the node replies that it is gone.
 
-    The limit on credit binds the other side, too: a peer that asked for more than a window in one message would make this
-    site read and queue it all at once.
+    Flow control binds the requester, too: a peer that requested more than a window in one message would make this site
+    read and queue it all at once.
     """
 
     def __init__(

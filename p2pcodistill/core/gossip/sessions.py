@@ -1,19 +1,18 @@
-"""Who may speak: the sessions with peers, what is held against each, and whether it still answers.
+"""Manages the sessions with peers: the handshake, the quarantine of misbehaving peers, and liveness checks.
 
-**Sessions.** A session begins when the transport opens it, and is *ready* once the peer's hello has been accepted. A hello
-counts once its second half (`Terms`) is there.
-A session that one side has refused stays silent until the transport opens a new one. Only the side that refused can end
-this, with another hello, which the other side answers with its own. If both have refused, the hello of the side that
-relents first is kept until the other one relents too. A session that is refused only for its members or topology still
-carries `statements`, one of which may be a newer list of members.
+**Sessions.** A session begins when the transport opens it, and is *ready* once the peer's hello has been accepted. A
+hello counts once its second half (`Terms`) is there. A session that one side has refused carries no messages until the
+transport opens a new one. Only the side that refused can end this, with another hello, which the other side answers with
+its own. If both have refused, the hello of the side that relents first is kept until the other one relents too. A session
+that is refused only for its members or topology still carries `statements`, one of which may be a newer list of members.
 
-**Trust.** A peer that keeps sending what is refused is ignored for a while, and for twice as long each further time. That
-takes many refusals within a short time: two sites that disagree, or a machine that has lost its memory, cause one now and
-then. Floods of sessions, or of messages other than chunks, are refused as well. A revoked member stays out until it is
-restored.
+**Trust.** A peer that keeps sending what is refused is ignored (quarantined) for a while, and for twice as long each
+further time. That takes many refusals within a short time: two sites that disagree, or a machine that has lost its stored
+state, cause one now and then. Floods of sessions, or of messages other than chunks, are refused as well. A revoked member
+stays out until it is restored.
 
-**Health.** A peer that has been silent for a while is pinged. If it answers none of several pings it is *suspect*: it keeps
-its session, which only the transport can end, but other peers are asked before it. A ping is also sent when a session
+**Health.** A peer that has been silent for a while is pinged. If it answers none of several pings it is *suspect*: it
+keeps its session, which only the transport can end, but downloads prefer other peers. A ping is also sent when a session
 begins and at long intervals after that, whatever the traffic, to measure the round trip.
 """
 
@@ -122,7 +121,8 @@ class _Record:
 
 
 class SessionHooks(NamedTuple):
-    """What sessions need of the rest of the protocol. The last argument, where there is a number, is the time."""
+    """The callbacks from the sessions into the rest of the protocol. The last argument, where it is a number, is the
+    time."""
 
     hello_to: Callable[[str], Hello]
     """What to say first to this peer."""
@@ -135,7 +135,8 @@ class SessionHooks(NamedTuple):
 
 
 class Sessions:
-    """All sessions of one site. A peer that is silent for `ping_interval_s` is pinged; `transfers` learn how it answers."""
+    """All sessions of one site. A peer that is silent for `ping_interval_s` is pinged, and the results are passed to
+    `transfers`."""
 
     def __init__(
         self,

@@ -1,10 +1,12 @@
-"""Small signed statements that reach all members, such as the list of members. Of each signer, the newest counts.
+"""Spreads small signed *statements*, such as the list of members, to all members. Only each signer's newest statement on
+a topic is kept.
 
-A statement belongs to a *topic*, which says who may sign and how much. When a session begins, each side subscribes to the
-topics that it has, with the serial numbers that it holds. From then on it is sent whatever is newer, and passes that on to
-its other peers. So a statement also reaches those who were away when it was made, and its signer need not be online.
+A *topic* defines who may sign, and the maximum size. When a session begins, each side subscribes to its topics, with the
+serial numbers that it has. From then on it is sent whatever is newer, and forwards that to its other peers. So a
+statement also reaches members that were offline when it was made, and its signer need not be online.
 
-What counts is the signature, not who brings it. It covers the run, the topic, the signer and the serial number.
+A statement is trusted for its signature, whichever peer forwards it. The signature covers the run, the topic, the signer
+and the serial number.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Whom an origin's frames must not reach, whoever holds them.
+"""Keeps a site's checkpoints from the members that it has revoked, whichever peer has a copy.
 
-Students and relays pass on the frames of others, so it is not enough for a site to refuse a member itself. It signs a
-statement with the names of those whom it has revoked, and every site keeps to that for all frames of the signer.
+Other sites forward checkpoints, so it is not enough for a site to refuse a member itself. It signs a statement with the
+names of the members that it has revoked, and every site enforces that for all checkpoints of the signer.
 
-The statement travels ahead of the frames: a peer is only told of them, and served, once it has been sent the statement.
+The statement is sent first: checkpoints are only announced and served to a peer that has been sent the statement.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ def encode_names(names: Collection[str]) -> bytes:
 
 
 class FrameAccessControl:
-    """What one site keeps from its `ready` peers, going by the `statements`. Both change outside."""
+    """Decides which checkpoints one site withholds from its `ready` peers, by the `statements`. The caller updates both."""
 
     def __init__(self, statements: Statements, ready: Collection[str]) -> None:
         self._statements, self._ready = statements, ready

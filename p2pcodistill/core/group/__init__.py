@@ -1,1 +1,2 @@
-"""The ranks' side of a site: `join`, and the link between the ranks and their node. Begin with `joining`."""
+"""The training ranks' side of a site: `join`, and their link to the node, the local process that does the networking.
+Begin with `joining`."""

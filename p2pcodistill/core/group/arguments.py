@@ -1,4 +1,5 @@
-"""Compares what the ranks of a site have passed to `join`. Ranks that differ would enter different collectives, and hang."""
+"""Checks that all ranks of a site have passed the same arguments to `join`. Ranks that differ would enter different
+collectives, and hang."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""What `join` and `--check` work out beforehand, so that a run does not end hours in: the largest frame, the store's room,
-and memory."""
+"""Estimates a run's needs in `join` and `--check`, so that it does not fail hours in: the size of the largest compressed
+checkpoint, disk space, and memory."""
 
 from __future__ import annotations
 
@@ -49,8 +49,8 @@ _CODES_SHARE = 0.25
 
 
 class Capacity:
-    """What a site with this `spec` needs to exchange a model with this `state`. This class is for teachers; another
-    collaboration overrides what differs."""
+    """The resources that a site with this `spec` needs to exchange a model with this `state`. This class is for
+    distillation and averaging; another training mode overrides what differs."""
 
     def __init__(self, state: Snapshot, spec: CoreSpec) -> None:
         self._state = state

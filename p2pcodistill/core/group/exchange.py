@@ -1,9 +1,10 @@
-"""The ranks' side of the exchange with the node.
+"""Implements `Exchange`, through which the training ranks pass compressed checkpoints (*frames*) to and from their site's
+node.
 
-The training thread only hands things over: one thread encodes (rank 0, `sending`), one decodes (every rank, `receiving`),
-and the link has its own. Frames are files, which are complete before they get their name. Ranks that their node has
-launched share its folder; for those of a job, `job.link` and `job.broadcast` carry the files. Ranks in virtual time run
-the same `RankExchange` on another `machine`.
+The training thread only enqueues work: one thread encodes (on rank 0, `sending`), one decodes (on every rank,
+`receiving`), and the link to the node has its own. Frames are files, which get their final name once they are complete.
+Ranks that the node has launched share its folder. For those of a separately launched job, `job.link` and `job.broadcast`
+transfer the files. Simulated ranks run the same `RankExchange` on another `machine`.
 """
 
 from __future__ import annotations
@@ -108,7 +109,7 @@ def _failure(error: BaseException | None) -> str:
 
 
 class ServiceClient(Protocol):
-    """Rank 0's end of a service of the node. The link's thread calls it."""
+    """Rank 0's client of a service that runs in the node. The link's thread calls it."""
 
     def hear(self, answer: ServiceAnswer) -> None:
         """Take a message of the service. Raises MalformedError."""
@@ -118,8 +119,8 @@ class ServiceClient(Protocol):
 
 
 class RankExchange:
-    """The `Exchange` of one rank, real or in virtual time. Whoever connects it to a node calls `greet`, and then `obey`
-    from any thread. Only rank 0 has a `sender`."""
+    """The `Exchange` of one rank, real or simulated. The code that connects it to a node calls `greet`, and then passes
+    the node's messages to `obey`, from any thread. Only rank 0 has a `sender`."""
 
     start_path: Path | None = None
     """See `InitialWeightsExchange`."""

@@ -1,4 +1,5 @@
-"""How much host memory the exchange needs, and how much there is. docs/how-to/sizing.md has the measurements."""
+"""Estimates the host memory that exchanging checkpoints needs, and reads how much is available. docs/how-to/sizing.md has
+the measurements."""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
-"""The core's `join`, which connects a training script to its node: it finds the node, checks the model, and makes the
-exchange. `p2pcodistill.join` calls it with an `Extension` for the features."""
+"""The core's `join`, which connects a training script to its site's node: it finds the node, checks the model, and
+creates the `Exchange`. `p2pcodistill.join` calls it with an `Extension` for the features."""
 
 from __future__ import annotations
 
@@ -58,7 +58,8 @@ _FRAME_SLACK_BYTES = 16 << 20
 
 
 class Extension:
-    """What features add when a model joins. This base class adds nothing, and refuses the tables of features."""
+    """The hooks by which features extend `join`. This base class adds nothing, and refuses the configuration tables of
+    features."""
 
     spec_type: type[CoreSpec] = CoreSpec
     launch_type: type[LaunchSpec] = LaunchSpec

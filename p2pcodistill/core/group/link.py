@@ -1,6 +1,7 @@
-"""The link between rank 0 and the node: a ZeroMQ `ipc://` socket for small messages (see `link_messages`).
+"""The link between training rank 0 and its site's node: a ZeroMQ `ipc://` socket for small messages (see
+`link_messages`).
 
-Each launch of the group has its own token, so that a rank from an earlier launch cannot speak for it.
+Each launch of the ranks has its own token, so that messages from an earlier launch are not accepted.
 """
 
 from __future__ import annotations

@@ -1,7 +1,9 @@
-"""Hands the frames of this site's log, and its checkpoints of all logs, to the node; see `checkpoint.log`.
+"""Passes this site's log of sparse updates, and its checkpoints of the sum of all logs, to the node; see
+`checkpoint.log`.
 
-No frame of a log may be skipped, so one that the node does not take is tried again. A checkpoint only goes while no such
-frame waits, and so never holds anything that the site has not published. One that has yet to begin gives way to a newer one.
+No frame of a log may be skipped, so one that the node does not accept is retried. A checkpoint is only sent while no such
+frame is queued, so it never contains an update that the site has not published. A queued checkpoint is replaced by a
+newer one.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ RETRY_S = 5.0
 
 
 class LogSender:
-    """Works on the sending `thread`. Any thread may `append`, `store_checkpoint` and `retry`."""
+    """Runs on the sending `thread`. Any thread may call `append`, `store_checkpoint` and `retry`."""
 
     def __init__(
         self,

@@ -1,4 +1,5 @@
-"""What a rank's exchange needs of its machine: a clock, threads beside training, and files. Virtual time has its own."""
+"""The interface to the machine on which a rank runs: a clock, background threads, and files. Simulations have their own
+implementation."""
 
 from __future__ import annotations
 
@@ -19,7 +20,7 @@ from p2pcodistill.core.files.writeback import EarlyWriteback
 
 
 class Thread(Protocol):
-    """Makes calls one after the other."""
+    """A background thread, which runs the submitted calls in order."""
 
     is_closed: bool
 
@@ -90,8 +91,9 @@ def _create(path: Path) -> Iterator[BinaryIO]:
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """`create` opens a file of the outbox, which gets its name when it is complete, and is removed if writing fails.
-    `wait` is `threading.Event.wait`, for the events that an answer of the node sets."""
+    """A rank's clock, threads and files. `create` opens a file in the outbox, which gets its final name when it is
+    complete, and is removed if writing fails. `wait` is `threading.Event.wait`, for the events that an answer of the node
+    sets."""
 
     clock: Callable[[], float]
     start_thread: Callable[[str], Thread]

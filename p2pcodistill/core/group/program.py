@@ -1,4 +1,4 @@
-"""Digests of a user's script, which show whether it differs from another site's, or from that of an earlier launch."""
+"""Hashes a user's script, to detect whether it differs from another site's, or from that of an earlier launch."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The guard: runs one command, and makes sure that none of its processes outlives the node.
+"""The guard process: it runs one command, and ensures that none of the command's processes outlives the site's node.
 
     python -m p2pcodistill.core.group.reaper COMMAND [ARGUMENT ...]
 

@@ -1,12 +1,13 @@
-"""Receiving teachers' checkpoints: on a thread of its own, each rank decodes the chains of frames that the node offers.
+"""Decodes teachers' checkpoints on a background thread of each rank, from the compressed files (*frames*) that the node
+offers.
 
-The decoding thread moves a teacher's reference in place, and hands it to the training thread as the result of `prepare`.
-Only when the training thread has loaded or refused that checkpoint (see `codistill.candidates`) does it prepare the
-teacher's next one. So a reference never moves while it is being loaded, and no copies are made. With a GPU, each frame
-gives new tensors in pinned memory instead, which the device reads while training goes on.
+The decoding thread updates a teacher's decoded tensors (its *reference*) in place, and passes them to the training thread
+as the result of `prepare`. It only prepares the teacher's next checkpoint once the training thread has loaded or refused
+that one (see `codistill.candidates`). So a reference never changes while it is being loaded, and no copies are made. With
+a GPU, each frame gives new tensors in pinned memory instead, which the device reads while training continues.
 
-A teacher in fragments is also decoded *ahead*, while its frames arrive, once the training thread has released its last
-reference. That only saves `prepare` some work: the teacher in use is a copy, which changes as a whole or not at all.
+A teacher that is sent in fragments is also decoded *ahead*, while its frames arrive, once the training thread has
+released its last reference. That only saves `prepare` some work: the teacher in use is a copy, which changes atomically.
 """
 
 from __future__ import annotations
@@ -50,14 +51,14 @@ _BLOCK_BYTES = 1 << 20
 
 
 class NotDeliveredError(FileNotFoundError):
-    """A frame could not be brought to this rank now, which says nothing about the node's copy."""
+    """A frame could not be transferred to this rank now. The node's copy may be intact."""
 
     def __init__(self, why: str) -> None:
         super().__init__(errno.ENOENT, why)
 
 
 class FrameSource(Protocol):
-    """Where the decoding thread gets the frames of offers."""
+    """The source from which the decoding thread reads the offered frames."""
 
     def deliver(
         self,

@@ -1,13 +1,13 @@
-"""Sending this site's checkpoints: on its own thread, rank 0 queues and paces the frames that a `ChainEncoder` makes, and
-gives them to the node one by one.
+"""Encodes this site's checkpoints on a background thread of rank 0, and passes the compressed files (*frames*) to the
+node one by one.
 
-Each frame builds on the one before, so none may be lost: the next one is encoded only after the node has taken the last.
-Meanwhile, one snapshot waits; if a newer one arrives, the older one is skipped. The training thread never waits for any of
-this.
+Each frame is a difference from the one before, so none may be lost: a `ChainEncoder` makes the next one only after the
+node has accepted the last. Meanwhile, one snapshot is queued; if a newer one arrives, the older one is skipped. The
+training thread never waits for any of this.
 
-A checkpoint that the disk does not take is skipped, too. At the end of a run no newer one follows, so it is tried again.
+A checkpoint that cannot be written to disk is skipped, too. At the end of a run no newer one follows, so it is retried.
 
-A launch begins a new chain, unless it is told to `continue_chain` and the node agrees.
+A launch begins a new chain with a complete checkpoint, unless `continue_chain` is called and the node agrees.
 """
 
 from __future__ import annotations

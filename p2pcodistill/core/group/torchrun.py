@@ -1,4 +1,4 @@
-"""torchrun for the ranks of one machine, which meet on loopback.
+"""Runs torchrun for the ranks of one machine, with a rendezvous that only listens on loopback.
 
     python -m p2pcodistill.core.group.torchrun [TORCHRUN'S ARGUMENTS]
 

@@ -1,1 +1,1 @@
-"""What a model's outputs mean, and the losses between the outputs of two models."""
+"""The distillation losses, and the kinds of model outputs that they compare."""

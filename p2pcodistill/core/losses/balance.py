@@ -1,12 +1,13 @@
-"""Holds the teachers' gradient against the one that the script's own loss sends to the same outputs.
+"""Rescales the distillation gradient relative to the gradient that the script's own loss sends to the same logits.
 
-A fitted weight counts against a plain mean loss on the labels. A script may divide its loss, or have another kind. So in
-the backward pass, where the two gradients meet, the teachers' is multiplied by
+A fitted distillation weight assumes a plain mean loss on the labels. A script may divide its loss, or use another kind.
+So in the backward pass, where autograd sums the two gradients, the teachers' gradient is multiplied by
 
     min(1,  |own| / (|plain| × the script's factor on the term),  MAX_RATIO × |own| / |teachers'|)
 
-The second bound keeps a sudden teacher from being a shock to a student that knows its rows, and whose optimizer is used to
-tiny gradients. A gradient that never meets the script's passes as it is. Nothing here waits for the device.
+`own` is the script's gradient, and `plain` that of the plain mean loss. The second bound keeps a new teacher from
+destabilising a student that has memorised its examples, and whose optimizer has adapted to tiny gradients. A gradient
+that is never summed with the script's is left unchanged. Nothing here synchronises with the device.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ _Gradients: TypeAlias = tuple[Tensor | None, ...]
 
 
 class GradientBalancer:
-    """One rank's. Each batch has a `GradientJunction`."""
+    """Rescales the distillation gradients of one rank. Each batch has a `GradientJunction`."""
 
     def __init__(self, *, compares_probabilities: bool = True) -> None:
         self._compares_probabilities = compares_probabilities
@@ -74,12 +75,14 @@ class GradientBalancer:
 
 
 class GradientJunction:
-    """Follows the teachers' gradient of one batch back through slices, casts and factors, until the script's joins it.
+    """Follows the distillation gradient of one batch back through slices, casts and factors, to the tensor at which it is
+    summed with the script's.
 
-    Autograd adds the two up by itself, and the script's is their difference. In 16 bits, a small one would be lost in that
-    sum, so zeros are sent in the place of the teachers'. `autograd.grad` may take the gradient of any tensor on the way: it
-    runs no hook of a node that it does not need, and takes the gradient before all hooks of one that it needs. So the two
-    meet in a hook of the tensor, which changes the gradient in place."""
+    Autograd adds the two up by itself, and the script's is their difference. In 16 bits, a small one would be lost in
+    that sum, so zeros are sent in the place of the teachers'. `autograd.grad` may take the gradient of any tensor on the
+    way: it runs no hook of a node that it does not need, and takes the gradient before all hooks of one that it needs. So
+    the two are combined in a hook of the tensor, which changes the gradient in place.
+    """
 
     def __init__(self, balance: GradientBalancer, plain: Tensor | None, *, is_softmax: bool) -> None:
         self._balance, self._plain, self._is_softmax = balance, plain, is_softmax

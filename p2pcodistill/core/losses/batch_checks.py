@@ -1,8 +1,8 @@
-"""Whether a teacher may teach on one batch, and how it is kept out if not: tensor operations, which nothing waits for.
+"""Decides whether a teacher's predictions are usable on one batch, and masks them out if not. These are tensor
+operations, which do not synchronise with the device.
 
-What it means that predictions are finite depends on how the student is compared. If they are distributions, what matters is
-the largest logit and how far the others are below it, so masked classes may be as low as they like. If they are numbers,
-they must not be too far from the student's.
+What counts as finite depends on the loss. For distributions, only the largest logit and the others' distance below it
+matter, so masked classes may be arbitrarily low. Regression outputs must not be too far from the student's.
 """
 
 from __future__ import annotations
@@ -25,9 +25,11 @@ _MAX_LOSS = 1e6
 
 @dataclass(frozen=True, slots=True)
 class GatedPrediction:
-    """One teacher's predictions for a batch, and whether it may teach on this batch (a bool tensor on the device).
+    """One teacher's predictions for a batch, and whether they may be used on this batch (a bool tensor on the device).
 
-    What is `given` makes a finite target, unless it has `tops`: a compiled loss sees to that itself, and needs no copy."""
+    `given` makes a finite target, unless there are `tops` (the largest logit of each position): a compiled loss then
+    masks invalid positions itself, and needs no copy.
+    """
 
     given: Tensor
     is_sound: Tensor

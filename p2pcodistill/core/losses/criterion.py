@@ -1,4 +1,4 @@
-"""The loss on labels by which teachers are compared with the student, and what counts as a label."""
+"""The supervised loss by which teachers are compared with the student, and the tests of whether targets are labels."""
 
 from __future__ import annotations
 

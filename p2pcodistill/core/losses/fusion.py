@@ -1,8 +1,9 @@
-"""Compiles the functions that pass over all logits, where that pays. Each of their operations would otherwise take a pass.
+"""Fuses functions of the full logits with `torch.compile`, where that is faster. Each of their operations would otherwise
+read all logits once.
 
 A function qualifies if it treats each position by itself, needs no autograd, and has the positions on the first axis of
-all tensors that have one. Their number may then change without another compilation. Its graphs are apart from the
-script's, and never become CUDA graphs.
+all tensors that have one. Their number may then change without another compilation. Its compiled graphs are separate from
+the script's, and never become CUDA graphs.
 """
 
 from __future__ import annotations

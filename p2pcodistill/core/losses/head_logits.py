@@ -1,4 +1,4 @@
-"""Logits that are never computed all at once, because the model's own loss is fused with its last layer.
+"""Logits that are never materialised at once, for models whose own loss is fused with the last linear layer.
 
 Axes of tensors:
 

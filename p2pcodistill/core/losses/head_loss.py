@@ -1,8 +1,8 @@
 """The distillation loss of `HeadLogits`, chunk by chunk, as the fused losses of Liger and TRL compute theirs.
 
-Each chunk's gradient is taken through the last layer at once. Only those of the hidden states and of that layer are kept.
-They are summed in the layer's own precision. In bf16, 48 chunks leave a rounding error of about 1 %; summing in float32
-would take three times the memory, which is what the chunks are there to save.
+Each chunk's gradient is backpropagated through the last layer immediately. Only the gradients of the hidden states and of
+that layer are kept. They are summed in the layer's own precision. In bf16, 48 chunks leave a rounding error of about 1 %;
+summing in float32 would take three times the memory, which is what the chunks are there to save.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""What a loop has ruled out without saying so: impossible classes, and padding. Nothing here waits for the device."""
+"""Detects the classes that a training loop has masked in its logits, and its padding positions. Nothing here synchronises
+with the device."""
 
 from __future__ import annotations
 

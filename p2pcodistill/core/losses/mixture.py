@@ -1,4 +1,4 @@
-"""A mixture of several models' predictions."""
+"""Computes the weighted ensemble (*mixture*) of the student's and the teachers' predictions."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""What a model's outputs mean, and what follows from it: the distillation loss, and the gate's default criterion.
+"""The kinds of model outputs. The kind determines the distillation loss, and the default criterion by which the gate
+evaluates teachers.
 
 | kind | the outputs are | distillation loss | criterion |
 |---|---|---|---|
@@ -7,7 +8,7 @@
 | `numbers` | the predictions themselves | squared error | squared error |
 | `none` | not to be compared | none | none |
 
-Tensors stay in the model's own layout. Nothing here waits for the device.
+Tensors stay in the model's own layout. Nothing here synchronises with the device.
 """
 
 from __future__ import annotations
@@ -41,9 +42,9 @@ CHOICES = (
 
 @dataclass(frozen=True, slots=True)
 class OutputSpec:
-    """The `kind` of a model's outputs, and the axis of its classes, labels or numbers.
+    """The `kind` of a model's outputs, and the axis of its classes, labels or regression targets.
 
-    A `kind` of None has not been said. It is treated as classes, which `checks` tries on the first batches.
+    A `kind` of None has not been declared. It is treated as classes, which `checks` verifies on the first batches.
     """
 
     kind: OutputKind | None = None
@@ -230,10 +231,12 @@ def _beside_zero(logits: Tensor) -> Tensor:
 
 
 class ConstantBaseline:
-    """The loss of always predicting the mean of this rank's labels or numbers so far. The gate divides losses by it.
+    """The loss of a constant predictor, which outputs the mean of this rank's targets so far. The gate divides losses by
+    it.
 
-    A margin in the unit of the targets would let every teacher of concentrations pass, and none of costs. Divided, the
-    squared error is 1 - R², and the binary cross-entropy is the normalised entropy (He et al. 2014).
+    A margin in the unit of the targets would pass every teacher if the targets are small, like concentrations, and none
+    if they are large, like costs. Divided, the squared error is 1 - R², and the binary cross-entropy is the normalised
+    entropy (He et al. 2014).
     """
 
     MIN_SHARE = 0.05

@@ -1,7 +1,7 @@
-"""Keeps the script's logits for the backward pass without a copy, unless its loop turns out to overwrite them.
+"""Saves the script's logits for the backward pass without a copy, unless its loop turns out to overwrite them in place.
 
-A fused loss may put its gradient in their place, of which autograd knows nothing. Nothing here waits for the device, so
-the few batches until that is known teach nothing.
+A fused loss kernel may write its gradient over them, which autograd does not detect. Nothing here synchronises with the
+device, so the few batches until the overwrite is detected get no distillation gradient.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ _loop = _Loop()
 
 
 class InPlaceWriteDetector:
-    """Tells whether the logits of one batch are still what they were. It holds none of their memory."""
+    """Detects whether the logits of one batch have been overwritten. It does not keep their memory alive."""
 
     def __init__(self, logits_PC: Tensor) -> None:
         self._sample = _sample_of(logits_PC).clone()

@@ -2,8 +2,8 @@
 
 Axes of tensors: P positions, C classes, N teachers.
 
-A softmax is kept as *odds*, which are its probabilities times any number for each position. Whoever knows the `tops`,
-the largest logit of each position, gets `exp(logits - top)`. Compiled, the loss then takes a single pass over the
+A softmax is kept unnormalised, as *odds*: its probabilities times any number for each position. Given the `tops`, the
+largest logit of each position, the odds are `exp(logits - top)`. Compiled, the loss then takes a single pass over the
 logits, and so does the gradient. Without tops, the odds come from PyTorch's own kernel for the softmax.
 """
 
@@ -26,7 +26,7 @@ _LOWEST_LOGIT = -1e30
 
 
 class SoftTargetSpec(NamedTuple):
-    """How a student is compared with its teachers."""
+    """The settings of the soft-target loss."""
 
     aggregation: Aggregation
     temperature: float
@@ -34,7 +34,8 @@ class SoftTargetSpec(NamedTuple):
 
 
 class TeacherLogits(NamedTuple):
-    """Their logits and shares. With `tops_NP1`, positions that are not finite count as if all their logits were 0."""
+    """The teachers' logits and their shares of the target. With `tops_NP1`, positions that are not finite count as if all
+    their logits were 0."""
 
     logits_NPC: Sequence[Tensor]
     weights_N: Sequence[Weight]

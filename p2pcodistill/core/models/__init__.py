@@ -1,1 +1,2 @@
-"""Copies and parts of the user's model: what travels, how it is copied and run, and what it takes of the device."""
+"""Works with the user's `nn.Module`: selects the tensors that sites exchange, copies and runs the model, and accounts for
+its device memory."""

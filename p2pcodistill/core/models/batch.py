@@ -1,4 +1,4 @@
-"""What a training loop passes to `loss`, and a copy of it on which models can run later."""
+"""The batch that a training loop passes to `Codistiller.loss`, and a cached copy of it on which models can run later."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class Batch(NamedTuple):
 
 
 class CachedBatch:
-    """A batch without its logits, on the host. It remembers the autocast of the present moment on `device`."""
+    """A batch without its logits, in host memory. It records the current autocast state of `device`."""
 
     def __init__(self, inputs: Any, targets: Any, mask: Tensor | None, device: torch.device) -> None:
         leaves, self._structure = pytree.tree_flatten((own_containers(inputs), targets, mask))

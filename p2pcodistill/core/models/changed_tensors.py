@@ -1,4 +1,5 @@
-"""In words: how the names, shapes and dtypes of a model's tensors differ from those at `join`, and what to do about it."""
+"""Error messages that describe how the names, shapes and dtypes of a model's tensors have changed since `join`, and what
+to do."""
 
 from __future__ import annotations
 
@@ -16,8 +17,8 @@ TENSOR_ERRORS = (RuntimeError, ValueError, LookupError)
 
 
 class TensorChangeExplainer:
-    """A context that explains the errors which the library meets once the tensors of `part` have changed. As long as it
-    meets none, such a site trains on, and only ceases to publish."""
+    """A context manager that explains the errors which the library hits once the tensors of `part` have changed. As long
+    as it hits none, such a site keeps training, and only stops publishing."""
 
     def __init__(self, part: ModelPart | None) -> None:
         self._joined = None if part is None else (part, part.schema())

@@ -1,4 +1,4 @@
-"""Switches compiled code off and on, and compiles a copy of a model as the script has compiled the original.
+"""Disables and enables `torch.compile`d code, and compiles a copy of a model as the script has compiled the original.
 
 Nothing here imports the compiler, which takes seconds: a process that has not imported Dynamo has compiled nothing.
 Copies never get CUDA graphs, because to replay one would overwrite the outputs of the script's.
@@ -131,8 +131,8 @@ def compiler_of_whole(model: nn.Module) -> Compile | None:
 
 
 class CompiledCalls:
-    """Runs a student's copies as the student runs. They are only compiled as a whole here: other shapes and hooks, as in a
-    validation, would each take a compilation of their own."""
+    """Runs the student's copies compiled if the student is. Only these calls compile a whole model: other shapes and
+    hooks, as in a validation, would each trigger a recompilation."""
 
     def __init__(self) -> None:
         self._call: Callable[..., Any] | None = None

@@ -1,4 +1,4 @@
-"""Copies of the student's module, for its teachers and for the average of its weights."""
+"""Makes frozen copies of the student's module, for its teachers and for the moving average of its weights."""
 
 from __future__ import annotations
 

@@ -1,7 +1,8 @@
-"""Keeps our passes from destroying outputs that the script has got from CUDA graphs, as with `mode="reduce-overhead"`.
+"""Keeps this library's forward passes from overwriting outputs that the script has got from CUDA graphs, as with
+`mode="reduce-overhead"`.
 
-All such graphs of a device share their memory. Unless a backward pass is pending, the next call of any of them ends the life
-of all earlier outputs, although the script may still want to log its logits.
+All such graphs of a device share one memory pool. Unless a backward pass is pending, the next call of any of them
+invalidates all earlier outputs, although the script may still want to log its logits.
 """
 
 from __future__ import annotations

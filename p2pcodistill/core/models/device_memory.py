@@ -1,4 +1,4 @@
-"""Whether copies of a model fit on its device, as far as that can be told beforehand."""
+"""Estimates beforehand whether copies of a model, such as teachers, fit into its device's memory."""
 
 from __future__ import annotations
 
@@ -71,8 +71,8 @@ def has_free_memory(part: ModelPart, num_bytes: int) -> bool:
 
 
 class HalfPrecisionBudget:
-    """Keeps halved teachers within what the `student` has left of its GPU, when some of their matrices have to be widened.
-    All `ranks` make it together, before any teacher, and come to the same verdicts."""
+    """Keeps half-precision teachers within the GPU memory that the `student` leaves free, when some of their matrices
+    have to be upcast. All `ranks` create it together, before any teacher, and reach the same decisions."""
 
     def __init__(self, student: ModelPart, ranks: Ranks, *, halves: bool) -> None:
         self._student, self._spare_bytes = student, _UNLIMITED_BYTES

@@ -1,4 +1,4 @@
-"""How a copy of the user's model is run on a batch, and the state that it carries from one batch to the next."""
+"""Calls a copy of the user's model on a batch, with the recurrent state that it carries from one batch to the next."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Digests of what sites must have in common although it does not travel: frozen weights, and the settings of adapters."""
+"""Hashes what sites must have in common although it is never sent: frozen weights, and the settings of adapters."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Keeps Python's garbage collector from searches that find next to nothing."""
+"""Reduces the full collections of Python's garbage collector, which take time and free almost nothing."""
 
 from __future__ import annotations
 

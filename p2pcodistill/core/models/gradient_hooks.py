@@ -1,4 +1,4 @@
-"""Hooks for tensors that only the autograd graph knows."""
+"""Registers gradient hooks on tensors that only the autograd graph references."""
 
 from __future__ import annotations
 

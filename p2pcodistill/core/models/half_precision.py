@@ -1,11 +1,12 @@
-"""Keeps in two bytes those matrices of a teacher that autocast would cast anyway.
+"""Stores those matrices of a teacher in half precision that autocast would downcast anyway.
 
-They rest in the dtype in which they have travelled, usually float16, so nothing is lost: autocast makes the same numbers of
-them as of their copies in float32. And whoever needs the model in any other way, such as for a start or for a validation
-without autocast, gets it widened to exactly the weights that it would have had.
+They stay in the dtype in which they were received, usually float16, so nothing is lost: autocast produces the same values
+from them as from float32 copies. Any other use of the model, such as initialising the student or a validation without
+autocast, gets it upcast (*widened*) to exactly the weights that it would have had.
 
-All matrices that may qualify begin halved, so that they never take their full size beside a step. The first batch shows
-which of them can stay so. A later pass may take another way through the model; if it fails, all are widened for good.
+All eligible matrices begin in half precision, so that they never take their full size during a step. The first batch
+shows which of them can stay so. A later pass may take another code path through the model; if it fails, all are upcast
+permanently.
 """
 
 from __future__ import annotations
@@ -76,7 +77,7 @@ def saved_bytes(matrices: Iterable[Tensor]) -> int:
 
 
 class HalfPrecisionWeights:
-    """The halved matrices of a teacher's `part`, which has not been loaded yet. Without a part, there are none."""
+    """The half-precision matrices of a teacher's `part`, which has not been loaded yet. Without a part, there are none."""
 
     def __init__(self, part: ModelPart | None = None) -> None:
         # Merging adapters computes with the weights, outside of any pass.

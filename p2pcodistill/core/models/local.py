@@ -1,6 +1,7 @@
-"""Local tensors: those that a site names, and which neither leave it nor are overwritten. They may differ in shape.
+"""*Local tensors*: parameters and buffers that a site declares private, like the personalisation layers of FedPer. They
+are neither sent nor overwritten, and may differ in shape between sites.
 
-A teacher is a neighbour's other tensors together with the site's own local ones, as they are now.
+A teacher combines a neighbour's other tensors with the current values of this site's local ones.
 """
 
 from __future__ import annotations
@@ -107,8 +108,9 @@ def is_small_buffer(buffer: Tensor) -> bool:
 class SharedLocalTensors:
     """Lets the frozen `copy` of a model compute with the tensors of `student` that have these `names`.
 
-    Parameters lie in the student's own memory, so they take none, and follow each update at once. Those that are sharded,
-    or that eval mode changes, are copied by `renew`, like small buffers: nothing that a teacher does may reach the student.
+    Parameters share the student's storage, so they take no memory, and follow each update at once. Those that are
+    sharded, or that eval mode changes, are copied by `renew`, like small buffers: nothing that a teacher does may reach
+    the student.
     """
 
     def __init__(self, student: nn.Module, copy: nn.Module, names: Collection[str]) -> None:

@@ -1,7 +1,9 @@
-"""Reads from the autograd graph what a script has done to each number of a tensor, so that it can be done to another.
+"""Recovers from the autograd graph which elementwise operations a script has applied to its logits, so that they can be
+applied to a teacher's.
 
-The graph keeps factors, divisors and limits, but not what was added or written over. Nothing here waits for the device,
-or runs the hooks of saved tensors: those of activation checkpointing would recompute their region before the backward pass.
+The graph keeps factors, divisors and limits, but not added constants or overwritten values. Nothing here synchronises
+with the device, or runs the hooks of saved tensors: those of activation checkpointing would recompute their region before
+the backward pass.
 """
 
 from __future__ import annotations
@@ -67,7 +69,7 @@ COMPILED = "CompiledFunction"
 
 
 class ElementwiseOp(NamedTuple):
-    """A function of each number, with its further arguments."""
+    """An elementwise function, with its further arguments."""
 
     function: Callable[..., Tensor]
     arguments: tuple[Any, ...] = ()
@@ -104,7 +106,7 @@ def apply_ops(steps: tuple[ElementwiseOp, ...], values: Tensor) -> Tensor:
 
 
 class LogitTransform(NamedTuple):
-    """How a tensor has come from the one at `start`."""
+    """The operations that have produced a tensor from the one at `start`."""
 
     start: Edge
     steps: tuple[ElementwiseOp, ...]
@@ -146,8 +148,8 @@ def _changes_back(tensor: Tensor) -> Iterator[str]:
 
 
 class BackwardNode(NamedTuple):
-    """A `node` on a `backward_path`, with the numbers of its `output` and `input` on that way. The last one has no
-    `input`."""
+    """An autograd `node` on a `backward_path`, with the indices of its `output` and `input` on that path. The last one
+    has no `input`."""
 
     node: Any
     output: int

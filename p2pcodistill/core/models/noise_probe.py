@@ -1,4 +1,5 @@
-"""Lets a model guess, without a trace: its layers answer with loud noise."""
+"""Temporarily injects strong noise into a model's activations, so that its predictions are random. The model is left
+unchanged."""
 
 from __future__ import annotations
 

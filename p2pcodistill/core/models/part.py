@@ -1,9 +1,10 @@
-"""The part of a model that sites exchange: all of it or only what is trained, and in either case nothing local.
+"""The part of a model that sites exchange: all its tensors or only the trainable ones, in either case without the site's
+local tensors.
 
-What trains, what travels and what teaches are separate things. If only the trained part travels, frozen weights stay at
-home: a teacher is a copy of the model that shares them with the student, and the schema has a digest of them instead.
-Local tensors stay at home, too, but may be trained, and no digest covers them (see `local`).
-Teachers, publishers and averages all work on a part, so each may have a model of its own.
+The trained tensors, the exchanged tensors and the teacher's model are separate things. If only the trainable tensors are
+exchanged, frozen weights are not sent: a teacher is a copy of the model that shares them with the student, and the
+model's schema has a hash of them instead. Local tensors are not sent either, but may be trained, and no hash covers them
+(see `local`). Teachers, publishers and moving averages all work on a part, so each may have a model of its own.
 """
 
 from __future__ import annotations
@@ -84,9 +85,10 @@ class _Found:
 
 @dataclass(frozen=True)
 class ModelPart:
-    """A module, and the names of those of its tensors that travel; None for all. `module` is not wrapped itself.
+    """A module, and the names of those of its tensors that are exchanged; None for all. `module` is not wrapped itself.
 
-    `digest` describes the frozen weights; "" if all travel. `make_copy` builds another such module, if it cannot be copied.
+    `digest` describes the frozen weights; "" if all are exchanged. `make_copy` builds another such module, if it cannot
+    be copied.
     """
 
     module: nn.Module

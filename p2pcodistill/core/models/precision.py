@@ -1,8 +1,9 @@
-"""Keeps a teacher's weights in fewer bytes: they are stored packed, and unpacked when they are used.
+"""Weight-only quantisation of teachers: weights are stored in a smaller dtype (*packed*), and unpacked when they are
+used.
 
 Matrices and kernels are packed; biases, norms and buffers are small and stay as they are. Computations get weights in the
-student's own dtype, so any model runs as before, with or without autocast, and predicts in that dtype. With `float16`, the
-predictions are exactly those of weights that travelled as fp16.
+student's own dtype, so any model runs as before, with or without autocast, and predicts in that dtype. With `float16`,
+the predictions are exactly those of weights that were sent as fp16.
 
 PyTorch's own quantisation does not fit: `torch.ao.quantization` is deprecated and its dynamic kernels run only on CPUs,
 torchao is another dependency and does not support LSTMs, and neither can load new weights in place. `nn.utils.parametrize`

@@ -1,4 +1,5 @@
-"""Keeps our passes away from the dropout of cuDNN's recurrent layers, which has a random state of its own.
+"""Keeps this library's forward passes from advancing the dropout of cuDNN's recurrent layers, which has its own random
+state.
 
 That state cannot be read or rewound. And it draws a new seed whenever the state of the GPU's default generator has been
 set, even to what it was.

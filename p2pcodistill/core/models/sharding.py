@@ -1,8 +1,8 @@
-"""Teachers of a student whose weights are spread over its ranks: they are sharded in the same way.
+"""Shards the teachers in the same way as a student that is sharded over its ranks, as by FSDP2.
 
-So a rank holds the same share of each teacher as of the student, and weights are loaded and averaged part by part, without
-any collective. FSDP2 has no public way to copy a model or to ask how it was sharded: all that is private to it is used in
-this file, and `join(make_teacher=...)` does without most of it.
+So a rank holds the same shard of each teacher as of the student, and weights are loaded and averaged shard by shard,
+without any collective. FSDP2 has no public way to copy a model or to ask how it was sharded: all that is private to it is
+used in this file, and `join(make_teacher=...)` does without most of it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What a rank's time goes into while it trains. No plain step waits for the device to be timed."""
+"""Attributes a rank's training time to activities. Timing does not synchronise with the device in an ordinary step."""
 
 from __future__ import annotations
 

@@ -1,6 +1,7 @@
-"""Subclasses of tensors that carry metadata, such as those of MONAI, torchvision and fastai.
+"""Handles tensor subclasses that carry metadata, such as those of MONAI, torchvision and fastai.
 
-They have their own rules for slicing and combining, so we compute on plain views. Models get their inputs as they were.
+They have their own rules for slicing and combining, so this library computes on plain views. Models get their inputs
+unchanged.
 """
 
 from __future__ import annotations

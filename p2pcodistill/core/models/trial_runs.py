@@ -1,4 +1,5 @@
-"""What trying a model on a batch shows: whether its error is the script's fault, and what it has computed with."""
+"""Interprets a test run of a model on a batch: whether an error is the script's fault or transient, and which autograd
+nodes the run has created."""
 
 from __future__ import annotations
 

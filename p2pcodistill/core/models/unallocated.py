@@ -1,7 +1,7 @@
-"""A copy of the student that takes no memory for its weights until it is needed.
+"""A copy of the student that allocates no memory for its weights until they are needed.
 
-The module is copied at `join`, because a trainer may later add to it what cannot be copied. Meanwhile, the copy can run on
-the student's own weights, which shows whether it would work as a teacher.
+The module is copied at `join`, because a trainer may later add attributes that cannot be copied. Meanwhile, the copy can
+run on the student's own weights, which shows whether it would work as a teacher.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""The rule for what a site trains, which averaging and the global model share.
+"""Detects which tensors of a model are being trained. Averaging and the global model both use this rule.
 
-A change counts as training if the tensor has had a gradient, if it is a running statistic, or if it changes in two updates
-in a row, as a codebook or a momentum encoder does. Any other change is the script's setting, such as a threshold for each
-epoch, and so are all buffers of a loss function. `requires_grad` does not tell, since a GAN switches it in every update.
+A change counts as training if the tensor has had a gradient, if it is a running statistic, or if it changes in two
+updates in a row, as a codebook or a momentum encoder does. Any other change is a setting of the script, such as a
+threshold for each epoch, and so are all buffers of a loss function. `requires_grad` is unreliable, since a GAN toggles it
+in every update.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _WATCHED_UPDATES = 3
 
 
 class UpdateRecency:
-    """When each tensor has had its turn. A generator may only have one in every fifth update."""
+    """Records when each tensor was last updated. A GAN's generator may only be updated in every fifth step."""
 
     def __init__(self) -> None:
         self._last: dict[str, int] = {}
@@ -67,7 +68,7 @@ class _Window:
 
 
 class TrainedTensorDetector:
-    """What the updates of one rank do to `part`. Only `take_steady` waits for the device."""
+    """Observes which tensors of `part` the updates of one rank change. Only `take_steady` synchronises with the device."""
 
     def __init__(self, part: ModelPart) -> None:
         self._part, state = part, part.read()

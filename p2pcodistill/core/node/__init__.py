@@ -1,1 +1,2 @@
-"""A site's node: it has the network and the store, and no torch. Begin with `process`."""
+"""A site's *node*: the process that does its networking, stores checkpoints and supervises the training ranks. It never
+imports torch. Begin with `process`."""

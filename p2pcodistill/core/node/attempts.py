@@ -1,4 +1,4 @@
-"""How often a site's training has begun again in its run folder: in a new stage, or without a revoked member."""
+"""Counts how often a site's training has started again in its run folder: for a new stage, or without a revoked member."""
 
 from __future__ import annotations
 

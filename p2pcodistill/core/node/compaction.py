@@ -1,4 +1,5 @@
-"""A node's checkpoint of the members' logs, and the pruning of what it covers; see `checkpoint.log`."""
+"""Log compaction: the node stores a checkpoint of the members' logs of sparse updates, and prunes the frames that it
+covers; see `checkpoint.log`."""
 
 from __future__ import annotations
 
@@ -15,7 +16,8 @@ from p2pcodistill.errors import MalformedError
 
 
 class Compaction:
-    """For the `store` of `site`. Its checkpoints are numbered, and their frames have that number as their incarnation."""
+    """Compacts the logs in the `store` of `site`. Its checkpoints are numbered, and their frames have that number as
+    their incarnation."""
 
     def __init__(self, site: str, store: AnyStore) -> None:
         self._site = site

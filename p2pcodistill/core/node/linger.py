@@ -1,4 +1,5 @@
-"""How long a site stays after its training: to serve its students, and to tell its teachers that it has finished."""
+"""Keeps a node running after its training has finished: to serve its last checkpoint, and to notify its teachers that it
+has finished."""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ LOOK_INTERVAL_S = 1.0
 
 
 class Neighbours(Protocol):
-    """What gossip knows about the neighbours."""
+    """The gossip protocol's state of the neighbours."""
 
     @property
     def students_finished(self) -> bool:

@@ -1,8 +1,9 @@
-"""What the links to the neighbours can carry, in both directions, and what this means for this site's own frames.
+"""Measures the bandwidth of the links to the neighbours in both directions, and derives the rate for which this site's
+checkpoints are compressed.
 
-Downloads are measured by gossip's windows, uploads by the transport's receipts. Frames are made for the best rate within the
-last seconds of traffic, because an idle link has not become slower. Configured caps are treated like links. `LinkReporter`
-writes to the event log what transfers have really achieved.
+Downloads are measured by gossip's flow control, and uploads by the transport's receipts. Checkpoints are sized for the
+best rate within the last seconds of traffic, because an idle link has not become slower. Configured upload caps are
+treated like links. `LinkReporter` writes the achieved rates to the event log.
 """
 
 from __future__ import annotations
@@ -76,8 +77,9 @@ def choose_chunk_bytes(
 class LinkMeter:
     """Measures this site's links. Those to `students` carry its own frames; `caps` limit its uploads.
 
-    `traffic` comes from the transport, `downloads` and `is_connected` from gossip. `num_waiting_bytes` tells how much a peer
-    is waiting for, `served_bytes_per_s` how fast its chunks have left, and `through` which relay it is reached through.
+    `traffic` comes from the transport, `downloads` and `is_connected` from gossip. `num_waiting_bytes` returns how much a
+    peer is waiting for, `served_bytes_per_s` how fast its chunks have left, and `through` which relay it is reached
+    through.
     """
 
     def __init__(
@@ -224,7 +226,7 @@ def _mbit(rate_bytes_per_s: float | None) -> float | None:
 
 
 class LinkReporter:
-    """Writes how much has moved and what the links carry, whenever there is something new."""
+    """Writes traffic totals and link rates to the event log whenever they have changed."""
 
     def __init__(self, world: World, links: LinkMeter) -> None:
         self._world, self._links = world, links

@@ -1,8 +1,9 @@
-"""A teacher's initial weights need not travel as far as this site has the same.
+"""Avoids downloading those initial weights of a teacher that this site has itself, such as a common pretrained model.
 
-Their keyframe is an ordinary one, whose manifest says how long its footer is. The node fetches that footer first, and the
-ranks lay their own initial weights out as it says. As with `copies`, a chunk of theirs only counts if it has the hash that
-the teacher has signed, and all others are fetched. So a wrong guess costs bytes, and cannot change a weight.
+They are published as an ordinary complete checkpoint (*keyframe*), whose manifest gives the length of its footer. The
+node downloads that footer first, and the ranks write their own initial weights in the layout that it describes. As in
+`local_keyframes`, a locally written chunk is only used if it has the hash that the teacher has signed, and all others are
+downloaded. So a wrong guess costs bandwidth, and cannot change a weight.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ class _Held:
 
 
 class LocalInitialWeights:
-    """Holds these downloads back while the ranks guess. `feed` tells gossip which chunks the store has then."""
+    """Defers these downloads while the ranks write their version. `feed` then passes the chunks in the store to gossip."""
 
     def __init__(self, world: World, feed: Callable[[FetchBegun], Awaitable[None]]) -> None:
         self._world, self._feed = world, feed

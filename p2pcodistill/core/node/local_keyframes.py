@@ -1,9 +1,10 @@
-"""Keyframes that need not travel, because the site has the chain that they replace.
+"""Rebuilds another site's complete checkpoint (*keyframe*) locally instead of downloading it, if this site has the chain
+of differences that it replaces.
 
-The members of a global model hand out each other's frames, so each needs the chain that the origin has signed, and now and
-then the keyframe with which a new chain begins. The students of a teacher in fragments keep its chains in the same way.
-That keyframe is a copy of what the old chain leads to. So the ranks write it, and only the chunks whose hashes differ from
-those in the origin's manifest are fetched.
+The members of a global model forward each other's checkpoints, so each needs the chain that the publisher has signed, and
+periodically the keyframe with which a new chain begins. The students of a teacher that is sent in fragments keep its
+chains in the same way. That keyframe equals what the old chain decodes to. So the ranks write it, and only the chunks
+whose hashes differ from those in the publisher's manifest are downloaded.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class _Asked:
 
 
 class LocalKeyframes:
-    """Holds a download back while the ranks write its frame. `feed` tells gossip which chunks the store has then."""
+    """Defers a download while the ranks write its frame. `feed` then passes the chunks in the store to gossip."""
 
     def __init__(self, world: World, feed: Callable[[FetchBegun], Awaitable[None]]) -> None:
         self._world, self._feed = world, feed

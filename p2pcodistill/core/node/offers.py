@@ -1,4 +1,5 @@
-"""What the ranks are told of their teachers: the checkpoints on offer, and the versions that have been announced."""
+"""Notifies the training ranks of their teachers' checkpoints: those that are downloaded and ready (*offers*), and the
+versions that have been announced."""
 
 from __future__ import annotations
 
@@ -21,11 +22,13 @@ _MAX_VERSIONS_KNOWN = 32
 
 
 class TeacherOffers:
-    """Begins with what `store` has of `teachers`. Other origins, whose frames are only relayed, are ignored.
+    """The offers to one site's ranks. It begins with the checkpoints of `teachers` in `store`. Those of other sites,
+    which are only relayed, are ignored.
 
-    For a global model, the site itself is among the `teachers`: its ranks read what they have published. Only they are told
-    the `steps_of_frames`. Other ranks get steps of training, which differ for a teacher in fragments. Of a log, only the
-    `needed` part is offered."""
+    For a global model, the site itself is among the `teachers`: its ranks read what they have published. Only those ranks
+    get the `steps_of_frames`. Other ranks get steps of training, which differ for a teacher in fragments. Of a log, only
+    the `needed` part is offered.
+    """
 
     def __init__(
         self,

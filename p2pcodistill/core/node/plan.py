@@ -1,4 +1,5 @@
-"""What follows from a site's configuration: members, teachers, students, whom it dials, and what its ranks are told."""
+"""Derives a node's fixed plan from its configuration: the members, its teachers and students, the peers that it connects
+to, and the settings for its ranks."""
 
 from __future__ import annotations
 
@@ -57,7 +58,7 @@ class WorkersDescription(StrictModel):
 
 
 class CoreDescription(StrictModel):
-    """What a run is, as `config.json` in its folder: the settings that a node must have to go on with it."""
+    """The settings that define a run, stored as `config.json` in its folder. A node needs the same settings to resume it."""
 
     run: str
     name: str

@@ -1,6 +1,7 @@
-"""How a feature extends a node: as a `Service`, with topics of signed statements and hooks that the node calls.
+"""The interface by which a feature extends a node: a `Service` has topics of signed statements, and hooks that the node
+calls.
 
-The node knows no service by name. Whoever starts a node passes it a list of `ServiceFactory`, and `assembly/node.py`
+The node imports no service. The code that starts a node passes it a list of `ServiceFactory`, and `assembly/node.py`
 makes the list that the commands use.
 """
 

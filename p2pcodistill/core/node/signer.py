@@ -1,14 +1,15 @@
-"""Publishes the frames that rank 0 has encoded: hashes, signs, stores and announces them one by one, and answers each.
+"""Publishes the compressed checkpoints (*frames*) that rank 0 has encoded: hashes, signs, stores and announces them one
+by one, and acknowledges each.
 
 A delta frame is useless without its base, so frames are never skipped or reordered. Rank 0 waits for the answer before it
-encodes the next frame, which limits the size of the outbox. A frame is signed under the incarnation that is current when it
-is announced, and dropped if the launch that made it is over.
+encodes the next frame, which limits the size of the outbox. A frame is signed under the launch number (*incarnation*)
+that is current when it is announced, and dropped if the launch that made it is over.
 
 The first frame of a launch may build on the site's stored chain, although that has an earlier incarnation. Where this is
-not sound, the frame is turned down, and the ranks send a keyframe instead.
+not safe, the frame is rejected, and the ranks send a keyframe instead.
 
-Keyframes with which the ranks replace a teacher's chain take the same path, but only into the store. Those that are
-`copies` of a frame that is being fetched take the place of its chunks.
+Keyframes with which the ranks replace a teacher's chain take the same path, but only into the store. Those that reproduce
+a frame that is being downloaded take the place of its chunks (`local_keyframes`).
 
 A frame of a `log` follows whatever the store has last, since the ranks check for themselves what builds on what. Their
 checkpoints of the logs only go into the store.
@@ -71,7 +72,7 @@ class Signer:
     """Publishes this site's own frames. `announce` is called as soon as a frame is stored, with `gossip_lock` held.
 
     `chunk_bytes` returns the chunk size for a frame's size. Each frame comes with its `source`, which is whatever the
-    store's medium takes: a file in the outbox, or bytes.
+    store's backend takes: a file in the outbox, or bytes.
     """
 
     def __init__(

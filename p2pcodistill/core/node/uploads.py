@@ -1,8 +1,9 @@
-"""Serves chunks: reads them from the store and passes them to the transport one by one, as caps, fairness and peers allow.
+"""Uploads chunks of checkpoints: reads them from the store and passes them to the transport one by one, within the upload
+caps, fairly between peers, and as fast as each peer reads.
 
-A peer's want only queues requests, which cost next to nothing. A chunk is read when it is its turn and the transport has
-room for it. So memory is bounded whatever peers ask for, and a peer that does not read holds up nobody. Control messages
-never wait, because they do not pass through here.
+A peer's request only queues entries, which cost almost nothing. A chunk is read when it is next and the transport has
+buffer space for it. So memory is bounded whatever peers request, and a peer that does not read blocks no other. Control
+messages never wait, because they do not pass through here.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ _Request: TypeAlias = tuple[str, int, ReadPiece | None]
 
 
 class SentChunks:
-    """The chunks that each peer was sent in its current session, and which of them are still under way.
+    """The chunks that each peer was sent in its current session, and which of them are still in flight.
 
     `num_bytes_under_way` returns how many bytes of chunk messages a peer has been sent and has not received yet.
     """
@@ -81,8 +82,8 @@ class SentChunks:
 
 
 class Uploads:
-    """The chunks that peers have asked for and not received yet. All bytes count towards `caps`, but only chunks wait for
-    them. `through` has the relay of each peer that is reached through one, and changes outside."""
+    """The chunks that peers have requested and not received yet. All bytes count towards `caps`, but only chunks are
+    delayed by them. `through` has the relay of each peer that is reached through one; the caller updates it."""
 
     def __init__(
         self, world: World, caps: UploadCaps, refusals: RefusalLog, through: Mapping[str, str] | None = None

@@ -1,4 +1,5 @@
-"""The world that a site runs in, which is real or simulated. All else that differs between sites is their `Role`."""
+"""The interface to a node's environment (clock, store, transport and ranks), which is real or simulated. Sites otherwise
+only differ in their `Role`."""
 
 from __future__ import annotations
 
@@ -24,7 +25,7 @@ MEASURE_INTERVAL_S = 5.0
 
 
 class PendingResult[T](Protocol):
-    """Something slow that has been started. Await it for its result."""
+    """A slow operation that has been started. Await it for its result."""
 
     def __await__(self) -> Generator[Any, None, T]: ...
 
@@ -33,7 +34,7 @@ class PendingResult[T](Protocol):
 
 
 class Executor(Protocol):
-    """Starts what waits for the disk or hashes whole frames, so that it holds up nothing else."""
+    """Runs disk operations and the hashing of whole checkpoints in the background, so that they block nothing else."""
 
     def __call__[**P, T](
         self, work: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
@@ -41,7 +42,7 @@ class Executor(Protocol):
 
 
 class RankZero(Protocol):
-    """Rank 0 of the site's workers."""
+    """The node's handle on rank 0 of the site's training."""
 
     @property
     def is_heard(self) -> bool:
@@ -53,7 +54,8 @@ class RankZero(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class World:
-    """What a site acts on. `clock` is monotonic, in seconds, and `report` adds an event to the site's log."""
+    """The environment through which a `SiteRuntime` does its I/O. `clock` is monotonic, in seconds, and `report` adds an
+    event to the site's log."""
 
     clock: Callable[[], float]
     aside: Executor

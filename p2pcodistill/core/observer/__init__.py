@@ -1,1 +1,1 @@
-"""Observes what happens to a model's weights between two calls of `step`. Begin with `observer`."""
+"""Observes how a model's weights change between two calls of `Codistiller.step`. Begin with `observer`."""

@@ -1,4 +1,4 @@
-"""Counts the updates that are in the weights: those that have happened, and that the script has not undone."""
+"""Counts the optimizer updates that the weights contain: those that have happened, and that the script has not undone."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _NUM_KEPT = 128
 
 
 class UpdateCount:
-    """Steps are the calls of `step` in this launch, from 1."""
+    """The count of one launch. Steps are its calls of `Codistiller.step`, from 1."""
 
     def __init__(self) -> None:
         self._steps: deque[int] = deque(maxlen=_NUM_KEPT)  # those with an update

@@ -1,6 +1,7 @@
-"""Decides, tensor by tensor, whether a script's write is a rollback: a return to weights that lack other sites' work.
+"""Decides, tensor by tensor, whether a script's direct write to the weights is a rollback: a return to weights that lack
+other sites' updates.
 
-Samples from before the site last wrote that work into the model are *old*, and the later ones *current*.
+Samples from before the site last merged those updates into the model are *old*, and the later ones *current*.
 
     a write                                              is a rollback if it
     is routine, as renormalising in every step is         restores an old sample exactly, and undoes more than one update
@@ -8,8 +9,8 @@ Samples from before the site last wrote that work into the model are *old*, and 
     by `load_state_dict`                                  also ends nearest to an old sample, or to the first current one
     of any other kind                                     also ends clearly nearer to an old sample than to a current one
 
-Numbers that a write sets to zero or to a common bound do not count, so pruning and clamping are no rollbacks. Nor is
-rescaling. In names, P counts samples, T tensors, and S the numbers of a sample.
+Values that a write sets to zero or to a common bound do not count, so pruning and clamping are no rollbacks. Nor is
+rescaling. In shape suffixes, P counts samples, T tensors, and S the values of a sample.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ _MAX_SAMPLES, _MAX_FINGERPRINTS = 512, 1 << 18
 
 
 class PastSample(NamedTuple):
-    """The weights after so many steps."""
+    """A sample of the weights after a given number of steps."""
 
     serial: int
     num_steps: int
@@ -54,7 +55,7 @@ def _is_rescaled(new_S: Values, old_S: Values) -> bool:
 
 
 class WeightHistory:
-    """The samples of where the weights have been, beginning with `first_S`."""
+    """Samples of the weights' past values, beginning with `first_S`."""
 
     def __init__(self, layout: SampleLayout, first_S: Values, num_steps: int) -> None:
         self._layout = layout

@@ -1,7 +1,8 @@
-"""Recognises Lookahead (Zhang et al. 2019), whose slow weights lack the other sites' work, and so undo a part of it.
+"""Detects the Lookahead optimizer (Zhang et al. 2019), whose slow weights lack the other sites' updates, and so undo a
+part of them.
 
 Every k steps, Lookahead moves the weights a fixed part of the way back to where they were k steps before. An update may
-point in that direction, too, so only an exact fit counts. In names, P counts samples, and S their numbers.
+point in that direction, too, so only an exact fit counts. In shape suffixes, P counts samples, and S their values.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ def has_slow_weights(optimizer: Optimizer) -> bool:
 
 
 class LookaheadDetector:
-    """Judges the change from the last of the `samples` that it is given to new values."""
+    """Tests whether the change from the last of the given `samples` to new values is a Lookahead step."""
 
     def __init__(self) -> None:
         self._slow_S: Values | None = None  # where the script's last interpolation has ended

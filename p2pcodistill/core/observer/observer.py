@@ -1,4 +1,5 @@
-"""The one observer of a site's updates. Averaging, the global model and the rule of four updates all ask it.
+"""Distinguishes optimizer updates from other writes to a model's weights, and counts the updates. Averaging, the global
+model and the privacy rule that a checkpoint needs four new updates all use it.
 
 Rank 0 samples every weight tensor where an update begins, and where it ends:
 
@@ -6,12 +7,12 @@ Rank 0 samples every weight tensor where an update begins, and where it ends:
     with an optimizer   its step, or its closure's gradient   the end of its step
     written by hand     the first gradient, or `loss`         the codistiller's `step`
 
-Whatever changes in between is an update, however large it is. All other changes are the script's *writes*, which `history`
-judges, or the site's own, which it announces by `writing`.
+Whatever changes in between is an update, however large it is. All other changes are the script's *writes*, which
+`history` classifies, or the site's own, which it announces by `writing`.
 
 An update has happened if an optimizer has made a step that its `GradScaler` has not skipped. In a loop without one, it
-has happened if the weights have changed.
-Samples on a GPU travel to the host every few steps, and are judged once they are there. So a plain step never waits.
+has happened if the weights have changed. Samples on a GPU are copied to the host every few steps, and classified once
+they have arrived. So an ordinary step never synchronises.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""Reports the steps of all optimizers of this process, also of those that a script has not passed to `join`."""
+"""Global hooks that report the steps of all optimizers in this process, including those that a script has not passed to
+`join`."""
 
 from __future__ import annotations
 
@@ -18,14 +19,15 @@ from p2pcodistill.core.distributed.devices import is_capturing
 
 
 class StepListener(Protocol):
-    """Hears of every step that is neither compiled nor part of a CUDA graph."""
+    """Is called for every optimizer step that is neither compiled nor part of a CUDA graph."""
 
     def on_step(self, optimizer: Optimizer, *, is_done: bool, has_closure: bool) -> None:
         """Called before the step, and again when it `is_done`."""
 
 
 class StepListeners:
-    """Holds them weakly. The hooks stay: removing them could disturb another thread's step."""
+    """Holds weak references to the listeners. The hooks are never removed, since that could disturb another thread's
+    step."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()

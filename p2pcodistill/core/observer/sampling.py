@@ -1,6 +1,7 @@
-"""Samples a few numbers of every weight tensor in one kernel call, and brings them to the host without waiting for a GPU.
+"""Samples a few values of every weight tensor in one kernel call, and copies them to the host without synchronising with
+the GPU.
 
-In names, T counts tensors and S the numbers of a sample.
+In shape suffixes, T counts tensors and S the values of a sample.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ _MIN_NUMBERS, _MAX_NUMBERS, _TOTAL_NUMBERS = 8, 32, 1 << 14
 
 
 class SampleLayout:
-    """Where the numbers of each tensor lie in a sample."""
+    """The offsets of each tensor's values within a sample."""
 
     def __init__(self, sizes: Mapping[str, int], trained: Sequence[bool]) -> None:
         self.sizes, self.names = dict(sizes), [*sizes]
@@ -41,8 +42,8 @@ class SampleLayout:
 
 
 class WeightSample(NamedTuple):
-    """The `parts` are in float32, one for each device and dtype of the weights. `rounding` is the largest relative rounding
-    error of these dtypes."""
+    """One sample of the weights. The `parts` are in float32, one for each device and dtype of the weights. `rounding` is
+    the largest relative rounding error of these dtypes."""
 
     layout: SampleLayout
     parts: list[Tensor]
@@ -56,7 +57,7 @@ class WeightSample(NamedTuple):
 
 
 class WeightSampler:
-    """Reads the same places of the `weights` each time, also after they have been moved or cast. Of a sharded weight, it
+    """Reads the same indices of the `weights` each time, also after they have been moved or cast. Of a sharded weight, it
     reads this rank's shard."""
 
     def __init__(self, weights: Mapping[str, Tensor]) -> None:
@@ -133,7 +134,7 @@ def _is_readable(tensor: Tensor) -> bool:
 
 
 class HostCopy:
-    """Flat `tensors` in float32 on their way to the host, in one transfer from each device."""
+    """An asynchronous copy of flat float32 `tensors` to the host, in one transfer from each device."""
 
     def __init__(self, tensors: Sequence[Tensor]) -> None:
         self._tensors = [*tensors]

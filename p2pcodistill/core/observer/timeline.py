@@ -1,4 +1,5 @@
-"""What follows from the observer's samples, once they have reached the host. No tensor or device is involved here."""
+"""Derives the update count and any rollbacks from the observer's weight samples, once they have reached the host. It uses
+no tensor or device."""
 
 from __future__ import annotations
 
@@ -13,7 +14,7 @@ from p2pcodistill.core.observer.sampling import SampleLayout, Values
 
 
 class WeightChangeCause(Enum):
-    """What has changed the weights since the sample before."""
+    """What has changed the weights since the previous sample."""
 
     OPTIMIZER = auto()
     """An optimizer's step."""
@@ -32,7 +33,7 @@ class WeightChangeCause(Enum):
 
 
 class Observation(NamedTuple):
-    """A sample after `num_steps` updates, the present one included if it is an update's."""
+    """A weight sample after `num_steps` updates. If it ends an update, that one is included."""
 
     cause: WeightChangeCause
     num_steps: int
@@ -50,7 +51,7 @@ class DetectedRollback(NamedTuple):
 
 
 class Timeline:
-    """Takes the observations in their order. Unless it `judges_writes`, it only counts updates."""
+    """Processes the observations in order. Unless it `judges_writes`, it only counts updates."""
 
     def __init__(self, *, judges_writes: bool) -> None:
         self._judges_writes = judges_writes

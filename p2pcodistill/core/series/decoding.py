@@ -1,5 +1,5 @@
-"""Follows an origin's chain, and applies each frame once. The owners have what the fragments have `FragmentDecoders` to,
-and a `ChainDecoder` hands them the frames."""
+"""Decodes another site's chain of compressed checkpoints (*frames*), applying each frame once. Each owning rank has
+`FragmentDecoders` for its fragments of the model, and a `ChainDecoder` dispatches the frames to them."""
 
 from __future__ import annotations
 
@@ -31,8 +31,8 @@ remote(EncodedFrame)
 
 @remote
 class FragmentDecoders:
-    """At one of the `owners`: what the frames of its fragments of one origin have decoded to. The other arguments are those
-    of `decode_frame`, and with `cuts`, of `decode_shards`."""
+    """The decoded tensors of one site's fragments at one of the `owners`. The other arguments are those of
+    `decode_frame`, and with `cuts`, of `decode_shards`."""
 
     def __init__(
         self,
@@ -68,7 +68,7 @@ class FragmentDecoders:
 
 
 class ChainDecoder:
-    """The checkpoint of one origin, moved along the chains that are offered. Does no I/O.
+    """The decoded checkpoint of one site, which is updated with the chains that the node offers. Does no I/O.
 
     `max_bytes` caps the decoded tensors of a frame. With a `schema`, frames of any other model are refused before they are
     decoded. Of a single fragment, this rank may only keep the shards in `cuts`.
@@ -248,7 +248,7 @@ class ChainDecoder:
 
 @dataclass(frozen=True, slots=True)
 class EarlierChain:
-    """A site's own chain from earlier launches, which the `follower` has decoded. If the last launch died between two
+    """A site's own chain from earlier launches, which the `follower` has decoded. If the last launch crashed between two
     fragments, the frames with the `loose_steps` come after the chain's last record."""
 
     follower: ChainDecoder

@@ -1,5 +1,5 @@
-"""Makes the frames of a site's chain. The owners have the `FragmentEncoders` of the fragments, and at rank 0, a
-`SeriesEncoder` links what they make."""
+"""Encodes a site's chain of compressed checkpoints (*frames*). Each owning rank has `FragmentEncoders` for its fragments
+of the model, and a `SeriesEncoder` at rank 0 links their frames into the chain."""
 
 from __future__ import annotations
 
@@ -32,8 +32,8 @@ remote(FramesConfig)
 
 @dataclass(frozen=True, slots=True)
 class Series[C]:
-    """The version with this `number`, of which the `encoder` makes frames: of its `content`, and of the tensors of its
-    `record`. A later one makes up for any that was skipped."""
+    """The version with this `number`, whose `content` and `record` tensors the `encoder` turns into frames. A later
+    version supersedes any that was skipped."""
 
     encoder: ChainEncoder[C]
     number: int
@@ -50,7 +50,7 @@ class Series[C]:
 
 @dataclass(frozen=True, slots=True)
 class PendingFrame:
-    """The frame with this `step`, which `write` puts into a file. If it `is_spare`, the chain can go on without it."""
+    """The frame with this `step`, which `write` encodes into a file. If it `is_spare`, the chain can continue without it."""
 
     step: int
     write: Callable[[BinaryIO], EncodedFrame]
@@ -63,7 +63,8 @@ class PendingFrame:
 
 
 class ChainEncoder[C](ABC):
-    """At rank 0, on the sending thread: makes the frames of a site's chain. Each is written before the next is asked for."""
+    """Encodes the frames of a site's chain, on the sending thread of rank 0. Each is written before the next is
+    requested."""
 
     stride = 1
     """See `Manifest.stride`."""
@@ -108,7 +109,8 @@ def stride_of(num_fragments: int) -> int:
 
 
 class FragmentEncoders[C](ABC):
-    """At one of the `owners`: an encoder for each of its fragments. A subclass finds these in the content of a series."""
+    """An encoder for each fragment of one of the `owners`. A subclass extracts these fragments from the content of a
+    series."""
 
     def __init__(self, owners: FragmentOwners) -> None:
         self.owners = owners
@@ -169,10 +171,11 @@ class FragmentEncoders[C](ABC):
 
 
 class SeriesEncoder[C](ChainEncoder[C]):
-    """The chain of a model with this `schema` and these `fragments`. `encoders` has counterparts at all their owners.
+    """Encodes the chain of a model with this `schema` and these `fragments`. `encoders` has counterparts at all owning
+    ranks.
 
-    The fragments take so many turns, one in each series. A chain begins anew once its delta frames are `max_size_ratio`
-    times as large as the model in fp16.
+    The fragments are divided among the given number of sync slots, and each series sends one slot. A chain begins anew
+    once its delta frames are `max_size_ratio` times as large as the model in fp16.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""The ranks of a site as owners of fragments."""
+"""Assigns the fragments of a large model to a site's ranks, and calls functions on the owning ranks."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ _MAX_AT_ONCE = 8
 
 
 class FragmentOwners:
-    """Of the fragments with these `sizes`, as `rank` sees them, which works on its `gpu` if it has one. They are the ranks
-    of `rpc`, which make theirs at the same point; or rank 0 alone.
+    """The owners of the fragments with these `sizes`, as seen from `rank`, which computes on its `gpu` if it has one. The
+    owners are the ranks of `rpc`, which all create this at the same point; or rank 0 alone.
 
     `each`, `make`, `at` and `pair` are those of `RankRpc`.
     """
@@ -45,7 +45,7 @@ class FragmentOwners:
 
 
 class ConcurrentCalls[T]:
-    """At rank 0: calls for fragments with different `owners`, which are made at the same time."""
+    """Calls from rank 0 for fragments with different `owners`, which run at the same time."""
 
     def __init__(self, owners: FragmentOwners) -> None:
         self._owners = owners

@@ -1,4 +1,5 @@
-"""The record, which ends a series: the checksums of the fragments, and the small tensors that belong to none."""
+"""The *record*, the last frame of a checkpoint that is sent in fragments. It has the fragments' checksums, and the small
+tensors that belong to no fragment."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""The checkpoints of a large model that codistils.
+"""Encodes and decodes, in fragments, the checkpoints of a large model that is used as a teacher.
 
-Every tensor with any numbers lies in a fragment. The record has the empty tensors, which hold digests in their names,
-`START` and the site's position. A rank keeps references of its own fragments only: of the student, and of
-each teacher.
+Every non-empty tensor is in a fragment. The record that ends a checkpoint has the empty tensors, which hold hashes in
+their names, the fingerprint `START`, and the site's progress. A rank only keeps the decoded tensors of its own fragments:
+of the student, and of each teacher.
 """
 
 from __future__ import annotations
@@ -79,10 +79,10 @@ class TeacherLayout:
 
 @remote
 class OwnFragments(FragmentEncoders[int]):
-    """At one rank of `rpc`: its part of the site's snapshots, whose step is the content of a series. All ranks create theirs
-    at the same point.
+    """One rank's fragments of the site's snapshots, whose step is the content of a series. All ranks of `rpc` create
+    theirs at the same point.
 
-    Snapshots have these `buffers`. They come from the `gpu`, if any, and with `on_device`, they lie there. `limit_error`
+    Snapshots have these `buffers`. They come from the `gpu`, if any, and with `on_device`, they stay there. `limit_error`
     gives a snapshot its tolerances, unless the snapshots come with theirs.
     """
 
@@ -159,8 +159,8 @@ class OwnFragments(FragmentEncoders[int]):
 
 
 class SnapshotFragmenter:
-    """At rank 0: makes series of the whole snapshots of a model like the `first`, which `may_be_cut`. The model is small
-    enough for this rank to encode all fragments."""
+    """Splits whole snapshots of a model like the `first`, which `may_be_cut`, into series. The model is small enough for
+    rank 0 to encode all fragments."""
 
     def __init__(self, first: Snapshot) -> None:
         self._own = OwnFragments(TeacherLayout(first.schema), RankRpc(), first.buffers, first.gpu)
@@ -193,7 +193,8 @@ class _NotDecodedError(FileNotFoundError):
 
 @remote
 class TeacherFragments:
-    """At one rank: the teachers with these `layouts`, which may be cut. All ranks of `rpc` create theirs at the same point.
+    """One rank's fragments of the teachers with these `layouts`, which may be fragmented. All ranks of `rpc` create
+    theirs at the same point.
 
     Rank 0 reads the frames, and has their owners decode them, on their `gpu` if they have one. The other ranks only
     `expect` the result.
@@ -261,7 +262,8 @@ class TeacherFragments:
 
 
 class TeacherDecoder(ChainDecoder):
-    """At rank 0: that of one of the `teachers`. Whether the record's digests fit is for the bank to check."""
+    """The `ChainDecoder` of one of the `teachers`, at rank 0. The teacher bank checks whether the record's hashes match
+    the student's."""
 
     def __init__(self, teachers: TeacherFragments, teacher: str, *, max_bytes: int) -> None:
         layout = teachers.layouts[teacher]

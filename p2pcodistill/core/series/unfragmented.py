@@ -1,4 +1,5 @@
-"""A model that is one fragment needs no record: each of its series is one frame, which is encoded straight into its file."""
+"""Encodes a model that is small enough to be a single fragment. Each checkpoint is one frame without a record, written
+straight into its file."""
 
 from __future__ import annotations
 
@@ -27,7 +28,7 @@ _SPARE_DELTAS = 2
 
 
 class SnapshotEncoder(ChainEncoder[Snapshot]):
-    """A chain of whole frames. The content of a series is a snapshot, whose step is the number."""
+    """Encodes a chain of unfragmented frames. The content of a series is a snapshot, whose step is the series' number."""
 
     def __init__(self, config: FramesConfig) -> None:
         self.is_passed_on = False

@@ -1,4 +1,5 @@
-"""The seam for ways of learning: what a strategy is given, and when it is called.
+"""The base class of *strategies*, the pluggable methods by which a model learns from other sites: their context, and
+their hooks.
 
     class Decay(Strategy):
         def setup(self, context):
@@ -9,8 +10,9 @@
 
     codistiller = p2pcodistill.join(model, strategies=[Decay()])
 
-The codistiller publishes, loads teachers and keeps the ranks in agreement. What the student makes of its teachers is up to
-its strategies. Every `step` is the number of completed updates.
+The codistiller publishes checkpoints, loads those of the neighbours as *teachers*, and keeps the ranks in agreement. The
+strategies decide how the site's model, the *student*, uses these teachers. Every `step` is the number of completed
+updates.
 """
 
 from __future__ import annotations
@@ -58,7 +60,7 @@ def unmeasured() -> float:
 
 
 class StrategyLink(Protocol):
-    """A student's side of the exchange with its neighbours."""
+    """The interface through which a strategy controls the exchange with the neighbours."""
 
     @property
     def start(self) -> InitFingerprint:
@@ -206,7 +208,7 @@ class Context:
 
 
 class WeightSubstitute(NamedTuple):
-    """A `part` that travels in place of the weights of a `student`. Teachers are then copies of that part."""
+    """A `part` that is exchanged in place of the weights of a `student`. Teachers are then copies of that part."""
 
     student: nn.Module
     part: ModelPart
@@ -393,7 +395,7 @@ class TeacherLoss(Strategy):
 
 
 class TeachingStrategy(Strategy):
-    """A strategy that runs teachers in the updates. The codistiller shows what the first of these does."""
+    """A strategy that runs teachers during the updates. The codistiller exposes the state of the first such strategy."""
 
     fit: TeacherWeightFit | None = None
     """What fits the teachers' weights; None if they are fixed."""

@@ -1,4 +1,4 @@
-"""The numbers of steps and tokens that a training loop passes in, checked."""
+"""Validates the numbers of steps, tokens and examples that a training loop passes in."""
 
 from __future__ import annotations
 

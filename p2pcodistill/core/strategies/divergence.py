@@ -1,4 +1,4 @@
-"""Whether training has left weights that nobody can use."""
+"""Detects whether training has diverged, so that the weights are unusable."""
 
 from __future__ import annotations
 

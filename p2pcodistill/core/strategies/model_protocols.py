@@ -1,4 +1,4 @@
-"""What a model or its inputs may offer to a strategy."""
+"""Optional protocols that a model or its inputs may implement for a strategy."""
 
 from __future__ import annotations
 
@@ -10,14 +10,15 @@ from torch import Tensor
 
 @runtime_checkable
 class PoolsBuffers(Protocol):
-    """A model that scales its inputs by statistics of its data, and takes those of all members of a global model."""
+    """A model that normalises its inputs by statistics of its data, and accepts the pooled statistics of all members of a
+    global model."""
 
     def pool_buffers(self, members: Mapping[str, tuple[float, Mapping[str, Tensor]]]) -> list[str]:
         """Given the weight and the buffers of each member, scale as on their pooled data. Returns warnings."""
 
 
 class SliceableInputs(Protocol):
-    """Inputs whose rows are not those of the logits."""
+    """Inputs that slice themselves, because their first axis is not that of the logits."""
 
     def take_share(self, share: float) -> tuple[Any, int]:
         """The first `share` of the inputs, and how many of the first rows of logits belong to that."""

@@ -1,4 +1,5 @@
-"""The optimizers of a training loop, seen as one: Muon may have the matrices, and AdamW the other weights."""
+"""Presents the optimizers of a training loop as one. For example, Muon may have the matrices, and AdamW the other
+weights."""
 
 from __future__ import annotations
 
@@ -22,7 +23,7 @@ GivenOptimizers: TypeAlias = Optimizer | Sequence[Optimizer] | Mapping[str, Opti
 
 
 class Optimizers:
-    """The groups and the states of all of them, as they are whenever they are read."""
+    """A live view of the parameter groups and states of all optimizers."""
 
     def __init__(self, given: GivenOptimizers) -> None:
         """Raises ConfigError for anything but optimizers. Wrappers of libraries count as such."""

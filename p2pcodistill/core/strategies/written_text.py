@@ -1,14 +1,17 @@
-"""Distillation on text that the teachers write, from which a language model learns what only they have read.
+"""Distillation on text sampled from the teachers, from which a language model learns what only their training data
+contain.
 
     loss += written_text_weight * psi(p_j(x), p_i(x))    for x sampled from teacher j
 
-The teachers take turns, step by step. Neither the gate nor the fitted weights have a say: they judge a teacher on this
-site's data, where one that knows another subject does badly. The text is made here, used once, and never stored.
+Teachers are used round-robin, one per step. Neither the gate nor the fitted distillation weights apply: they evaluate a
+teacher on this site's data, where one that was trained on another subject does badly. The text is generated here, used
+once, and never stored.
 
-A version is left out if it knows neither this site's text nor text that an earlier version wrote, which stands in for the
-teacher's own data. So a teacher that has been ruined from its first version on is only left out if it is not finite.
+A teacher's version is skipped if it predicts neither this site's text nor text sampled from an earlier version, which
+stands in for the teacher's own data. So a teacher that is broken from its first version on is only skipped if it is not
+finite.
 
-Axes of tensors: B rows of text, T tokens of a row, P positions of all rows, V tokens of the vocabulary.
+Axes of tensors: B sequences, T tokens of a sequence, P positions of all sequences, V tokens of the vocabulary.
 """
 
 from __future__ import annotations
@@ -57,7 +60,7 @@ class _Verdict(NamedTuple):
 
 
 class WrittenText(TeachingStrategy):
-    """What `written_text_weight` selects."""
+    """The strategy that `written_text_weight` selects."""
 
     name = "written_text"
     gathers_logits = True

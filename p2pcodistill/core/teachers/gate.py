@@ -1,32 +1,36 @@
-"""The gate: a teacher that does worse than the student on the student's own batches does not teach until it has recovered.
+"""The gate: it excludes a teacher from distillation while that teacher's loss on the student's own batches is too high.
 
-A teacher's weights may be valid, signed and finite, and still be ruined by a diverged run, a mistake or malice. There are
-two guards. The first acts without delay; the second decides the same on all ranks:
+A teacher's weights may be valid, signed and finite, and still be ruined by a diverged run, a mistake or an attack. There
+are two guards. The first acts without delay; the second reaches the same decision on all ranks:
 
 - *Within a step.* A teacher is left out of the target of this batch on this rank if its predictions are not finite, or if
-  its loss on the batch exceeds the student's by more than twice the margin. With a fixed share of averaging, one margin is
-  enough: the teacher still teaches by its weights, and a few batches with one that knows other classes undo much of that.
-- *In a round of agreement.* The measurements of all steps since the last round are added up over the ranks. A teacher is
-  gated if its predictions were not finite in any step, or if its mean loss exceeds the student's by more than the margin,
-  once enough predictions have been compared. If its versions change faster than that, they are judged together.
+  its loss on the batch exceeds the student's by more than twice the margin. With a fixed mixing coefficient for
+  averaging, one margin is enough: the student still learns from the teacher's weights, and a few batches of distillation
+  from a teacher with other classes undo much of that.
+- *In a consensus round.* The measurements of all steps since the last round are summed over the ranks. A teacher is
+  *gated* if its predictions were not finite in any step, or if its mean loss exceeds the student's by more than the
+  margin, once enough predictions have been compared. If its versions change faster than that, they are evaluated
+  together.
 
-*Samples.* Whether predictions are finite is checked on every batch. Losses cost more, so a version that has passed a round
-is *trusted*, and only measured on a sample of the batches: on the others, its gradient is no larger than that of wrong
-labels. That of a squared error has no such limit, so there all batches are measured.
+*Sampling.* Whether predictions are finite is checked on every batch. Losses cost more, so a version that has passed a
+round is *trusted*, and only measured on a sample of the batches: on the others, its gradient is no larger than that of
+wrong labels. The gradient of a squared error has no such bound, so with that loss all batches are measured.
 
-*Trials.* Before the student's weights move towards a teacher's, the gate looks at what they would become (see
-`averaging.steps`). Weights that are taken cannot be given back, so it is stricter: the loss of that mean may exceed the
-student's by half the margin, and not by more than a quarter of what the student is better than guessing.
+*Averaging.* Before the student averages with a teacher, the gate evaluates the averaged weights (see `averaging.steps`).
+An averaging step cannot be undone, so it is stricter: the loss of the average may exceed the student's by half the
+margin, and by at most a quarter of the student's advantage over guessing.
 
-*Outdated teachers*, which have made far fewer steps than the student (see `staleness.is_outdated`), hold it back long before
-they are worse by the margin. They are gated as soon as they are worse at all, and teach again once they are no worse.
-This only serves where weights are fixed, or cannot be fitted on labels that are new to the student (`fit`).
+*Outdated teachers*, which have made far fewer steps than the student (see `staleness.is_outdated`), slow it down long
+before they are worse by the margin. They are gated as soon as they are worse at all, and readmitted once they are no
+worse. This only applies where distillation weights are fixed, or cannot be fitted on labels that are new to the student
+(`validation.fit`).
 
-A gated teacher does not run, except for probes: a round's steps in which it runs and is measured without teaching. It is
-probed when a newer version arrives, and every few rounds. As soon as a probe is within the margin, it teaches again.
+A gated teacher does not run, except for probes: the steps of one round, in which it is measured without being distilled
+from. It is probed when a newer version arrives, and every few rounds. As soon as a probe is within the margin, it is
+readmitted.
 
-Without targets, losses are unknown, and only predictions that are not finite count. The default losses of labels
-and numbers are relative to that of guessing (see `outputs.ConstantBaseline`).
+Without targets, losses are unknown, and only predictions that are not finite count. The default losses for multi-label
+and regression outputs are relative to that of a constant predictor (see `outputs.ConstantBaseline`).
 """
 
 from __future__ import annotations
@@ -75,8 +79,8 @@ PROBE_INTERVAL_ROUNDS = 8
 
 @dataclass(frozen=True, slots=True)
 class GateDecision:
-    """A change that a round has brought. Losses are means, and None if they were not measured. `why` is set for gated
-    teachers."""
+    """A teacher has been gated or readmitted in a round. Losses are means, and None if they were not measured. `why` is
+    set for gated teachers."""
 
     teacher: str
     is_gated: bool
@@ -87,10 +91,11 @@ class GateDecision:
 
 
 class Gate:
-    """Watches `teachers`, the same on every rank. `margin` is in the unit of `criterion`; with 0, losses are not compared.
+    """Monitors `teachers`, with the same state on every rank. `margin` is in the unit of `criterion`; with 0, losses are
+    not compared.
 
-    `loss` is how the student is compared with its teachers. With `tries_means`, means of weights can be on trial, too.
-    It `is_strict` with teachers whose weights are averaged by a fixed share.
+    `loss` is the distillation loss. With `tries_means`, averaged weights can be evaluated, too. It `is_strict` with
+    teachers that are averaged with a fixed mixing coefficient.
     """
 
     def __init__(

@@ -1,7 +1,8 @@
-"""What the gate counts about each teacher: summed on the device, and brought to the host without waiting for it.
+"""The statistics by which the gate evaluates each teacher. They are summed on the device, and copied to the host without
+synchronising.
 
-A tally has a row for each teacher: the `GateCounts` of the version in use, then those of earlier ones that were never
-judged.
+The tensor of sums (*tally*) has a row for each teacher: the `GateCounts` of the version in use, then those of earlier
+versions that were never evaluated.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from torch import Tensor
 
 
 class GateCounts(NamedTuple):
-    """What is known about a teacher from some batches."""
+    """One teacher's statistics over some batches."""
 
     num_run: float
     """Batches that tell something about it. Those that are not among `num_measured` had no targets."""
@@ -64,7 +65,7 @@ def count_as_earlier(tally: Tensor, rows: Iterable[int]) -> None:
 
 
 class GateAccumulator:
-    """This rank's counts since they were last taken."""
+    """This rank's statistics since they were last taken."""
 
     def __init__(self, num_rows: int, device: torch.device) -> None:
         shape = (num_rows, NUM_COLUMNS)

@@ -1,6 +1,6 @@
 """Runs a language model on plain token ids, and samples text from it.
 
-Axes of tensors: B rows of text, T tokens of a row, V tokens of the vocabulary.
+Axes of tensors: B sequences, T tokens of a sequence, V tokens of the vocabulary.
 """
 
 from __future__ import annotations

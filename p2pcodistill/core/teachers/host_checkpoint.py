@@ -1,4 +1,5 @@
-"""A neighbour's checkpoint on the host, from which means are computed. The decoder's own moves on with the next frame."""
+"""A copy of a neighbour's checkpoint in host memory, from which averaging steps are computed. It is needed because the
+decoder overwrites its own tensors with the next checkpoint."""
 
 from __future__ import annotations
 
@@ -14,8 +15,8 @@ _BATCH_BYTES = 1 << 26
 
 
 class HostCheckpoint:
-    """This rank's `parts` of a checkpoint, in the dtypes in which they have travelled. Tensors that are `spread` are only
-    at the ranks that own them, and on the meta device elsewhere."""
+    """This rank's `parts` of a checkpoint, in the dtypes in which they were received. Tensors that are `spread` exist
+    only at the ranks that own them, and are on the meta device elsewhere."""
 
     def __init__(self, parts: Iterable[tuple[str, Tensor]], spread: Mapping[str, int]) -> None:
         self.spread = spread

@@ -1,10 +1,11 @@
-"""Gives the teachers' outputs what the loop does to the student's: a temperature, a margin, a soft cap or a mask.
+"""Applies the training loop's post-processing of the student's logits to the teachers' logits, too: a temperature, a
+margin, a soft cap or a mask.
 
     teacher's logits = steps(teacher's outputs) + (student's logits - steps(student's outputs))
 
-The steps are read from the autograd graph of each batch (`models.logit_transforms`), so they may be learnt, or differ by
-row. A hook shows where the model ends and the loop begins. Only a model whose logits may have been changed gets it, from
-its second batch on. No model runs for this, and nothing waits for the device.
+The steps are read from the autograd graph of each batch (`models.logit_transforms`), so they may be learnt, or differ
+between examples. A hook shows where the model ends and the loop begins. Only a model whose logits may have been changed
+gets it, from its second batch on. No model runs for this, and nothing synchronises with the device.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ _CHANGED = -1
 
 
 class TraceState(enum.Enum):
-    """What is known of the way from the model to the logits of a batch."""
+    """What has been traced of the path from the model's outputs to the logits of a batch."""
 
     UNCHANGED = enum.auto()
     FOLLOWED = enum.auto()
@@ -60,7 +61,7 @@ class TraceState(enum.Enum):
 
 @dataclass(frozen=True, slots=True)
 class BatchPostprocessing:
-    """What the loop has done in one batch to get the student's `logits`. The default is nothing."""
+    """The post-processing by which the loop has got the student's `logits` in one batch. The default is none."""
 
     logits: Tensor | HeadLogits | None = None
     sight: TraceState = TraceState.UNCHANGED
@@ -204,7 +205,8 @@ class _Answered:
 
 
 class PostprocessingTracker:
-    """Follows one rank's training batches. It leaves the `model` alone until one may have been changed."""
+    """Traces the post-processing in one rank's training batches. It adds no hook to the `model` until a batch may have
+    had some."""
 
     def __init__(self, model: nn.Module, forward: Forward) -> None:
         self._model, self._forward = model, forward

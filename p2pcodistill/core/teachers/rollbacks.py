@@ -1,7 +1,8 @@
-"""Keeps a script's rollback from reaching the sites that average with it.
+"""Keeps a script's rollback to earlier weights from spreading to the sites that average with it.
 
-The weights stay as the script has written them, but they lack the neighbours' training. So the site marks its checkpoints,
-and the neighbours do not average with these, until the site's own averaging steps have brought that training back.
+The weights stay as the script has written them, but they lack the neighbours' training. So the site marks its
+checkpoints, and the neighbours do not average with these, until the site's own averaging steps have restored that
+training.
 """
 
 from __future__ import annotations
@@ -18,7 +19,8 @@ WARNING = (
 
 
 class RollbackMarks:
-    """The same on every rank. A *mark* is the fraction of the run to which a site has gone back, in thousandths."""
+    """The marks of this site and its neighbours, the same on every rank. A *mark* is the fraction of the run to which a
+    site has rolled back, in thousandths."""
 
     def __init__(self) -> None:
         self._missing = 0.0  # the fraction of the site's rollback that averaging has not made up for

@@ -1,12 +1,13 @@
-"""The clock by which unequal sites are compared: a site's progress is its steps divided by the length of its run.
+"""Measures *progress*, a site's steps divided by the length of its run, so that sites with different numbers of steps can
+be compared.
 
-A site that waits for its neighbours also exchanges by this clock, and tells its progress. A neighbour that tells none is
-taken to make as many steps as this site. Unless they say otherwise, all figures are the same on every rank.
+A site that waits for its neighbours also schedules its exchanges by progress, and reports it. A neighbour that reports
+none is assumed to make as many steps as this site. Unless stated otherwise, all values are the same on every rank.
 
-There are three intervals. The *usual* one follows from the length of the run. The *planned* one is shorter at the start,
-since a run may stop long before its length. The *real* one is longer while a weak link or host puts exchanges off.
-Whatever asks for an exchange, it waits until the weights have had `min_interval_steps` updates that no neighbour knows.
-None is made within the last so many steps of a known length, so that the last checkpoint has as many.
+There are three exchange intervals. The *usual* one follows from the length of the run. The *planned* one is shorter at
+the start, since a run may stop long before its length. The *real* one is longer while a slow link or host delays
+exchanges. Every exchange waits until the weights have had `min_interval_steps` updates that no neighbour has received.
+None is made within that many steps of a known end, so that the last checkpoint has as many new updates.
 """
 
 from __future__ import annotations
@@ -29,8 +30,8 @@ _ROUNDING = 1e-9
 
 
 class RunClock:
-    """`length_of(step)` returns the number of steps of the site's run, as far as it is known after `step` updates.
-    `now_s` is this rank's time."""
+    """One site's progress and exchange schedule. `length_of(step)` returns the number of steps of the site's run, as far
+    as it is known after `step` updates. `now_s` is this rank's time."""
 
     def __init__(
         self,

@@ -1,6 +1,8 @@
-"""When the student learns from its teachers, and when it publishes (Anil et al. 2018, Algorithm 1).
+"""The step schedule of codistillation: when the student distils from its teachers, and when it publishes a checkpoint
+(Anil et al. 2018, Algorithm 1).
 
-`num_steps` is always the number of completed updates, and `burn_in_steps` what `RunClock` makes of the file's.
+`num_steps` is always the number of completed updates, and `burn_in_steps` the configured burn-in as `RunClock` has
+resolved it.
 """
 
 from __future__ import annotations

@@ -1,21 +1,21 @@
-"""How far behind a teacher is, and what follows from that: limits, and weights by age.
+"""Measures how stale each teacher's checkpoint is, expires those over a limit, and discounts teachers by age.
 
 For the version of a teacher that is in use here,
 
-- the *staleness* is the number of steps from it to the newest version that its origin is known to have announced. It grows
-  while transfers do not keep up. It stays at 0 if the origin has restarted from a step before the version in use;
-- the *age* is the number of seconds since that version was announced here. It also grows while nothing is heard from the
-  origin, between the checkpoints of a teacher that publishes rarely, and after a teacher has finished. A limit should allow
-  for that.
+- the *staleness* is the number of steps from it to the newest version that the teacher's site is known to have announced.
+  It grows while transfers do not keep up. It stays at 0 if that site has restarted from a step before the version in use;
+- the *age* is the number of seconds since that version was announced here. It also grows while that site is unreachable,
+  between the checkpoints of a teacher that publishes rarely, and after a teacher has finished. A limit should allow for
+  that.
 
 Neither is the lag (the student's step minus the teacher's): no limit keeps a site out for being slow. But a version that
-lags far is *outdated*, and the gate asks more of it.
+lags far is *outdated*, and the gate is stricter with it.
 
-Ages are measured with the site's own monotonic clocks, never with wall clocks. Rank 0 counts from the round of agreement in
-which it first knew of that version or a newer one. The node, which outlives the ranks, tells a new launch what it has heard;
+Ages are measured with the site's own monotonic clocks, never with wall clocks. Rank 0 counts from the consensus round in
+which it first saw that version or a newer one. The node, which outlives the ranks, passes its own ages to a new launch;
 the larger age counts. Rank 0's ages are saved in training checkpoints and continue from there, so that a restart does not
-make a teacher young. Time while the node is down does not count, as nothing newer could be heard of then. All ranks receive
-the ages of the same moment, and so decide alike.
+make a teacher young. Time while the node is down does not count, as nothing newer could be received then. All ranks
+receive the ages of the same moment, and so decide alike.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def weigh_by_age(
 
 
 class StalenessLimits:
-    """How fresh the teachers are, and which of their versions exceed a limit; the same on every rank."""
+    """The staleness and age of each teacher, and which versions exceed a limit; the same on every rank."""
 
     def __init__(self, config: CodistillationConfig) -> None:
         self._config = config

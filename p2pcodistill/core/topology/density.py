@@ -1,4 +1,4 @@
-"""The measured size of checkpoints in transit, in bits per weight."""
+"""The measured size of compressed checkpoints, in bits per weight."""
 
 from __future__ import annotations
 

@@ -1,4 +1,5 @@
-"""The topology of a run with a global model: its edges are the links, and everybody learns from everybody along them."""
+"""The topology of a run with a global model: its edges are the network links, and every member's updates are flooded
+along them to all others."""
 
 from __future__ import annotations
 

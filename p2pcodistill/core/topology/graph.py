@@ -1,8 +1,10 @@
-"""Who teaches whom: a directed, weighted graph over the members of a run, which may change from exchange to exchange.
+"""The communication graph of a run: directed and weighted, with an edge from each teacher to its student. It may change
+from exchange to exchange.
 
-An edge (teacher, student) means that the student learns from the teacher's checkpoints, with the edge's weight. A schedule
-is a sequence of such graphs, used in turn, and indexed by the student's own count of exchanges. All nodes of a run list the
-same members in the same order, so they all build the same topology. When they meet, they compare its `digest`.
+An edge (teacher, student) means that the student learns from the teacher's checkpoints, with the edge's weight. A
+schedule is a sequence of such graphs, used in turn, and indexed by the student's own count of exchanges. All nodes of a
+run list the same members in the same order, so they all build the same topology. When they connect, they compare its
+`digest`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Decides whether the first line of an edge list is an edge or a header, where its form alone does not show that.
 
-`5 10` can be an edge, or the numbers of nodes and edges; `u v` can be an edge, or the names of the columns. The lines below
-it decide. If they fit both, the file is refused, or the user is told how the line was read.
+`5 10` can be an edge, or the numbers of nodes and edges; `u v` can be an edge, or the names of the columns. The lines
+below it decide. If they fit both, the file is refused, or a note says how the line was read.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ _USUAL_COLUMNS = re.compile(r"u v|i j|(node|site|vertex|peer|id)[ _]?[1a] \1[ _]
 
 
 class FirstLineKind(NamedTuple):
-    """How a first line is read, and the clause that tells the user."""
+    """How a first line is interpreted, with the clause that explains this to the user."""
 
     is_header: bool
     note: str | None = None

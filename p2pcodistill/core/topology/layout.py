@@ -1,4 +1,4 @@
-"""Where the sites of a topology are drawn, and how far its edges bend to avoid other sites."""
+"""Computes the drawing positions of a topology's sites, and how far its edges bend to avoid other sites."""
 
 from __future__ import annotations
 

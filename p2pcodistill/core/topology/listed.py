@@ -23,7 +23,7 @@ _DECIMAL_COMMA = re.compile(r"\d+,(?:\d{1,2}|\d{4,})|0,\d{3}|\d,\d+[eE][+-]?\d+"
 
 @dataclass(frozen=True, slots=True)
 class ListedGraph:
-    """What every reader returns."""
+    """The result of every graph reader."""
 
     nodes: Mapping[Hashable, Attributes]
     """The attributes of each node by its id, in the order of the file."""

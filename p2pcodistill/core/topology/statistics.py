@@ -1,7 +1,7 @@
-"""Statistics of a topology: degrees, diameter, spectral gap, and how fast knowledge spreads.
+"""Statistics of a topology: degrees, diameter, spectral gap, and how many exchanges information needs to spread.
 
-Knowledge is assumed to move along one edge per exchange: what a teacher knows at one exchange, its students know at the
-next. This is how far knowledge can have travelled, not how much of it distillation passes on.
+Information is assumed to move along one edge per exchange, from a teacher to its students. This bounds how far it can
+have spread, not how much of it distillation passes on.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _VANISHED = 1e-12
 
 @dataclass(frozen=True, slots=True)
 class Range:
-    """The minimum, mean and maximum of a figure over the sites."""
+    """The minimum, mean and maximum of a statistic over the sites."""
 
     least: int
     mean: float
@@ -37,7 +37,7 @@ class Range:
 
 @dataclass(frozen=True, slots=True)
 class PropagationTime:
-    """How many exchanges knowledge takes from one site to another."""
+    """How many exchanges information needs from one site to another."""
 
     most: int
     """The maximum over all pairs of sites of which one reaches the other, and over all starting points in the schedule."""

@@ -1,1 +1,1 @@
-"""The only sockets to other sites, with their rate limits and estimates of bandwidth. Begin with `base`."""
+"""The network layer: the only sockets to other sites, with their rate limits and bandwidth estimates. Begin with `base`."""

@@ -1,4 +1,5 @@
-"""What the protocol and the transport both know of a link: its two lanes, and what traffic shows of it."""
+"""Types that the protocol and the transport share for a link: its two connections (*lanes*), and estimates of its
+bandwidth and round-trip time."""
 
 from __future__ import annotations
 
@@ -16,7 +17,8 @@ _MIN_BUSY_S = 1.0
 
 
 class Lane(IntEnum):
-    """The two connections between a pair of peers, so that bulk never delays control."""
+    """The two connections between a pair of peers: one for small control messages and one for bulk data, so that bulk
+    never delays control."""
 
     CONTROL = 0
     BULK = 1
@@ -50,7 +52,7 @@ class _Extreme:
 
 @dataclass(slots=True)
 class Goodput:
-    """The rate that recent transfers have achieved: their bytes, divided by the time in which any were due.
+    """The rate that recent transfers have achieved: their bytes, divided by the time in which any were outstanding.
 
     Older transfers fade. A long pause counts like a short one, so that the first chunk after it does not decide alone.
     """
@@ -73,7 +75,7 @@ class Goodput:
 
 @dataclass(slots=True)
 class LinkEstimate:
-    """What traffic shows of a link: the rate at which it can deliver, and its round trip without a queue."""
+    """A link's bandwidth and its round-trip time without queueing, estimated from traffic."""
 
     goodput: Goodput = field(default_factory=Goodput)
     """What people are shown. Flow control needs the best rate instead, which a single chunk may reach."""

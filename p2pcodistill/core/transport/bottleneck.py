@@ -1,4 +1,5 @@
-"""What holds up the uploads to one peer, judged from the states of its TCP connections. Pure: time is passed in."""
+"""Diagnoses what limits the uploads to one peer, from the states of its TCP connections. It does no I/O: time is passed
+in."""
 
 from __future__ import annotations
 
@@ -25,7 +26,8 @@ _FULL_SHARE = 0.6
 
 
 class Bottleneck(StrEnum):
-    """The values are written to the event log. The node knows the last four without asking TCP."""
+    """What limits an upload. The values are written to the event log. The node determines the last four without TCP
+    statistics."""
 
     LINK = "link"
     CONGESTION_CONTROL = "congestion-control"
@@ -42,7 +44,7 @@ class Bottleneck(StrEnum):
 
 
 class BottleneckFinder:
-    """Judges each period of a few round trips in which bulk was under way without a pause.
+    """Classifies each period of a few round trips in which bulk data was continuously in flight.
 
     The first period does not count: the buffers of a new connection are still growing.
     """

@@ -1,4 +1,5 @@
-"""Memory for messages: for each one, libzmq allocates several buffers as large as a chunk, and soon frees them again."""
+"""Tunes the memory allocator for libzmq, which allocates several chunk-sized buffers for each message, and soon frees
+them again."""
 
 from __future__ import annotations
 

@@ -1,14 +1,15 @@
-"""Which connections there are with one peer, and which of them carries the session: decisions only, no sockets.
+"""Tracks the connections with one peer, and decides which of them carries the session. It has no sockets.
 
-A *channel* is one dial: the connections of both lanes, under an id that is never used again. Both sides may dial at the
-same time, so there may be two channels; one carries payloads, the other stands by. If each side chose for itself, payloads
-would overtake each other, and one side could lose what the other believes delivered. So the side with the lower key *picks*:
-it picks one of the complete channels, says so on both lanes ahead of any payload, and keeps it until it is lost. The other
-side follows. Hence both see the same sessions, one for each time that a channel is picked.
+A *channel* is the result of one dial: a control and a bulk connection (*lanes*), under an id that is never reused. Both
+sides may dial at the same time, so there may be two channels; one carries payloads, and the other is on standby. If each
+side chose for itself, payloads would be reordered, and one side could lose what the other counts as delivered. So the
+side with the lower key *picks*: it picks one of the complete channels, announces that on both lanes ahead of any payload,
+and keeps it until it is lost. The other side follows. Hence both see the same sessions, one for each time that a channel
+is picked.
 
-Each process that runs a transport draws a session id. A greeting with a new id means that the peer's process was replaced:
-its old channels are dropped at once, and the old id is no longer accepted, so that two processes that hold one key do not
-take turns. Only once the new process has been gone for a while can the old one come back.
+Each process that runs a transport draws a session id. A greeting with a new id means that the peer's process was
+replaced: its old channels are dropped at once, and the old id is no longer accepted, so that two processes with one key
+do not alternate. The old process is only accepted again once the new one has been gone for a while.
 
 Methods return steps for the caller to carry out, in order.
 """
@@ -31,14 +32,14 @@ RETURN_AFTER_S = 300.0
 
 @dataclass(eq=False, slots=True)
 class Channel:
-    """One dial, by either side.
+    """The connections of one dial, by either side.
 
-    `routes` is how the caller reaches each connection, by its number. `greeted` are the lanes on which the peer has greeted,
-    and `greeted_s` is when this side did on the control lane. `heard_s` is when the peer was last heard on either lane: a
-    large payload may keep one busy for longer than a peer may be silent. `broken` says why nothing can be sent any more;
-    what is still on its way in, perhaps a peer's last words, has until the next `expire` but one to arrive. `streams` count
-    bulk, out and in, and `queued` tracks the bulk that libzmq may still hold. `has_heard_goodbye` tells that the peer said
-    goodbye, and `was_turned_away` that it did so before it greeted.
+    `routes` is how the caller reaches each connection, by its number. `greeted` are the lanes on which the peer has
+    greeted, and `greeted_s` is when this side did on the control lane. `heard_s` is when anything last arrived from the
+    peer on either lane: a large payload may keep one busy for longer than a peer may be silent. `broken` says why nothing
+    can be sent any more; what is still on its way in, perhaps a peer's last message, has until the next `expire` but one
+    to arrive. `streams` count bulk, out and in, and `queued` tracks the bulk that libzmq may still hold.
+    `has_heard_goodbye` means that the peer has sent BYE, and `was_turned_away` that it did so before it greeted.
     """
 
     peer: str
@@ -64,14 +65,14 @@ class Channel:
 
 @dataclass(frozen=True, slots=True)
 class Pick:
-    """Tell the peer, on both lanes of `channel`, that the session runs there."""
+    """Notify the peer, on both lanes of `channel`, that the session runs there."""
 
     channel: Channel
 
 
 @dataclass(frozen=True, slots=True)
 class Drop:
-    """`channel` is out of use: tell the peer if that is still possible, and release its connections."""
+    """`channel` is out of use: notify the peer if that is still possible, and release its connections."""
 
     channel: Channel
     why: str

@@ -1,9 +1,9 @@
-"""Dialling: keeps a channel to every peer whose address is known, one dial after the other.
+"""Makes outgoing connections (*dials*), and reconnects, so that there is a channel to every peer whose address is known.
 
-A dial is two DEALER sockets, one for each lane, so that bulk has a TCP connection of its own, and later one for each further
-stream (`streams`). CURVE proves that we have reached the key that we expect, and libzmq's monitors tell what becomes of the
-connections. Behind a proxy, each has a tunnel of its own. A neighbour that cannot be reached directly is dialled through a
-relay, in a circuit (`circuits`), which has no further streams.
+A dial is two DEALER sockets, one for control messages and one for bulk data, so that bulk has a TCP connection of its
+own, and later one for each further stream (`streams`). CURVE proves that we have reached the key that we expect, and
+libzmq's monitors report the state of the connections. Behind a proxy, each has a tunnel of its own. A neighbour that
+cannot be reached directly is dialled through a relay, in a circuit (`circuits`), which has no further streams.
 """
 
 from __future__ import annotations

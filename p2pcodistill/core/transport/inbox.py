@@ -1,4 +1,4 @@
-"""What has arrived and is waiting for `receive`: control before bulk, bounded in bytes."""
+"""The queue of received messages, which is bounded in bytes, and returns control messages before bulk data."""
 
 from __future__ import annotations
 

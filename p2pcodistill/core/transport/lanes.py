@@ -1,7 +1,8 @@
-"""What is said and heard on the lanes of every channel: greetings, payloads, receipts, signs of life.
+"""Sends and receives on the control and bulk connections (*lanes*) with every peer: greetings, payloads, receipts and
+keep-alives.
 
-`channels` decides which channel carries the session, and `wire` defines what is said beneath the payloads; this module does
-the talking, on sockets that `zeromq` opens for the address that is listened on, and `dialling` for each dial.
+`channels` decides which pair of connections carries the session, and `wire` defines the headers. This module does the
+I/O, on sockets that `zeromq` opens for the listening address, and `dialling` for each outgoing connection.
 """
 
 from __future__ import annotations
@@ -72,9 +73,9 @@ def _tag_of(run: str) -> bytes:
 
 
 class Lanes:
-    """The channels with `peers` (name -> keys). What arrives for the node goes to `inbox`, what is refused to `refusals`.
+    """The channels with `peers` (name -> keys). Messages for the node go to `inbox`, and refused ones to `refusals`.
 
-    Must be used within one event loop. Peers that are `denied` are not listened to. `run` is the name of the run: a process
+    Must be used within one event loop. Messages from `denied` peers are ignored. `run` is the name of the run: a process
     of a peer that belongs to another one does not replace the peer's present one.
     """
 

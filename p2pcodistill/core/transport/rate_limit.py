@@ -1,4 +1,4 @@
-"""Limits on how often something may happen."""
+"""Rate limits, as token buckets."""
 
 from __future__ import annotations
 

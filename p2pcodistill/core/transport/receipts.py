@@ -1,8 +1,8 @@
-"""How much bulk is on its way to a peer, and what its receipts show of the link.
+"""Acknowledgements (*receipts*) for bulk data, from which a sender derives the bytes in flight and the link's bandwidth.
 
-From time to time, a receiver says how many bytes of bulk payloads it has taken from a stream so far. So the sender knows
-how much is still queued somewhere, in this process, on the link or at the receiver. It limits that, and measures what the
-link carries.
+A receiver periodically reports how many bytes of bulk payloads it has read from a stream so far. From that, the sender
+computes how much is still queued: in this process, on the link or at the receiver. It limits that amount, and measures
+the link's throughput.
 """
 
 from __future__ import annotations
@@ -35,7 +35,8 @@ class _Sent:
 
 
 class InFlightPayloads:
-    """Bulk payloads sent on one stream, or on all of a channel. What their receipts show goes into `link`."""
+    """The unacknowledged bulk payloads on one stream, or on all streams of a channel. Their receipts update the estimate
+    `link`."""
 
     def __init__(self, link: LinkEstimate) -> None:
         self.link = link

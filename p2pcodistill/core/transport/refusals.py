@@ -1,4 +1,4 @@
-"""Counts refusals, and reports them at a bounded rate, so that a flood does not drown whoever reads about it."""
+"""Counts refused connections and messages, and reports them at a bounded rate, so that a flood does not fill the log."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ class RefusalLog:
     """Reports the first refusal of a kind at once, and those that follow as one `Rejected` after `interval_s`, then after
     twice as long, and so on up to a minute.
 
-    A kind is a peer (or somebody unknown) and a reason, so there are few. The latest `why` and `cause` stand for all
+    A kind is a peer (or an unknown sender) and a reason, so there are few. The latest `why` and `cause` stand for all
     refusals that are counted with them.
     """
 

@@ -1,7 +1,8 @@
-"""Whose turn it is to be served, and when: caps on uploads, and fairness between those who ask.
+"""Traffic shaping for uploads: rate limits (*caps*), and fair queueing between peers.
 
-Pure: time is passed in. A cap is a token bucket. What is sent at once (a chunk, or control, which never waits) may overdraw
-it, and then no bulk gets through until that is paid back. So the rate is met on average, whatever the sizes.
+It does no I/O: time is passed in. A cap is a token bucket. Anything that is sent at once (a chunk, or a control message,
+which never waits) may overdraw it, and then no bulk data is sent until the bucket has refilled. So the rate is met on
+average, whatever the sizes.
 """
 
 from __future__ import annotations
@@ -49,10 +50,11 @@ class ByteBucket:
 
 
 class Shaper[Request: Hashable]:
-    """The requests of several peers, each peer's in order. Of those that may be served, the peer that got least is next.
+    """A fair queue of several peers' requests, each peer's in order. Of the peers within their caps, the one that has
+    received least is next.
 
     At most `max_requests` wait for each peer. What goes to a peer `through` a relay also counts towards the cap for that
-    relay; this mapping may change outside.
+    relay; the caller may update this mapping.
     """
 
     def __init__(

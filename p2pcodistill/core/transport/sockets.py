@@ -1,4 +1,4 @@
-"""What libzmq has to be told, and what it tells us: sockets with every limit that it knows, monitors, addresses."""
+"""Creates libzmq sockets with all available limits set, and handles their monitors and addresses."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _CURVE_OVERHEAD_BYTES = 64
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """When to send something, and when to give up."""
+    """The transport's intervals and timeouts."""
 
     keep_alive_s: float = 2.0
     silence_timeout_s: float = 10.0

@@ -1,8 +1,9 @@
-"""The parallel TCP streams of a channel's bulk lane: how many would help, and which one takes the next payload.
+"""Parallel TCP streams for the bulk data to one peer: how many would help, and which one takes the next payload.
 
-On a long link, one stream is held back by its buffers and by each loss. The sender then wants more, and the side that
-has dialled the channel connects them. They carry bulk both ways, and last as long as the channel. Each has its own receipts,
-so payloads overtake each other, and the receiver holds nothing to put them in order. Pure: time is passed in.
+On a high-latency link, one stream is limited by its buffers and by each packet loss. The sender then wants more, and the
+side that has dialled the channel connects them. They carry bulk both ways, and last as long as the channel. Each has its
+own receipts, so payloads overtake each other, and the receiver holds nothing to put them in order. This module does no
+I/O: time is passed in.
 """
 
 from __future__ import annotations
@@ -50,7 +51,7 @@ class Stream:
 
 
 class Streams:
-    """The streams of one channel. `link` is what this site knows of the link with that peer, across channels."""
+    """The streams of one channel. `link` is this site's estimate of the link with that peer, across channels."""
 
     def __init__(self, link: LinkEstimate) -> None:
         self.by_number: dict[int, Stream] = {Lane.BULK: Stream()}

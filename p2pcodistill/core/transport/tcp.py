@@ -1,4 +1,4 @@
-"""The TCP connections beneath libzmq: what Linux knows of them, and their congestion control."""
+"""Reads Linux's statistics of the TCP connections beneath libzmq, and sets their congestion control."""
 
 from __future__ import annotations
 

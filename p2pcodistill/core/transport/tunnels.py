@@ -1,8 +1,8 @@
 """Connections through a proxy: HTTP `CONNECT` (RFC 9110, with the Basic scheme of RFC 7617) and SOCKS5 (RFC 1928, 1929).
 
-libzmq knows no `CONNECT`, cannot be handed a connection, and would not tell why a proxy refuses. So a tunnel is opened here,
-libzmq dials a port on loopback that takes one connection, and bytes are copied between the two. CURVE still runs from end to
-end. The proxy looks up the peer's name, which machines behind one often cannot.
+libzmq does not support `CONNECT`, cannot be handed a connection, and would not report why a proxy refuses. So a tunnel is
+opened here, libzmq dials a port on loopback that takes one connection, and bytes are copied between the two. CURVE still
+runs from end to end. The proxy looks up the peer's name, which machines behind one often cannot.
 """
 
 from __future__ import annotations

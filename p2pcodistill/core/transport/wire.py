@@ -1,4 +1,4 @@
-"""What ZeroMQ transports say to each other beneath the payloads: one header, the first part of every message.
+"""The wire format between two ZeroMQ transports: one header, which is the first part of every message.
 
 GREET   0x01, version, lane, session id (8 bytes), channel id (8 bytes)      first on every lane, answered in kind
 PICK    0x02                 from the side that picks: the session runs on this channel
@@ -12,7 +12,7 @@ JOIN    0x08, number of the stream, channel id (8 bytes)      first on every fur
 The connections of a channel have numbers: 0 is the control lane, and the streams of the bulk lane count from 1.
 
 Two messages are a KEEP with a second part. One is OFFER, with which a session between a member and its relay begins. The
-other has `streams`, the most streams that its sender allows, and how many it wants. The dialler says that first.
+other has `streams`, the most streams that its sender allows, and how many it wants. The dialling side sends that first.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ MAX_HEADER_BYTES = _GREETING.size
 
 @dataclass(frozen=True, slots=True)
 class Greeting:
-    """This connection is `lane` of the channel `channel_id`; the process that speaks is `session`. Ids are 8 bytes."""
+    """This connection is `lane` of the channel `channel_id`, and the sending process is `session`. Ids are 8 bytes."""
 
     lane: Lane
     session: bytes

@@ -4,11 +4,11 @@ A transport listens on one ROUTER socket, and dials the peers whose addresses ar
 allow-list about every connection (ZAP), which admits only members' keys. The sender of a message is the key that was
 admitted (`User-Id` in the metadata of each frame), whatever routing id or greeting comes with it.
 
-Members that cannot connect run the same connection through a relay: `circuits` has their side, and `splicing` the relay's.
+Members that cannot connect run the same connection through a relay: `circuits` has their side, and `splicer` the relay's.
 
-`channels` decides which channel carries the session, and `lanes` does the talking; this module has the address that is
-listened on, and the tasks. libzmq refuses frames over the cap before it allocates them, but collects all frames of a message
-before it hands them over: a *member* could fill memory with an endless one. Strangers do not get that far.
+`channels` decides which channel carries the session, and `lanes` sends and receives; this module has the listening socket
+and the asyncio tasks. libzmq refuses frames over the cap before it allocates them, but collects all frames of a message
+before it hands them over: a *member* could fill memory with an endless one. Non-members do not get that far.
 """
 
 from __future__ import annotations
@@ -90,7 +90,8 @@ does not close those that stay silent."""
 
 @dataclass(frozen=True, slots=True)
 class RelayRoutes:
-    """The `neighbours` are called through these `relays` while there is no direct link. Any peer may call here."""
+    """The `neighbours` are dialled through these `relays` while there is no direct link. Any peer may dial this site
+    through them."""
 
     relays: Collection[str] = ()
     neighbours: Collection[str] = ()

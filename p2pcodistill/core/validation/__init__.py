@@ -1,1 +1,2 @@
-"""Asks the site's validation about weights and teachers, within one budget of time."""
+"""Uses the site's validation data to evaluate averaged weights and teachers, and to fit distillation weights, within one
+time budget."""

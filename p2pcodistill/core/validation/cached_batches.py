@@ -1,7 +1,8 @@
-"""A sample of the validation batches that a loop has shown, on which student and teachers run between two updates.
+"""Caches a sample of the validation batches that a loop passes to `Codistiller.loss`, so that the student and the
+teachers can run on them between two updates.
 
 The logits that come with a batch are not used for that: they may be those of another model, such as a moving average.
-Until `replay` has shown that a later run gives the same, the models also run at once.
+Until `replay` has confirmed that a later run gives the same result, the models also run immediately.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ NUM_BATCHES = 16
 
 
 class CachedValidationBatches:
-    """This rank's part of the validation after `step` updates."""
+    """This rank's batches of the validation after `step` updates."""
 
     def __init__(self, bank: TeacherBank, gate: Gate, ranks: Ranks, forward: Forward, step: int) -> None:
         self._bank, self._gate, self._ranks, self._forward = bank, gate, ranks, forward

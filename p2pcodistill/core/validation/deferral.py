@@ -1,4 +1,5 @@
-"""Whether all teachers *wait*, because there is no `need` for them, and the looks at the student alone meanwhile."""
+"""Defers distillation while no teacher is useful (see `trigger`), and meanwhile validates the student alone to detect
+when that changes."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ from p2pcodistill.core.validation.validator import Validator
 
 
 class DistillationDeferral:
-    """All ranks make the same calls, and have the same attributes."""
+    """Tracks whether all teachers are deferred. All ranks make the same calls, and have the same attributes."""
 
     def __init__(self, judge: Validator, need: DistillationTrigger, clock: RunClock) -> None:
         self._judge, self._need, self._clock = judge, need, clock

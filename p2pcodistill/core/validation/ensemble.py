@@ -1,4 +1,5 @@
-"""Lets the student answer like a mixture of itself and its teachers, for code that only knows how to validate one model.
+"""Temporarily makes the student predict like an ensemble (*mixture*) of itself and its teachers, for validation code that
+takes a single model.
 
 The student's `forward` is replaced meanwhile, so it keeps its class, attributes and methods. Teachers are called with the
 same arguments. If the model computes its own loss, the predictions are also mixed where they enter PyTorch's loss function.
@@ -35,7 +36,7 @@ _SAME_DATA = 0.02
 
 
 class UnusableError(Exception):
-    """The validation cannot compare candidates. All ranks raise this together, and say why."""
+    """The validation cannot compare candidates. All ranks raise this together, with the reason."""
 
 
 class _Prediction(NamedTuple):
@@ -61,10 +62,11 @@ class _BeforeLoss(TorchFunctionMode):
 
 
 class Ensemble:
-    """The models of `bank` while none of them changes. All ranks ask for the same losses, first for `student_loss`.
+    """Evaluates mixtures of the models of `bank` while none of them changes. All ranks request the same losses,
+    `student_loss` first.
 
-    Predictions are kept up to `MAX_KEPT_BYTES`, so that a model only runs once on inputs that come again. They are
-    mixed in the context `mixing`.
+    Predictions are cached up to `MAX_KEPT_BYTES`, so that a model only runs once on repeated inputs. They are mixed in
+    the context `mixing`.
     """
 
     def __init__(

@@ -1,10 +1,13 @@
-"""Fits each teacher's distillation weight: its odds against the student in the mixture with the site's lowest loss.
+"""Fits each teacher's distillation weight on validation data. It finds the ensemble (*mixture*) of student and teachers
+with the lowest loss, and a teacher's weight is its coefficient there divided by the student's.
 
-A teacher that is as good as the student gets the paper's weight of 1, a better one more, and one that adds nothing 0. Such
-a teacher *rests*: it only runs when the weights are fitted again. `fit_schedule` says when that is, the `judge` gives the
-loss of a mixture, which the student enters at its best `temperature`, and `weighing` searches. A site without a
-validation measures (*probes*) some training batches instead.
-Only teachers for which there is a `need` are fitted. While all wait, `waiting_student` measures the student alone.
+A teacher that is as good as the student gets the weight 1 of Anil et al. 2018, a better one more, and one that adds
+nothing 0. Such a teacher *rests*: it only runs when the weights are fitted again. `fit_schedule` decides when that is,
+and `teacher_weights` searches the mixtures. The `validator` computes a mixture's loss, with the student calibrated by its
+best `temperature`. A site without validation data measures (*probes*) some training batches instead.
+
+Only the teachers that the `trigger` has released are fitted. While there are none, `deferral` validates the student
+alone.
 """
 
 from __future__ import annotations
@@ -52,7 +55,7 @@ _WAITING_GROWTH = 2.0
 
 
 class TeacherWeightFit:
-    """One rank's part in fitting the weights of the teachers in `tables`, which take turns."""
+    """One rank's part in fitting the weights of the teachers in `tables`, the phases of the topology's schedule."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""When the teachers' weights are fitted. Everything here is the same on every rank."""
+"""Schedules the fits of the teachers' distillation weights. All state here is the same on every rank."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ GROWTH = 1.5
 
 
 class FitSchedule:
-    """Every `step` is the student's number of completed updates, and `teachers` has that of each teacher."""
+    """Decides when the next fit is due. Every `step` is the student's number of completed updates, and `teachers` has
+    that of each teacher."""
 
     def __init__(self) -> None:
         self.fit_step = 0

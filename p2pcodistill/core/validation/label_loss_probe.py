@@ -1,6 +1,8 @@
-"""Finds out a validation function's default loss, whatever the function returns: a sum, a perplexity or a smoothed loss.
+"""Measures the plain loss on the labels inside a user's validation function, whatever that returns: a sum, a perplexity
+or a smoothed loss.
 
-It watches what the function passes to PyTorch's loss functions. Only so can validation and training be compared in one unit.
+It intercepts the function's calls of PyTorch's loss functions. That puts the validation and training losses into the same
+unit.
 """
 
 from __future__ import annotations
@@ -31,8 +33,8 @@ _SAME = 0.05
 
 
 class LabelLossProbe(overrides.TorchFunctionMode):
-    """The context for one call of the function, in which only the student answers. If it `tempers`, it also looks for
-    the student's best temperature."""
+    """The context manager for one call of the function, in which only the student predicts. If it `tempers`, it also
+    searches for the student's best temperature."""
 
     def __init__(self, outputs: OutputSpec, num_classes: int | None, *, tempers: bool) -> None:
         self._kind, self._num_classes = outputs.kind or "classes", num_classes

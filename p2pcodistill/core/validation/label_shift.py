@@ -1,9 +1,10 @@
-"""For a classifier that trains on some classes, and is validated on all.
+"""Corrects label shift for a classifier that trains on some classes, and is validated on all.
 
-There, a teacher that has only learnt which classes are frequent at its own site would earn a high weight, and keep the
-student from learning anything else. So the site's frequencies are taken out of the logits (Menon et al. 2021).
+Without it, a teacher that has only learnt its own site's class frequencies would get a high distillation weight, and keep
+the student from learning anything else. So this site's class frequencies are removed from the logits (logit adjustment,
+Menon et al. 2021).
 
-Axes of tensors: B rows of a batch, C classes.
+Axes of tensors: B examples of a batch, C classes.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ _BULK_BATCHES = 16
 
 
 class LabelShift:
-    """Counts the classes in this rank's training batches, without waiting for the device."""
+    """Counts the classes in this rank's training batches, without synchronising with the device."""
 
     def __init__(self) -> None:
         self._counts_C = torch.zeros(0, dtype=torch.int64, device="cpu")

@@ -1,7 +1,7 @@
-"""Finds out whether a function gives a loss, or a score for which higher is better.
+"""Detects whether a validation function returns a loss (lower is better) or a score (higher is better).
 
-It is called once more while the model guesses: its layers then answer with loud noise. That makes a loss higher and a
-score lower, also if the model overfits, or has never seen some of the classes.
+The function is called once more while strong noise is injected into the model's activations. That raises a loss and
+lowers a score, even if the model overfits, or has never seen some of the classes.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _SCORE_ADVICE = "a loss, such as 1 minus the score"
 
 
 class MetricMode:
-    """What is known of one function. Bounded figures can mislead before the model has learnt, so it may be revised."""
+    """The detected mode of one function. Bounded metrics can mislead before the model has learnt, so it may be revised."""
 
     def __init__(self, *, is_certain: bool = False) -> None:
         self.is_loss: bool | None = is_certain or None
@@ -70,7 +70,8 @@ class MetricMode:
 
 
 class MetricModes:
-    """What is known of all figures at the site of `judge`: those of its function, of `evaluate`, and of its log."""
+    """The modes of all metrics at the site of the validator `judge`: those of its function, of `evaluate`, and of its
+    log."""
 
     def __init__(self, judge: Validator) -> None:
         self._judge = judge

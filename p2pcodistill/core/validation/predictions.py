@@ -1,4 +1,5 @@
-"""What student and teachers have predicted on some batches, from which the loss of any mixture of them follows.
+"""Caches the student's and teachers' predictions on some batches, from which the loss of any ensemble of them can be
+computed.
 
 Axes of tensors: P positions, C classes, T temperatures.
 """
@@ -77,7 +78,8 @@ class _Predicted(NamedTuple):
 
 
 class CachedPredictions:
-    """One rank's batches, up to `MAX_KEPT_BYTES`. Without a `criterion`, the default loss of the `outputs` counts."""
+    """The predictions on one rank's batches, up to `MAX_KEPT_BYTES`. Without a `criterion`, the default loss of the
+    `outputs` is used."""
 
     def __init__(
         self, outputs: OutputSpec, criterion: Criterion | None, ranks: Ranks, shift_C: Tensor | None = None

@@ -1,4 +1,4 @@
-"""Whether a student has seen its training batches before, judged by how often its first examples have come back."""
+"""Detects whether the student has seen its training batches before, by counting how often its first examples recur."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ def tensors_in(inputs: Any) -> list[Tensor]:
 
 
 class RepeatDetector:
-    """Keeps fingerprints of a site's first examples, and counts them in later batches without waiting for a device."""
+    """Keeps fingerprints of a site's first examples, and counts them in later batches without synchronising with a
+    device."""
 
     def __init__(self, ranks: Ranks | None = None) -> None:
         self._ranks = ranks or Ranks()

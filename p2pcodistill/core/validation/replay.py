@@ -1,7 +1,9 @@
-"""Whether kept batches still give what they gave in the loop. A `forward` may read the loop's variables, such as a mask.
+"""Checks that cached batches still give the outputs that they gave in the loop. A script's `forward` may read the loop's
+variables, such as a mask.
 
-A teacher runs on each batch at once, and again when the loop has moved on. Unlike the student, it stays the same meanwhile.
-A hollow one runs on the student's weights, so it has to do so again before the next update.
+A teacher runs on each batch immediately, and again when the loop has moved on. Unlike the student, it does not change
+meanwhile. A teacher without allocated weights runs on the student's, so its second run has to come before the next
+update.
 """
 
 from __future__ import annotations
@@ -22,7 +24,7 @@ from p2pcodistill.core.validation.predictions import ROUNDING
 
 
 class ReplayResult(enum.IntEnum):
-    """What a later run gives. Of several findings, the highest counts."""
+    """How a later run compares with the first. Of several results, the highest counts."""
 
     SAME = 0
     UNKNOWN = 1
@@ -30,8 +32,8 @@ class ReplayResult(enum.IntEnum):
 
 
 class ReplayCheck:
-    """Call both methods without gradients. They raise what `forward` raises. A check `needs_copy` of the weights if
-    the last one has told nothing, as when a loop validates other weights than it trains."""
+    """Runs the check. Call both methods without gradients; they raise what `forward` raises. A check `needs_copy` of the
+    weights if the last one was inconclusive, as when a loop validates other weights than it trains."""
 
     def __init__(self, bank: TeacherBank, *, needs_copy: bool = False) -> None:
         self._bank = bank

@@ -1,4 +1,5 @@
-"""From losses to distillation weights: a teacher's weight is its odds against the student in the best mixture."""
+"""Derives distillation weights from validation losses. A teacher's weight is its *odds*: its coefficient in the best
+ensemble, divided by the student's."""
 
 from __future__ import annotations
 

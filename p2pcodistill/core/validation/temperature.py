@@ -1,7 +1,8 @@
-"""The temperature at which the student validates best (Guo et al. 2017), and at which it enters mixtures.
+"""Temperature scaling (Guo et al. 2017): finds the temperature with the student's lowest validation loss, at which it
+then enters ensembles with its teachers.
 
 Any teacher softens an overconfident student, even one that is worse than guessing, and so lowers its validation loss. To
-earn a weight, a teacher has to add something that a temperature cannot.
+get a distillation weight, a teacher has to add something that a temperature cannot.
 
 Axes of tensors: P positions, T the `TEMPERATURES`.
 """

@@ -1,10 +1,12 @@
-"""The one budget for all that a site asks of its validation in training: fits, late means, the curve, the test for scores.
+"""The time budget for all validation that this library runs during training: fitting distillation weights, checking
+averaging steps late in the run, the learning curve, and detecting a metric's mode.
 
-    each update earns 3 % of itself; a purpose runs again once the credit covers what it cost the last time
+    each update adds 3 % of its cost to a credit; a task runs again once the credit covers its last cost
 
-Costs are counted in updates. A function is timed by the clock of rank 0, against the time that an update takes without
-teachers, exchanges and waiting. What batches cost follows from their size, so that such a training does not depend on the
-clock. The first loss, the first fit, adoptions and the final choice are neither paid for nor cut.
+Costs are counted in updates. A validation function is timed by rank 0's clock, relative to the time of an update without
+teachers, exchanges and waiting. The cost of cached batches follows from their size, so that such a training does not
+depend on the clock. The first loss, the first fit, adopting a neighbour's weights and the final selection are neither
+charged nor limited.
 """
 
 from __future__ import annotations
@@ -45,7 +47,7 @@ class _Account:
 
 
 class TimeBudget:
-    """All ranks make the same calls, except for `note_batch`, and get the same answers."""
+    """One site's credit. All ranks make the same calls, except for `note_batch`, and get the same results."""
 
     def __init__(self, stopwatch: Stopwatch, ranks: Ranks, *, is_learning: bool = True) -> None:
         self._stopwatch, self._ranks = stopwatch, ranks

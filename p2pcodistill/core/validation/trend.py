@@ -1,7 +1,7 @@
-"""Whether a curve of validations looks like that of a loss, or like that of a score such as an accuracy.
+"""Guesses from a curve of validation results whether the metric is a loss, or a score such as an accuracy.
 
-This is all that can be known of a figure that is only logged. A loss that overfits from the first validation on looks
-like a score, so `metric_mode` has the better test for functions.
+This is the only test available for a metric that the script only logs. A loss that overfits from the first validation on
+looks like a score, so `metric_mode` has a better test for validation functions.
 """
 
 from __future__ import annotations

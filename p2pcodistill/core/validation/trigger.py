@@ -1,11 +1,13 @@
-"""Which teachers can pay: all once the student overfits, and before that those that are clearly better than it.
+"""Decides when distillation starts: from all teachers once the student overfits, and before that only from teachers with
+a clearly lower validation loss.
 
-Any other teacher holds the student back, although a mixture with it validates better. So it *waits*, and does not run.
+Any other teacher slows the student down, even if an ensemble with it validates better. So it *waits*, and does not run.
 
-    overfits:  the student's validation loss is `GAP` above its recent training loss; it then stays so
-    leads:     the teacher alone validates better than the student by `LEAD`
+    overfits:  the student's validation loss is `GAP` above its recent training loss; this is permanent
+    leads:     the teacher's own validation loss is `LEAD` below the student's
 
-Where the two losses cannot be had in one unit, as without a validation, the `RunClock` stands in for the first test.
+Where the two losses are not available in one unit, as without validation data, the run's progress (`RunClock`) replaces
+the first test.
 """
 
 from __future__ import annotations
@@ -42,9 +44,10 @@ _MIN_THINNED_LOGITS, _MIN_THINNED_POSITIONS, _THINNING = 1 << 28, 2048, 7
 
 
 class DistillationTrigger:
-    """One rank's view of whether teachers are needed. All that is public is the same on every rank.
+    """One rank's state of this decision. All public attributes are the same on every rank.
 
-    Unless the rule `applies`, no teacher ever waits."""
+    Unless the rule `applies`, no teacher ever waits.
+    """
 
     def __init__(self, clock: RunClock, ranks: Ranks, *, applies: bool) -> None:
         self._clock, self._ranks = clock, ranks

@@ -1,4 +1,5 @@
-"""The one place that asks a site's validation about a candidate: a mean of weights, or a mixture of predictions.
+"""Evaluates a candidate on the site's validation data: averaged weights, or an ensemble (*mixture*) of predictions.
+Strategies only validate through this module.
 
     if judge.is_available and judge.time.allows("mean"):
         with judge.asking("mean"):
@@ -6,8 +7,9 @@
             ...  # put other weights into the student
             after = judge.candidate_loss()
 
-The validation is a function of the model, or batches that a loop has shown or can draw. All ranks make the same calls,
-between two updates, and get the same answers. A function that turns out to give a score, and no loss, decides nothing.
+The validation is a function of the model, or batches that a loop has passed in or can supply. All ranks make the same
+calls, between two updates, and get the same results. A function that turns out to return a score, for which higher is
+better, is ignored.
 """
 
 from __future__ import annotations
@@ -56,7 +58,7 @@ _ADVICE = "pass join validate=, a function from a model to your validation loss"
 
 
 class MixtureLosses(NamedTuple):
-    """What a validation says of the student and some teachers."""
+    """The validation losses of ensembles of the student and some teachers."""
 
     loss_at: Callable[[Mapping[str, float], float], float]
     """A `MixtureLoss` that also takes the student's temperature."""
@@ -86,7 +88,7 @@ def check_validate(validate: Validate | None) -> None:
 
 
 class Validator:
-    """Asks the site's validation about the student of `bank`."""
+    """Computes validation losses for the student of `bank`."""
 
     def __init__(
         self,

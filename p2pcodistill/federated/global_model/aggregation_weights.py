@@ -1,4 +1,5 @@
-"""How much each member counts: shares by size and importance, the cap on them, and class frequencies."""
+"""Computes each member's aggregation weight (*share*) in the global model, from its data size and its per-parameter
+importance. It also has the cap on shares, and the class frequencies for label shift."""
 
 from __future__ import annotations
 
@@ -99,11 +100,12 @@ class _Claim(NamedTuple):
 
 @remote
 class AggregationWeights:
-    """The share of its pseudo-gradient that a member adds to each weight. Where all know the same, these add up to 1.
+    """The fraction of its pseudo-gradient that a member adds to each parameter. If all members have the same information,
+    these fractions sum to 1.
 
-    `own` has the importance that was last told to the others. Whoever has told none is taken to have the same. Beside those
-    that are `present`, members that are `gone` still count for the weights that stand out in their importance, such as those
-    of their own classes. All other weights are learnt at full pace.
+    `own` has the importance that this site has last published. A member that has published none is assumed to have the
+    same. Beside the members that are `present`, those that are `gone` still count for the parameters that stand out in
+    their importance, such as those of their own classes. All other parameters are trained at the full rate.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Takes the members' contributions out of the exchange as they arrive, and refuses those that do not fit."""
+"""Decodes the members' contributions to the global model as they arrive, and refuses incompatible ones."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ MAX_FAILURES = 30
 
 
 class InitMismatchError(SchemaMismatchError):
-    """A contribution, which has this `metadata`, is to another start than this site's."""
+    """A contribution, which has this `metadata`, is based on other initial weights than this site's."""
 
     def __init__(self, why: str, metadata: ContributionMetadata) -> None:
         super().__init__(why)
@@ -55,10 +55,11 @@ def of_kind(arrived: Contribution | RefusedError, *, is_sparse: bool) -> Contrib
 
 
 class ContributionReceiver:
-    """The newest frames of `members`, this site included: the node offers its own, too. For rank 0.
+    """Decodes the newest checkpoints (*frames*) of `members` at rank 0. That includes this site: the node offers its own,
+    too.
 
-    Newer frames may yet be refused, so they are decoded beside the version that counts. With one large fragment, that is a
-    copy of it all. Members then queue, so that the memory of one copy serves them all.
+    Newer frames may still be refused, so they are decoded beside the accepted version. With one large fragment, that
+    takes a full copy. Members are then decoded one at a time, so that the memory of one copy serves them all.
     """
 
     def __init__(

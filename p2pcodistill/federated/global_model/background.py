@@ -1,4 +1,4 @@
-"""The thread on which a member with a large model works while training goes on."""
+"""The background thread on which the outer steps of a large model run while training continues."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 
 
 class BackgroundWorker:
-    """Does one job at a time. What a job works on is its own, until it has been collected."""
+    """Runs one job at a time. A job has exclusive use of its data until its result has been collected."""
 
     def __init__(self) -> None:
         self._executor = ThreadPoolExecutor(1, "p2pcodistill-member", thread_initializer())

@@ -1,9 +1,10 @@
-"""The global model as the codistiller of every rank sees it. Four parts do the work on the rank's `Replica`:
+"""The training mode for a global model, as each rank's codistiller calls it. Four parts do the work on the rank's
+`Replica`:
 
-launching   settles the start, and builds the member on it
-syncing     takes the outer steps, and changes the weights
-interim     shows the global model in the middle of the run
-finishing   ends with the model that the members confirm
+    launching   determines the initial weights, and creates the member's state
+    syncing     takes the outer steps, and updates the weights
+    interim     loads the global model temporarily in the middle of the run
+    finishing   ends with the model that the members have confirmed
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""The table `[global_model]` of a site's file."""
+"""The table `[global_model]` of a site's configuration file."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ RateFactor = Annotated[float, Field(gt=0, le=1)]
 
 
 class RollbackConfig(StrictModel):
-    """The keys of `[global_model]` that a rollback sets. With a lead, they travel in its list of members."""
+    """The keys of `[global_model]` that a rollback sets. With a lead, they are distributed in its list of members."""
 
     rollback: RollbackNumber = 0
     checkpoint: CheckpointDigest | None = None

@@ -1,4 +1,5 @@
-"""A member's contribution to the global model, and how it travels as the tensors of a frame."""
+"""A member's *contribution*, the sum of its updates to the global model, and its encoding as the tensors of a published
+checkpoint."""
 
 from __future__ import annotations
 
@@ -48,7 +49,8 @@ _NUM_FIRST_FIELDS = 11
 
 @dataclass(frozen=True, slots=True)
 class ContributionMetadata:
-    """What a member says about its contribution. Later versions may add fields at the end, which this one ignores."""
+    """The metadata that a member publishes with its contribution. Later releases may add fields at the end, which this
+    one ignores."""
 
     serial: int = 0
     """Counts how often this member has published its metadata."""
@@ -159,7 +161,7 @@ _FIELD_TYPES = [
 
 @dataclass(frozen=True, slots=True)
 class Contribution:
-    """What a member adds to the global model. N counts the trained weights that a rank owns: see `owners`.
+    """The sum of a member's updates to the global model. N counts the trained weights that a rank owns: see `owners`.
 
     `importance_N` holds powers of two as their exponents. `buffers` are the member's own, such as running statistics.
     """
@@ -172,14 +174,15 @@ class Contribution:
 
 @dataclass(slots=True)
 class ShardedReference(Reference):
-    """What a member's frames decode to at the owners. Its `tensors` only have the shapes of the weights."""
+    """A member's decoded checkpoint, whose values are at the owning ranks. Its `tensors` only have the shapes of the
+    weights."""
 
     amounts: WeightDeltas
     importance_N: Tensor | ConcatenatedVector
 
 
 class FlatLayout:
-    """Where each trained parameter of `state`, a model's snapshot, lies in one flat vector. They are sorted by name."""
+    """The offset of each trained parameter of `state`, a model's snapshot, in one flat vector. They are sorted by name."""
 
     def __init__(self, state: Snapshot, num_members: int = 1) -> None:
         """Raises ConfigError for parameters that are not real numbers."""

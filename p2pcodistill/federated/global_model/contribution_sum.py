@@ -1,4 +1,5 @@
-"""The global model as one site knows it: the start, and the sum of the contributions that it holds."""
+"""One site's copy of the global model: the initial weights, plus the sum of the members' contributions that it has
+received."""
 
 from __future__ import annotations
 
@@ -29,7 +30,7 @@ _WHOLE_BITS = 20
 
 @remote
 class ContributionTerm(NamedTuple):
-    """What a member adds to the start: its `amounts`, times what a cap leaves of them."""
+    """One member's term of the sum: its `amounts`, times the factor that the cap on its share imposes."""
 
     amounts: WeightDeltas
     factor: float
@@ -42,7 +43,7 @@ class ContributionTerm(NamedTuple):
 
 @remote
 class ModelSum(NamedTuple):
-    """The global model at one moment: its start, and the `terms` of all members in the order of their names."""
+    """The global model at one moment: its initial weights, and the `terms` of all members in the order of their names."""
 
     start_N: Tensor | StoredVector
     terms: Mapping[str, ContributionTerm]
@@ -77,9 +78,9 @@ class ModelSum(NamedTuple):
 
 
 class ContributionSum:
-    """Holds the contributions that count. Their sum is not kept: whoever needs it adds it up window by window.
+    """Holds the accepted contributions. Their sum is not stored: it is computed window by window when it is needed.
 
-    With `max_share`, a contribution that is longer than that share of all is shortened to it.
+    With `max_share`, a contribution whose norm exceeds that share of all is scaled down to it.
     """
 
     is_separable = True

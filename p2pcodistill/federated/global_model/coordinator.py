@@ -1,4 +1,5 @@
-"""Rank 0's side of the global model: it has the member do its work, and tells all ranks what follows for their weights."""
+"""Rank 0's side of the global model: it runs the outer steps and processes incoming contributions, and then instructs all
+ranks how to update their weights."""
 
 from __future__ import annotations
 
@@ -51,7 +52,7 @@ _ROLLED_BACK = (
 
 @dataclass
 class SyncInstructions:
-    """What rank 0 tells all ranks at a sync."""
+    """The message that rank 0 broadcasts to all ranks at a sync."""
 
     is_held: bool = False
     step: int = 0
@@ -93,8 +94,8 @@ class SyncInstructions:
 
 
 class Coordinator:
-    """With a `background`, whatever passes over the weights during training is done there. Between `collect` and the next
-    job, the member and the correction are the training thread's.
+    """Drives the site's `LocalMember`. With a `background` thread, all passes over the weights during training run there.
+    Between `collect` and the next job, the training thread has exclusive use of the member and the correction.
 
     The members in `gone` had finished far ahead when the training checkpoint was written.
     """

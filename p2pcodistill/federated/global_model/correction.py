@@ -1,18 +1,19 @@
-"""The one vector that passes between the training thread and the member: the weights on their way out, and what has to be
-taken from them on its way in.
+"""The *correction*: the one flat vector that passes between the training thread and the outer step. It first carries the
+site's weights, and then the amount to subtract from them.
 
-    a site's weights = the global model as it knows it + pseudo-gradient + excess
+    a site's weights = its copy of the global model + pseudo-gradient + excess
 
-An exchange turns the whole pseudo-gradient into excess, since the site's share of it then is in the global model.
-Whatever changes the global model changes the excess by as much in the other direction. Taking the excess from the weights
-leaves what they have learnt meanwhile, so training need not wait for any of this. While the excess stays in the weights,
-the site's own pseudo-gradient stands in for the frames that are still on their way.
+An exchange turns the whole pseudo-gradient into excess, since the site's weighted share of it is then in the global
+model. Any change of the global model changes the excess by as much in the other direction. Subtracting the excess from
+the weights leaves the local updates made meanwhile, so training need not wait for any of this. While the excess stays in
+the weights, the site's own pseudo-gradient stands in for the other members' updates that have not arrived yet.
 
-With `sparse` steps, the site trains on from the global model plus its lookahead, which here counts as a part of that model.
+With `sparse` steps, the site continues from the global model plus its lookahead, which here counts as a part of that
+model.
 
-Weights in half precision cannot hold the global model. For them, it counts as they would round it.
+Weights in half precision cannot represent the global model exactly. For them, it counts as rounded to their dtype.
 
-Each turn of the fragments goes through this by itself, in its own place of the vector.
+The fragments of each sync slot (*turn*) go through this separately, in their own slice of the vector.
 """
 
 from __future__ import annotations
@@ -33,7 +34,8 @@ from p2pcodistill.federated.global_model.windows import VectorWindow
 
 @remote
 class SyncedWeights:
-    """A rank's vector that takes no memory: it is computed when it is read, window by window within each turn."""
+    """A rank's lazy vector, which takes no memory: it is computed when it is read, window by window within each sync
+    slot."""
 
     def __init__(self, owners: VectorShards, compute: Callable[[VectorWindow, int], Tensor]) -> None:
         self._owners, self._compute = owners, compute
@@ -62,8 +64,8 @@ class SyncedWeights:
 
 @remote
 class CorrectionVector:
-    """A rank's part of the vector, for the tensors that it has `held`, and the arithmetic on it. `wait` returns once no
-    device copies from or to `vector_N`."""
+    """A rank's shard of the vector, for the tensors in `held`, and the arithmetic on it. `wait` returns once no device
+    copies from or to `vector_N`."""
 
     def __init__(
         self, held: FlatLayout, owners: VectorShards, vector_N: Tensor, wait: Callable[[], None]
@@ -129,8 +131,8 @@ class CorrectionVector:
 
 
 class Correction:
-    """At rank 0: what brings a site's weights to the global model `known`. It is kept in the `vector` and its counterparts.
-    For one thread at a time."""
+    """The correction at rank 0: what brings a site's weights to the global model `known`. It is stored in `vector` and
+    its counterparts at the other ranks. For one thread at a time."""
 
     def __init__(self, known: ContributionSum, vector: CorrectionVector) -> None:
         self._known, self._vector, self._each = known, vector, known.owners.each

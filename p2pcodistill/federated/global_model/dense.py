@@ -1,4 +1,5 @@
-"""A member's outer steps if they are dense: they add up in its contribution, which every site holds."""
+"""Dense outer steps: each updates all parameters, and is added to the member's contribution, of which every site has a
+copy."""
 
 from __future__ import annotations
 
@@ -42,7 +43,8 @@ _PLACE_STRIDE, _TIME_STRIDE = 5063, 3393
 
 
 class DenseSteps(OuterSteps):
-    """See `OuterSteps`. Without an outer optimizer, a step is the site's `AggregationWeights` of its pseudo-gradient."""
+    """The dense implementation of `OuterSteps`. Without an outer optimizer, a step is the site's pseudo-gradient times
+    its `AggregationWeights`."""
 
     def __init__(
         self,

@@ -1,4 +1,4 @@
-"""The file beside a saved global model that says which contributions went into it."""
+"""Writes the file beside a saved global model that lists the members' contributions in it."""
 
 from __future__ import annotations
 

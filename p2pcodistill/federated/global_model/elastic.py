@@ -1,7 +1,8 @@
-"""The pace of a run with one budget of tokens, in which nobody waits for a slow or offline site.
+"""Elastic training with one token budget for all members, in which no site waits for a slow or offline one.
 
-`rounds` says when a member exchanges. A site that comes late, comes back or has been suspended waits for the others' newest
-frames, and goes on from there. The run ends at all sites when the tokens of all members add up to the budget.
+`rounds` decides when a member exchanges. A site that joins late, reconnects or has been suspended waits for the others'
+newest contributions, and continues from there. The run ends at all sites when the tokens of all members add up to the
+budget.
 """
 
 from __future__ import annotations
@@ -36,7 +37,7 @@ _REST_INTERVALS = (4, 16, 64)
 
 
 class ElasticSyncPolicy(SyncPolicy):
-    """The member follows the rounds of the run, and only waits until it has the present model."""
+    """The member follows the rounds of the run, and only waits until it has the current global model."""
 
     def __init__(self, member: LocalMember) -> None:
         super().__init__(member)

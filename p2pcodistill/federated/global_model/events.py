@@ -1,4 +1,4 @@
-"""The events that the ranks report of the global model."""
+"""The events that the training ranks write to the site's log about the global model."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""All that `[global_model]` adds to the product."""
+"""Registers the global model as a feature: everything that the table `[global_model]` switches on."""
 
 from __future__ import annotations
 

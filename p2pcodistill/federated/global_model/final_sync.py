@@ -1,4 +1,5 @@
-"""After the last step: a member waits for the last contributions, adds them up, and compares the result with the others."""
+"""The final synchronisation after the last step: a member waits for the others' last contributions, sums them, and
+compares its result with theirs."""
 
 from __future__ import annotations
 
@@ -28,8 +29,9 @@ SLOW_WEIGHTS_PER_S = 1e6
 
 @dataclass(frozen=True, slots=True)
 class FinalModel:
-    """Of the global model with which a site ends, whose weights are the sum that its member knows. Sites with the same
-    `recipe` have added up the same versions, and their weights differ by no more than the last bits of their starts."""
+    """Describes the global model with which a site ends, whose weights are the sum at its member. Sites with the same
+    `recipe` have summed the same versions, and their weights differ by no more than the last bits of their initial
+    weights."""
 
     buffers: dict[str, Tensor]
     digest: str
@@ -37,7 +39,8 @@ class FinalModel:
 
 
 class FinalSync:
-    """The end of `member`, which has published its last contribution. Call `poll` until it returns the result."""
+    """The final synchronisation of `member`, which has published its last contribution. Call `poll` until it returns the
+    result."""
 
     def __init__(
         self,

@@ -1,4 +1,5 @@
-"""Every rank's side of the `FinalSync`: the ranks wait for the final model, test it for harm, and take its weights."""
+"""Every rank's side of the `FinalSync`: the ranks wait for the final model, test whether any member's contribution harms
+it, and load its weights."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ from p2pcodistill.federated.global_model.training.replica import Replica
 
 
 class Finisher:
-    """Once the site has published its last contribution: call `poll` until it is done, and then `conclude`."""
+    """Use it once the site has published its last contribution: call `poll` until it is done, and then `conclude`."""
 
     def __init__(self, replica: Replica, plan: LocalTrainingPlan, syncer: Syncer) -> None:
         self._replica, self._plan, self._syncer = replica, plan, syncer

@@ -1,7 +1,8 @@
-"""What the verdict of `forks` means for this site: whose frames do not count, whom it waits for, and when it gives way.
+"""Applies the resolution of a fork (see `forks`) to this site: whose contributions it ignores, whom it waits for, and
+when it reverts to the winners' model.
 
-A site that is losing stops training at once, but only gives way when the verdict is clear or has lasted. So at a near tie,
-in which each side hears of the other's work late, no outer step is undone until both see the same.
+A site on the losing side stops training at once, but only reverts when the resolution is clear or has persisted. So at a
+near tie, in which each side receives the other's updates late, no outer step is undone until both agree.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ MIN_DOUBT_S = 10.0
 
 
 class ForkState:
-    """At rank 0, within one launch. Call `review` whenever a member has told something, and `wait` after acting on it."""
+    """The fork state at rank 0, within one launch. Call `review` whenever a member's metadata has arrived, and `wait`
+    after acting on it."""
 
     def __init__(
         self,

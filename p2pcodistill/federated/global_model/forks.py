@@ -1,8 +1,9 @@
-"""Whose work counts when members have trained apart. Everything here is a pure function of what they have published.
+"""Decides whose updates count after members have trained in separate network partitions. Everything here is a pure
+function of what they have published.
 
-Two models have *forked* if each holds steps, beyond the usual lateness, that the other has not been trained on. Then one
-side wins: a confirmed model first, then more tokens, more members, and the name. The others *revert* their contributions
-to the versions that are in the winner's model. Without a fork, nothing is undone.
+Two copies of the global model have *forked* if each contains steps, beyond the usual staleness, that the other has not
+been trained on. Then one side wins: a confirmed model first, then more tokens, more members, and the name. The others
+*revert* their contributions to the versions that are in the winner's model. Without a fork, nothing is undone.
 
 A revert counts as an exchange, so no number is used twice, and the versions of a contribution form a tree.
 """
@@ -44,7 +45,7 @@ def seen_version_number(metadata: ContributionMetadata, name: str) -> int:
 
 
 class VersionTree:
-    """The tree of each contribution, as far as the members have `told` of reverts."""
+    """The tree of each contribution's versions, as far as the members' metadata in `told` reports reverts."""
 
     def __init__(self, told: Iterable[ContributionMetadata] = ()) -> None:
         self.reverts: dict[str, list[Revert]] = {}
@@ -87,7 +88,7 @@ class VersionTree:
 
 
 class ForkPriority(NamedTuple):
-    """The higher one wins, and among equals the first name."""
+    """The priority of one side of a fork. The higher one wins, and among equals the first name."""
 
     is_reachable: bool
     is_confirmed: bool
@@ -97,8 +98,8 @@ class ForkPriority(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class ForkResolution:
-    """The run goes on from the `model` of the `winners`, the best of whom comes first. The `losers` have forked from it.
-    If it `is_clear`, no frames that are merely late can turn it."""
+    """The run continues from the `model` of the `winners`, the best of whom comes first. The `losers` have forked from
+    it. If it `is_clear`, no contributions that are merely late can overturn it."""
 
     winners: tuple[str, ...] = ()
     losers: frozenset[str] = frozenset()

@@ -1,8 +1,9 @@
-"""What a contribution rests on. Members tell each other this in their metadata.
+"""Records which versions of the other members' contributions each contribution was trained on. Members publish this in
+their metadata.
 
-Each contribution answers the others, and large parts of them cancel. So none can be taken out of the sum, or replaced, once
-others have trained on it. These records show who has trained on what: when all have to begin again, and whether a sum is
-whole. Everything here is pure.
+Each contribution to the global model compensates for the others, and large parts of them cancel. So none can be removed
+from the sum, or replaced, once others have trained on it. These records show when all members have to start again, and
+whether a sum is consistent. All functions are pure.
 """
 
 from __future__ import annotations
@@ -35,8 +36,8 @@ _Stage = Annotated[int, Field(ge=1, le=MAX_STAGE)]
 
 
 class SeenVersion(NamedTuple):
-    """A version of a contribution: its `ContributionHistory.line`, how often it had changed, and the `Branch` that it was
-    on."""
+    """A version of another member's contribution: its `ContributionHistory.line`, how often it had changed, and the
+    `Branch` that it was on."""
 
     line: _Word
     num_exchanges: _Count
@@ -44,15 +45,15 @@ class SeenVersion(NamedTuple):
 
 
 class Branch(NamedTuple):
-    """What one launch has added to a contribution after `num_before` exchanges, named by a digest of its first version. A
-    launch from a backup does not go on with what the others have heard, and this shows it."""
+    """What one launch has added to a contribution after `num_before` exchanges, named by a digest of its first version.
+    This reveals a launch from a backup, which does not continue the version that the others have received."""
 
     name: _Word
     num_before: _Count
 
 
 class UnsyncedExchanges(NamedTuple):
-    """The exchanges that two members have made without hearing of each other, as one of them counts them."""
+    """The exchanges that two members have made without receiving each other's updates, as one of them counts them."""
 
     num_own: _Count = 0
     """All of its own."""
@@ -83,7 +84,7 @@ _Reverts = Annotated[tuple[Revert, ...], Field(max_length=MAX_REVERTS)]
 
 @dataclass(frozen=True, slots=True)
 class ContributionHistory:
-    """Fields that this version does not know are ignored."""
+    """The history in a contribution's metadata. Fields that this release does not know are ignored."""
 
     stage: _Stage = 1
     """Of the run. A contribution goes on growing from stage to stage, and its steps are counted anew."""
@@ -136,8 +137,8 @@ _ADAPTER = TypeAdapter(ContributionHistory)
 class ModelMembers:
     """The name of this `site`, and those of the `others` whose contributions count.
 
-    The `retired` among them add nothing more. `withdrawals` has a name for each revocation after which the model must owe
-    that member nothing; a name that has been admitted again is also among the `others`.
+    The `retired` among them add nothing more. `withdrawals` has a name for each revocation after which the model must
+    contain nothing of that member's training; a name that has been admitted again is also among the `others`.
     """
 
     site: str

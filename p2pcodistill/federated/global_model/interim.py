@@ -1,7 +1,7 @@
-"""The global model in the middle of a run, to evaluate or save.
+"""Provides the current global model in the middle of a run, to evaluate or save it.
 
-A site's own weights are no measure of it. Even right after an exchange, they hold the site's last interval and lack those of
-the members that are a moment behind, so they fit the site's own rows better.
+A site's own weights are no substitute. Even right after an exchange, they contain the site's last interval and lack those
+of the members that are slightly behind, so they fit the site's own examples better.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class Interim(NamedTuple):
 
 
 class InterimLoader:
-    """Puts the global model into a `replica` for a while, between two updates."""
+    """Temporarily loads the global model into a `replica`, between two updates."""
 
     def __init__(self, replica: Replica, syncer: Syncer) -> None:
         self._replica, self._syncer = replica, syncer

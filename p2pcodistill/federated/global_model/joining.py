@@ -1,4 +1,4 @@
-"""What `join` does at a site with `[global_model]`."""
+"""The part of `p2pcodistill.join` that sets up a site with `[global_model]`."""
 
 from __future__ import annotations
 

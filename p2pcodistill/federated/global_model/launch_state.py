@@ -1,4 +1,4 @@
-"""What a member begins a launch with."""
+"""The state with which a member of the global model begins a launch of its training ranks."""
 
 from __future__ import annotations
 
@@ -15,10 +15,10 @@ from p2pcodistill.federated.global_model.vectors import StoredVector
 
 @dataclass(frozen=True, slots=True)
 class LaunchState:
-    """What a site begins with: the trained weights of all members, the samples of them that travel for comparison, and its
-    `empty` contribution. Of the steps that this plans, `num_spent` cannot be made any more. If it `is_pooled`, the
-    weights were computed from the data of all members. `held` has the tensors of the `layout` that each of the
-    `owners` has."""
+    """The initial values of the trained weights, which all members share, the samples of them that are published for
+    comparison, and the site's `empty` contribution. Of the steps that this plans, `num_spent` can no longer be made. If
+    it `is_pooled`, the weights were computed from the data of all members. `held` has the tensors of the `layout` that
+    each of the `owners` has."""
 
     layout: FlatLayout
     held: FlatLayout

@@ -1,4 +1,4 @@
-"""How the ranks settle the weights that a launch starts from, and rank 0 builds its member on them."""
+"""Determines the weights from which a launch starts, on all ranks, and creates rank 0's `LocalMember` from them."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ from p2pcodistill.federated.global_model.warm_up import warm_up_owners
 
 
 class Launcher:
-    """`folder` is where the node keeps the checkpoints of the global model. All ranks make the same calls."""
+    """Prepares one launch. `folder` is where the node keeps the checkpoints of the global model. All ranks make the same
+    calls."""
 
     def __init__(
         self,

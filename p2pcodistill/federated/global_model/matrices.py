@@ -1,4 +1,4 @@
-"""Which matrices a parameter holds, and how the outer optimizers orthogonalise them."""
+"""Views parameters as matrices (one for each expert of a stack), and orthogonalises them for the outer optimizers."""
 
 from __future__ import annotations
 

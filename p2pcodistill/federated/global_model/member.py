@@ -1,6 +1,8 @@
-"""What a site knows as a member of the global model: its own contribution, and those of the others. Rank 0 keeps this.
+"""A site's state as a member of the global model: its own contribution (the sum of its updates), and its copies of the
+others'. Rank 0 holds it.
 
-`membership` has the jobs that change it, `states` its life cycle, and a `SyncPolicy` decides when it waits and exchanges.
+`membership` has the operations that change it, `states` its life cycle, and a `SyncPolicy` decides when it waits and
+exchanges.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ if TYPE_CHECKING:
 
 
 class LocalMember:
-    """Within one launch, which begins with what a training checkpoint has `saved`."""
+    """The member's state within one launch, which begins with what a training checkpoint has `saved`."""
 
     def __init__(
         self,

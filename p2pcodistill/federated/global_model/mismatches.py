@@ -1,4 +1,5 @@
-"""Warns of members whose training does not fit this site's, although their models do. Rank 0 compares.
+"""Warns of members whose training setup does not match this site's, although their models do. Rank 0 runs the
+comparisons.
 
 | mistake | what shows it |
 |---|---|
@@ -7,8 +8,9 @@
 | unlike batches | their sizes, against the members' weights |
 | tokens are not counted | under an outer optimizer, a member tells none |
 
-Members begin with the same weights, so their first updates can be compared; later ones answer each other. Nothing here
-reads a batch: a hash of one would let a member confirm a guess of its rows. `FirstUpdates` has what is told for this.
+Members begin with the same weights, so their first updates can be compared; later ones compensate for each other. Nothing
+here reads a batch: a hash of one would let a member confirm a guess of its examples. `FirstUpdates` has what is published
+for this.
 """
 
 from __future__ import annotations

@@ -1,4 +1,5 @@
-"""The outer optimizer: the step that a site takes on its own pseudo-gradient, before it adds that to its contribution.
+"""The outer optimizer, as in DiLoCo. Each site applies it to its own pseudo-gradient, and adds the result to its
+contribution to the global model, times its aggregation weight (`share`).
 
     direction     = pseudo-gradient; for `orthogonal`, with the singular values of each matrix replaced by their mean
     velocity      = momentum * velocity + direction
@@ -44,7 +45,8 @@ remote(GlobalModelConfig)
 
 @remote
 class OuterOptimizer:
-    """The momentum of one rank, in float32 on the host. N counts the weights of `layout`, which that rank owns."""
+    """One rank's outer optimizer, with its momentum in float32 on the host. N counts the weights of `layout`, which that
+    rank owns."""
 
     def __init__(self, config: GlobalModelConfig, layout: FlatLayout, owners: VectorShards) -> None:
         self._layout, self._lane = layout, owners.lane

@@ -1,7 +1,7 @@
-"""Where the fragments that a rank owns lie in its vectors, and how whole vectors are made.
+"""Shards the global model's flat vectors over a site's ranks, and assembles whole vectors from the shards.
 
-Every vector of the global model is spread: a rank holds the numbers of its own fragments, one fragment after the other.
-N counts those, and W the weights of the whole model. A small model is one fragment, which rank 0 owns.
+A rank holds the values of the fragments that it owns, one fragment after the other. In shape suffixes, N counts those
+values, and W the weights of the whole model. A small model is one fragment, which rank 0 owns.
 """
 
 from __future__ import annotations
@@ -29,13 +29,14 @@ _BATCH = 1 << 19
 
 
 class Vector(Protocol):
-    """A tensor, or something that makes one of a place."""
+    """A flat tensor, or an object that computes a slice of one on demand."""
 
     def __getitem__(self, place: slice, /) -> Tensor: ...
 
 
 class VectorShards(FragmentOwners):
-    """With the turns of the fragments, and their places in vectors. A rank may keep temporary files in its `folder`.
+    """The fragments' owners, their sync slots (*turns*), and their slices (*places*) in vectors. A rank may keep
+    temporary files in its `folder`.
 
     All methods but `places_of` are for rank 0.
     """

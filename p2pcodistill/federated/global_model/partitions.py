@@ -1,9 +1,11 @@
-"""Training while other members are away, and scaling back for what they have learnt meanwhile.
+"""Tracks training while other members are unreachable, and scales the site's updates back if those members have trained
+meanwhile.
 
-A site cannot tell a member that is gone from one behind a cut link. It goes on at full pace in both cases. If the other has
-done the same, both have learnt much the same, and their sum would overshoot. So unless one side wins (see `forks`), each
-gives back the other's share of what it has learnt in parallel. All members of a side do so by the same factor, which takes
-the mean of the two sides' models, and takes no contribution apart from those that answer it.
+A site cannot distinguish a member that is down from one behind a broken link. It continues at the full rate in both
+cases. If the other has done the same, both have learnt much the same, and the sum of their updates would overshoot. So
+unless one side wins (see `forks`), each removes the other side's share from the updates that it has made in parallel. All
+members of a side do so by the same factor. That gives the mean of the two sides' models, and separates no contribution
+from those that compensate for it.
 """
 
 from __future__ import annotations
@@ -24,8 +26,8 @@ from p2pcodistill.federated.global_model.vectors import WeightDeltas, empty_floa
 
 
 class ContributionMark(NamedTuple):
-    """An earlier version of the site's contribution. A scalar stands for amounts that are all the same, and the tokens of
-    an estimate are not known."""
+    """An earlier version of the site's contribution. A scalar stands for amounts that are all the same. If it is an
+    estimate, its tokens are unknown."""
 
     num_exchanges: int
     num_tokens: int | None
@@ -33,7 +35,7 @@ class ContributionMark(NamedTuple):
 
 
 class PartitionTracker:
-    """The times that `site` trains apart from other members, and its contribution when each of them began."""
+    """The periods in which `site` trains without some other members, and its contribution at the start of each."""
 
     needs_amounts = True
     """Whether scaling back is a guess without `before`."""

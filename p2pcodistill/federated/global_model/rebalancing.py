@@ -1,12 +1,14 @@
-"""Keeps the contributions of a long run small, so that float16 stays much finer than an outer step.
+"""Keeps the members' contributions small in a long run, so that their float16 resolution stays much finer than an outer
+step.
 
-With unlike data, each member pulls its own way for ever. The pulls cancel in the global model, but add up in each
-contribution. So at each exchange, members i and j move their contributions towards each other, which keeps their sum:
+With non-IID data, each member's updates have a persistent bias. These biases cancel in the global model, but accumulate
+in each contribution. So at each exchange, members i and j move their contributions towards each other, which keeps their
+sum:
 
     contribution[i] += rate * (contribution[j] - contribution[i])
 
-A contribution then holds at most the pulls of `HORIZON_INTERVALS`. The two need not act at the same time. Each tells the
-sum of its rates so far, and is never more than one rate ahead of the other. So a member that is slow or offline
+A contribution then holds at most the bias of `HORIZON_INTERVALS`. The two need not act at the same time. Each publishes
+the sum of its rates so far, and is never more than one rate ahead of the other. So a member that is slow or offline
 leaves an error of at most one outer step, once.
 """
 
@@ -36,7 +38,7 @@ _MAX_SIZE_RATIO = 1024
 
 @remote
 class RebalancingStep(NamedTuple):
-    """In the fragments of a `turn`, a contribution goes this `rate` of the way `towards` another."""
+    """In the fragments of one sync slot (`turn`), a contribution moves by this `rate` `towards` another."""
 
     turn: int
     rate: float

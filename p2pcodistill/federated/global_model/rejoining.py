@@ -1,5 +1,5 @@
-"""Whether a member may go on from its contribution. No member can take an aborted attempt out of the model, since the
-others have trained on it. So a launch that gives the attempt up is refused."""
+"""Decides whether a relaunched member may continue from its contribution. No member can remove an aborted training
+attempt from the global model, since the others have trained on it. So a launch that abandons the attempt is refused."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ PATIENCE_S = 20.0
 
 
 class RejoinCheck:
-    """Tells the node of this launch's `attempt` as soon as that is settled."""
+    """Reports this launch's `attempt` to the node as soon as it is determined."""
 
     def __init__(
         self, attempt: TrainingAttempt, clock: Callable[[], float], report: Callable[[Event], None]

@@ -1,7 +1,8 @@
-"""An earlier version of this site's dense contribution, decoded from the frames that its node has stored.
+"""Reconstructs an earlier version of this site's dense contribution, from the published checkpoints that its node has
+stored.
 
-A site that gives way has to revert to the version in the winners' model. It cannot know beforehand which one that will
-be, since a link may open for a part of its frames.
+A site that loses a fork has to revert to the version in the winners' model. It cannot know beforehand which one that will
+be, since a link may recover long enough for only some of its checkpoints.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ if TYPE_CHECKING:
 
 
 class ContributionReplay:
-    """At rank 0: looks in the site's own `offer` for the version of `own` that has this `number` of exchanges."""
+    """Searches the site's own `offer`, at rank 0, for the version of `own` that has this `number` of exchanges."""
 
     def __init__(
         self,

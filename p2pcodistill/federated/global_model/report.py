@@ -1,4 +1,4 @@
-"""What the views of a run show of its global model."""
+"""The global model's part of the live view and the reports."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 
 class GlobalModelReport(ReportPart):
-    """See `ReportPart`."""
+    """The global model's implementation of `ReportPart`."""
 
     def news(self, event: Event, state: SiteState) -> str | None:
         """See `event_in_words`."""

@@ -1,4 +1,5 @@
-"""The contribution with which a launch begins: from the site's last frame, from its training checkpoint, or an empty one."""
+"""Selects the contribution with which a launch begins: the site's last published one, that of its training checkpoint, or
+an empty one."""
 
 from __future__ import annotations
 
@@ -23,8 +24,8 @@ _COUNTERS = ("step", "num_exchanges", "largest_progress")
 
 @dataclass(frozen=True, slots=True)
 class UnpublishedUpdate:
-    """What a site had learnt in the `interval` between its last exchange and a training checkpoint, and before
-    that in the fragments whose turn had not come."""
+    """The local updates in the `interval` between a site's last exchange and a training checkpoint, and earlier ones in
+    the fragments whose sync slot had not come."""
 
     pseudo_gradient_N: Tensor
     interval: IntervalStats

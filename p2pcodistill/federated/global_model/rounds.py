@@ -1,15 +1,18 @@
-"""When a site exchanges in a run in which nobody waits. Pure decisions; steps and versions are passed in.
+"""Decides when a site exchanges in a run in which no member waits. The decisions are pure: steps and versions are passed
+in.
 
-The first member to complete an interval publishes a frame of the next round. Its announcement is small and arrives at once,
-and the other members then exchange, too, however few steps they have made. So the frames of a round travel at the same time,
-and each site learns from the whole round when the last of them is in. Frames are numbered by round times interval, so that
-an announcement tells the round.
+The first member to complete an interval publishes its update (a *frame*) for the next round. Its announcement is small
+and arrives at once, and the other members then exchange, too, however few steps they have made. So the frames of a round
+are in flight at the same time, and each site applies the whole round when the last of them has arrived. Frames are
+numbered by round times interval, so that an announcement identifies the round.
 
-An outer step on frames that are a whole interval late overshoots. So if the links are slow, the interval grows. Only a
-receiver sees how late a frame is, and any member can begin a round. So each member tells what it has seen, and all
-heed the worst, except for a member that is much slower than most. They name it as `slow`, and it sits out.
+An outer step on frames that are a whole interval stale overshoots. So if the links are slow, the interval grows. Only a
+receiver can measure how late a frame is, and any member can begin a round. So each member publishes its measurements, and
+all adapt to the worst, except for a member that is much slower than most. They list it as `slow`, and it pauses its
+training.
 
-If the fragments of a model take turns, each turn is a round, and the limits below count for all turns together.
+If the fragments of a model are synchronised in several slots, each slot is a round, and the limits below apply to all
+slots together.
 """
 
 from __future__ import annotations
@@ -34,7 +37,8 @@ _SLOW_RATIO = 3
 
 
 class Rounds:
-    """The rounds at one site, whose file has this `interval_steps`. `num_steps` always counts from its last exchange."""
+    """The rounds at one site, which is configured with this `interval_steps`. `num_steps` always counts from its last
+    exchange."""
 
     def __init__(self, interval_steps: int, num_turns: int = 1) -> None:
         self._num_turns = num_turns

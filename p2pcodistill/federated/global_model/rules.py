@@ -1,4 +1,4 @@
-"""What `[global_model]` means for the rest of a site's file, and for its plan."""
+"""Checks that the rest of a site's configuration is compatible with `[global_model]`, and adapts the site's plan to it."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""The frames of a contribution: what a global model adds to `core.series`.
+"""Encodes and decodes a member's contribution as compressed checkpoints (*frames*), on top of `core.series`.
 
-With many fragments, a version travels as a frame for each that has changed, and then the record, which also has the metadata
-and the buffers.
+With many fragments, a version is sent as a frame for each fragment that has changed, and then a final *record*, which
+also has the metadata and the buffers.
 """
 
 from __future__ import annotations
@@ -67,8 +67,8 @@ class _Content(NamedTuple):
 
 
 class ContributionEncoder:
-    """At rank 0: what this site publishes. `held` has the tensors that each of the `owners` has of the `layout`, and `start`
-    is as in `FlatLayout.record_of`. Unless the site `tells_importance`, its series have none."""
+    """Encodes this site's contribution, at rank 0. `held` has the tensors that each of the `owners` has of the `layout`,
+    and `start` is as in `FlatLayout.record_of`. The importance is only included if the site `tells_importance`."""
 
     def __init__(
         self,
@@ -181,10 +181,11 @@ class _Encoders(FragmentEncoders[_Content]):
 
 
 class ContributionDecoder(ChainDecoder):
-    """That of one member. Arguments as for `ContributionEncoder`. No frame changes the amounts of an earlier `reference`.
+    """Decodes one member's contribution. Arguments as for `ContributionEncoder`. No frame changes the amounts of an
+    earlier `reference`.
 
-    It also reads chains of whole frames of many fragments, as releases before 0.3.0 have stored them. Rank 0 decodes these,
-    and deals the result to the owners.
+    It also reads chains of whole frames of many fragments, as releases before 0.3.0 have stored them. Rank 0 decodes
+    these, and scatters the result to the owning ranks.
     """
 
     _owners: VectorShards

@@ -1,4 +1,4 @@
-"""The states of a member within one launch, and all transitions between them."""
+"""The state machine of a member of the global model, within one launch of its ranks."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from enum import Enum, auto
 
 
 class MemberState(Enum):
-    """A launch begins in `READING`. Whether the site has finished outlasts launches, so its metadata says that."""
+    """A launch begins in `READING`. Whether the site has finished outlasts launches, so that is in its metadata instead."""
 
     READING = auto()
     """It decodes what its earlier launches have published."""
@@ -22,7 +22,7 @@ class MemberState(Enum):
 
 
 class MemberTrigger(Enum):
-    """What can happen to a member. In a state for which `TRANSITIONS` does not list it, it is a bug."""
+    """The inputs of the state machine. One that `TRANSITIONS` does not list for the current state is a bug."""
 
     OWN_FRAMES_READ = auto()
     PUBLISHED = auto()

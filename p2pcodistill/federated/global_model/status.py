@@ -1,4 +1,4 @@
-"""What a site's events say of the global model, and that in words."""
+"""Derives the global model's status from a site's event log, and formats it for display."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ _TROUBLES = {
 
 @dataclass(slots=True)
 class GlobalModelState:
-    """Of the workers' current launch. Text of peers in it has not been made printable."""
+    """The global model's state in the ranks' current launch. Text from peers in it has not been sanitised."""
 
     joined: GlobalModelJoined
     awaited: MembersAwaited | None = None
@@ -77,7 +77,7 @@ class GlobalModelState:
 
 @dataclass(slots=True)
 class BudgetState:
-    """The budget in the workers' current launch."""
+    """The token budget in the ranks' current launch."""
 
     spent: BudgetSpent
     _recent: deque[tuple[float, float]] = field(default_factory=lambda: deque(maxlen=_NUM_RECENT))

@@ -1,4 +1,5 @@
-"""What goes with an outer step of any kind: the site's share and rate, and what its metadata and importance then tell."""
+"""The logic that dense and sparse outer steps share: the site's aggregation weight and outer learning rate, and the
+metadata and importance that it publishes afterwards."""
 
 from __future__ import annotations
 
@@ -26,7 +27,7 @@ def has_fixed_rate(metadata: ContributionMetadata) -> bool:
 
 
 class Stepper:
-    """Within one launch of a site."""
+    """Plans and records the outer steps within one launch of a site."""
 
     def __init__(self, config: GlobalModelConfig, owners: VectorShards, steps: OuterSteps) -> None:
         self._config = config

@@ -1,4 +1,5 @@
-"""What a `LocalMember` needs of its outer steps: to make, publish and apply them. `dense` and `sparse` implement this."""
+"""The interface through which a `LocalMember` computes, publishes and applies its outer steps. `dense` and `sparse`
+implement it."""
 
 from __future__ import annotations
 
@@ -19,8 +20,8 @@ from p2pcodistill.federated.global_model.vectors import ConcatenatedVector, Weig
 
 
 class PeerContributions(NamedTuple):
-    """The other members' contributions that are `counted`. The site shares its step with those that are `present`. Those
-    that are `gone` are sound, but their members do not train."""
+    """The other members' contributions that are `counted`. The site's aggregation weight is relative to those that are
+    `present`. Those that are `gone` are valid, but their members are not training."""
 
     counted: Mapping[str, Contribution]
     present: Sequence[Contribution]
@@ -28,7 +29,8 @@ class PeerContributions(NamedTuple):
 
 
 class StepPlan(NamedTuple):
-    """What an outer step is made of. The site has this `share` of the tokens, and `rate_scale` multiplies the outer rate."""
+    """The inputs of an outer step. The site has this `share` of the tokens, and `rate_scale` multiplies the outer
+    learning rate."""
 
     gradient: PseudoGradient
     judgement: IntervalDecision
@@ -38,7 +40,7 @@ class StepPlan(NamedTuple):
 
 
 class OuterSteps(ABC):
-    """At rank 0, within one launch."""
+    """A member's outer steps, at rank 0 and within one launch."""
 
     known: ContributionSum
     correction: Correction

@@ -1,4 +1,5 @@
-"""A member's pace: whom it waits for, for how long, and who counts as present."""
+"""Bounds how far a member of the global model runs ahead of the others: whom it waits for, for how long, and who counts
+as present."""
 
 from __future__ import annotations
 
@@ -43,8 +44,8 @@ def intervals_ahead(
 
 
 class WaitTimeouts:
-    """Limits every wait to `wait_s`. A member that has let one run out is not waited for again until it is back.
-    `silence_s` is only reported; see `MembersAwaited`. So is `patience_s`: how much longer a member may remain silent."""
+    """Limits every wait to `wait_s`. A member that has timed out is not waited for again until it is back. `silence_s` is
+    only reported; see `MembersAwaited`."""
 
     def __init__(
         self,
@@ -112,8 +113,8 @@ class WaitTimeouts:
 
 
 class SyncPolicy:
-    """The policy by which `member` keeps in step with the others, and pauses for those that lag. A run with a budget of
-    tokens has a `ElasticSyncPolicy` instead."""
+    """The policy by which `member` keeps in step with the others, and pauses for those that lag. A run with a token
+    budget has an `ElasticSyncPolicy` instead."""
 
     def __init__(self, member: LocalMember) -> None:
         self._member = member

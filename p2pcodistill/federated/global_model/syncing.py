@@ -1,4 +1,5 @@
-"""Every rank's side of an outer step. Rank 0 decides as the `Coordinator`, and all ranks change their weights as it says.
+"""Every rank's side of an outer step of the global model. Rank 0 makes the decisions as the `Coordinator`, and all ranks
+update their weights accordingly.
 
 An outer step begins in `Syncer.exchange`, and passes through one flat vector on the host, the *correction*. It holds:
 
@@ -6,10 +7,11 @@ An outer step begins in `Syncer.exchange`, and passes through one flat vector on
     weights - global model               after `Coordinator.contribute` has subtracted that: the pseudo-gradient
     weights - new global model           after rank 0 has added its own outer step, and those of the others
 
-`sync` then subtracts this *excess* from the weights, which keep the updates that they have had meanwhile.
+`sync` then subtracts this *excess* from the weights, which keep the local updates made meanwhile.
 
-A *turn* is a group of fragments that are synced together; a small model has one. Of a vector whose name ends in `_N`, each
-rank holds the fragments that it owns. With `owners.each` and `owners.make`, rank 0 runs a function at all owning ranks.
+A *turn*, or sync slot, is a group of fragments that are synced together; a small model has one. Of a vector whose name
+ends in `_N`, each rank holds the fragments that it owns. With `owners.each` and `owners.make`, rank 0 runs a function at
+all owning ranks.
 """
 
 from __future__ import annotations

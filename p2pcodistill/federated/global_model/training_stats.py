@@ -1,4 +1,5 @@
-"""How much a member with an outer optimizer has trained. Shares and the progress of the run follow from it."""
+"""The steps and tokens that a member with an outer optimizer has trained on. The aggregation weights and the run's
+progress follow from them."""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ _Floors = Annotated[tuple[Annotated[str, Field(pattern="^[0-9a]{0,100}$")], ...]
 
 
 class IntervalStats(NamedTuple):
-    """What a site has trained since its last exchange. A site that does not count its tokens has 0 of them."""
+    """A site's training since its last exchange. A site that does not count its tokens has 0 of them."""
 
     num_steps: int = 0
     num_tokens: int = 0
@@ -32,7 +33,7 @@ class IntervalStats(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class FirstUpdates:
-    """What a member tells of its first interval, so that `mismatches` come to light. Any of it may be empty."""
+    """What a member publishes about its first interval, so that `mismatches` can be detected. Any of it may be empty."""
 
     num_steps: _Count = 0
     direction: Annotated[str, Field(pattern=r"^([0-9a-f]{62})?$")] = ""
@@ -43,7 +44,8 @@ class FirstUpdates:
 
 @dataclass(frozen=True, slots=True)
 class TrainingStats:
-    """A part of a member's metadata. Later versions may add fields, which this one ignores."""
+    """A member's training totals, which are a part of its metadata. Later releases may add fields, which this one
+    ignores."""
 
     outer_optimizer: Annotated[str, Field(pattern=r"^[a-z0-9_-]{1,32}$")] = "none"
     budget_tokens: _Count = 0

@@ -1,7 +1,9 @@
-"""Members that make unequal numbers of steps, as in training by epochs. Pure decisions on their metadata.
+"""Adapts the exchange interval, and warns, if members make unequal numbers of steps, as in training by epochs. These are
+pure functions of their metadata.
 
-With one interval in steps, a small member would contribute a few large pseudo-gradients, each many of the others' rounds
-late. So members that agree to it exchange more often, at the same shares of their runs, as FedAvg does after each epoch.
+With one interval in steps, a small member would contribute a few large pseudo-gradients, each stale by many of the
+others' rounds. So members that agree to it exchange more often, at the same fractions of their runs, as FedAvg does after
+each epoch.
 """
 
 from __future__ import annotations

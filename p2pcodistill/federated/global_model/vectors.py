@@ -1,7 +1,7 @@
-"""Flat vectors with one number for each trained weight, and where they are kept.
+"""Flat vectors with one value for each trained weight, in host memory or on disk.
 
-Such a vector may have billions of numbers. So all arithmetic goes through it in pieces, the `windows`, and makes no
-temporary of its size. N counts all numbers, and P those of a piece.
+Such a vector may have billions of values. So all arithmetic processes it in pieces, the `windows`, and makes no temporary
+of its size. In shape suffixes, N counts all values, and P those of a piece.
 """
 
 from __future__ import annotations
@@ -98,8 +98,8 @@ def rms(values_N: Tensor | ConcatenatedVector | StoredVector) -> float:
 
 
 class ConcatenatedVector:
-    """A vector that never changes. It consists of flat `parts`, which may be the tensors of a decoder, and which its
-    versions share."""
+    """An immutable vector. It consists of flat `parts`, which may be the tensors of a decoder, and which its versions
+    share."""
 
     def __init__(self, *parts: Tensor) -> None:
         self._set(parts)
@@ -177,7 +177,7 @@ class WeightDeltas(ConcatenatedVector):
 
 
 class StoredVector:
-    """A vector in a file of `folder`. The file has no name, so it goes with this process, however that ends."""
+    """A vector in a file of `folder`. The file has no name, so it disappears with this process, however that ends."""
 
     def __init__(self, values_N: Tensor | Iterable[Tensor], folder: Path) -> None:
         """The values may come in parts, of which there is at least one. Raises OSError."""

@@ -1,4 +1,4 @@
-"""Loads the kernels of an outer step, before training begins.
+"""Loads the CUDA kernels of an outer step before training begins, to avoid a deadlock.
 
 CUDA loads a kernel at its first launch, and may wait for an idle device to do so. A rank's device is never idle while it
 waits in a collective for rank 0, which may in turn be waiting for that rank's part of an outer step. The same

@@ -1,8 +1,9 @@
-"""The way of a rank's vectors through its device.
+"""Runs arithmetic on a rank's flat host vectors slice by slice, on its GPU if it has one.
 
-The vectors stay on the host. All arithmetic on them is a function of one *window*: it loads that place of some vectors,
-computes with tensors alone, and stores or fetches the result. A `CopyStream` calls it for one window after the other, on
-the side stream of the GPU, or on the host in windows that fit the processor's cache. P counts the numbers of a window.
+The vectors stay on the host. All arithmetic on them is a function of one *window*: it loads that slice of some vectors,
+computes with tensors alone, and stores or returns the result. A `CopyStream` calls it for one window after the other, on
+the side stream of the GPU, or on the host in windows that fit the CPU's cache. In shape suffixes, P counts the values of
+a window.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ _STREAMED_NUMBERS = 1 << 22
 
 
 class VectorWindow:
-    """This `place` of all vectors, on a `device`."""
+    """One slice (`place`) of all vectors, on a `device`."""
 
     def __init__(self, place: slice, device: torch.device = HOST) -> None:
         self.place, self.device = place, device

@@ -1,1 +1,2 @@
-"""Fetching frames: which ones, in which chunks, and from whom. Begin with `transfers`."""
+"""Downloads other sites' compressed checkpoints (*frames*): chooses the frames, the chunks, and the peer for each. Begin
+with `transfers`."""

@@ -1,7 +1,7 @@
-"""How long each peer takes to deliver, and which of them are much slower than the others.
+"""Measures how long each peer takes to deliver chunks, and finds the peers that are much slower than the others.
 
-Flow control goes by the best rate that a link has shown. The choice of a source needs the rate that it has now, whatever
-limits it: the link, a cap, or an uplink that other students use, too.
+Flow control uses the best rate that a link has achieved. The choice of a source needs its current rate, whatever limits
+it: the link, an upload cap, or an uplink that is shared with other downloaders.
 """
 
 from __future__ import annotations

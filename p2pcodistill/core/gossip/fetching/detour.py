@@ -1,16 +1,19 @@
-"""The way around an origin that delivers slowly, through its other students.
+"""Bypasses a slow *origin* (the site that has published a checkpoint) by downloading from its other students, which fetch
+the same checkpoints.
 
-A student that finds the origin slow tells these fellows (`Route`), and they answer how it is for them. Those that pass
-frames on, and deliver fast to this site, are its *helpers*.
+A student that measures the origin as slow notifies these peers (`Route`), and they reply with their own measurement.
+Those that forward checkpoints, and deliver fast to this site, are its *helpers*.
 
-- If a helper gets the frames fast, only this site's link is slow. It asks the origin for nothing but a rare probe.
-- If all helpers find the origin slow, its uplink is thin. They draw lots for each chunk, so that it is sent once. Every site
-  computes the same lots, and only waits for one with a lower lot. So none wait in a circle, even if their helpers differ.
+- If a helper receives the checkpoints fast, only this site's link is slow. It then sends the origin only a rare probe.
+- If all helpers measure the origin as slow, its uplink is the bottleneck. They assign each chunk by lottery, so that the
+  origin sends it once. Every site computes the same lots, and only waits for a site with a lower lot. So they cannot
+  deadlock, even if their helpers differ.
 
-Every fellow announces every frame to a site on a detour. With many fellows, that can cost as much as the frames,
-and a busy host's pause looks like a slow link. So the dearer a detour is, the more frames in a row have to be slow first.
+Every other student announces every checkpoint to a site on a detour. With many students, that can cost as much as the
+checkpoints, and a busy host's pause looks like a slow link. So the more a detour costs, the more downloads in a row have
+to be slow first.
 
-Nobody has to be believed: a site that falls behind what the origin would have delivered asks the origin after all.
+No peer has to be trusted: a site that falls behind what the origin would have delivered requests from the origin again.
 """
 
 from __future__ import annotations
@@ -42,7 +45,8 @@ _MAX_TRIAL_FRAMES = 8
 
 
 class SlowOriginBypass:
-    """How `site` gets the frames of one `origin`. The `paces` of its ready peers change outside."""
+    """Chooses how `site` downloads the checkpoints of one `origin`. The caller updates `paces`, the delivery times of its
+    connected peers."""
 
     def __init__(self, site: str, origin: str, paces: Mapping[str, DeliveryTime]) -> None:
         self._site = site

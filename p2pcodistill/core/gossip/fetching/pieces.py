@@ -1,6 +1,8 @@
-"""Requests for the pieces of what a service fetches, such as a sum or the files of a checkpoint.
+"""Tracks the requests for pieces of a large object that a service of the node downloads, such as a sum or a checkpoint's
+files.
 
-They have the flow control of frames. The service chooses the peer, sends the requests, and verifies what arrives.
+They have the same flow control as checkpoint chunks. The service chooses the peer, sends the requests, and verifies what
+arrives.
 """
 
 from __future__ import annotations
@@ -20,7 +22,7 @@ def piece_bytes(num_body_bytes: int, index: int) -> int:
 
 
 class PieceRequests:
-    """The pieces that each peer has been asked for. They may arrive in any order."""
+    """The outstanding requests to each peer. Pieces may arrive in any order."""
 
     def __init__(self) -> None:
         self._windows: defaultdict[str, FlowControlWindow] = defaultdict(

@@ -1,6 +1,7 @@
-"""Which frames of one origin are to be fetched, in which order, who holds them, and what has arrived of them.
+"""Plans the downloads from one *origin* (a publishing site): which of its compressed checkpoints (*frames*) to fetch, in
+which order, which peers have them, and which chunks have arrived.
 
-Nothing here sends anything: `fetching` acts on plans.
+This module sends nothing: `transfers` carries out the plans.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ MAX_BAD_CHUNKS = 3
 
 @dataclass(slots=True)
 class ChunkSource:
-    """Which chunks of a frame a peer can be asked for: `held`, or all of them if that is None."""
+    """The chunks of a frame that one peer can serve: `held`, or all of them if that is None."""
 
     held: int | None = None
     num_bad_chunks: int = 0
@@ -94,7 +95,8 @@ class PlannedFrame:
 
 @dataclass(slots=True)
 class FrameDownload:
-    """One frame on its way into the store. Chunks are asked for in order, from `first_index` on, wrapping around.
+    """One frame that is being downloaded into the store. Chunks are requested in order, from `first_index` on, wrapping
+    around.
 
     Sets of chunks are bitmaps (bit i: chunk i), so that "missing here and held there" is a single operation. A broken
     connection loses only what was under way: nothing that arrived is asked for again.
@@ -221,14 +223,15 @@ def _lowest(chunks: int) -> int:
 
 
 class FetchPlan:
-    """The plan for one origin. `held` is the version that delta frames may build on; None: only a keyframe helps.
+    """The download plan for one origin. `held` is the stored version that delta frames may build on; with None, a
+    keyframe (a complete checkpoint) is needed.
 
-    A plan is a list of frames, oldest first, that lead from what the store holds to the newest version announced. The head
-    is fetched, then the next: of delta frames, the oldest missing one comes first. Only a keyframe may overtake. It
+    A plan is a list of frames, oldest first, that lead from what the store holds to the newest version announced. The
+    head is fetched, then the next: of delta frames, the oldest missing one comes first. Only a keyframe may overtake. It
     replaces whatever in the plan has not begun to arrive, but a download that has begun is finished first, so that even
     over a slow link every frame that begins to arrive is completed. A keyframe that copies the last version of the plan
-    overtakes nothing, because it need not travel once that version is here. A series that has begun is finished like a
-    download.
+    overtakes nothing, because it can be rebuilt locally once that version has arrived. A series that has begun is
+    finished like a download.
 
     A path is requested if an announced frame does not build on what is held or planned, if the plan has become more
     expensive than a checkpoint, or if a frame in it cannot be had. The path replaces the plan. The origin is asked for it,

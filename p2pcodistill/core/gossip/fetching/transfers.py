@@ -1,17 +1,20 @@
-"""Moving frames chunk by chunk: what this site asks of which peer.
+"""Schedules chunk requests, as in BitTorrent: which chunk of a compressed checkpoint (*frame*) this site requests from
+which peer.
 
-One frame per origin is fetched at a time, the head of its plan, chunk by chunk from the peers that are known to hold it.
+A frame's *origin* is the site that has published it, and its *students* are the sites that download it. One frame per
+origin is downloaded at a time, the first of its plan, from the peers that are known to have it.
 
-Each chunk is asked of one peer that holds it. Other students are asked before the origin, which would otherwise have to send
-every frame to each of them. While others are fetching the frame too, the origin is asked for a share of it and for what
-nobody else holds, and it helps out when the others are busy. No peer is asked for a chunk if that would take far longer than
-getting all the rest from the origin. A peer that let a request stall, or is suspect, is only asked for what nobody else has.
+Each chunk is requested from one such peer. Other students are preferred to the origin, which would otherwise have to send
+every frame to each of them. While others are downloading the frame too, the origin is asked for a share of it and for the
+chunks that no other peer has, and it steps in when the others are busy. No peer is asked for a chunk if that would take
+far longer than getting all the rest from the origin. A peer that has let a request stall, or does not answer pings, is
+only asked for chunks that no other peer has.
 
-A source that is much slower than the others (`pace`) is only asked for what no fast one holds, and what it still owes at the
-end is also asked of a fast one that is willing. If the origin is slow, the site even waits for others to get the chunks
-(`detour`).
+A source that is much slower than the others (`delivery_time`) is only asked for chunks that no fast one has. At the end,
+its outstanding chunks are also requested from a fast one that is willing. If the origin is slow, the site even waits for
+others to get the chunks (`detour`).
 
-After an event, only what it has changed is worked out again: most events change nothing.
+After an event, only the state that it has changed is recomputed: most events change nothing.
 """
 
 from __future__ import annotations
@@ -47,9 +50,9 @@ FIRST_RETRY_S, MAX_RETRY_S = 5.0, 60.0
 
 
 class ChunkScheduler:
-    """All downloads of one site, and its credit with every ready peer.
+    """All downloads of one site, and its flow-control credit with every connected peer.
 
-    After every change, `next_actions` says what follows from it.
+    After every change, `next_actions` returns the requests and other actions that follow from it.
     """
 
     def __init__(

@@ -1,4 +1,4 @@
-"""Flow control: how much may be asked of one peer at a time, and when it counts as stalled."""
+"""Flow control for downloads: how many bytes may be outstanding at one peer, and when that peer counts as stalled."""
 
 from __future__ import annotations
 
@@ -41,18 +41,17 @@ class _Asked:
 
 
 class FlowControlWindow:
-    """What one peer has been asked for in this session and has not sent: at most `window_bytes`, less on a thinner link.
+    """The requests that one peer has not answered in this session: at most `window_bytes`, and less on a slower link.
 
-    Credit is counted in bytes: at most a window's worth is asked of a peer and not yet received, so that nothing queues up
-    anywhere. The window follows what the link shows. Each chunk shows how much arrived between the request for it and the
-    chunk itself, which gives the rate at which the link delivers, and how long that took, which gives its round trip. Their
-    product is what the link itself holds. A little more than twice that keeps the link full while the next request travels,
-    with little waiting in front of it. So the window of a long, fat link grows with every round trip until the link is
-    full, and that of a thin one stays at two chunks. Once chunks overtake each other, they come on parallel streams, each
-    of which needs its own two chunks.
+    Limiting the outstanding bytes keeps queues short everywhere. The window follows the link's bandwidth-delay product.
+    Each chunk gives a sample of the bandwidth (the bytes that arrived between its request and itself) and of the
+    round-trip time (how long that took). A little more than twice their product keeps the link full while the next
+    request is in flight, with little queueing. So the window of a long, fast link grows with every round trip until the
+    link is full, and that of a slow one stays at two chunks. Once chunks arrive out of order, they come on parallel
+    streams, each of which needs its own two chunks.
 
-    Whatever waits in front of the link lengthens the round trips that are seen, and each would make the next look longer.
-    So now and then the window is made smaller for one round trip, which then shows what the link is like without a queue.
+    Queueing lengthens the measured round trips, which would enlarge the window, and so the queue. So the window is
+    periodically reduced for one round trip, to measure the link without a queue.
     """
 
     def __init__(

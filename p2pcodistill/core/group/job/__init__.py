@@ -1,1 +1,2 @@
-"""A job that its own launcher starts, on one or several machines, and that attaches to its node over TCP."""
+"""*Jobs*: training ranks that the user launches, on one or several machines, and that attach to their site's node over
+TCP."""

@@ -1,4 +1,5 @@
-"""The ranks of a job attach to their node: rank 0 connects, and tells the others what came of it."""
+"""Attaches the ranks of a user-launched job to their site's node: rank 0 connects, and broadcasts the outcome to the
+others."""
 
 from __future__ import annotations
 
@@ -31,7 +32,7 @@ _ERRORS = {kind.__name__: kind for kind in (AddressError, ConfigError, IdentityE
 
 @dataclass(frozen=True, slots=True)
 class Attachment:
-    """What a rank has of its node. Only rank 0 has the `link`. `group` is only for broadcasts; None for a single rank."""
+    """One rank's handle on its node. Only rank 0 has the `link`. `group` is only for broadcasts; None for a single rank."""
 
     spec: CoreSpec
     link: JobLink | None

@@ -1,7 +1,9 @@
-"""Brings teachers' frames to the ranks of a job, which share no folder with their node or with each other.
+"""Broadcasts teachers' compressed checkpoints (*frames*) to the ranks of a user-launched job, which share no file system
+with their node or with each other.
 
-Rank 0 fetches a frame from the node and broadcasts it, still encoded, over a gloo group that only the decoding threads use.
-These get the same offers in the same order, because the ranks agree on them. A rank holds one frame at a time, in memory.
+Rank 0 fetches a frame from the node and broadcasts it, still encoded, over a gloo group that only the decoding threads
+use. These threads get the same checkpoints in the same order, because the ranks agree on them. A rank holds one frame at
+a time, in memory.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""One connection of a job's rank 0 with its node, over TCP with CURVE: it is made, used, and lost for good.
+"""One TCP connection, encrypted by CURVE, between rank 0 of a user-launched job and its node. It never reconnects.
 
-libzmq would connect again by itself, and silently lose what was under way. So a broken connection is closed, and both ends
-know that the next one is a new beginning.
+libzmq would reconnect by itself, and silently lose the messages in flight. So a broken connection is closed, and both
+ends treat the next one as a new session.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""The key with which a job attaches to its site's node, and the two variables by which it finds both.
+"""The key with which a user-launched job authenticates to its site's node, and the two environment variables that hold
+the key and the node's address.
 
-The node derives the keys of both ends from the site's identity, so it keeps nothing. The job's depends on the run as well:
-whoever has it can train for this site in this run, but can neither sign for the site nor connect to its peers.
+The node derives the keys of both ends from the site's identity, so it stores nothing. The job's depends on the run as
+well: whoever has it can train for this site in this run, but can neither sign for the site nor connect to its peers.
 """
 
 from __future__ import annotations
@@ -107,7 +108,7 @@ class JobKey:
 
 @dataclass(frozen=True, slots=True)
 class JobCredentials:
-    """What a job is told by whoever launches it: where its node listens, and the key."""
+    """What a job's launcher passes to it: the node's address, and the key."""
 
     address: str
     key: JobKey

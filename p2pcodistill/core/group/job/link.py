@@ -1,7 +1,9 @@
-"""Rank 0's end of the link between a job and its node: it carries messages and files, and outlives the node.
+"""Rank 0's end of the link between a user-launched job and its node. It carries messages and files, and survives restarts
+of the node.
 
-While the node is away, training goes on, and events wait here. Each new connection is a new launch to the node, which needs
-a new chain: frames are dropped from its welcome until the sender has begun one.
+While the node is down, training continues, and events are queued here. The node treats each new connection as a new
+launch, which has to begin with a complete checkpoint (*keyframe*). So after its welcome, frames are dropped until the
+sender has made one.
 """
 
 from __future__ import annotations

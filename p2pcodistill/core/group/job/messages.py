@@ -1,10 +1,10 @@
-"""What a job's rank 0 and its node say to each other over TCP, besides the messages of `link_messages`.
+"""The TCP messages between rank 0 of a user-launched job and its node, besides those of `link_messages`.
 
 Each connection begins with `Attach`, which is answered by `Attached` and `Welcome`, or by `TurnedAway`. The two share no
-folder, so files travel in parts: the job's before the message that names them, the node's on request.
+folder, so files are sent in parts: the job's before the message that names them, the node's on request.
 
-A message is one byte that tells the two kinds apart, and a msgpack array: the index of its type, then its fields. The two
-ends may be of different releases: new types go to the end of the list, and the first two never change.
+A message is one byte that distinguishes these from link messages, and a msgpack array: the index of its type, then its
+fields. The two ends may be of different releases: new types go to the end of the list, and the first two never change.
 """
 
 from __future__ import annotations

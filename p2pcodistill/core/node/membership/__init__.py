@@ -1,1 +1,2 @@
-"""Whom a running node takes for a member: changes of trust, reloads of its file, and former keys."""
+"""Changes to a running node's membership: revoking and restoring members, reloading its configuration file, and members'
+former keys."""

@@ -1,4 +1,5 @@
-"""A contribution outlasts the key that signed it, if its member was retired and then admitted again with a new key."""
+"""Keeps a member's contribution to the global model valid under its former key, if the member was retired and then
+admitted again with a new one."""
 
 from __future__ import annotations
 
@@ -13,8 +14,8 @@ from p2pcodistill.errors import ReplayedError, SignatureError
 class FormerKeys:
     """Verifies manifests in a run whose members have these `keys`, and some of them also `former` ones.
 
-    A former key cannot connect, so its frames only come from other members. It vouches for no version that is as new as
-    one that the present key is known to have signed, such as those among the frames `held` in the store.
+    A former key cannot connect, so its frames only come from other members. It is not accepted for any version that is as
+    new as one that the present key is known to have signed, such as those among the frames `held` in the store.
     """
 
     def __init__(

@@ -1,11 +1,12 @@
-"""Reloading a site's file while its node is running: what takes effect at once, and what needs a restart.
+"""Reloads a site's configuration file while its node is running: decides which changes take effect at once, and which
+need a restart.
 
-At once: whom this site trusts (`revoked`, `retired`, peers that are no longer listed, public identities that are added
-or replaced), and the addresses of peers. The run depends on everything else, or it is built into what is already
+At once: which members this site trusts (`revoked`, `retired`, peers that are no longer listed, public identities that are
+added or replaced), and the addresses of peers. The run depends on everything else, or it is built into what is already
 running.
 
-Where the members share one model, `revoked` and `retired` also decide whom the site dials and with whom it
-agrees. So after these keys have taken effect, the node restarts by itself.
+Where the members share one model, `revoked` and `retired` also decide which peers the site connects to and must agree
+with. So after these keys have taken effect, the node restarts by itself.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ _AT_ONCE = ("public_identity", "address")
 
 @dataclass(frozen=True)
 class Reload[ConfigT: CoreConfig]:
-    """What follows from a reloaded file: `config` is now in force, `changed` describes what is new in it, and
+    """The result of reloading the file: `config` is now in force, `changed` describes what is new in it, and
     `needs_restart` lists the keys whose changes are ignored.
 
     Apply it in this order: stop trusting the `refused` and the `replaced`, adopt the new `identities`, then trust the

@@ -1,6 +1,8 @@
-"""Whom a running node trusts. That changes when its file is reloaded, and when a service brings other members.
+"""Applies changes of the trusted members to a running node, when its configuration file is reloaded or a service supplies
+a new member list.
 
-What can take effect at once does. For anything else the node is asked to stop, and its successor starts with `config`.
+Changes take effect at once where possible. For any other change the node is asked to stop, and its successor starts with
+`config`.
 """
 
 from __future__ import annotations

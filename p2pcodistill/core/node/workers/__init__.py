@@ -1,1 +1,2 @@
-"""A site's workers as its node sees them: something that trains until it has finished, and messages to and from rank 0."""
+"""A site's training ranks (*workers*) from the node's side: launching or attaching them, supervising them, and the
+messages to and from rank 0."""

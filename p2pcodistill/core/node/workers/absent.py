@@ -1,4 +1,4 @@
-"""In place of workers at a member that only relays: nothing trains, and the node stays while a site may need it."""
+"""The `Workers` of a member that only relays connections: nothing trains, and the node runs while any site may need it."""
 
 from __future__ import annotations
 

@@ -1,8 +1,10 @@
-"""Workers that their user launches, on any machines: a job, whose rank 0 attaches to the node's port for jobs.
+"""The `Workers` for a *job*: training ranks that the user launches, on any machines, and whose rank 0 connects to the
+node's job port.
 
-The node serves one job at a time, and waits for the next until one has finished. It starts and kills nothing. If it
-is killed after that, it finds a marker file at its next start, and waits only briefly: its scheduler may launch the job
-again. A job that is lost after its `finish` may only be out of reach, so the node waits as long for it, and for no other.
+The node serves one job at a time, and waits for the next until one has finished. It starts and kills no processes. If the
+node is killed after a job has finished, it finds a marker file at its next start, and waits only briefly, in case the
+scheduler launches the job again. A job that disconnects after its `finish` may only be unreachable, so the node waits as
+long for it, and for no other.
 """
 
 from __future__ import annotations

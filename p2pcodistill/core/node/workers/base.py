@@ -1,4 +1,4 @@
-"""What a node and its workers need of each other."""
+"""The two interfaces between a node and its training ranks (*workers*)."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ RankNews: TypeAlias = (
 
 
 class Workers(RankZero, Protocol):
-    """What a node needs of its workers."""
+    """The methods that a node calls on its workers."""
 
     async def run(self) -> bool:
         """Train, in as many launches as it takes. Returns True if training has finished, and False if the node's switch has
@@ -46,7 +46,7 @@ class Workers(RankZero, Protocol):
 
 @dataclass(frozen=True, slots=True)
 class NodeHooks:
-    """What workers need of their node."""
+    """The callbacks from the workers into their node."""
 
     begin_launch: Callable[[], Awaitable[None]]
     """Awaited before each launch is welcomed. It may repeat steps of the last one, and begins a new chain."""

@@ -1,10 +1,10 @@
-"""Starting, watching and ending the site's workers. They run under torchrun, which runs under a guard process, which runs
-under the node.
+"""Starts, monitors and ends the processes of a site's training ranks (*workers*). They run under torchrun, which runs
+under a guard process, which runs under the node.
 
-torchrun never restarts anything by itself: a crash ends the whole group, and only the node decides whether and when to start
-it again from the last training checkpoint. A single rank has no others to meet, and runs without torchrun, which saves
-225 MB and some seconds of processor time per site. It may also start ranks of its own, which torchrun would keep from
-meeting.
+torchrun never restarts anything by itself: a crash ends the whole group, and only the node decides whether and when to
+start it again from the last training checkpoint. A single rank needs no rendezvous, and runs without torchrun, which
+saves 225 MB and some seconds of processor time per site. It may also start ranks of its own, whose rendezvous torchrun
+would break.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Workers that the node launches on its own machine, restarts, and ends."""
+"""The `Workers` that the node itself launches, restarts and ends on its own machine."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ _LATE_WORDS_TIMEOUT_S = 2.0
 
 
 class LaunchedWorkers:
-    """The reference loop or `config.group.script`, under a supervisor, and the link to their rank 0."""
+    """Runs the built-in training loop or `config.group.script` under a supervisor, and holds the link to its rank 0."""
 
     def __init__(
         self,

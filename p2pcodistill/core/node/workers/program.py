@@ -1,4 +1,5 @@
-"""Whether Python could start the user's script or module. Nothing of it is run: that would import PyTorch into the node."""
+"""Checks whether Python could start the user's script or module. None of it is run, since that would import PyTorch into
+the node."""
 
 from __future__ import annotations
 

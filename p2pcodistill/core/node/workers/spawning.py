@@ -1,5 +1,5 @@
-"""Notices ranks that have spawned ranks of their own. torchrun tells those that it hosts their store, so they wait for
-ever, and in silence, at a port where nobody listens."""
+"""Detects ranks that have spawned ranks of their own. These inherit torchrun's setting that it hosts their rendezvous
+store, so they hang silently, on a port where nothing listens."""
 
 from __future__ import annotations
 

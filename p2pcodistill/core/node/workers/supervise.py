@@ -1,5 +1,5 @@
-"""Supervises a site's workers: launches them, restarts them with back-off, stops them at a step boundary, and leaves nothing
-behind."""
+"""Supervises a site's training ranks (*workers*): launches them, restarts them with back-off, stops them at a step
+boundary, and leaves no process behind."""
 
 from __future__ import annotations
 
@@ -47,9 +47,9 @@ _OF_RANKS = re.compile(
 class StopSwitch:
     """Signals that stop the node: the first SIGINT, SIGTERM or SIGHUP sets `requested`, a second one `at_once`.
 
-    SIGHUP counts only if the terminal has gone, where it otherwise means something else. Within `ECHO_S`, only SIGINT counts
-    as a second one: a job script may forward what the batch system has sent to all processes, and both the shell and the
-    system tell a node that its terminal has gone.
+    SIGHUP counts only if the terminal has gone, where it otherwise means something else. Within `ECHO_S`, only SIGINT
+    counts as a second one: a job script may forward what the batch system has sent to all processes, and both the shell
+    and the system send SIGHUP when a node's terminal has gone.
     """
 
     def __init__(self, events: EventLog | None = None) -> None:
@@ -153,7 +153,7 @@ def _has_terminal() -> bool:
 
 class GroupEnd(NamedTuple):
     """How one launch of the workers ended. `signal`: the name of the one that killed a worker, unless the node sent it.
-    `were_starting`: they were told to stop before anyone was there to hear it, and so were killed at once."""
+    `were_starting`: a stop was requested before they could receive it, so they were killed at once."""
 
     status: int
     last_words: str
@@ -188,9 +188,10 @@ class _RankWarnings:
 
 
 class Supervisor:
-    """Runs the workers until they finish, the switch is pressed, or they have failed too often.
+    """Runs the workers until they finish, a signal stops them, or they have failed too often.
 
-    A script that `has_to_join` has not finished unless it has."""
+    A script that `has_to_join` only counts as finished if it has called `join`.
+    """
 
     def __init__(
         self,

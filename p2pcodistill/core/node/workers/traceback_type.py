@@ -1,4 +1,5 @@
-"""The type of the exception that has ended the workers, read from their log, since a script may fail before it joins."""
+"""Parses the type of the exception that has ended the training ranks from their log, since a script may fail before it
+calls `join`."""
 
 from __future__ import annotations
 

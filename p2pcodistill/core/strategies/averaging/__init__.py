@@ -1,1 +1,1 @@
-"""Learning from the teachers' weights, by moving towards them. Begin with `strategy.py`."""
+"""Gossip averaging: a site moves its weights towards those of its neighbours (*teachers*). Begin with `strategy.py`."""

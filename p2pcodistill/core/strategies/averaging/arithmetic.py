@@ -1,8 +1,13 @@
-"""A move towards a teacher, share * (teacher - origin), and the other arithmetic of averaging.
+"""The tensor arithmetic of an averaging step:
+
+    weights += share * (teacher - origin)
+
+`share` is the mixing coefficient, `teacher` a neighbour's checkpoint, and `origin` the site's own weights of about the
+same time.
 
 Each formula is a pure function of blocks, in at least float32: a 16-bit difference would lose small changes. The teacher
-and the origin stream through the student's device piece by piece, so that needs no copy of the model. Under DDP, only the
-`owners` compute. In names, B counts blocks and E their elements.
+and the origin stream through the student's device piece by piece, so no copy of the model is needed there. Under DDP,
+only each tensor's owning rank computes (`owners`). In shape suffixes, B counts blocks and E their elements.
 """
 
 from __future__ import annotations
@@ -94,7 +99,8 @@ def _compute(compute: Arithmetic, inputs: Sequence[Tensors], names: Iterable[str
 
 @dataclass(frozen=True, slots=True)
 class ReferenceWeights:
-    """The student's weights at a `position` from 0 to 1 between two snapshots. None stands for its present weights."""
+    """The student's weights, interpolated at a `position` from 0 to 1 between two snapshots. None stands for its present
+    weights."""
 
     earlier: Tensors | None = None
     later: Tensors | None = None
@@ -108,8 +114,9 @@ class ReferenceWeights:
 
 @dataclass(frozen=True, slots=True)
 class AveragingUpdate:
-    """Each tensor in `theirs` moves by `share` of its difference from the `origin`. Without an origin, `theirs` holds these
-    differences. The `buffers`, such as codebooks, could leave their range in that way, so they move from where they are.
+    """One averaging step: each tensor in `theirs` moves by `share` of its difference from the `origin`. Without an
+    origin, `theirs` holds these differences. The `buffers`, such as codebooks, could leave their valid range in that way,
+    so they are interpolated from their present values.
 
     A rank only needs the origins and differences of the tensors that the `owners` give it. All ranks make the same calls.
     """
@@ -179,7 +186,7 @@ def copy_of(
 
 
 class WeightBackup:
-    """The one copy of a student's tensors that may have to be restored. It is on the hosts of their `owners`."""
+    """The only backup of the student's tensors, for undoing a change. It is in the host memory of their `owners`."""
 
     def __init__(self, owners: TensorOwners, lane: CopyStream) -> None:
         self._owners, self._lane = owners, lane

@@ -1,7 +1,7 @@
-"""Gives candidate weights running statistics of their own, as stochastic weight averaging does (Izmailov et al. 2018).
+"""Recomputes batch norm statistics for averaged weights, as stochastic weight averaging does (Izmailov et al. 2018).
 
-Those of the student belong to other weights. Judged with them, a good mean looks worse the further it has moved. And
-a site that ends soon after a mean would keep statistics that hardly know of it.
+The student's running statistics belong to other weights. Validated with them, a good average looks worse the further it
+has moved. And a site that ends soon after an averaging step would keep statistics that hardly reflect it.
 """
 
 from __future__ import annotations
@@ -31,7 +31,8 @@ _STALE_SHARE = 0.01
 
 
 class BatchNormRecalibration:
-    """Keeps a training batch of each exchange interval on the host, if the student of `context` measures statistics."""
+    """Caches one training batch of each exchange interval on the host, if the student of `context` has running
+    statistics."""
 
     def __init__(self, context: Context) -> None:
         self._context = context

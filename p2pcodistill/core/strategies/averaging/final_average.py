@@ -1,11 +1,12 @@
-"""After the last step, a site keeps the best on its held-out data: its own weights, or their mean with its teachers' last.
+"""Selects a site's final weights by validation loss: its own last weights, or their average with its neighbours' last
+weights.
 
-One such mean often gains once more, since it averages out what each site has learnt by heart. With "auto", the last weights
-of each teacher are candidates, too, also if they have another start: a run may stop before the sites have agreed on one.
-So are the site's own from before a mean of the very last steps, which left no time to recover.
-Each candidate, the site's own weights included, is also tried with statistics of batch norm that are measured anew.
+One such average often improves the model once more, since it cancels what each site has memorised. With "auto", each
+neighbour's last weights are candidates, too, even if they have another initialisation: a run may stop before the sites
+have agreed on one. So are the site's own weights from before an averaging step at the very end, which left no time to
+recover. Each candidate, the site's own weights included, is also tried with recomputed batch norm statistics.
 
-Weights are changed in place, and what may have to be restored waits on the host of its owning rank.
+Weights are changed in place, with a backup in the host memory of their owning rank.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class FinalAverage:
     """Chooses the final weights of a student that has made `num_steps` updates. Every rank has to make the same calls.
 
     With `wait_s`, it waits for the teachers' last weights for as long as they make progress, and otherwise for at most
-    `final_average_wait_s`. After that, it makes do with the weights that it has.
+    `final_average_wait_s`. After that, it uses the weights that it has.
     """
 
     def __init__(self, context: Context, trials: AveragingSteps, *, num_steps: int) -> None:

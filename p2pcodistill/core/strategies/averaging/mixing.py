@@ -1,8 +1,9 @@
-"""With which neighbours a site averages at each exchange, and with which mixing coefficients.
+"""Selects the neighbours with which a site averages at each exchange, and their mixing coefficients.
 
-A schedule has one table of neighbours for each exchange. The site takes the tables in turn, and a checkpoint only counts if
-its sender is in the table of the exchange that it belongs to. Sites number their exchanges by the same plan, so those that
-keep pace use the same table at the same time. While a weak link makes a site skip planned exchanges, it skips no table.
+A time-varying topology (*schedule*) has one table of neighbours for each exchange. The site cycles through the tables,
+and a checkpoint only counts if its sender is in the table of the exchange that it belongs to. Sites number their
+exchanges by the same plan, so those that keep pace use the same table at the same time. While a slow link makes a site
+skip planned exchanges, it skips no table.
 """
 
 from __future__ import annotations

@@ -1,11 +1,13 @@
-"""With which of its own weights a student compares a teacher's checkpoint.
+"""Delay compensation for averaging: keeps snapshots of the student's own weights, to compare with a neighbour's late
+checkpoint.
 
-A checkpoint is late when it arrives, and moving towards it would undo the steps made meanwhile. Instead, the student adds
-a share of the difference between two snapshots: the teacher's, and its own of about the same time, the *origin*.
+A checkpoint is stale when it arrives, and moving towards it would undo the steps made meanwhile. Instead, the student
+adds a fraction of the difference between two snapshots: the neighbour's, and its own of about the same time, the
+*origin*.
 
-No difference may count twice. So a snapshot only serves a teacher until the student has moved towards that teacher, and a
-checkpoint that is older than all snapshots is left out. The student keeps two snapshots, however slow the links are, and
-interpolates between them.
+No difference may be applied twice. So a snapshot is only used for a neighbour until the student has averaged with that
+neighbour, and a checkpoint that is older than all snapshots is skipped. The student keeps two snapshots, however slow the
+links are, and interpolates between them.
 """
 
 from __future__ import annotations
@@ -32,8 +34,8 @@ class _Snapshot:
 
 
 class OwnSnapshots:
-    """The snapshots of a student with these `teachers`. They are on the host, and come there from a GPU on the
-    `lane`."""
+    """The snapshots of a student with these `teachers`. They are in host memory, and are copied from a GPU on the side
+    stream `lane`."""
 
     def __init__(self, teachers: Collection[str], lane: CopyStream) -> None:
         self._teachers, self._lane = frozenset(teachers), lane

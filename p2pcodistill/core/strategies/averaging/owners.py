@@ -1,8 +1,9 @@
-"""Under DDP, each weight has one rank that keeps its snapshots and computes its moves. The others take the result.
+"""Partitions the work of averaging under DDP: each weight has one owning rank, which keeps its snapshots and computes its
+averaging steps. The other ranks receive the result.
 
-So a site holds averaging's copies on the host once, however many ranks it has, and its replicas stay identical to the bit.
-Results go from device to device, in the job's own process group, as the gradients do. A weight that DDP ignores may differ
-between the ranks, so it has no owner.
+So a site holds averaging's host copies once, however many ranks it has, and its replicas stay bit-identical. Results go
+from device to device in the job's own process group, as the gradients do. A weight that DDP ignores may differ between
+the ranks, so it has no owner.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ _BUCKET_NUMBERS = 1 << 18
 
 @dataclass(frozen=True, slots=True)
 class TensorOwners:
-    """The owning one of the `ranks`, by tensor. Every rank works on its own values of a tensor that is not listed."""
+    """Maps each tensor to its owner among the `ranks`. Every rank averages its own values of a tensor that is not listed."""
 
     rank_of: dict[str, int] = field(default_factory=dict)
     ranks: Ranks = field(default_factory=Ranks)

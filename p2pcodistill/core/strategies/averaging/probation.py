@@ -1,4 +1,5 @@
-"""Which neighbours have yet to show that their means do no harm, because their start is not known to equal the site's."""
+"""Tracks the neighbours on *probation*: their initial weights are not known to equal this site's, so averaging with them
+first has to pass validation."""
 
 from __future__ import annotations
 
@@ -16,7 +17,8 @@ CATCHING_UP = 0.8
 
 
 class Probation:
-    """Of the teachers of a site with this `start`; see the `rule`. All ranks have to make the same calls."""
+    """The probation of the teachers of a site whose initial weights have the fingerprint `start`; see `rule`. All ranks
+    have to make the same calls."""
 
     def __init__(self, start: InitFingerprint) -> None:
         self._start = start

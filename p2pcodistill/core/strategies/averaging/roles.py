@@ -1,6 +1,7 @@
-"""Who teaches at a site that averages, under `weight = "auto"`: only a neighbour whose weights are of no use.
+"""Decides which neighbours a site that averages also distils from. Under `weight = "auto"`, these are only the neighbours
+whose weights are of no use for averaging.
 
-Beside averaging, a teacher's predictions gain next to nothing, and cost a forward pass in each step and a copy of the model.
+On top of averaging, distillation gains almost nothing, and costs a forward pass in each step and a copy of the model.
 """
 
 from __future__ import annotations
@@ -16,7 +17,8 @@ _RETRY_STEPS = 50
 
 
 class TeacherRoles:
-    """Says which teachers in the bank of `context` teach, and gives these their memory. All ranks make the same calls."""
+    """Marks the teachers in the bank of `context` that are used for distillation, and allocates their device memory. All
+    ranks make the same calls."""
 
     def __init__(self, context: Context, trials: AveragingSteps) -> None:
         self._context, self._bank, self._trials = context, context.teachers, trials

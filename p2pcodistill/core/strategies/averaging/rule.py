@@ -1,16 +1,17 @@
-"""The rule of `averaging_share = "auto"`: what a site does with a neighbour's checkpoint.
+"""The rule of `averaging_share = "auto"`: whether a site averages its weights with a neighbour's checkpoint.
 
-    up to 70 % of the run: take the full mean
-    after that:            take it only if it lowers the validation loss
+    up to 70 % of the run: always average, with the full mixing coefficient
+    after that:            average only if that lowers the validation loss
 
-Validation is short-sighted: a mean first raises the loss, and most of all with the neighbour who has most to teach. So it
-is only asked once too little of the run is left to recover. The rest of the run fits the model to the site's own data.
-It is also asked about the last weights of a neighbour that has restored an earlier epoch.
+Validation is short-sighted: an averaging step first raises the loss, and most of all with the neighbour from which there
+is most to learn. So validation only decides once too little of the run is left to recover. That last part fits the model
+to the site's own data. Validation also decides on the last weights of a neighbour that has restored an earlier epoch.
 
-A start that is only near the site's may be the untrained base of its model, to which full means would pull it back. So such
-a neighbour is on *probation*, for its first checkpoints and until one mean with it has been accepted. These first means have
-to lower the loss, so a newcomer takes them and a trained site does not. But sites with unlike data would often refuse each
-other for good. So the test gets milder for a neighbour that has not come closer by itself, as a newcomer does.
+A neighbour whose initial weights are only similar to the site's may have started from the untrained base of the site's
+model, to which full averaging would pull it back. So such a neighbour is on *probation*, for its first checkpoints and
+until one averaging step with it has been accepted. These first steps have to lower the loss, so a newcomer accepts them
+and a trained site does not. But non-IID sites would often reject each other permanently. So the test is relaxed for a
+neighbour that has not come closer by itself, as a newcomer does.
 """
 
 from __future__ import annotations
@@ -26,8 +27,9 @@ MIN_PROBATION = 3
 
 
 class Action(Enum):
-    """To adopt is to take the neighbour's weights in place of one's own. To probe is to ask the validation about a short
-    step towards them, or else to leave the mean to the gate's margin."""
+    """What a site does with a neighbour's checkpoint. To *adopt* is to replace its own weights with the neighbour's. To
+    *probe* is to validate a short step towards them or, without a validation, to let the gate's margin decide on the
+    average."""
 
     AVERAGE = auto()
     AVERAGE_IF_BETTER = auto()

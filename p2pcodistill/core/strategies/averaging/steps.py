@@ -1,7 +1,9 @@
-"""What comes of each checkpoint of a teacher: the `rule` is asked, the move is judged if it has to be, and carried out.
+"""Processes each new checkpoint of a neighbour for averaging: applies the `rule`, evaluates the averaging step if that is
+required, and carries it out.
 
-The site's validation judges at once. With a fixed share, or without a validation, the gate tries the mean on the next
-training batches, in a model of its own beside the teachers. It tries one mean at a time, and teachers take turns.
+A site's validation evaluates the step at once. With a fixed mixing coefficient, or without a validation, the gate
+evaluates the averaged weights on the next training batches, in an extra copy of the model. It evaluates one average at a
+time, round-robin over the neighbours.
 """
 
 from __future__ import annotations
@@ -69,7 +71,7 @@ _ADOPTIONS = (Action.ADOPT, Action.ADOPT_IF_BETTER)
 
 
 class UnvalidatedStep(NamedTuple):
-    """After `step` updates, the student took a mean with this version of `teacher`, which no validation had judged."""
+    """After `step` updates, the student averaged with this version of `teacher` without validating the result."""
 
     teacher: str
     version: Version
@@ -92,7 +94,7 @@ class _Proposal:
 
 
 class AveragingSteps:
-    """Moves the student of `context` towards its teachers. All ranks have to make the same calls at the same steps."""
+    """Averages the student of `context` with its teachers. All ranks have to make the same calls at the same steps."""
 
     def __init__(self, context: Context) -> None:
         assert context.link is not None, "there are teachers"

@@ -1,13 +1,13 @@
 """Gossip averaging, also known as decentralized SGD with local steps (D-PSGD, Lian et al. 2017; Koloskova et al. 2020).
 
-    w_i += share * sum over teachers j of weight_ij * (w_j - w_i)
+    w_i += share * sum over neighbours (teachers) j of weight_ij * (w_j - w_i)
 
-The weights are those of the topology at that exchange (`turns`). Only the tensors that the site
-trains move (`trained`), and running statistics stay at home (FedBN, Li et al. 2021).
+`share` is the mixing coefficient, and the edge weights are those of the topology at that exchange (`mixing`). Only the
+tensors that the site trains are averaged (`trained`), and running statistics stay local (FedBN, Li et al. 2021).
 
-There are no rounds: each term is added when a newer checkpoint of j has arrived (`origins`, `moves`). With "auto", the
-`rule` says whether it is; with a fixed share, the gate does (`trials`). After the last step, the student may end with the
-mean of all (`final_mean`).
+There are no rounds: each term is added when a newer checkpoint of j has arrived (`own_snapshots`, `arithmetic`). With
+"auto", the `rule` decides whether it is added; with a fixed coefficient, the gate does (`steps`). After the last step,
+the student may end with the average of all (`final_average`).
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ from p2pcodistill.core.strategies.base import Batch, Context, Strategy
 
 
 class Averaging(Strategy):
-    """What `codistillation.averaging_share` selects. Without teachers, it only makes frames fit to be averaged by others."""
+    """The strategy that `codistillation.averaging_share` selects. Without teachers, it only makes the site's checkpoints
+    suitable for averaging by others."""
 
     name = "averaging"
     tries_weights = True

@@ -1,4 +1,5 @@
-"""Which tensors a site is training at present, by the rule of `teachers.updates`. Averaging leaves all others as they are.
+"""Determines which tensors a site is currently training, by the rule of `models.updates`. Averaging leaves all others
+unchanged.
 
 There are many ways to freeze a weight, so this also looks at what happens to its values. A layer that is unfrozen later
 joins in.
@@ -28,8 +29,8 @@ FIRST_STEPS = 10
 
 
 class TrainedTensors:
-    """Watches `part`, and will `report` what it leaves out. All ranks make the same calls, and get the same answers.
-    Only the `owners` look at the values of a weight."""
+    """Monitors `part`, and calls `report` for the tensors that it excludes. All ranks make the same calls, and get the
+    same results. Only the `owners` read the values of a weight."""
 
     def __init__(
         self,

@@ -1,7 +1,8 @@
-"""Asks the site's validation about a move, and leaves the student as it was, to the bit.
+"""Evaluates an averaging step on the site's validation data, and restores the student bit for bit.
 
-It compares the move's origin with the origin plus the move. The present weights would mislead: a late difference brings
-back noise that their updates have already removed, so that even the best teacher would seem to do harm.
+It compares the site's own snapshot from the time of the neighbour's checkpoint, with and without the step. The present
+weights would mislead: a stale difference brings back noise that later updates have already removed, so that even the best
+neighbour would seem harmful.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ from p2pcodistill.core.validation.time_budget import Purpose
 
 
 class AveragingValidator:
-    """Asks the judge of `context`. All ranks have to make the same calls."""
+    """Evaluates averaging steps with the `Validator` of `context`. All ranks have to make the same calls."""
 
     def __init__(self, context: Context, backup: WeightBackup) -> None:
         self._judge, self._student, self._backup = context.judge, context.teachers.student, backup

@@ -1,11 +1,11 @@
-"""Judges a neighbour's predictions on the shared examples as a whole, before they teach.
+"""Evaluates a neighbour's table of predictions on the public examples as a whole, before it is used for distillation.
 
-A table can be judged as soon as it arrives, since it has all that its sender will say. What counts is whether it knows
-anything of the classes that is also true here: whether its log odds go with the labels or, if too few examples have one,
-with the student's own predictions. Sites whose classes are differently frequent agree in this, though not in their
-probabilities, and so do unlike models. Predictions that are inverted or ruined do not.
+A table can be evaluated as soon as it arrives, since it has all of its sender's predictions. The test is whether it has
+information about the classes that also holds at this site: whether its log odds correlate with the labels or, if too few
+examples have one, with the student's own predictions. Sites with different class frequencies agree in this, though not in
+their probabilities, and so do different architectures. Inverted or corrupted predictions do not.
 
-Tables are judged again whenever the student's own is renewed. Until it has one, nobody teaches.
+Tables are evaluated again whenever the student's own table is renewed. Until it has one, no table is used.
 
 Axes of tensors: N shared examples, C classes.
 """
@@ -32,7 +32,7 @@ MIN_LABELS = 50
 
 
 class PredictionGate:
-    """Judges the tables in `bank`. `margin` is how much more than the student's their loss on labels may be; 0: any."""
+    """Evaluates the tables in `bank`. `margin` is how far their loss on labels may exceed the student's; 0: no limit."""
 
     def __init__(self, own: SharedPredictions, bank: TeacherBank, margin: float) -> None:
         self._own, self._bank, self._margin = own, bank, margin

@@ -1,10 +1,11 @@
-"""Shared examples: all sites know them, and exchange what their models predict there instead of weights.
+"""*Shared examples*: a public data set that all sites have. Sites exchange their models' predictions on it instead of
+weights.
 
     shared = p2pcodistill.Shared(inputs)
     codistiller = p2pcodistill.join(model, shared=shared)
 
-The models may differ. What a site exchanges is a table: a small module that holds one prediction for each example, and that
-travels in frames as any other model does. The name of its only tensor has a digest of the examples.
+The models may differ. What a site exchanges is a table: a small module that holds one prediction for each example, and
+that is compressed and sent like any other model. The name of its only tensor has a digest of the examples.
 
 Axes of tensors: N shared examples, B of a batch, C classes.
 """
@@ -128,7 +129,7 @@ def _rows_of(inputs: Any, rows: Tensor) -> Any:
 
 
 class PredictionTable(nn.Module):
-    """Predictions on shared examples: called with rows, it returns their logits.
+    """Predictions on shared examples, as a module: called with example indices, it returns their logits.
 
     Its only tensor is named after the `digest` of the examples and the number of classes.
     """

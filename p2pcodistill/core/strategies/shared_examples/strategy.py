@@ -2,8 +2,8 @@
 
     loss += weight * psi(mean over teachers j of p_j(x), p_i(x))    for x drawn from the shared examples
 
-Only the predictions p_j on those examples travel (`predictions`), so the models may differ. Each table of predictions is
-judged as a whole before it teaches (`gate`).
+The shared examples are a public data set that all sites have. Only the predictions p_j on them are sent (`predictions`),
+so the models may differ. Each table of predictions is evaluated as a whole before it is used (`gate`).
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from p2pcodistill.core.strategies.shared_examples.predictions import SharedPredi
 
 
 class SharedDistillation(Distillation):
-    """What `shared=` selects, in the place of distillation on the student's own batches. `own` are its predictions."""
+    """The strategy that `shared=` selects, in place of distillation on the student's own batches. `own` are the student's
+    predictions."""
 
     name = "shared"
 

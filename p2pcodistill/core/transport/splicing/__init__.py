@@ -1,1 +1,1 @@
-"""Connections between two members through a relay that cannot read them. Begin with `cells`."""
+"""End-to-end encrypted connections between two members, through a relay that cannot read them. Begin with `cells`."""

@@ -1,4 +1,4 @@
-"""Cells: how a member's connection with a relay carries its circuits with other members.
+"""*Cells*: the messages that multiplex a member's circuits with other members over its one connection with a relay.
 
 A *circuit* is a stream of bytes for each lane between two members, in which they run their own CURVE connection. A cell
 follows the header `wire.CELL` as one part, and its data as another:
@@ -11,8 +11,8 @@ follows the header `wire.CELL` as one part, and its data as another:
     CREDIT  the receiver has taken this much from the lane's stream, so as much more may be sent
     CLOSE   the circuit is over, or cannot be made
 
-Each stream may have a *window* of bytes for which no credit has come. So a member that does not read holds up only those
-who write to it, and a relay never holds more than the windows.
+Each stream may have a *window* of bytes for which no credit has come. So a member that does not read blocks only the
+members that write to it, and a relay never holds more than the windows.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ MAX_CELL_BYTES = _HEAD.size + MAX_NAME_CHARS
 
 
 class CellCommand(IntEnum):
-    """What a cell says."""
+    """The command of a cell."""
 
     OPEN = 1
     ACCEPT = 2
@@ -73,7 +73,7 @@ class Cell:
 
 
 class CellHandler(Protocol):
-    """One side of circuits: a site's (`circuits`), or a relay's (`splicing`)."""
+    """One side of circuits: a site's (`circuits`), or a relay's (`splicer`)."""
 
     def begin(self, peer: str) -> None:
         """A session with `peer` has begun."""

@@ -1,8 +1,9 @@
-"""A site's side of circuits (`cells`): connections with other members by way of a relay, which cannot read them.
+"""A site's side of *circuits*: encrypted connections with other members through a relay, which cannot read them (see
+`cells`).
 
 libzmq cannot be handed a connection. So the caller's sockets dial ports on loopback, as they do for a proxy, and at the
 other member, the circuit is connected to the address that it listens on. CURVE runs between those two, and so does the
-check of their keys: what the relay says about who calls decides nothing.
+check of their keys: the caller's name that the relay reports is not trusted.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""A relay's side of circuits (`cells`): it passes on bytes between two members, and has no key to read them.
+"""A relay's side of *circuits* (see `cells`): it forwards bytes between two members, and has no key to decrypt them.
 
 TURN (RFC 8656) and Tailscale's DERP do the same. Only a member can have a session here, so only members are served. Two
-members have one circuit at a time. Nothing is kept for a member that is away.
+members have one circuit at a time. Nothing is buffered for a member that is offline.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
-"""Files on their way to this site's disk: a single one, or a checkpoint with its manifest.
+"""Resumable downloads from peers to this site's disk: a single file, or a checkpoint with its manifest.
 
-Pieces are appended in order, so the length of a file says where to resume, with any peer and after any restart. Those that
-arrive early wait in memory. A file counts once it matches its hash. All methods may raise OSError.
+Pieces are appended in order, so the length of a file gives the position at which to resume, with any peer and after any
+restart. Those that arrive early wait in memory. A file is accepted once it matches its hash. All methods may raise
+OSError.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ def require_disk_space(folder: Path, num_bytes: int) -> None:
 
 
 class CopiedPieces(NamedTuple):
-    """These `pieces` of the file at `path` are copied instead of fetched."""
+    """These `pieces` of the file at `path` are copied locally instead of downloaded."""
 
     path: Path
     pieces: Collection[int]

@@ -1,4 +1,5 @@
-"""Which checkpoints count, which are kept, and which one to go back to. All of it is pure, and lists are oldest first."""
+"""Decides which checkpoints of the global model are still valid, which are kept, and which one to roll back to. All
+functions are pure, and lists are oldest first."""
 
 from __future__ import annotations
 

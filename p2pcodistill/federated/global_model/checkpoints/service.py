@@ -1,7 +1,8 @@
-"""The service by which the checkpoint that a global model starts from reaches the members that lack it.
+"""The node service that distributes the checkpoint from which a global model starts to the members that lack it.
 
-A site that holds its start and may serve it says so in a statement. It serves no other checkpoint. A site that lacks its
-start launches no workers. It fetches the checkpoint from one peer at a time, and then its node starts again.
+A site that has that checkpoint and may serve it announces this in a signed statement. It serves no other checkpoint. A
+site that lacks it launches no training ranks. It downloads the checkpoint from one peer at a time, and then its node
+restarts.
 """
 
 from __future__ import annotations
@@ -43,7 +44,8 @@ _MAX_PAUSE_S = 600.0
 
 
 class StartStatement(NamedTuple):
-    """What a member states of its start. It `is_initial` if these are the initial weights that one member gives to all."""
+    """A member's statement of the starting checkpoint that it has. It `is_initial` if these are the initial weights that
+    one member gives to all."""
 
     digest: bytes
     manifest_bytes: int
@@ -60,7 +62,7 @@ class StartStatement(NamedTuple):
 
 
 class StartService(Service[NodeConfig, SiteState]):
-    """Serves or fetches the start that `config` names. A damaged copy in `store` counts as none."""
+    """Serves or downloads the starting checkpoint that `config` names. A damaged copy in `store` counts as missing."""
 
     def __init__(self, config: GlobalModelConfig, store: CheckpointStore) -> None:
         self._config = config

@@ -1,4 +1,5 @@
-"""The ranks' side of a rollback: where they find checkpoints, the one that they start from, and their optimizers."""
+"""The training ranks' side of a rollback: finds the site's checkpoints, loads the one from which the run starts, and
+handles the optimizers' state."""
 
 from __future__ import annotations
 
@@ -28,7 +29,7 @@ from p2pcodistill.federated.global_model.training.weights import FlatWeights
 class RunStart:
     """On every rank: the site's `store`, and the `manifest` of the checkpoint from which the run starts, if it has them.
 
-    `folder` is where the node keeps checkpoints; None in virtual time. Raises ConfigError.
+    `folder` is where the node keeps checkpoints; None in a simulation with a virtual clock. Raises ConfigError.
     """
 
     def __init__(

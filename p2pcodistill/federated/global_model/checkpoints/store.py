@@ -1,4 +1,4 @@
-"""The checkpoints of the global model on a site's disk. This needs no torch.
+"""Stores the checkpoints of the global model on a site's disk. This needs no torch.
 
 checkpoints/
   DIGEST/manifest.json          a `CheckpointManifest`; its hash is the digest, and it has the hashes of the weights
@@ -54,7 +54,7 @@ class FileDigest(NamedTuple):
 
 
 class CheckpointPosition(NamedTuple):
-    """Where in a run a checkpoint lies. Positions compare across sites, which clocks do not."""
+    """The point in a run at which a checkpoint was taken. Unlike clocks, positions can be compared across sites."""
 
     rollback: _Count = 0
     num_revoked: _Count = 0
@@ -69,14 +69,15 @@ class CheckpointPosition(NamedTuple):
 
 
 class MemberVersion(NamedTuple):
-    """How much of a member's work a checkpoint holds: its steps in the stage, and its exchanges since the rollback."""
+    """How much of one member's training a checkpoint contains: its steps in this stage, and its exchanges since the
+    rollback."""
 
     step: _Count = 0
     num_exchanges: _Count = 0
 
 
 class CheckpointManifest(StrictModel):
-    """What a checkpoint is. It holds nothing about a site that the members have not told each other anyway."""
+    """The description of a checkpoint. It has nothing about a site that the members have not already sent each other."""
 
     format: Literal[1] = 1
     position: CheckpointPosition
@@ -120,7 +121,7 @@ class CheckpointManifest(StrictModel):
 
 
 class LocalNotes(StrictModel):
-    """What only this site knows of a checkpoint."""
+    """A checkpoint's metadata that only this site has."""
 
     val_loss: float | None = None
     is_exact: bool = False
@@ -129,7 +130,7 @@ class LocalNotes(StrictModel):
 
 @dataclass(frozen=True, slots=True)
 class Checkpoint:
-    """One that the site has had since `time_unix_s`."""
+    """A checkpoint that has been in the site's store since `time_unix_s`."""
 
     digest: str
     manifest: CheckpointManifest
@@ -150,7 +151,7 @@ def _digest_of(data: bytes) -> str:
 
 class CheckpointStore:
     """The checkpoints in `folder`, which need not exist. Ranks, node and commands may use it at the same time, since a
-    checkpoint comes and goes by a rename. Methods that write raise OSError."""
+    checkpoint is added and removed by an atomic rename. Methods that write raise OSError."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder

@@ -1,4 +1,4 @@
-"""The tensors of a checkpoint of the global model, as safetensors files."""
+"""Reads and writes the tensors of a checkpoint of the global model, as safetensors files."""
 
 from __future__ import annotations
 

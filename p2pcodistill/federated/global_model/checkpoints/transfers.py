@@ -1,6 +1,6 @@
-"""How services fetch files from peers, and serve them: in pieces, which are asked for by the hash of their file.
+"""File transfers between peers for the node's services. Files are requested in pieces, by their hash.
 
-The service decides who gets which file, and from whom it takes one.
+The service decides which peer may download which file, and from which peer it downloads.
 """
 
 from __future__ import annotations
@@ -26,7 +26,8 @@ REQUEST = struct.Struct(">32sI")
 
 
 class FileTransfers[DownloadT: FileDownload | CheckpointDownload]:
-    """Those of the service with this `mark` at `site`. `paths_of` says where the file with a hash may lie."""
+    """The transfers of the service with this `mark` at `site`. `paths_of` returns the possible paths of the file with a
+    given hash."""
 
     def __init__(self, site: SiteRuntime, mark: bytes, paths_of: Callable[[str], Iterable[Path]]) -> None:
         self._site, self._mark, self._paths_of = site, mark, paths_of

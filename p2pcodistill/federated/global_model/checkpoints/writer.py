@@ -1,4 +1,5 @@
-"""When a site writes checkpoints of the global model. Rank 0 runs this, on the thread that has the member.
+"""Decides when a site saves a checkpoint of the global model, and writes it. Rank 0 runs this, on the thread that runs
+the outer steps.
 
 That thread only copies the model. Another one writes the copy, since the other ranks would run into the timeout of their
 next collective while rank 0 waits for a disk.
@@ -54,8 +55,7 @@ _UNWRITTEN = "unwritten checkpoint"
 
 
 class CheckpointWriter:
-    """Writes the global model as `member` knows it into `store`. A checkpoint that cannot be written costs a warning, and
-    never the training."""
+    """Writes `member`'s copy of the global model into `store`. A failed write causes a warning, and never stops training."""
 
     def __init__(self, store: CheckpointStore, member: LocalMember) -> None:
         self._store = store

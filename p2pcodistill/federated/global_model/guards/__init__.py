@@ -1,1 +1,1 @@
-"""What keeps a diverged or harmful contribution out of the global model."""
+"""The guards that keep diverged or harmful updates out of the global model."""

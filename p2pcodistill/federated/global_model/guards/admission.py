@@ -1,4 +1,4 @@
-"""The other members' contributions at one site: which of the versions that arrive count, and which are missing."""
+"""Decides which incoming versions of the other members' contributions a site accepts, and tracks which are missing."""
 
 from __future__ import annotations
 
@@ -33,14 +33,14 @@ REPLACED = (
 
 
 class IncompatibleVersionError(SchemaMismatchError):
-    """A version of a contribution does not fit those on which the members have trained."""
+    """A version of a contribution conflicts with those on which the members have trained."""
 
     reason = "unfit"
 
 
 class ContributionFilter:
-    """Judges what the members of `roster` send, and looks up in `known` what counts. A version that is refused leaves the
-    one before it in place."""
+    """Checks what the members of `roster` send against the accepted versions in `known`. A refused version leaves the
+    previous one in place."""
 
     def __init__(
         self,

@@ -1,4 +1,5 @@
-"""What the guards cost a site: the tokens that are not in the model, and how long it has contributed nothing."""
+"""Counts what the guards cost a site: the training tokens whose updates were dropped, and how long it has contributed
+nothing."""
 
 from __future__ import annotations
 
@@ -12,7 +13,7 @@ MAX_DROPPED_INTERVALS = 16
 
 
 class DroppedTokens:
-    """Within one launch. Each turn of the fragments stands for an equal part of every token."""
+    """The counts of one launch. Each sync slot of the fragments stands for an equal part of every token."""
 
     def __init__(self, num_turns: int, interval_steps: int) -> None:
         self._max_steps = MAX_DROPPED_INTERVALS * interval_steps

@@ -1,7 +1,7 @@
-"""Names members whose contributions make the global model worse on this site's validation data.
+"""Identifies members whose contributions make the global model worse on this site's validation data.
 
-This is only told to people, who may revoke the member. If sites left contributions out by their own data, their models would
-differ again.
+The result is only reported to the users, who may revoke the member. If sites excluded contributions by their own data,
+their copies of the global model would differ again.
 """
 
 from __future__ import annotations

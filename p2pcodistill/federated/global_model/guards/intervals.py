@@ -1,4 +1,4 @@
-"""Judges each of a site's own intervals, before the outer step: how much of its pseudo-gradient goes in."""
+"""Checks the site's own pseudo-gradient before each outer step, and decides whether it is used, clipped or dropped."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from p2pcodistill.federated.global_model.owners import VectorShards
 
 @dataclass(frozen=True, slots=True)
 class PseudoGradient:
-    """What a site has learnt in the fragments of some `turns`, and the model's `buffers` after that. `exponents_N` are the
-    `root_exponents` of its second moments, if it tells its importance anew."""
+    """The change of a site's weights in the fragments of some sync slots (`turns`), and the model's `buffers` after it.
+    `exponents_N` are the `root_exponents` of its second moments, if it publishes a new importance."""
 
     values_N: Tensor
     turns: frozenset[int]
@@ -27,7 +27,7 @@ class PseudoGradient:
 
 
 class IntervalDecision(NamedTuple):
-    """The `verdict` on a pseudo-gradient of this `size` (rms), which has these `lengths` in its turns."""
+    """The `verdict` on a pseudo-gradient of this `size` (rms), which has these norms (`lengths`) in its sync slots."""
 
     verdict: ClipDecision
     size: float
@@ -48,8 +48,9 @@ class IntervalDecision(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class PseudoGradientGuard:
-    """For a site that has begun at `first_step`, from weights of the size `start_rms`. Outer steps are up to `gain` times
-    as long as a pseudo-gradient. Without a guard against `spikes`, only what has diverged outright is dropped."""
+    """The guard of a site that has begun at `first_step`, from weights with the rms `start_rms`. The norm of an outer
+    step is up to `gain` times that of the pseudo-gradient. Without a guard against `spikes`, only outright divergence is
+    dropped."""
 
     owners: VectorShards
     first_step: int

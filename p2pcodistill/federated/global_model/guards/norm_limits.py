@@ -1,6 +1,7 @@
-"""What is too large to be training. A site holds its own intervals to this, and the others' contributions.
+"""Upper bounds on the norm of an update that training can plausibly produce. A site applies them to its own
+pseudo-gradients, and to the others' contributions.
 
-A member is only judged by what others tell of themselves, never by its own counters.
+A member's bound only depends on what the other members report of themselves, never on its own counters.
 """
 
 from __future__ import annotations

@@ -1,11 +1,11 @@
-"""Keeps a loss spike at its site: each pseudo-gradient is judged against the site's recent ones.
+"""Keeps one site's loss spike out of the global model: each pseudo-gradient is compared with the site's recent ones.
 
-Scripts need not tell their loss, so the guard goes by two signs. A learning rate that is too high makes the pseudo-gradient
-longer. Garbage does not, under Adam, but it turns that of the output layer against its weights, since the model learns to
-predict nothing.
+Scripts need not report their loss, so the guard uses two other signals. A learning rate that is too high increases the
+pseudo-gradient's norm. Corrupt data do not, under Adam, but they turn the output layer's pseudo-gradient against its
+weights, since the model learns to predict nothing.
 
-An outlier never becomes the norm by lasting, only if most other members change, too. Each turn of the fragments has a norm
-of its own.
+An outlier never becomes the baseline by persisting, only if most other members change, too. Each sync slot of the
+fragments has its own baseline.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ embedding may be a few rare tokens, whose weights do little but decay."""
 
 
 class ClipDecision(NamedTuple):
-    """The `factor` by which a pseudo-gradient goes in, and `why` if it is an outlier. With 0, it is dropped."""
+    """The `factor` by which a pseudo-gradient is scaled, and `why` if it is an outlier. With 0, it is dropped."""
 
     factor: float = 1.0
     why: str = ""
@@ -94,7 +94,8 @@ class _Turn:
 
 
 class SpikeGuard:
-    """The recent intervals of a site that knows the global model `known`, and whose ranks have `held` these tensors."""
+    """Tracks the recent pseudo-gradients of a site whose copy of the global model is `known`, and whose ranks own the
+    tensors in `held`."""
 
     def __init__(self, known: ContributionSum, held: FlatLayout, output_layer: str | None) -> None:
         self._known = known

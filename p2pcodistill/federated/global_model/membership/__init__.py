@@ -1,10 +1,10 @@
-"""The jobs that rank 0 does for a `LocalMember`. The `Coordinator` makes one object for each, which only calls those above
-it:
+"""The operations that rank 0 performs on a `LocalMember`, the site's state in the global model. The `Coordinator` creates
+one object for each, which only calls those above it:
 
-publishing     sends the site's contribution
-greeting       begins a launch with what earlier ones have left
-giving_way     takes back what the site has learnt apart from others
-listening      takes in the contributions that arrive
-pauses         says when training has to wait
-contributing   takes an outer step
+    publishing           sends the site's contribution
+    first_contribution   begins a launch from what earlier ones have left
+    partition_recovery   undoes updates that the site has made in a network partition
+    receiving            processes the contributions that arrive
+    pauses               decides when training has to wait
+    contributing         takes an outer step
 """

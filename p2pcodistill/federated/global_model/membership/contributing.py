@@ -1,4 +1,4 @@
-"""A member's outer step. Begin with `Contributor.contribute`."""
+"""A member's outer step, which adds its pseudo-gradient to the global model. Begin with `Contributor.contribute`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from p2pcodistill.federated.global_model.training_stats import IntervalStats
 
 
 class Contributor:
-    """Judges each pseudo-gradient of the `member`, and adds the step that it gives to the contribution."""
+    """Checks each pseudo-gradient of the `member`, and adds the resulting outer step to its contribution."""
 
     def __init__(
         self,

@@ -1,4 +1,5 @@
-"""How a launch begins: a member *greets* the others with the contribution from which it goes on, or with an empty one."""
+"""Begins a launch: the member publishes a first contribution to the global model (it *greets* the others), either the one
+that it resumes or an empty one."""
 
 from __future__ import annotations
 
@@ -28,7 +29,7 @@ from p2pcodistill.migrations.contributions import heard_tokens
 
 
 class FirstContribution:
-    """Goes on from what a training checkpoint has `saved`, or from the site's last frame if that is later."""
+    """Resumes from what a training checkpoint has `saved`, or from the site's last published version if that is later."""
 
     def __init__(
         self,

@@ -1,4 +1,5 @@
-"""What a member does once it has trained apart from others: it takes the winners' model, or scales back to the mean."""
+"""Reconciles a member after a network partition: it adopts the winning side's model, or scales back its updates so that
+the global model becomes the mean of both sides."""
 
 from __future__ import annotations
 
@@ -16,7 +17,7 @@ from p2pcodistill.federated.global_model.vectors import WeightDeltas
 
 
 class PartitionRecovery:
-    """Carries out what the `ForkState` of the `member` decide."""
+    """Carries out what the `ForkState` of the `member` decides."""
 
     def __init__(
         self, member: LocalMember, pace: SyncPolicy, publisher: ContributionPublisher, gaps: LogCatchUp | None

@@ -1,4 +1,4 @@
-"""When a member's training pauses or stops, and whom it names as being in trouble."""
+"""Decides when a member's training pauses or stops, and which members it reports as not contributing properly."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from p2pcodistill.federated.global_model.unequal_steps import why_weight_is_need
 
 
 class PauseController:
-    """Moves the `member` between training and waiting."""
+    """Switches the `member` between training and waiting."""
 
     def __init__(
         self,

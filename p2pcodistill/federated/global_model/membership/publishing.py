@@ -1,4 +1,5 @@
-"""How a member sends its contribution, and takes over what its frames decode to."""
+"""Publishes a member's contribution, and replaces its own copy with the quantised values that the other members will
+decode."""
 
 from __future__ import annotations
 
@@ -11,7 +12,7 @@ from p2pcodistill.federated.global_model.vectors import WeightDeltas
 
 
 class ContributionPublisher:
-    """Numbers the versions of the `member`'s contribution as its `pace` says."""
+    """Publishes the versions of the `member`'s contribution, numbered by its sync policy (`pace`)."""
 
     def __init__(self, member: LocalMember, pace: SyncPolicy) -> None:
         self._member, self._pace = member, pace

@@ -1,4 +1,4 @@
-"""How a member takes in what arrives: each version is refused, deferred, or added to the global model."""
+"""Processes the other members' incoming contributions: each version is refused, deferred, or added to the global model."""
 
 from __future__ import annotations
 

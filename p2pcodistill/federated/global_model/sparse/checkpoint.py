@@ -1,6 +1,7 @@
-"""A checkpoint of the sum as frames: the members' cursors, a frame for each fragment, and the index for the node.
+"""Encodes a checkpoint of the sum of sparse steps as frames: the members' log positions (*cursors*), a frame for each
+fragment, and an index for the node.
 
-It has neither the initial weights nor anything else that the members' logs have not told.
+It contains neither the initial weights nor anything else that is not in the members' logs.
 """
 
 from __future__ import annotations
@@ -88,8 +89,8 @@ def _contents(known: StepSum, origin: LaunchState, epoch: str) -> Iterator[bytes
 
 
 class StoredCheckpoint:
-    """The one that the node has on `offer`. Making and reading it wait for the node, and raise RefusedError or OSError.
-    All checks are made while a frame is delivered, since the node then drops a checkpoint that fails them."""
+    """The checkpoint that the node has on `offer`. Creating and reading it block on the node, and raise RefusedError or
+    OSError. All checks are made while a frame is delivered, since the node then drops a checkpoint that fails them."""
 
     def __init__(self, offer: CheckpointOffer, exchange: MemberExchange, origin: LaunchState) -> None:
         self.offer = offer

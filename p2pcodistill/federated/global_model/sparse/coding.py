@@ -1,6 +1,7 @@
-"""What a step adds to the tensors of one fragment, in whole numbers, and its bytes.
+"""Represents a sparse outer step on one fragment's tensors in integers, and encodes it as bytes.
 
-The bytes of a fragment are its *body*. Decoding trusts nothing, and never makes more numbers than the tensors have.
+The bytes of a fragment are its *body*. Decoding treats them as untrusted, and never produces more values than the tensors
+have.
 """
 
 from __future__ import annotations
@@ -34,8 +35,8 @@ _MAX_ITEMS = 1 << 20
 
 
 class SparseUpdate(NamedTuple):
-    """What is added to a flat tensor: `size` times the `multiples`. With `places`, which rise, the multiples are signs.
-    Without, there is one for each weight."""
+    """An update of a flat tensor: `size` times the `multiples`. With ascending indices in `places`, the multiples are
+    signs. Without, there is one for each weight."""
 
     size: int
     multiples: NDArray[np.int32]

@@ -1,7 +1,8 @@
-"""The entries of a member's log, and the frames in which they travel.
+"""The entries of a member's log of sparse outer steps, and their encoding as frames, the files that nodes exchange.
 
-An entry has the member's metadata, and usually a step. It names the step before it by a hash, so a reader knows whether it
-has all of them. It is one frame, its record, unless the step is so large that some bodies go ahead in frames of their own.
+An entry has the member's metadata, and usually a step. It names the previous step by a hash, so a reader can verify that
+it has all of them. It is one frame, its *record*, unless the step is so large that some fragments are sent ahead in
+frames of their own.
 """
 
 from __future__ import annotations
@@ -44,7 +45,8 @@ class LogLink(NamedTuple):
 
 
 class ModelSignature(NamedTuple):
-    """What members have to agree in: the schema of the model, and the float32 bytes of the tensor `START`."""
+    """What must be equal at all members: the schema of the model, and the float32 bytes of `START`, the fingerprint of
+    its initial weights."""
 
     tensors: list[tuple[str, str, tuple[int, ...]]]
     start: StrictBytes
@@ -175,7 +177,7 @@ def read_entry(step: int, data: bytes | memoryview, *, keeps_bodies: bool) -> Lo
 
 
 class LogPath(NamedTuple):
-    """The steps that are `undone`, and then those that are `added`, on the way to a `target`. The default stays put."""
+    """The steps that are `undone`, and then those that are `added`, to reach a `target`. The default changes nothing."""
 
     undone: Sequence[LogEntry] = ()
     added: Sequence[LogEntry] = ()

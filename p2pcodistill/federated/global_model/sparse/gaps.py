@@ -1,7 +1,8 @@
-"""How a site's sum gets to the versions that have to count: along the logs, or from a checkpoint if these have gaps.
+"""Brings a site's sum of sparse steps up to the accepted versions: along the members' logs, or from a checkpoint if these
+have gaps.
 
-A log leads to a version by taking back some steps, if it has been reverted, and adding others. If any of them have been
-pruned, the site stops training, takes a neighbour's checkpoint, and goes on along the logs from there.
+A log reaches a version by undoing some steps, if it has been reverted, and adding others. If any of them have been
+pruned, the site pauses training, downloads a neighbour's checkpoint, and continues along the logs from there.
 """
 
 from __future__ import annotations
@@ -26,7 +27,7 @@ from p2pcodistill.federated.global_model.sparse.total import Cursor, SumShard, a
 
 
 class LogCatchUp:
-    """For a `member` with these `steps`, at rank 0."""
+    """Catches up for a `member` with these `steps`, at rank 0."""
 
     def __init__(self, member: LocalMember, steps: SparseSteps) -> None:
         self._member = member

@@ -1,4 +1,4 @@
-"""Reads the members' logs from the node's store. Rank 0 runs this."""
+"""Reads the members' logs of sparse steps from the node's store. Rank 0 runs this."""
 
 from __future__ import annotations
 

@@ -1,16 +1,17 @@
-"""Sparse outer steps: a site only contributes the largest few percent of each matrix, as signs.
+"""The outer optimizer for sparse steps, top-k with error feedback: a site only contributes the largest few percent of
+each matrix, as signs.
 
     error         = decay * error + direction
     sent          = the largest `density` of the error, each as its sign times their mean size
     error        -= sent
     global model += share * rate * sent
 
-This error feedback takes the place of the momentum, as in SparseLoCo (arXiv 2508.15706). The direction is that of `outer`.
-Most of what a site learns waits in the error for many intervals. So that it does not learn all that again, it trains on
-from the global model plus a multiple of its error, its *lookahead*.
+This error feedback takes the place of the momentum, as in SparseLoCo (arXiv 2508.15706). The direction is that of
+`outer`. Most of what a site learns stays in the error buffer for many intervals. So that it does not learn all that
+again, it continues from the global model plus a multiple of its error, its *lookahead*.
 
-Gains and biases are few, and are averaged in full. The matrices pass through the device in `windows`. The host only sees a
-sample of each, which gives its threshold, and what is selected. K counts that.
+Gains and biases are few, and are averaged in full. The matrices pass through the device in `windows`. Only a sample of
+each, which gives its threshold, and the selected entries reach the host. In shape suffixes, K counts these entries.
 """
 
 from __future__ import annotations
@@ -89,7 +90,7 @@ def _shortened_orthogonal(matrix: Tensor) -> Tensor:
 
 @remote
 class SparseOptimizer:
-    """The error of one rank, in float16 on the host."""
+    """One rank's optimizer, with its error buffer in float16 on the host."""
 
     def __init__(self, config: GlobalModelConfig, layout: FlatLayout, owners: VectorShards) -> None:
         assert config.density is not None

@@ -1,4 +1,4 @@
-"""How long logs are kept."""
+"""Decides how much of each member's log of sparse steps is kept."""
 
 from __future__ import annotations
 

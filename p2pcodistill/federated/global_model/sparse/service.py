@@ -1,7 +1,8 @@
-"""The service by which a checkpoint of the sum of sparse steps reaches a member whose logs have gaps.
+"""The node service that transfers a checkpoint of the sum of sparse steps to a member whose logs have gaps.
 
-While the ranks want one, the node asks its neighbours. Those with `serves_checkpoints` say how far theirs reaches. The node
-fetches one frame by frame into its store, beside the site's own. The ranks check what is inside before they store it.
+While the ranks request one, the node queries its neighbours. Those with `serves_checkpoints` reply with the steps that
+theirs covers. The node downloads one, frame by frame, into its store, beside the site's own. The ranks check its content
+before they store it.
 """
 
 from __future__ import annotations
@@ -88,7 +89,8 @@ class _Download:
 
 
 class SparseSumService(Service[NodeConfig, SiteState]):
-    """A site that `serves` hands its checkpoint to any member that asks, and that may have all steps in it."""
+    """A site that `serves` sends its checkpoint to any member that requests it, and that is allowed to have all steps in
+    it."""
 
     def __init__(self, *, serves: bool) -> None:
         self._serves = serves

@@ -1,4 +1,4 @@
-"""A member's outer steps if they are sparse: it appends its own to its log, and adds those of all logs to one sum."""
+"""Sparse outer steps at one member: it appends its own to its log, and adds those of all members' logs to one sum."""
 
 from __future__ import annotations
 
@@ -53,12 +53,13 @@ if TYPE_CHECKING:
 
 
 class PrunedError(FileNotFoundError):
-    """The node has pruned one of the site's steps, which it does without telling. That step and all before it have now left
-    the `own_entries`, so no later route leads through them."""
+    """The node has pruned one of the site's steps, which it does without notice. That step and all before it have now
+    left the `own_entries`, so no later path leads through them."""
 
 
 class SparseSteps(OuterSteps):
-    """See `OuterSteps`. The site's own step is staged when it is made, and stays so until it is applied."""
+    """The sparse implementation of `OuterSteps`. The site's own step is staged when it is made, and stays so until it is
+    applied."""
 
     known: StepSum
 

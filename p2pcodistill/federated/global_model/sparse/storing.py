@@ -1,4 +1,5 @@
-"""The checkpoint of the sum that a site's node holds: when it is stored, how it is read, and asking for another."""
+"""Manages the node's checkpoint of the sum of sparse steps: when to store one, how to read it, and requesting a
+neighbour's."""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ _MAX_UNSTORED_INTERVALS = 32
 
 
 class SumCheckpointer:
-    """For a `member` with these `steps`, at rank 0."""
+    """Manages the checkpoints of a `member` with these `steps`, at rank 0."""
 
     def __init__(self, member: LocalMember, steps: SparseSteps) -> None:
         self._member = member

@@ -1,4 +1,4 @@
-"""The one sum of all members' steps. Each owning rank has its fragments of it, in 32-bit whole numbers.
+"""The sum of all members' sparse steps. Each owning rank has its fragments of it, in 32-bit integers.
 
 A step is added in two calls. All ranks `stage` it, which may refuse it and changes nothing, and only then `add` it.
 """
@@ -39,7 +39,7 @@ _RESOLUTION = 1 / 32
 
 @remote
 class SumShard:
-    """A rank's part of a sum, for the tensors that it has `held`."""
+    """A rank's shard of the sum, for the tensors in `held`."""
 
     def __init__(self, held: FlatLayout, owners: VectorShards) -> None:
         self._held = held
@@ -160,7 +160,8 @@ def add(owners: VectorShards, total: SumShard, bodies: Bodies, sign: int = 1) ->
 
 
 class Cursor(NamedTuple):
-    """How far a member's log is in a sum: its last step, and the `step`, `metadata` and `buffers` of its last entry."""
+    """How much of a member's log a sum includes: its last step, and the `step`, `metadata` and `buffers` of its last
+    entry."""
 
     tip: LogLink
     step: int
@@ -169,7 +170,7 @@ class Cursor(NamedTuple):
 
 
 class StepSum(ContributionSum):
-    """The global model of a run with sparse steps. Of the contributions that count, it only has metadata and buffers."""
+    """The global model of a run with sparse steps. Of the accepted contributions, it only keeps metadata and buffers."""
 
     is_separable = False
 

@@ -1,1 +1,2 @@
-"""The training thread's side of the global model: the weights, the optimizer and the frozen teacher."""
+"""The training thread's side of the global model: the weights, the optimizer state, and distillation from a frozen copy
+of the model."""

@@ -1,4 +1,4 @@
-"""The largest frame and the memory of a member of a global model."""
+"""Estimates the largest published checkpoint and the memory of a member of a global model."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ _USUAL_SUM_BYTES = 3
 
 
 class MemberCapacity(Capacity):
-    """What a site needs whose table `[global_model]` is `config`."""
+    """The resources that a site needs whose table `[global_model]` is `config`."""
 
     def __init__(self, state: Snapshot, spec: CoreSpec, config: GlobalModelConfig) -> None:
         super().__init__(state, spec)

@@ -1,8 +1,9 @@
-"""What a member does not train, by the rule of `teachers.updates`, although it travels: class weights, or frozen layers.
+"""Handles the exchanged tensors that a member does not train (by the rule of `core.models.updates`), such as class
+weights or frozen layers.
 
-A threshold or another constant in which the members differ is a setting of the site, and a mean of such settings suits
-nobody. So the site keeps its own. Frozen layers belong to the one model of all, and follow the members that train them.
-The site is told of both.
+A threshold or another constant in which the members differ is a setting of the site, and an average of such settings
+suits nobody. So the site keeps its own. Frozen layers belong to the global model, and follow the members that train them.
+The site warns of both.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Sees to it that what a script saves at the end is the model that the sites have confirmed."""
+"""Ensures that the weights which a script saves at the end are those of the global model that the sites have confirmed."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from p2pcodistill.core.strategies.optimizers import Optimizers, watch_optimizers
 
 
 class FinalWeights:
-    """Watches `part` at one rank. `optimizers` are None if the script has not named them."""
+    """Monitors `part` at one rank. `optimizers` are None if the script has not passed them to `join`."""
 
     def __init__(self, part: ModelPart, optimizers: Optimizers | None) -> None:
         self._part = part

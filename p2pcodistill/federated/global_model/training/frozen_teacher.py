@@ -1,4 +1,5 @@
-"""Distillation from members that are not there: without it, a site that trains last makes the model forget the others."""
+"""Prevents catastrophic forgetting when members are absent, by distilling from a frozen copy of the global model. Without
+it, a site that trains last makes the model forget the others' data."""
 
 from __future__ import annotations
 
@@ -28,10 +29,11 @@ TRIAL_UPDATE = 3
 
 
 class FrozenTeacher(TeachingStrategy):
-    """A frozen copy of the global model as those members left it. One forward pass teaches for all of them.
+    """A frozen copy of the global model from when those members left. One forward pass serves as the teacher for all of
+    them.
 
-    A member may leave hours into a run. So the copy is tried in an early update, and dropped again until it is needed. If
-    it cannot be made or run, the site says so then, and trains without it. All ranks call the same methods.
+    A member may leave hours into a run. So the copy is tested in an early update, and freed again until it is needed. If
+    it cannot be made or run, the site warns then, and trains without it. All ranks call the same methods.
     """
 
     name = "frozen_global_model"

@@ -1,4 +1,5 @@
-"""What a training loop tells the global model of its site, and the checks of that."""
+"""The facts about its site that a training loop passes to the global model, such as its data size and class counts, and
+their validation."""
 
 from __future__ import annotations
 
@@ -18,7 +19,7 @@ from p2pcodistill.federated.global_model.contribution import MAX_CLASSES
 
 @dataclass(frozen=True, slots=True)
 class LocalTraining:
-    """What a training loop knows of its site; see `join`, which takes each of these."""
+    """The facts as the training loop gives them; see `join`, which takes each of these."""
 
     optimizer: GivenOptimizers | None = None
     weight: float | None = None
@@ -30,7 +31,7 @@ class LocalTraining:
 
 
 class LocalTrainingPlan:
-    """The `local` training, as it counts. Raises ConfigError for a weight or class counts that no site can have."""
+    """The validated values of the `local` training. Raises ConfigError for an impossible weight or class counts."""
 
     def __init__(self, config: GlobalModelConfig, local: LocalTraining) -> None:
         self._config, self._local = config, local

@@ -1,4 +1,4 @@
-"""Resets the state of a script's optimizers, once the weights that it belongs to have been abandoned."""
+"""Resets the state of a script's optimizers once the weights that it belongs to have been discarded."""
 
 from __future__ import annotations
 

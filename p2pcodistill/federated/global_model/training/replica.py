@@ -1,4 +1,4 @@
-"""One rank's copy of the model, with all that reads, writes and saves it."""
+"""One rank's copy of the model, with the objects that read, write and save it."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 class Replica:
-    """In a run of so many members. All ranks make theirs together."""
+    """The replica in a run with the given number of members. All ranks create theirs together."""
 
     def __init__(self, context: Context, num_members: int) -> None:
         assert context.exchange is not None, "a site on its own has no global model"

@@ -1,12 +1,13 @@
-"""The global model's vectors in a training checkpoint. Each rank saves the fragments that it owns.
+"""Saves and loads the global model's flat vectors in a training checkpoint. Each rank saves the fragments that it owns.
 
-Rank 0 describes its state as nested dicts, in which `{"vector": k}` stands for the kth vector. The numbers are beside that:
+Rank 0 describes its state as nested dicts, in which `{"vector": k}` stands for the kth vector. The values are separate
+entries:
 
     fragments        {index: (stamp, the fragment's piece of each vector, ...)}, on the owning rank; None before the start
     other_fragments  on rank 0: the pairs of index and fragment of all other ranks, for scripts that save on rank 0 alone
 
-The cut into fragments does not depend on the ranks, so any number of them can load this. Before 0.4.0, the dicts held whole
-vectors instead.
+The split into fragments does not depend on the ranks, so any number of them can load this. Before 0.4.0, the dicts held
+whole vectors instead.
 """
 
 from __future__ import annotations
@@ -38,9 +39,9 @@ _Stamp = tuple[int, bool, bool]
 
 @remote
 class VectorCheckpointer:
-    """One rank's side of this. All ranks create theirs at the same point.
+    """Saves and loads one rank's fragments. All ranks create theirs at the same point.
 
-    Rank 0 may save alone, so `save` is no collective. Rank 0 has all owning ranks set their fragments aside, and those
+    Rank 0 may save alone, so `save` is not a collective. Rank 0 has all owning ranks snapshot their fragments, and those
     that save, too, wait for that.
     """
 
@@ -149,7 +150,7 @@ class VectorCheckpointer:
 
 
 class OtherFragments:
-    """The fragments of the other ranks, which only come to rank 0 when they are needed.
+    """The fragments of the other ranks, which are only gathered at rank 0 when they are needed.
 
     `torch.save` writes them as a set, which `weights_only` accepts. `torch.distributed.checkpoint` writes an empty set,
     because the owning ranks write their own.

@@ -1,4 +1,4 @@
-"""What a member keeps in a training checkpoint, and how it resumes from that. `saving` spreads it over the ranks."""
+"""A member's state dict for training checkpoints, and how it resumes from one. `saving` distributes it over the ranks."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ _CHECKPOINT_BYTES = 14
 
 
 class MemberStateDict:
-    """One rank's side of it. Only rank 0 resumes anything but its part of the vectors."""
+    """One rank's part of the state dict. Ranks other than 0 only restore their shards of the vectors."""
 
     def __init__(self, context: Context, weights: FlatWeights, owners: VectorShards) -> None:
         self._ranks, self._observer = context.ranks, context.observer

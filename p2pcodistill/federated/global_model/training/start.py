@@ -1,4 +1,5 @@
-"""The start: the initial weights, which all members share and to which their contributions are added."""
+"""The *start* of the global model: the initial weights, which all members share and to which their contributions are
+added."""
 
 from __future__ import annotations
 
@@ -22,7 +23,7 @@ from p2pcodistill.federated.global_model.training.weights import FlatWeights
 
 @dataclass(frozen=True, slots=True)
 class StartWeights:
-    """A rank's part of the weights, the `samples` by which members compare them, and the model's `buffers`."""
+    """A rank's shard of the initial weights, the `samples` by which members compare them, and the model's `buffers`."""
 
     weights_N: Tensor | vectors.StoredVector
     samples: InitFingerprint
@@ -54,9 +55,11 @@ class StartWeights:
 
 
 class EarlierLaunch:
-    """Tells a restart from a new start, if weights were loaded after `join` without the codistiller's state.
+    """Distinguishes a restart from new initial weights, if weights were loaded after `join` without the codistiller's
+    state.
 
-    They are a training checkpoint if the site's own last frame builds on the weights that it has `joined_with`.
+    They are a training checkpoint if the site's last published contribution builds on the weights that it has
+    `joined_with`.
     """
 
     def __init__(

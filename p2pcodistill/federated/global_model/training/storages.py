@@ -1,4 +1,4 @@
-"""Gives the vectors of each training checkpoint the same storages as those of the one before.
+"""Reuses the same tensor storages for the vectors of every training checkpoint.
 
 For an asynchronous save, `torch.distributed.checkpoint` copies each storage into shared, pinned memory. It only reuses that
 memory for the same storage object, and pinning is slow.
@@ -24,8 +24,9 @@ def cut(vector_N: Tensor, places: Iterable[slice]) -> list[Tensor]:
 
 
 class ReusedStorages:
-    """At a rank that owns fragments. Tensors and stored vectors are handed out as they are. Any other vector is copied,
-    over a copy of the last call if nobody holds that any more. The copies of a large model lie on the disk."""
+    """The storages of a rank that owns fragments. Tensors and disk-backed vectors are returned as they are. Any other
+    vector is copied, into the previous call's copy if nothing references that any more. The copies of a large model are
+    on disk."""
 
     def __init__(self, owners: VectorShards) -> None:
         self._owners = owners

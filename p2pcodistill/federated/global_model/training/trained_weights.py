@@ -1,5 +1,5 @@
-"""Keeps the weights of a member's last update, so that these are contributed, whatever the script puts in their place
-before `finish`: a moving average, or its best epoch.
+"""Preserves the weights after a member's last update, so that these are contributed to the global model even if the
+script replaces them before `finish`, as with a moving average or its best epoch.
 
 A small model is copied after every step. A larger one is copied to the host after the last of its declared steps, and before
 `load_state_dict` overwrites it.

@@ -1,7 +1,7 @@
-"""Moves a model's trained weights between its devices and the flat vectors of their owners on the host.
+"""Copies a model's trained weights between its devices and the flat host vectors of their owning ranks.
 
-This is all that the training thread does with the weights of a large model. It never waits for a GPU here: copies go through
-pinned memory and its `StagingBuffers` on the device, and whoever uses that memory next has to `wait`.
+This is all that the training thread does with the weights of a large model. It never synchronises with a GPU here: copies
+go through pinned memory and its `StagingBuffers` on the device, and the next user of that memory has to call `wait`.
 """
 
 from __future__ import annotations
@@ -40,7 +40,8 @@ _BATCH = 1 << 22
 
 @remote
 class FlatWeights:
-    """The trained weights of `part`. A vector has those that this rank owns, and `turns` choose among them; None: all.
+    """The trained weights of `part`. A vector has those that this rank owns, and sync slots (`turns`) select among them;
+    None: all.
 
     Only a rank's own training thread touches its weights. If the model is sharded, all `ranks` have to call the methods
     that read, in the same order, and a device then holds one whole tensor at a time. Without `owners`, this rank owns
