@@ -111,7 +111,7 @@ def _measure(tensor: Tensor) -> tuple[str, int]:
     return str(largest_of_each([tensor])), checksum_tensor(tensor)  # NaN is only equal as text
 
 
-def _lane(scale: Scale) -> CopyStream:
+def _copy_stream(scale: Scale) -> CopyStream:
     return CopyStream(scale.device if scale.is_gpu else None)
 
 
@@ -136,13 +136,17 @@ def _moving_weights(scale: Scale) -> Iterator[Snapshot]:
 
 def _send(scale: Scale, config: FramesConfig, *, on_device: bool) -> float:
     """How far what arrives is from the last snapshot; infinitely far if its bits are not the sender's."""
-    encoder, lanes, held = FrameEncoder(config), (_lane(scale), CopyStream()), dict[CopyStream, Reference]()
+    encoder, streams, held = (
+        FrameEncoder(config),
+        (_copy_stream(scale), CopyStream()),
+        dict[CopyStream, Reference](),
+    )
     for state in _moving_weights(scale):
-        encoder.encode(copy_state(state, on_device=on_device, lane=lanes[0]), sink := io.BytesIO())
+        encoder.encode(copy_state(state, on_device=on_device, copy_stream=streams[0]), sink := io.BytesIO())
         try:
-            for lane in lanes:
-                held[lane] = decode_frame(
-                    sink.getvalue(), held.get(lane), max_bytes=MAX_FRAME_BYTES, lane=lane
+            for copy_stream in streams:
+                held[copy_stream] = decode_frame(
+                    sink.getvalue(), held.get(copy_stream), max_bytes=MAX_FRAME_BYTES, copy_stream=copy_stream
                 )
         except RefusedError:
             return float("inf")
@@ -152,7 +156,7 @@ def _send(scale: Scale, config: FramesConfig, *, on_device: bool) -> float:
             torch.equal(raw_bytes(sent).cpu(), raw_bytes(each.tensors[name])) for each in held.values()
         ):
             return float("inf")
-    return max(_distance(held[lanes[0]].tensors[name], tensor) for name, tensor in state.tensors.items())
+    return max(_distance(held[streams[0]].tensors[name], tensor) for name, tensor in state.tensors.items())
 
 
 def _distance(tensor: Tensor, exact: Tensor) -> float:
@@ -183,7 +187,9 @@ def snapshots(scale: Scale) -> Iterator[Finding]:
         if scale.is_gpu:
             torch.cuda._sleep(10**8)  # type: ignore[no-untyped-call]  # some 50 ms
         _add(model, 1.0)
-        snapshot = copy_state(Snapshot(1, model.state_dict(), {}), on_device=on_device, lane=_lane(scale))
+        snapshot = copy_state(
+            Snapshot(1, model.state_dict(), {}), on_device=on_device, copy_stream=_copy_stream(scale)
+        )
         _add(model, 1.0)
         snapshot.wait()
         same = all(torch.equal(tensor.cpu(), expected[name]) for name, tensor in snapshot.tensors.items())

@@ -129,7 +129,7 @@ class SimulatedCodistiller(Codistiller):
             if self._hook is not None:
                 hooks.enter_context(model.register_forward_hook(_Hook(note_call), with_kwargs=True))
             self.ending.validation_loss()
-        if not judge.gives_figure:  # the loss is that of a sample of the batches that it shows
+        if not judge.returns_metric:  # the loss is that of a sample of the batches that it shows
             held_out.clear()
             for batch in judge.shown.kept:
                 with batch.opened() as opened:

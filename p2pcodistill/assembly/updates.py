@@ -65,7 +65,7 @@ class Updates:
         codistiller.finish(*(() if evaluate is None else (evaluate,)), has_trainer=True)
         if folder is not None and not codistiller.context.ranks.rank:
             trained = (each for each in codistiller.context.model.parameters() if each.requires_grad)
-            codistiller.write_retries.await_room(
+            codistiller.write_retries.await_disk_space(
                 folder, sum(each.numel() * each.itemsize for each in trained)
             )
 

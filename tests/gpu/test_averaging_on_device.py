@@ -106,15 +106,18 @@ def some_weights() -> dict[str, Tensor]:
 
 
 def test_all_readers_of_an_origin_follow_its_download(gpu: Machine) -> None:
-    state, lane = some_weights(), CopyStream(GPU)
-    origin, theirs = copy_of(state, state, lane), {name: torch.zeros(20_000).pin_memory() for name in state}
-    published = copy_state(Snapshot(1, state, {}), made=[origin], lane=CopyStream(GPU))
+    state, copy_stream = some_weights(), CopyStream(GPU)
+    origin, theirs = (
+        copy_of(state, state, copy_stream),
+        {name: torch.zeros(20_000).pin_memory() for name in state},
+    )
+    published = copy_state(Snapshot(1, state, {}), made=[origin], copy_stream=CopyStream(GPU))
     assert not gpu.num_default_stream_bytes
     torch._foreach_add_([*state.values()], 1.0)  # the next update
     with pytest.raises(DeviceFault, match="without having waited"):
         AveragingUpdate(theirs, ReferenceWeights(origin.tensors), 0.5).add_to(state)
     gpu.faults.clear()
-    backup = WeightBackup(TensorOwners(), lane)
+    backup = WeightBackup(TensorOwners(), copy_stream)
     backup.take(state, state)
     AveragingUpdate(theirs, ReferenceWeights(origin.for_training()), 0.5).add_to(state)
     moved = state["6"].clone()

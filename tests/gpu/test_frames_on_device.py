@@ -52,21 +52,21 @@ def send(
     config: FramesConfig, chain: list[Snapshot], *, on_device: bool = False
 ) -> tuple[list[bytes], Reference]:
     """As at a site: this thread takes the snapshots, and another one encodes them."""
-    encoder, lane, frames = FrameEncoder(config), CopyStream(GPU), []
+    encoder, copy_stream, frames = FrameEncoder(config), CopyStream(GPU), []
     with ThreadPoolExecutor(1) as sending:
         for state in chain:
-            snapshot = copy_state(state, on_device=on_device, lane=lane)
+            snapshot = copy_state(state, on_device=on_device, copy_stream=copy_stream)
             sending.submit(encoder.encode, snapshot, frame := io.BytesIO()).result()
             frames.append(frame.getvalue())
     return frames, encoder.reference
 
 
-def receive(frames: list[bytes], lane: CopyStream | None) -> Reference:
+def receive(frames: list[bytes], copy_stream: CopyStream | None) -> Reference:
     reference = None
     with ThreadPoolExecutor(1) as decoding:
         for frame in frames:
             reference = decoding.submit(
-                decode_frame, frame, reference, max_bytes=MAX_BYTES, lane=lane
+                decode_frame, frame, reference, max_bytes=MAX_BYTES, copy_stream=copy_stream
             ).result()
     return reference
 
@@ -106,10 +106,10 @@ def test_all_devices_get_the_same_bits(
 
 def test_a_shard_is_decoded_on_the_device(gpu: Machine) -> None:
     frames, sent = send(FramesConfig(), chain := states())
-    own, lane, cut = None, CopyStream(GPU), (slice(100, 300), slice(0, 520))
+    own, copy_stream, cut = None, CopyStream(GPU), (slice(100, 300), slice(0, 520))
     for frame in frames:
         own = decode_shards(
-            frame, own, {"large": cut}, max_bytes=MAX_BYTES, schema=chain[0].schema, lane=lane
+            frame, own, {"large": cut}, max_bytes=MAX_BYTES, schema=chain[0].schema, copy_stream=copy_stream
         )
     assert own.tensors["large"].is_pinned() and torch.equal(own.tensors["large"], sent.tensors["large"][cut])
 
@@ -133,11 +133,11 @@ def test_rank_zero_gets_its_shard_in_dense_pinned_memory(gpu: Machine, tmp_path:
 
 
 def test_what_a_gpu_copies_in_the_background_is_not_moved_by_the_next_frame(gpu: Machine) -> None:
-    (key, delta, _), lane = send(FramesConfig(), states())[0], CopyStream(GPU)
-    reference = decode_frame(key, None, max_bytes=MAX_BYTES, lane=lane)
+    (key, delta, _), copy_stream = send(FramesConfig(), states())[0], CopyStream(GPU)
+    reference = decode_frame(key, None, max_bytes=MAX_BYTES, copy_stream=copy_stream)
     first = dict(reference.tensors)
     before = bits(first)
-    after = bits(decode_frame(delta, reference, max_bytes=MAX_BYTES, lane=lane).tensors)
+    after = bits(decode_frame(delta, reference, max_bytes=MAX_BYTES, copy_stream=copy_stream).tensors)
     assert bits(first) == before and [name for name in before if before[name] == after[name]] == [
         "none",
         "same",
@@ -180,12 +180,12 @@ def test_a_script_may_write_to_its_weights_at_once(
     gpu: Machine, has_room: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(SidePool, "claim", lambda *_: has_room)
-    (state, *_), lane = states(), CopyStream(GPU)
+    (state, *_), copy_stream = states(), CopyStream(GPU)
     expected, snapshots = bits(state.tensors), []
     gpu.waits.clear()
     gpu.num_default_stream_bytes = 0
     for _ in range(2):
-        snapshots.append(copy_state(state, lane=lane))
+        snapshots.append(copy_state(state, copy_stream=copy_stream))
         for tensor in state.tensors.values():
             tensor.zero_()
     assert not gpu.waits and bool(gpu.num_default_stream_bytes) == (not has_room)

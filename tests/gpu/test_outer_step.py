@@ -139,7 +139,7 @@ def test_it_needs_no_kernel_that_has_not_been_loaded(gpu: Machine, way: str, dty
 def test_loading_them_leaves_no_memory_to_a_stream_of_its_own(gpu: Machine) -> None:
     member = Member("orthogonal", GPU)
     with mock.patch.object(torch.cuda, "Stream", wraps=torch.cuda.Stream) as new_stream:
-        warm_up(member.config, member.layout, member.owners.lane, 3)
+        warm_up(member.config, member.layout, member.owners.copy_stream, 3)
     assert gpu.kernels
     new_stream.assert_not_called()
 

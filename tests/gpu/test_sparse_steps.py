@@ -42,7 +42,7 @@ class Member:
 
     def noise(self, seed: int) -> Tensor:
         values_N = torch.randn(self.layout.num_weights, generator=torch.Generator().manual_seed(seed)) / 100
-        return values_N if self.owners.lane.gpu is None else values_N.pin_memory()
+        return values_N if self.owners.copy_stream.gpu is None else values_N.pin_memory()
 
     def steps(self) -> list[Bodies]:
         """Three, of which one is clipped, and one follows a pause."""
@@ -89,7 +89,7 @@ def test_the_gpu_selects_what_the_host_would(
 @pytest.mark.parametrize("name", ["nesterov", "orthogonal"])
 def test_a_step_only_launches_kernels_that_are_loaded(gpu: Machine, name: str) -> None:
     member = Member(GPU, name)
-    warm_up(member.config, member.layout, member.owners.lane, 2)
+    warm_up(member.config, member.layout, member.owners.copy_stream, 2)
     loaded = {*gpu.kernels}
     member.steps()
     assert loaded and gpu.kernels == loaded

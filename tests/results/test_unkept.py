@@ -66,7 +66,7 @@ def test_a_script_that_trains_on_after_a_refused_finish_loses_nothing_either(tmp
 
 def test_an_exit_after_an_early_finish_changes_nothing(tmp_path):
     site, told = Site(tmp_path, num_steps=9).train().finish(), []
-    site.codistiller.ending.tell_states(told.append)
+    site.codistiller.ending.subscribe_to_states(told.append)
     end_in(SystemExit(0), site.finish)
     end_in(SystemExit(0), site.codistiller.close)
     assert {*told} == {RunState.FINISHED} and files_in(tmp_path) == {FILE: 2}
@@ -168,7 +168,7 @@ def test_the_result_is_written_once_the_disk_takes_it(tmp_path, monkeypatch, fau
 def test_a_disk_that_stays_full_is_only_awaited_once_and_not_after_a_stop(tmp_path, monkeypatch, is_stopped):
     site = (disk := Disk(monkeypatch, math.inf)).site(tmp_path)
     site.exchange.stop_requested = is_stopped
-    site.codistiller.write_retries.await_room(tmp_path / "trainer/checkpoints", 1)
+    site.codistiller.write_retries.await_disk_space(tmp_path / "trainer/checkpoints", 1)
     site.finish().codistiller.kept.save_deferred()
     assert disk.num_pauses == (0 if is_stopped else 10) and site.said(ModelNotSaved)
 

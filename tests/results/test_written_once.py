@@ -112,7 +112,7 @@ def test_a_stored_file_with_such_a_buffer_loads():
 def ends_in(site, error):
     """The states that the node has been told of."""
     told = []
-    site.codistiller.ending.tell_states(told.append)
+    site.codistiller.ending.subscribe_to_states(told.append)
     with pytest.raises(type(error)):
         try:
             raise error
@@ -147,7 +147,7 @@ def test_a_script_may_train_while_it_handles_an_exception(tmp_path):
 @pytest.mark.parametrize("length", [{"num_steps": 5}, {"num_tokens": 50}, {"num_steps": 0}])
 def test_a_script_that_makes_none_of_its_steps_has_failed(tmp_path, length):
     site, told = Site(tmp_path, **length), []
-    site.codistiller.ending.tell_states(told.append)
+    site.codistiller.ending.subscribe_to_states(told.append)
     with pytest.raises(ConfigError, match="without any step"):
         site.finish()
     site.codistiller.close()
@@ -157,6 +157,6 @@ def test_a_script_that_makes_none_of_its_steps_has_failed(tmp_path, length):
 @pytest.mark.parametrize("num_steps", [None, 1])
 def test_an_exit_only_ends_a_training_that_the_script_has_closed(tmp_path, num_steps):
     site, told = Site(tmp_path, num_steps=num_steps).train(), []
-    site.codistiller.ending.tell_states(told.append)
+    site.codistiller.ending.subscribe_to_states(told.append)
     site.codistiller.close()
     assert told == [RunState.BEGUN, RunState.TRAINED]

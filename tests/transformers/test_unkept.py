@@ -47,7 +47,7 @@ class Loops:
 
         def make(*given: Any, **options: Any) -> Any:
             made = make_codistiller(*given, result=result, **options)
-            made.ending.tell_states(self.states.append)
+            made.ending.subscribe_to_states(self.states.append)
             return made
 
         monkeypatch.setattr(test_global_model, "make_codistiller", make)

@@ -371,12 +371,13 @@ def copy_state(
     *,
     on_device: bool = False,
     made: Sequence[Snapshot] = (),
-    lane: CopyStream | None = None,
+    copy_stream: CopyStream | None = None,
     max_stand_in_bytes: float = math.inf,
     wholes: Iterable[Tensor] | None = None,
 ) -> Snapshot:
     """A snapshot with copies of the tensors of `state`, which are a model's own. From a GPU, they may still be in progress:
-    `wait` before reading them. Training goes on meanwhile if they take the side stream of a `lane`: see `StagingBuffers`.
+    `wait` before reading them. Training goes on meanwhile if they take the side stream of a `copy_stream`: see
+    `StagingBuffers`.
 
     Sharded tensors are gathered one at a time, in which all ranks have to take part; or else `wholes` yields them. Some
     whole tensors may be in snapshots on the host that have just been `made`. These are used as they are, unless the
@@ -390,14 +391,16 @@ def copy_state(
         if not on_device or state.tensors.get(name, each).is_cpu
     }
     streamed = {}
-    if lane is not None and not on_device:
+    if copy_stream is not None and not on_device:
         streamed = {
             name: each
             for name, each in state.tensors.items()
-            if each.device == lane.gpu and name not in shared
+            if each.device == copy_stream.gpu and name not in shared
         }
     download, tensors = (
-        DeviceToHostCopy(lane, specs_of(streamed), max_stand_in_bytes) if lane and streamed else None,
+        DeviceToHostCopy(copy_stream, specs_of(streamed), max_stand_in_bytes)
+        if copy_stream and streamed
+        else None,
         {},
     )
     # Being strict, this also lets `wholes` run to its end, where other ranks may need it.

@@ -74,7 +74,7 @@ class CopyStream:
                 record_event(self.stream).synchronize()
 
     def empty(self, specs: Mapping[str, Spec]) -> dict[str, Tensor]:
-        """New tensors on the host, which are pinned if this lane has a GPU."""
+        """New tensors on the host, which are pinned if this stream has a GPU."""
         if self.gpu is None:
             return {name: empty_tensor(*spec) for name, spec in specs.items()}
         slabs = SlabLayout(specs)
@@ -172,25 +172,26 @@ class CopyStream:
 
 
 class StagingBuffers:
-    """Temporary buffers for flat `pinned` tensors, in free memory of the GPU of the `lane`. For the training thread.
+    """Temporary buffers for flat `pinned` tensors, in free memory of the GPU of the `copy_stream`. For the training thread.
 
     A script may use its weights at any time, so only its own stream can copy them. A copy into such a buffer is far
     faster than one to the host, which the side stream makes afterwards. Tensors beyond `max_bytes`, or beyond the GPU's
-    free memory, get no buffer, and training waits for their transfer. No other thread may use the `lane`, since its
+    free memory, get no buffer, and training waits for their transfer. No other thread may use the `copy_stream`, since its
     stream waits for training.
     """
 
     def __init__(
-        self, lane: CopyStream, pinned: Sequence[Tensor], max_bytes: float = MAX_STAND_IN_BYTES
+        self, copy_stream: CopyStream, pinned: Sequence[Tensor], max_bytes: float = MAX_STAND_IN_BYTES
     ) -> None:
-        self._side, self._training = lane.stream, torch.cuda.current_stream(lane.gpu)
+        self._side, self._training = copy_stream.stream, torch.cuda.current_stream(copy_stream.gpu)
         ends = [end for end in itertools.accumulate(each.nbytes for each in pinned) if end <= max_bytes]
         self._pinned, self._staged = pinned, list[Tensor]()
-        if ends and lane.pool.claim(ends[-1]):
+        if ends and copy_stream.pool.claim(ends[-1]):
             # As the side stream's, this memory serves nothing else before that stream is done with it.
             with contextlib.suppress(torch.OutOfMemoryError), on_stream(self._side):
                 self._staged = [
-                    torch.empty(len(each), dtype=each.dtype, device=lane.gpu) for each in pinned[: len(ends)]
+                    torch.empty(len(each), dtype=each.dtype, device=copy_stream.gpu)
+                    for each in pinned[: len(ends)]
                 ]
         self._stand_ins = [*self._staged, *pinned[len(self._staged) :]]
 
@@ -222,13 +223,15 @@ class StagingBuffers:
 
 
 class DeviceToHostCopy:
-    """Copies tensors with these `specs` from the GPU of the `lane` into pinned memory, through `StagingBuffers` of at
+    """Copies tensors with these `specs` from the GPU of the `copy_stream` into pinned memory, through `StagingBuffers` of at
     most `max_bytes`. For the training thread."""
 
-    def __init__(self, lane: CopyStream, specs: Mapping[str, Spec], max_bytes: float = math.inf) -> None:
+    def __init__(
+        self, copy_stream: CopyStream, specs: Mapping[str, Spec], max_bytes: float = math.inf
+    ) -> None:
         slabs = SlabLayout(specs)
         pinned = slabs.allocate()
-        self._stand_ins = StagingBuffers(lane, pinned, max_bytes)
+        self._stand_ins = StagingBuffers(copy_stream, pinned, max_bytes)
         self._copies, self._targets = slabs.tensors_in(pinned), slabs.tensors_in(self._stand_ins.to_write())
 
     def add(self, name: str, tensor: Tensor) -> Tensor:

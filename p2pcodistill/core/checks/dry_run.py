@@ -58,7 +58,7 @@ class DryRunCheck(Check):
     def before_loss(self, batch: Batch) -> Batch:
         context = self._context
         if not context.gate.has_batches:
-            rows = self._distillation.trial_rows(batch)
+            rows = self._distillation.teacher_batch_for(batch)
             _dry_run(context, rows.logits, rows.inputs, rows.targets)
             context.gate.has_batches = True
             if self._distillation.fit is not None:

@@ -43,7 +43,7 @@ class TrainingAttempt:
         self._is_expected = True
         is_correction = self.is_changed or self._last.was_interrupted
         if self._teachers and is_correction and not (self.is_resumed or self.has_finished):
-            self._exchange.tell_of_holders(was_interrupted=not self.is_changed)
+            self._exchange.report_earlier_training(was_interrupted=not self.is_changed)
 
     def begin(self) -> None:
         """The site trains, or has a right to its earlier training. Only the first call counts."""

@@ -66,7 +66,7 @@ class Backpressure:
         self._told: ProgressReport | None = None
         self._told_s = -math.inf
         if self._exchange is not None:
-            self._exchange.tell_pace(b"")
+            self._exchange.send_progress_report(b"")
 
     def admits_exchange(self, step: int) -> bool:
         """An exchange is due after `step` updates. Returns whether to make it now; otherwise it is put off."""
@@ -74,7 +74,7 @@ class Backpressure:
         is_round = self._rounds.is_impatient or agreement_is_due(self._config, step)
         if not clock.is_put_off or self._ranks.world_size == 1 or is_round:
             self.look(step)
-        if not self.is_complete and clock.may_put_off(step, is_overdue=self._is_overdue):
+        if not self.is_complete and clock.may_delay_exchange(step, is_overdue=self._is_overdue):
             clock.is_put_off = True
             return False
         return True
@@ -135,7 +135,7 @@ class Backpressure:
         )
         if is_due and (pace := clock.pace(step, is_last=is_last)) != told:
             self._told, self._told_s = pace, now_s
-            self._exchange.tell_pace(pace.encode())
+            self._exchange.send_progress_report(pace.encode())
 
     def withdraw(self, is_withdrawn: bool) -> None:
         """After an attempt to publish: tell the students whether they would wait for checkpoints in vain. A site that waits
@@ -143,7 +143,7 @@ class Backpressure:
         if self._paced is None or self._ranks.rank or is_withdrawn == self.is_withdrawn:
             return
         self.is_withdrawn, self._told = is_withdrawn, None
-        self._paced.tell_pace(WITHDRAWN if is_withdrawn else b"")
+        self._paced.send_progress_report(WITHDRAWN if is_withdrawn else b"")
 
     def _watch(self, step: int) -> list[str]:
         """On rank 0: who is pending. This also measures how long transfers take, and what holds them up."""

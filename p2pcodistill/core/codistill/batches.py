@@ -87,7 +87,7 @@ class BatchRouter:
         )
 
     @functools.cached_property
-    def needs_judge(self) -> bool:
+    def needs_validator(self) -> bool:
         """Once the strategies are set up: whether any of them asks the site's validation."""
         asks = self._teaching.fit or any(each.tries_weights for each in self._strategies)
         return self._has_teachers and self._exchanges_weights and bool(asks or self._has_own_strategies)
@@ -129,7 +129,7 @@ class BatchRouter:
                     inputs = (inputs, targets)
                 given = logits if self._are_logits_left_as_given else gather_logits(logits, keeps_head=False)
                 terms = self._terms(Batch(given, inputs, labels, strip_metadata(mask)), step)
-        elif self.needs_judge and logits is not None:
+        elif self.needs_validator and logits is not None:
             inputs = (inputs, targets) if self._passes_targets else inputs
             batch = Batch(logits, inputs, labels, strip_metadata(mask))
             self._context.judge.show(batch, step, is_trainers=is_sliceable(inputs))

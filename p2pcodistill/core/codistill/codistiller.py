@@ -349,7 +349,7 @@ class CoreCodistiller:
         self._start.after_update()
         may_agree = self._ranks.world_size == 1 or agreement_is_due(self.context.config, self._num_steps)
         self.context.teachers.follow_local()
-        self.context.judge.after_update(self._num_steps, may_agree=self.batches.needs_judge and may_agree)
+        self.context.judge.after_update(self._num_steps, may_agree=self.batches.needs_validator and may_agree)
         for strategy in self._strategies:
             strategy.after_update(self._num_steps)
         if self.is_connected:

@@ -64,7 +64,7 @@ class LinkStatus(NamedTuple):
     """The transfers in progress between this site and its neighbours. Neighbours that are not connected are omitted."""
 
     paces: Mapping[str, bytes] = MappingProxyType({})
-    """What each teacher has last given to `tell_pace`."""
+    """What each teacher has last given to `send_progress_report`."""
     lacking: Sequence[str] = ()
     """The students that this site's last checkpoint has yet to reach."""
     fetching: Sequence[str] = ()
@@ -105,14 +105,14 @@ class PacedExchange(Protocol):
     """An exchange that reports the state of its links, for backpressure. On any other, checkpoints are published as
     planned."""
 
-    def tell_pace(self, data: bytes) -> None:
+    def send_progress_report(self, data: bytes) -> None:
         """Rank 0: pass a few bytes on to the students, ahead of any frames. Never blocks."""
 
     def allow_frames(self, duration_s: float, min_bytes: int) -> None:
         """Rank 0: a delta frame only gets coarser if it would take longer than this, and has more than `min_bytes`."""
 
     def links(self) -> LinkStatus:
-        """Rank 0, once it has called `tell_pace`, if only with no bytes."""
+        """Rank 0, once it has called `send_progress_report`, if only with no bytes."""
 
 
 @runtime_checkable
@@ -133,7 +133,7 @@ class AttemptExchange(Protocol):
         """Rank 0: from now on, the inbox leaves out the unfinished checkpoints of these `teachers`, until they are known
         to run the attempt that made them."""
 
-    def tell_of_holders(self, *, was_interrupted: bool) -> None:
+    def report_earlier_training(self, *, was_interrupted: bool) -> None:
         """Rank 0: report `EarlierTrainingAhead` once, as soon as a teacher is known to hold the site's earlier training."""
 
     def begin_attempt(self, number: int, *, is_resumed: bool) -> None:

@@ -121,7 +121,7 @@ class Finalizer:
         )
         self._tell: Callable[[RunState], None] = lambda _: None
 
-    def tell_states(self, tell: Callable[[RunState], None]) -> None:
+    def subscribe_to_states(self, tell: Callable[[RunState], None]) -> None:
         """Call `tell` with the state in which an exit would leave the run, now and whenever that changes."""
         self._tell = tell
         tell(self._told)

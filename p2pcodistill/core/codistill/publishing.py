@@ -59,7 +59,7 @@ class CheckpointPublisher:
         self._start, self._tells_start = start, tells_start
         self.on_device, self._is_rank_zero = on_device, is_rank_zero
         self._schema = model.schema()
-        self._lane = CopyStream(gpu_of(model.module))
+        self._copy_stream = CopyStream(gpu_of(model.module))
         self._sampler = WeightFingerprinter(model.module)
         self._published: Sample = {}
         self._average: MovingAverage | None = None
@@ -109,7 +109,10 @@ class CheckpointPublisher:
                 return
             if self._is_rank_zero:
                 snapshot = copy_state(
-                    state, on_device=self.on_device, made=self._usable(copies, part), lane=self._lane
+                    state,
+                    on_device=self.on_device,
+                    made=self._usable(copies, part),
+                    copy_stream=self._copy_stream,
                 )
                 self._exchange.publish(self._placed(self._marked(snapshot, is_last=is_last)))
             else:
@@ -221,7 +224,7 @@ class FragmentPublisher(CheckpointPublisher):
     def _spread(self, rpc: RankRpc) -> None:
         self._rpc, buffers = rpc, self._model.read().buffers
         self._own = OwnFragments(
-            self._layout, rpc, buffers, self._lane.gpu, self._marked, on_device=self.on_device
+            self._layout, rpc, buffers, self._copy_stream.gpu, self._marked, on_device=self.on_device
         )
         self._encoder = self._own.new_chain()
 
@@ -272,7 +275,11 @@ class FragmentPublisher(CheckpointPublisher):
             name: state.tensors[name] for name, owner in self._own.rank_of.items() if owner == self._rpc.rank
         }
         return copy_state(
-            replace(state, tensors=own), on_device=self.on_device, made=made, lane=self._lane, wholes=wholes()
+            replace(state, tensors=own),
+            on_device=self.on_device,
+            made=made,
+            copy_stream=self._copy_stream,
+            wholes=wholes(),
         )
 
     def _publish_alone(self, num_steps: int, *, is_last: bool) -> None:

@@ -14,7 +14,7 @@ from p2pcodistill.core.checkpoint.snapshot import METADATA
 from p2pcodistill.core.checkpoint.version_ages import VersionAges
 from p2pcodistill.core.codistill.candidates import Candidate, Candidates, Vote
 from p2pcodistill.core.codistill.exchange import Exchange, ExchangeInbox, PacedExchange, SeriesExchange
-from p2pcodistill.core.codistill.teacher_status import TeacherStatus, max_bulletin_bytes
+from p2pcodistill.core.codistill.teacher_status import TeacherStatus, max_status_bytes
 from p2pcodistill.core.distributed.consensus import SLOW_STEP_S, RankConsensus
 from p2pcodistill.core.distributed.ranks import Ranks
 from p2pcodistill.core.strategies.base import Strategy
@@ -57,7 +57,7 @@ class TeacherRounds:
         self._exchange = exchange
         self._series_exchange = exchange if isinstance(exchange, SeriesExchange) else None
         self._ranks = ranks
-        self._agreement = RankConsensus(ranks, max_bulletin_bytes(bank.teachers))
+        self._agreement = RankConsensus(ranks, max_status_bytes(bank.teachers))
         self._bank, self._gate, self._ages, self._limits = bank, gate, ages, limits
         self.is_rank_zero = ranks.rank == 0
         """Whether this is rank 0."""
@@ -156,7 +156,7 @@ class TeacherRounds:
         newest = inbox.newest
         self._ages.hear(newest, inbox.known_ages_s)
         names = self._bank.teachers
-        self._bulletin = TeacherStatus(
+        self._status_message = TeacherStatus(
             {name: inbox.offers[name] for name in names if name in inbox.offers},
             {name: newest[name] for name in names if name in newest},
             {name: inbox.trusted_from[name] for name in names if name in inbox.trusted_from},
@@ -169,7 +169,7 @@ class TeacherRounds:
         self.has_stalled = False
         votes = [self._candidates.vote(name) for name in names]
         self._agreement.propose(
-            [*votes, -self._gate.judges_all], self._gate.take_tally(), self._bulletin.encode()
+            [*votes, -self._gate.judges_all], self._gate.take_tally(), self._status_message.encode()
         )
 
     def conclude(self, step: int) -> None:
@@ -178,30 +178,32 @@ class TeacherRounds:
         decision = self._agreement.conclude()
         if decision is None:
             return
-        bulletin = self._bulletin if self.is_rank_zero else TeacherStatus.decode(decision.bulletin)
-        self.is_impatient = bulletin.is_slow
-        self._run_clock.owes_exchange |= bulletin.is_sign_of_life_due
+        status_message = (
+            self._status_message if self.is_rank_zero else TeacherStatus.decode(decision.status_message)
+        )
+        self.is_impatient = status_message.is_slow
+        self._run_clock.owes_exchange |= status_message.is_sign_of_life_due
         self._loaded.clear()
         for verdict in self._gate.judge(decision.tally):
             self._exchange.report(self._bank.event_of(verdict, step))
-        self._gate.held_out_loss = bulletin.held_out_loss
+        self._gate.held_out_loss = status_message.held_out_loss
         *of_teachers, judges_all = decision.votes
         self._gate.judges_all_everywhere = bool(judges_all)
         votes = dict(zip(self._bank.teachers, map(Vote, of_teachers), strict=True))
         votes |= dict.fromkeys(self.held, Vote.WAIT)
         for candidate, vote in self._candidates.conclude(votes):
             self._settle(candidate, vote, step)
-        self._candidates.take_up(bulletin.offers, self._exchange)
+        self._candidates.take_up(status_message.offers, self._exchange)
         self._release_references()
-        self._run_clock.note_round(step, has_stalled=bulletin.has_stalled)
-        self._apply_limits(bulletin, step)
+        self._run_clock.note_round(step, has_stalled=status_message.has_stalled)
+        self._apply_limits(status_message, step)
         versions = self._bank.versions.items()
         self._gate.outdated = frozenset(
             name
             for name, version in versions
             if self._limits.is_outdated(version, step) and not self.only_teaches(name)
         )
-        self.newest = bulletin.newest
+        self.newest = status_message.newest
         for strategy in self._strategies:
             strategy.after_sync(step)
 
@@ -231,15 +233,15 @@ class TeacherRounds:
             self._ages.age_s(name, self._candidates.version(name)),
         )
 
-    def _apply_limits(self, bulletin: TeacherStatus, step: int) -> None:
+    def _apply_limits(self, status_message: TeacherStatus, step: int) -> None:
         """Note how fresh the teachers are, and which of them exceed a limit."""
-        newest = bulletin.newest
+        newest = status_message.newest
         for name, version in self._bank.versions.items():
-            in_use_s, candidate_s = bulletin.ages_s[name]
+            in_use_s, candidate_s = status_message.ages_s[name]
             age_s = 0.0 if self.only_teaches(name) else candidate_s if name in self._loaded else in_use_s
             stale = staleness_steps(newest.get(name, version), version)
             self._ages.forget(name, version)
-            first_trusted = bulletin.trusted_from.get(name, version)
+            first_trusted = status_message.trusted_from.get(name, version)
             is_revoked = is_overtaken(version, first_trusted)
             why = self._limits.note(name, version, stale, age_s, is_revoked=is_revoked)
             if why is not None:

@@ -47,6 +47,6 @@ class TeacherStatus(NamedTuple):
         )
 
 
-def max_bulletin_bytes(teachers: Iterable[str]) -> int:
-    """The most that a bulletin about these `teachers` encodes to."""
+def max_status_bytes(teachers: Iterable[str]) -> int:
+    """The most bytes that a `TeacherStatus` about these `teachers` encodes to."""
     return 64 + sum(_MAX_TEACHER_BYTES + 4 * len(name.encode()) for name in teachers)

@@ -42,7 +42,7 @@ class WriteRetries:
         finally:
             self._warn.withdraw(topic)
 
-    def await_room(self, folder: Path, num_bytes: int) -> None:
+    def await_disk_space(self, folder: Path, num_bytes: int) -> None:
         """Before a library writes into `folder`, which cannot be repeated at one rank alone. If the room does not come, the
         library has the last word."""
         existing = next(each for each in (folder.absolute(), *folder.absolute().parents) if each.exists())

@@ -1,8 +1,8 @@
 """Lets a site's ranks reach the same decision at the same step, with asynchronous collectives that do not block training.
 
-A round begins at one step boundary, runs in the background, and is concluded at the next. Rank 0's message (`bulletin`)
-is broadcast, the ranks' votes are reduced to their minimum, and their counters (`tally`) are summed. All calls are made
-from the training thread, at the same steps on every rank.
+A round begins at one step boundary, runs in the background, and is concluded at the next. Rank 0's message
+(`status_message`) is broadcast, the ranks' votes are reduced to their minimum, and their counters (`tally`) are summed.
+All calls are made from the training thread, at the same steps on every rank.
 """
 
 from __future__ import annotations
@@ -30,13 +30,13 @@ class Decision(NamedTuple):
 
     votes: list[int]
     tally: Tensor
-    bulletin: bytes
+    status_message: bytes
 
 
 class RankConsensus:
-    """Runs rounds among `ranks`, one at a time. Rank 0's messages have at most `max_bulletin_bytes`."""
+    """Runs rounds among `ranks`, one at a time. Rank 0's messages have at most `max_status_bytes`."""
 
-    def __init__(self, ranks: Ranks, max_bulletin_bytes: int = 0) -> None:
+    def __init__(self, ranks: Ranks, max_status_bytes: int = 0) -> None:
         self._ranks = ranks
         self._works: list[dist.Work] | None = None
         other = (
@@ -53,21 +53,21 @@ class RankConsensus:
         # is gloo's thread, a process that is about to exit aborts.
         self._votes = torch.zeros(0, dtype=torch.int64, device="cpu")
         self._tally = torch.zeros(0, dtype=torch.int64, device="cpu")
-        self._bulletin = torch.zeros(_LENGTH_BYTES + max_bulletin_bytes, dtype=torch.uint8, device="cpu")
+        self._status_message = torch.zeros(_LENGTH_BYTES + max_status_bytes, dtype=torch.uint8, device="cpu")
 
-    def propose(self, votes: Sequence[int], tally: Tensor | None = None, bulletin: bytes = b"") -> None:
+    def propose(self, votes: Sequence[int], tally: Tensor | None = None, status_message: bytes = b"") -> None:
         """Begin a round. All ranks pass as many `votes`, and a `tally` of integers in the same shape."""
         assert self._works is None, "the last round has not been concluded"
         self._votes.resize_(len(votes)).copy_(torch.tensor(votes, device="cpu"))
         if tally is not None:
             self._tally.resize_(tally.shape).copy_(tally)
-        message = len(bulletin).to_bytes(_LENGTH_BYTES, "little") + bulletin
-        self._bulletin.numpy().data[: len(message)] = message
+        message = len(status_message).to_bytes(_LENGTH_BYTES, "little") + status_message
+        self._status_message.numpy().data[: len(message)] = message
         self._works = []
         if (group := self._ranks.group) is None:
             return
-        if len(self._bulletin) > _LENGTH_BYTES:
-            work = dist.broadcast(self._bulletin, group=group, group_src=0, async_op=True)
+        if len(self._status_message) > _LENGTH_BYTES:
+            work = dist.broadcast(self._status_message, group=group, group_src=0, async_op=True)
             assert work is not None, "all ranks are in the group"
             self._works.append(work)
         for numbers, operation in ((self._votes, dist.ReduceOp.MIN), (self._tally, dist.ReduceOp.SUM)):
@@ -83,6 +83,6 @@ class RankConsensus:
             with contextlib.nullcontext() if is_done else warn.if_slow(WAIT_TOLD_S, self._of_waiting):
                 work.wait()
         self._works = None
-        message = self._bulletin.numpy().data
-        bulletin = message[_LENGTH_BYTES:][: int.from_bytes(message[:_LENGTH_BYTES], "little")]
-        return Decision(self._votes.tolist(), self._tally.clone(), bytes(bulletin))
+        message = self._status_message.numpy().data
+        status_message = message[_LENGTH_BYTES:][: int.from_bytes(message[:_LENGTH_BYTES], "little")]
+        return Decision(self._votes.tolist(), self._tally.clone(), bytes(status_message))

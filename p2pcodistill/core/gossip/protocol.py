@@ -215,7 +215,7 @@ class Gossip:
         return [name for name in self._publishing.students if not (name in supplied or self._is_done(name))]
 
     @property
-    def teachers_told(self) -> bool:
+    def teachers_notified(self) -> bool:
         """Whether every trusted teacher has finished itself, or is ready, or its relay is. If this site has finished, they
         have then been told."""
         return all(
@@ -432,7 +432,7 @@ class Gossip:
                 self._publishing.unfollow(peer)
             case messages.Route(origin, is_slow):
                 if origin != self._site:
-                    return self._sharing.hear_route(peer, message)
+                    return self._sharing.on_route(peer, message)
                 self._on_detour[peer] = is_slow
             case messages.Pace() | messages.AskReceipt() | messages.Receipt():
                 self.pacing.hear(peer, message)
@@ -491,7 +491,7 @@ class Gossip:
         origin = signed.manifest.origin
         is_planned = self._transfers.add_source(peer, signed, has_all=has_all)
         if origin not in self._ready:  # only others can tell it what it may have forgotten
-            return self._sharing.tell_newest(peer, origin)
+            return self._sharing.announce_newest(peer, origin)
         if peer == origin and not is_planned and self._serving.origin_of(signed.frame_id) is None:
             return self._remind(origin)
         return []

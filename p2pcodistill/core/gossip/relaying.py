@@ -293,7 +293,7 @@ class FrameForwarder:
         self._followers.setdefault(origin, {})[peer] = None
         self._told.pop((peer, origin), None)  # it may have lost, or ignored, what it was told before
         self._reached.pop((peer, origin), None)
-        actions += self.tell_newest(peer, origin)
+        actions += self.announce_newest(peer, origin)
         if is_new:
             for to, member in (origin, peer), (peer, origin):
                 if (statement := self._finishing.statement_of(member)) is not None:
@@ -309,12 +309,12 @@ class FrameForwarder:
             self._note_if_idle(origin, now_s)
         return actions
 
-    def hear_route(self, peer: str, route: Route) -> list[Action]:
+    def on_route(self, peer: str, route: Route) -> list[Action]:
         """`peer` says how it gets the frames of an origin. That only matters from a fellow student."""
         origin = route.origin
         if origin not in self._teachers or peer not in self._listeners.get(origin, ()):
             return []
-        self._transfers.hear_route(peer, route)
+        self._transfers.on_route(peer, route)
         if peer not in self._transfers.dependants(origin) or not self._chains.get(origin):
             return []
         return self._tell([peer], self._chains[origin][-1], has_all=True)
@@ -404,7 +404,7 @@ class FrameForwarder:
             self._reached[peer, origin] = signed.version
             self._num_answers.pop((peer, origin), None)
 
-    def tell_newest(self, peer: str, origin: str) -> list[Action]:
+    def announce_newest(self, peer: str, origin: str) -> list[Action]:
         """Tell `peer` of the newest frame that was announced of `origin`, unless it knows."""
         newest = self._announcements.newest.get(origin)
         if self._floods(origin):

@@ -207,7 +207,7 @@ class RankExchange:
         """See `AttemptExchange`."""
         self._doubted = frozenset(teachers)
 
-    def tell_of_holders(self, *, was_interrupted: bool) -> None:
+    def report_earlier_training(self, *, was_interrupted: bool) -> None:
         """See `AttemptExchange`."""
         self._ahead = EarlierTrainingAhead([], was_interrupted)
         self._tell_ahead()
@@ -227,7 +227,7 @@ class RankExchange:
                 self.totals = RunTotals()
             self.report(self._begun)
 
-    def tell_pace(self, data: bytes) -> None:
+    def send_progress_report(self, data: bytes) -> None:
         """See `PacedExchange`."""
         self._pace = data
         if self.ask_service is not None:
@@ -389,7 +389,7 @@ class RankExchange:
             case CopyWanted():
                 self._receiver.copy(order)
             case StartWanted():
-                self._receiver.guess_start(order)
+                self._receiver.write_local_init(order)
             case OwnFramesRecovered():
                 self._has_recovered = True
             case RunFinished():
@@ -609,7 +609,7 @@ class GroupExchange(RankExchange):
         if self._has_finished:
             self._link.send(Finishing())
         if self._pace is not None:
-            self.tell_pace(self._pace)
+            self.send_progress_report(self._pace)
         self._sender.begin_again(self._link.take_frames)
         if self.service_client is not None:
             self.service_client.ask_again()

@@ -189,7 +189,7 @@ def join(
     codistiller.times.start()
     codistiller.write_retries.patience_s = WRITE_PATIENCE_S
     if launch is None or launch.group.program is not None:  # the reference loop loses nothing by a restart
-        codistiller.ending.tell_states(functools.partial(_tell_state, launch, exchange, ranks))
+        codistiller.ending.subscribe_to_states(functools.partial(_tell_state, launch, exchange, ranks))
         codistiller.loop_errors.watch_handlers()
     preemption.listen()
     atexit.register(codistiller.close_at_exit)

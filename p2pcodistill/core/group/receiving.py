@@ -249,7 +249,7 @@ class FrameReceiver:
         if not self._start.done():
             self._start.set_result(start)
 
-    def guess_start(self, wanted: StartWanted) -> None:
+    def write_local_init(self, wanted: StartWanted) -> None:
         """Answer once, as soon as the site's own start is settled."""
         if self._starts_wanted.get(wanted.origin) != wanted:
             self._starts_wanted[wanted.origin] = wanted
@@ -292,7 +292,7 @@ class FrameReceiver:
         reference = self._follow(follower, offer, self._source)
         if self._send is not None and self.shortens_chains and self._is_long(follower, offer):
             self._thread.put(lambda: self._replace_chain(offer.teacher))
-        if self._alone.lane.gpu is None or not cuts:
+        if self._alone.copy_stream.gpu is None or not cuts:
             return reference
         own = reference.cut(cuts)  # a GPU only reads dense shards in the background
         return replace(

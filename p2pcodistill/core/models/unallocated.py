@@ -50,7 +50,7 @@ class UnallocatedCopy:
         own, theirs = (dict(own_tensors(each.module)) for each in (self._student, self.part))
         return [(theirs[name], own[name]) for name in names if name in own and name in theirs]
 
-    def _hollow_tensors(self) -> list[tuple[Tensor, Tensor]]:
+    def _unallocated_tensors(self) -> list[tuple[Tensor, Tensor]]:
         """Each with a tensor that has its layout at `join`. Tied ones come once."""
         reshard(self.part.module)
         theirs = dict(own_tensors(self.part.module))
@@ -60,9 +60,11 @@ class UnallocatedCopy:
     def allocate(self) -> None:
         """Give the copy weights of its own, with any values, and put it into eval mode."""
         if self._student.is_sharded:
-            replace_shards(self.part.module, {id(each): each.clone() for each, _ in self._hollow_tensors()})
+            replace_shards(
+                self.part.module, {id(each): each.clone() for each, _ in self._unallocated_tensors()}
+            )
         else:
-            for each, like in self._hollow_tensors():
+            for each, like in self._unallocated_tensors():
                 each.data = torch.zeros_like(like, device=each.device)
             for module in self.part.module.modules():
                 if isinstance(module, nn.RNNBase):
@@ -84,11 +86,11 @@ class UnallocatedCopy:
             self._empty()
 
     def _empty(self) -> None:
-        for each, _ in self._hollow_tensors():
+        for each, _ in self._unallocated_tensors():
             if each.numel():
                 each.data = each.new_empty(0)
 
-    def lent_tensors(self) -> list[Tensor]:
+    def shared_tensors(self) -> list[Tensor]:
         """The student's tensors on which the copy would run."""
         return [own for _, own in self._pairs(self._layouts)]
 

@@ -24,7 +24,7 @@ class Neighbours(Protocol):
         """Whether every student has finished training."""
 
     @property
-    def teachers_told(self) -> bool:
+    def teachers_notified(self) -> bool:
         """Whether every teacher that is still training knows that this site has finished."""
 
 
@@ -43,7 +43,7 @@ async def linger(
     progress = _Progress(delivered, linger_s)
     await wait_until(lambda: neighbours.students_finished, moved, progress.deadline_s)
     deadline_s = min(progress.deadline_s(), time.monotonic() + TELL_TIMEOUT_S)
-    await wait_until(lambda: neighbours.teachers_told, moved, lambda: deadline_s)
+    await wait_until(lambda: neighbours.teachers_notified, moved, lambda: deadline_s)
 
 
 async def wait_until_delivered(

@@ -56,10 +56,10 @@ class Service[ConfigT: CoreConfig, StateT: CoreState]:
     async def change_status(self, member: str, status: MemberStatus) -> None:
         """`member` has this `status` from now on."""
 
-    async def hear_ranks(self, message: RankMessage) -> None:
+    async def on_rank_message(self, message: RankMessage) -> None:
         """Rank 0 has sent a message that the node itself has no use for."""
 
-    async def hear_peer(
+    async def on_peer_message(
         self, peer: str, message: ServiceMessage | ServicePiece
     ) -> list[gossip.ProtocolEvent] | None:
         """Take a message of `peer`, and return the events that gossip has to hear of; None if this service takes none.

@@ -300,7 +300,7 @@ class SiteRuntime:
             return
         async with self._lock:
             for service in self._services:
-                await service.hear_ranks(message)
+                await service.on_rank_message(message)
 
     def flush(self) -> None:
         """Report all that has been counted and not reported yet."""
@@ -377,7 +377,7 @@ class SiteRuntime:
                     await service.observe(event)
             case gossip.PassToService(peer, message):
                 for service in self._services:
-                    if (events := await service.hear_peer(peer, message)) is not None:
+                    if (events := await service.on_peer_message(peer, message)) is not None:
                         return events
                 why = f"{peer} sends messages for a feature that this site's file does not turn on"
                 await self.report(Refused(peer, UnaskedError.reason, why))

@@ -41,7 +41,12 @@ class FragmentDecoders:
         schema: Schema | None = None,
         cuts: Mapping[str, Cut] | None = None,
     ) -> None:
-        self._lane, self._max_bytes, self._schema, self._cuts = owners.lane, max_bytes, schema, cuts
+        self._copy_stream, self._max_bytes, self._schema, self._cuts = (
+            owners.copy_stream,
+            max_bytes,
+            schema,
+            cuts,
+        )
         self.references: dict[int, Reference] = {}
         """By fragment."""
 
@@ -52,15 +57,19 @@ class FragmentDecoders:
         self.references[index] = self._decode(index, frame, self.references.pop(index, None))
 
     def _decode(self, index: int, frame: bytes | memoryview, base: Reference | None) -> Reference:
-        max_bytes, schema, lane = self._max_bytes, self._schema, self._lane
+        max_bytes, schema, copy_stream = self._max_bytes, self._schema, self._copy_stream
         if self._cuts and schema is not None:
-            return decode_shards(frame, base, self._cuts, max_bytes=max_bytes, schema=schema, lane=lane)
-        return decode_frame(frame, base, max_bytes=max_bytes, schema=schema, lane=lane)
+            return decode_shards(
+                frame, base, self._cuts, max_bytes=max_bytes, schema=schema, copy_stream=copy_stream
+            )
+        return decode_frame(frame, base, max_bytes=max_bytes, schema=schema, copy_stream=copy_stream)
 
     def copy(self, index: int, step: int) -> tuple[EncodedFrame, bytes]:
         """A keyframe of a fragment, with this `step`."""
         copied = replace(self.references[index], step=step)
-        return encode_reference_keyframe(copied, file := io.BytesIO(), lane=self._lane), file.getvalue()
+        return encode_reference_keyframe(
+            copied, file := io.BytesIO(), copy_stream=self._copy_stream
+        ), file.getvalue()
 
     def checksums(self) -> dict[int, int]:
         """By fragment."""
@@ -95,7 +104,7 @@ class ChainDecoder:
         }
         self._max_record_bytes = num_record_bytes + RECORD_SLACK_BYTES
         self._written: Version | None = None
-        self.gpu = owners.lane.gpu
+        self.gpu = owners.copy_stream.gpu
         self.num_frames = self.num_delta_bytes = 0
         """How many frames have been applied since a chain was last begun anew, and the size of their delta frames."""
         self._drop()

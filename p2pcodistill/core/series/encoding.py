@@ -134,7 +134,7 @@ class FragmentEncoders[C](ABC):
 
     def restart(self, config: FramesConfig) -> None:
         """Begin a new chain."""
-        self._encoders = {index: FrameEncoder(config, self.owners.lane) for index in self.owners.own}
+        self._encoders = {index: FrameEncoder(config, self.owners.copy_stream) for index in self.owners.own}
 
     def resume(self, decoded: FragmentDecoders, but: Collection[int]) -> None:
         """After `restart`: go on from what this site's frames have `decoded` to, `but` for these fragments."""

@@ -39,7 +39,7 @@ class FragmentOwners:
         self.own = [index for index, owner in enumerate(self.rank_of) if owner == rank]
         self.num_weights, self.size = sum(sizes), sum(sizes[index] for index in self.own)
         """Of all fragments, and of this rank's own."""
-        self.lane = CopyStream(gpu, self.size)
+        self.copy_stream = CopyStream(gpu, self.size)
         """For all work on these. Its stream never waits for training."""
         rpc.pair(self)
 

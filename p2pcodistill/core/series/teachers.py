@@ -123,7 +123,7 @@ class OwnFragments(FragmentEncoders[int]):
     def receive(self, step: int, name: str, start: int, data: bytes) -> None:
         """The owner's side of `ship`: take the bytes of a tensor from this `start` on."""
         tensors = self._snapshots.setdefault(step, Snapshot(step, {}, {}, self._buffers)).tensors
-        with self.owners.lane.entered():  # the rank's training may be waiting for rank 0
+        with self.owners.copy_stream.entered():  # the rank's training may be waiting for rank 0
             if name not in tensors:
                 shape, dtype = self._layout.schema.tensors[name][1], self._layout.dtypes[name]
                 tensors[name] = torch.empty(shape, dtype=dtype, device=self._device)
@@ -141,14 +141,14 @@ class OwnFragments(FragmentEncoders[int]):
         if self.owners.own:
             snapshot = self._snapshots[content]
             snapshot.wait()
-            self._largest = require_finite(snapshot.tensors, self.owners.lane)
+            self._largest = require_finite(snapshot.tensors, self.owners.copy_stream)
 
     def restart(self, config: FramesConfig) -> None:
         """See `FragmentEncoders`. The fragments share the budget of a delta frame."""
         for index in self.owners.own:
             share_bytes = config.delta_budget_bytes and self._share_of(index, config.delta_budget_bytes)
             own_config = config.model_copy(update={"delta_budget_bytes": share_bytes})
-            self._encoders[index] = FrameEncoder(own_config, self.owners.lane)
+            self._encoders[index] = FrameEncoder(own_config, self.owners.copy_stream)
 
     def _snapshot(self, content: int, index: int, step: int) -> Snapshot:
         layout, held = self._layout, self._snapshots[content]
@@ -205,9 +205,9 @@ class TeacherFragments:
     ) -> None:
         self.layouts, self.rpc = layouts, rpc
         self.owners = {teacher: FragmentOwners(layouts[teacher].sizes, rpc) for teacher in sorted(layouts)}
-        lane = CopyStream(gpu, max((owners.size for owners in self.owners.values()), default=0))
+        copy_stream = CopyStream(gpu, max((owners.size for owners in self.owners.values()), default=0))
         for owners in self.owners.values():
-            owners.lane = lane  # PyTorch keeps memory for each stream
+            owners.copy_stream = copy_stream  # PyTorch keeps memory for each stream
         self._lock = threading.Lock()
         self._futures: dict[tuple[str, int], Future[Reference]] = {}  # by teacher and number of the offer
         self._num_expected, self._num_settled = Counter[str](), Counter[str]()

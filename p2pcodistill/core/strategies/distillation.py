@@ -276,7 +276,7 @@ class Distillation(TeachingStrategy):
             return None  # they need not be distributions
         return labels.to(batch.logits.device, non_blocking=labels.is_cpu)
 
-    def trial_rows(self, batch: Batch) -> TeacherBatch:
+    def teacher_batch_for(self, batch: Batch) -> TeacherBatch:
         """Those on which teachers would run if `loss` were called with this `batch` next."""
         return self._rows(self._with_spread_mask(batch))
 

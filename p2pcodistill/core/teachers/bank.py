@@ -75,14 +75,14 @@ class TeacherBank:
         self.student = student = ModelPart.of(student)
         self.device = device_of(student.module)
         """The device of the teachers: that of the student when the bank was created."""
-        self._lane = CopyStream(gpu_of(student.module))
+        self._copy_stream = CopyStream(gpu_of(student.module))
         self._kind = TeacherArchitecture.of(student) if names else None
         may_halve = halves and bool(names) and precision == "float32" and not tries_means
         self._room = HalfPrecisionBudget(student, self._ranks, halves=may_halve)
         self.teachers: dict[str, Teacher] = {}
         for name in names:
             if on_host and name not in models:
-                self.teachers[name] = replace(self._hollow_slot(), is_on_host=True)
+                self.teachers[name] = replace(self._unallocated_slot(), is_on_host=True)
                 continue
             part, packed = copy_packed(
                 models.get(name, student), precision, self.device if name in models else None
@@ -94,7 +94,7 @@ class TeacherBank:
             compile_parts_like(models.get(name, student).module, part.module)
         self._slots = dict(self.teachers)
         if tries_means and names:
-            self._slots[MEAN] = self._hollow_slot()
+            self._slots[MEAN] = self._unallocated_slot()
         self._copy_bytes = teacher_bytes(student, "float32") if names else 0
         self._lent = [
             SharedLocalTensors(student.module, slot.part.module, student.local & slot.part.local)
@@ -103,11 +103,11 @@ class TeacherBank:
         ]
         self.runner = TeacherRunner(self._slots, forward, student, self._kind, self.device, self._room)
 
-    def _hollow_slot(self) -> Teacher:
+    def _unallocated_slot(self) -> Teacher:
         assert self._kind is not None, "there is a teacher"
-        hollow = UnallocatedCopy(self.student)
-        compile_parts_like(self.student.module, hollow.part.module)
-        return Teacher(hollow.part, self._kind, {}, hollow=hollow)
+        unallocated = UnallocatedCopy(self.student)
+        compile_parts_like(self.student.module, unallocated.part.module)
+        return Teacher(unallocated.part, self._kind, {}, unallocated=unallocated)
 
     def follow_local(self) -> None:
         """After each update: give all copies the student's local tensors."""
@@ -186,10 +186,10 @@ class TeacherBank:
         teacher.halves.admit(reference.tensors)
         self._room.release(name)
         owners = reference.owners if isinstance(reference, ShardedTeacher) else {}
-        if teacher.hollow is not None and not (
+        if teacher.unallocated is not None and not (
             teacher.teaches or teacher.is_on_host or self._is_shown(teacher)
         ):
-            teacher.hollow.free()
+            teacher.unallocated.free()
             teacher.is_on_host = True
         spread = {each: rank for each, rank in owners.items() if self.owners.get(each) == rank}
         if not owners:
@@ -206,8 +206,8 @@ class TeacherBank:
             parts = iter(teacher.held.tensors.items())
         if teacher.is_allocated and not (teacher.is_on_host and spread):
             # Collectives belong on training's stream, and so does a model that the script may run or that may be freed.
-            is_aside = not owners and teacher.hollow is None and not teacher.is_shown
-            with teacher.arriving(reference, self._lane) if is_aside else contextlib.nullcontext():
+            is_aside = not owners and teacher.unallocated is None and not teacher.is_shown
+            with teacher.arriving(reference, self._copy_stream) if is_aside else contextlib.nullcontext():
                 teacher.fill(parts)
         teacher.version, teacher.start = version, None if start is None else start.clone()
 
@@ -239,12 +239,12 @@ class TeacherBank:
     def bring_to_device(self, name: str) -> bool:
         """On every rank: let the copy with this name run. Returns False, on all ranks, if it does not fit on any."""
         slot = self._slots[name]
-        if slot.hollow is None or (slot.is_allocated and not slot.is_on_host):
+        if slot.unallocated is None or (slot.is_allocated and not slot.is_on_host):
             return True
         was_allocated = slot.is_allocated
         if not self._ranks.min_max(self._allocate(slot))[0]:
             if not was_allocated:
-                slot.hollow.free()
+                slot.unallocated.free()
             return False
         if (held := slot.held) is not None:
             own = [(each, tensor) for each, tensor in held.tensors.items() if each not in held.spread]
@@ -255,16 +255,16 @@ class TeacherBank:
 
     def _allocate(self, slot: Teacher) -> bool:
         if (
-            slot.hollow is not None
+            slot.unallocated is not None
             and not slot.is_allocated
             and has_free_memory(self.student, self._copy_bytes)
         ):
             try:
                 with torch.inference_mode(False):
-                    slot.hollow.allocate()
+                    slot.unallocated.allocate()
             except torch.OutOfMemoryError, MemoryError:
                 if not self.student.is_sharded:  # shards are only replaced once all have been made
-                    slot.hollow.free()
+                    slot.unallocated.free()
         return slot.is_allocated
 
     def borrow(self, name: str) -> None:
@@ -277,12 +277,12 @@ class TeacherBank:
         """Free that model, unless it has been put to other use."""
         teacher = self.teachers[name]
         if (
-            teacher.hollow is not None
+            teacher.unallocated is not None
             and teacher.is_on_host
             and teacher.is_allocated
             and not teacher.is_shown
         ):
-            teacher.hollow.free()
+            teacher.unallocated.free()
 
     def models(self, names: Iterable[str]) -> dict[str, nn.Module]:
         """For the script, on any rank: the models of these loaded teachers, which follow their checkpoints from now on.

@@ -190,7 +190,7 @@ class RunClock:
     def _slot(self, progress: float, step: int) -> float:
         return _slot_of(progress, self.planned_interval(step))
 
-    def may_put_off(self, step: int, *, is_overdue: bool) -> bool:
+    def may_delay_exchange(self, step: int, *, is_overdue: bool) -> bool:
         """A neighbour that never confirms a checkpoint must not keep them from all others. So a site publishes anyway
         when its steps have doubled, if the last exchange `is_overdue` or a third of the run ago. It only trains past its
         floor once it has given such a neighbour up."""

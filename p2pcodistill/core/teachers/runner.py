@@ -92,7 +92,11 @@ class TeacherRunner:
     def _from_no_state(
         self, teacher: Teacher, module: nn.Module, inputs: Any, *, follows: bool = True
     ) -> tuple[Tensor, State]:
-        with contextlib.nullcontext() if teacher.hollow is None else teacher.hollow.runnable(follows=follows):
+        with (
+            contextlib.nullcontext()
+            if teacher.unallocated is None
+            else teacher.unallocated.runnable(follows=follows)
+        ):
             logits, state = self._forward(module, own_containers(inputs), None)
         self.carries_state |= state is not None
         return full_tensor(logits), state

@@ -85,7 +85,7 @@ class Teacher:
     """Whether the student may average its weights with these."""
     teaches: bool = True
     """False while it is neither run nor fitted; the same on every rank."""
-    hollow: UnallocatedCopy | None = field(default=None, repr=False)
+    unallocated: UnallocatedCopy | None = field(default=None, repr=False)
     """If the part only has memory while it is needed."""
     is_on_host: bool = False
     """Whether its checkpoints are `held` there; the same on every rank. A rank may have a model of them as well."""
@@ -115,24 +115,24 @@ class Teacher:
 
     def fill(self, tensors: Iterable[tuple[str, Tensor]]) -> None:
         """Copy these `tensors` into its model."""
-        assert self.is_allocated, "the weights of a hollow copy may be the student's"
+        assert self.is_allocated, "the weights of an unallocated copy may be the student's"
         load_packed(self.part, self.packed, tensors)
 
     @contextlib.contextmanager
-    def arriving(self, reference: Reference, lane: CopyStream) -> Iterator[None]:
+    def arriving(self, reference: Reference, copy_stream: CopyStream) -> Iterator[None]:
         """The context to `fill` it from this `reference` on a side stream, if it has a GPU with room. Training only waits
         for that when it needs the teacher, or after its next update."""
         largest_bytes = max((each.nbytes for each in reference.tensors.values()), default=0)
         num_bytes = largest_bytes * (_PACKING_COPIES if self.packed else 1)
-        if lane.gpu is None or not lane.pool.claim(num_bytes):
+        if copy_stream.gpu is None or not copy_stream.pool.claim(num_bytes):
             yield
             return
         packed = (tensor for each in self.packed.values() for tensor in each.tensors)
-        with lane.after_training(chain(self.part.state().values(), packed)):
+        with copy_stream.after_training(chain(self.part.state().values(), packed)):
             try:
                 yield
             finally:
-                self.arrival = lane.gpu, record_event(lane.stream)
+                self.arrival = copy_stream.gpu, record_event(copy_stream.stream)
 
     def await_arrival(self) -> None:
         """Let the current stream wait for the checkpoint. The host goes on."""
@@ -143,7 +143,7 @@ class Teacher:
     @property
     def is_allocated(self) -> bool:
         """Whether the model has weights of its own."""
-        return self.hollow is None or self.hollow.is_allocated
+        return self.unallocated is None or self.unallocated.is_allocated
 
     @property
     def module(self) -> nn.Module:

@@ -295,7 +295,7 @@ class Lanes:
                 self._on_cell(channel, lane, frames[1:])
             case wire.HeaderKind.KEEP if len(frames) == len(wire.OFFER) and frames[1].buffer == wire.OFFER[1]:
                 if self.cell_handler is not None and channel is channels.in_use:
-                    self.cell_handler.hear_offer(channel.peer)
+                    self.cell_handler.on_cell_offer(channel.peer)
             case wire.HeaderKind.KEEP if len(frames) == 2 and (
                 counts := wire.decode_streams(frames[1].buffer)
             ):

@@ -52,7 +52,7 @@ class DistillationDeferral:
 
     def note_loss(self, loss: float, step: int, source: str) -> None:
         """A look or a fit has measured the student. If its validation loss rises while it waits, it has stalled."""
-        if source == "own validation" and self._judge.gives_figure:
+        if source == "own validation" and self._judge.returns_metric:
             self._judge.known_loss = step, loss
         if self.is_waiting and source.endswith("validation") and source == self.source:
             self._clock.has_stalled |= loss > self._loss

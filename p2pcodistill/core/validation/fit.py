@@ -142,10 +142,10 @@ class TeacherWeightFit:
         if not teachers or (is_early and (self.need.is_for_all or step < INTERVAL_STEPS)):
             return
         self.student.decide(step)
-        only_looks = self.student.is_waiting and judge.can_ask_student
+        only_looks = self.student.is_waiting and judge.can_validate_student
         if only_looks and not self._are_waiting_due(step, teachers):
             self._look(step)
-            if not self.need.admits_all(step) and judge.can_ask_student:
+            if not self.need.admits_all(step) and judge.can_validate_student:
                 return
         is_needed = bool(self.need.admitted(self._passed_over & teachers.keys(), step))
         is_outdated = (

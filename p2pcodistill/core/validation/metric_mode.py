@@ -93,7 +93,7 @@ class MetricModes:
 
     @property
     def _may_be_score(self) -> bool:
-        return self._judge.gives_figure and not self.of_function.is_certain
+        return self._judge.returns_metric and not self.of_function.is_certain
 
     def after_update(self, step: int, *, may_agree: bool) -> None:
         """On every rank: check the function if that is due."""
@@ -182,13 +182,13 @@ class MetricModes:
         if math.isfinite(figure):  # `falls` only needs the ends and the extremes
             first, *later = *self._logged, figure
             self._logged = [first, *([min(later), max(later), figure] if len(later) > 1 else later)]
-        if (is_same := self._judge.compare_with_shown(figure, step)[1]) is not None:
+        if (is_same := self._judge.compare_with_cached(figure, step)[1]) is not None:
             self._logs_plain_loss = is_same and self._logs_plain_loss is not False
         if (is_loss := self.is_loss(figure)) is not None:
             return is_loss
         if falls(self._logged) is not False:
             return not (self._judge.has_score and falls(self._logged) is None)
-        if len(self._logged) > 2 and not self._judge.gives_figure:
+        if len(self._logged) > 2 and not self._judge.returns_metric:
             self._judge.warn(
                 f"the logged val_loss has risen from {self._logged[0]:.3g} to {figure:.3g}, so it decides nothing: if "
                 f"higher is better, log {_SCORE_ADVICE}; if the model overfits, also log it before the first step",

@@ -73,9 +73,11 @@ class ReplayCheck:
 
     def _identify_weights(self) -> object:
         teacher = self._bank.teachers[self._name]
-        if teacher.hollow is None or teacher.is_allocated:
+        if teacher.unallocated is None or teacher.is_allocated:
             return teacher.version
-        samples = [sample_of(each).float().nan_to_num().sum() for each in teacher.hollow.lent_tensors()]
+        samples = [
+            sample_of(each).float().nan_to_num().sum() for each in teacher.unallocated.shared_tensors()
+        ]
         return torch.stack([each.to(samples[0].device) for each in samples]).tolist() if samples else []
 
     def _some_logits(self, batch: CachedBatch, *, follows: bool) -> Tensor:

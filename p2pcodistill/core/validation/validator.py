@@ -222,7 +222,7 @@ class Validator:
 
     def check_logged_loss(self, loss: float, step: int) -> None:
         """Warn if the script logs another kind of validation loss than that by which its batches are judged."""
-        plain, is_same = self.compare_with_shown(loss, step)
+        plain, is_same = self.compare_with_cached(loss, step)
         if is_same is False and self._validate is None and self.gate.criterion is None:
             self.warn(
                 f"the logged val_loss is {loss:.3g}, but the distillation weights are fitted by the unweighted loss "
@@ -230,7 +230,7 @@ class Validator:
                 topic="other loss",
             )
 
-    def compare_with_shown(self, loss: float, step: int) -> tuple[float, bool | None]:
+    def compare_with_cached(self, loss: float, step: int) -> tuple[float, bool | None]:
         """The loss of the batches that were shown at this step, and whether `loss` is the same; None without any."""
         losses = self.shown.losses() if step == self.shown.step else []
         if not losses:
@@ -267,7 +267,7 @@ class Validator:
         return self.directions.of_function.is_loss is False
 
     @property
-    def gives_figure(self) -> bool:
+    def returns_metric(self) -> bool:
         """Whether there is a function that gives a loss or a score, and does not only show batches."""
         return self._can_call and not self._only_shows
 
@@ -334,7 +334,7 @@ class Validator:
         return self._has_batches and (self._replay == ReplayResult.SAME or self._have_due_run)
 
     @property
-    def can_ask_student(self) -> bool:
+    def can_validate_student(self) -> bool:
         """Whether `mixtures` without teachers can be had at any step."""
         return self.has_function or (self.draw is not None and self._has_batches)
 

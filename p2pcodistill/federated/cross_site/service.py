@@ -313,7 +313,7 @@ class CrossSiteService(Service[NodeConfig, SiteState]):
 
     # --- serving -----------------------------------------------------------------------------------------------------
 
-    async def hear_peer(
+    async def on_peer_message(
         self, peer: str, message: ServiceMessage | ServicePiece
     ) -> list[gossip.ProtocolEvent] | None:
         """Take what has the MARK."""

@@ -137,7 +137,7 @@ class AggregationWeights:
 
         num_stacked = 0 if self._max_share is None else 1 + len(self._present)
         windows.map_windows(
-            self._owners.lane, [fragment], take, windows.WORK_BYTES + _CAP_BYTES * num_stacked
+            self._owners.copy_stream, [fragment], take, windows.WORK_BYTES + _CAP_BYTES * num_stacked
         )
 
     def of(self, window: VectorWindow) -> Tensor:
@@ -197,7 +197,9 @@ def _count_excess(owners: VectorShards, own: _Claim, other: _Claim) -> list[int]
         return _Excess(own, window)(other).int().sub_(_LOWEST_EXCESS).bincount(minlength=-2 * _LOWEST_EXCESS)
 
     none = torch.zeros(-2 * _LOWEST_EXCESS, dtype=torch.int64, device="cpu")
-    return [*sum(windows.map_windows_to_host(owners.lane, [slice(0, owners.size)], count), none).tolist()]
+    return [
+        *sum(windows.map_windows_to_host(owners.copy_stream, [slice(0, owners.size)], count), none).tolist()
+    ]
 
 
 def _step_ratio(metadata_of: Sequence[ContributionMetadata], max_share: float | None) -> float:

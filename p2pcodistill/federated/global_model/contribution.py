@@ -247,12 +247,12 @@ class FlatLayout:
         """The same of a vector in parts, for the parameters with these `names`."""
         return {name: amounts[self.places[name]].view(self.shapes[name]) for name in names}
 
-    def empty(self, names: Collection[str], dtype: torch.dtype, lane: CopyStream) -> list[Tensor]:
-        """The flat parts of an unfilled vector for the parameters with these `names`. For the GPU of a `lane`, each has a
-        pinned part of its own, since one block would be rounded up to a power of two."""
+    def empty(self, names: Collection[str], dtype: torch.dtype, copy_stream: CopyStream) -> list[Tensor]:
+        """The flat parts of an unfilled vector for the parameters with these `names`. For the GPU of a `copy_stream`, each
+        has a pinned part of its own, since one block would be rounded up to a power of two."""
         sizes = {name: math.prod(self.shapes[name]) for name in names}
-        if lane.gpu is not None:
-            return [*lane.empty({name: ([size], dtype) for name, size in sizes.items()}).values()]
+        if copy_stream.gpu is not None:
+            return [*copy_stream.empty({name: ([size], dtype) for name, size in sizes.items()}).values()]
         size = sum(sizes.values())
         return [vectors.empty_float16(size) if dtype == torch.float16 else vectors.empty(size, dtype)]
 
@@ -313,7 +313,7 @@ class FlatLayout:
         start: Tensor,
         is_exact: bool,
         tolerances: Mapping[str, float],
-        lane: CopyStream | None = None,
+        copy_stream: CopyStream | None = None,
     ) -> Snapshot:
         """What to publish if the model is one fragment. `start` is as in `record_of`, and the rest as in `snapshot_of`."""
         record = self.record_of(own, start)
@@ -324,7 +324,7 @@ class FlatLayout:
             self.views(own.amounts, self.shapes),
             exact,
             tolerances,
-            lane or CopyStream(),
+            copy_stream or CopyStream(),
             is_exact=is_exact,
         )
 
@@ -360,25 +360,25 @@ def snapshot_of(
     amounts: dict[str, Tensor],
     exact: dict[str, Tensor],
     tolerances: Mapping[str, float],
-    lane: CopyStream,
+    copy_stream: CopyStream,
     *,
     is_exact: bool,
 ) -> Snapshot:
-    """That of one frame, with some `amounts` and the tensors that are always `exact`, for the GPU of the `lane`.
+    """That of one frame, with some `amounts` and the tensors that are always `exact`, for the GPU of the `copy_stream`.
 
     With `is_exact`, the amounts lose nothing, so a member can repeat what others hold. Otherwise, each tensor may be off
     by its entry in `tolerances` (rms), or without any by `HIDDEN_SHARE` of its size.
     """
     tensors = amounts | exact
     if is_exact:
-        return Snapshot(step, tensors, {}, frozenset(tensors), gpu=lane.gpu)
+        return Snapshot(step, tensors, {}, frozenset(tensors), gpu=copy_stream.gpu)
     told = {name: tolerances[name] for name in amounts if name in tolerances}
     if not told:
         for (name, amount), squares in zip(
-            amounts.items(), squares_of_each(amounts.values(), lane), strict=True
+            amounts.items(), squares_of_each(amounts.values(), copy_stream), strict=True
         ):
             told[name] = HIDDEN_SHARE * math.sqrt(squares / max(1, amount.numel()))
-    return Snapshot(step, tensors, {}, frozenset(exact), told, gpu=lane.gpu)
+    return Snapshot(step, tensors, {}, frozenset(exact), told, gpu=copy_stream.gpu)
 
 
 def are_finite(buffers: Mapping[str, Tensor]) -> bool:

@@ -66,15 +66,20 @@ class ModelSum(NamedTuple):
 
     def fill(self, owners: VectorShards, vector_N: Tensor) -> None:
         """Write it into this rank's vector."""
-        windows.map_windows(owners.lane, owners.turns, lambda window: window.store(vector_N, self.of(window)))
+        windows.map_windows(
+            owners.copy_stream, owners.turns, lambda window: window.store(vector_N, self.of(window))
+        )
 
-    def streamed(self, lane: CopyStream, place: slice) -> Iterator[Tensor]:
+    def streamed(self, copy_stream: CopyStream, place: slice) -> Iterator[Tensor]:
         """This `place` of it on the host, window by window."""
-        return windows.stream_windows(lane, place, self.of)
+        return windows.stream_windows(copy_stream, place, self.of)
 
     def digests(self, owners: VectorShards) -> dict[int, str]:
         """Of each of this rank's fragments."""
-        return {index: digest_of(self.streamed(owners.lane, place)) for index, place in owners.places.items()}
+        return {
+            index: digest_of(self.streamed(owners.copy_stream, place))
+            for index, place in owners.places.items()
+        }
 
 
 class ContributionSum:
@@ -134,7 +139,7 @@ class ContributionSum:
         fragments, their own digests stand for the weights."""
         now, owners, ordered = self.sum(), self.owners, [buffers[name] for name in sorted(buffers)]
         if len(owners.rank_of) == 1:
-            return digest_of(now.streamed(owners.lane, slice(0, owners.size)), ordered)
+            return digest_of(now.streamed(owners.copy_stream, slice(0, owners.size)), ordered)
         digests = sorted(item for of_rank in owners.each(now.digests, owners) for item in of_rank.items())
         data = bytearray.fromhex("".join(digest for _, digest in digests))
         return digest_of([torch.frombuffer(data, dtype=torch.uint8)], ordered)
@@ -193,7 +198,7 @@ def _whole_squares(owners: VectorShards, amounts: WeightDeltas, unit: float) -> 
         squares_P = window.floats(amounts).mul_(1 / unit).round_().long().square_()
         return torch.stack([(squares_P >> _WHOLE_BITS).sum(), (squares_P & (1 << _WHOLE_BITS) - 1).sum()])
 
-    sums = windows.map_windows_to_host(owners.lane, [slice(0, len(amounts))], halves)
+    sums = windows.map_windows_to_host(owners.copy_stream, [slice(0, len(amounts))], halves)
     return sum((upper << _WHOLE_BITS) + lower for upper, lower in map(Tensor.tolist, sums))
 
 

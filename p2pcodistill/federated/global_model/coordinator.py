@@ -292,7 +292,7 @@ class Coordinator:
         )
         orders.interval_steps = interval_steps
         orders.progress = self.pace.progress(interval)
-        orders.due = due | self.pace.due_turns(interval) if may_correct else due
+        orders.due = due | self.pace.due_sync_slots(interval) if may_correct else due
         orders.resets_optimizer = resets_optimizer
         if not member.has_greeted:
             return orders

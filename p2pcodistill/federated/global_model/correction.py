@@ -45,7 +45,7 @@ class SyncedWeights:
         self.fill(values, place.start)
         return values
 
-    def fill_turn(self, vector_N: Tensor, turn: int) -> None:
+    def fill_sync_slot(self, vector_N: Tensor, turn: int) -> None:
         """Write one `turn` of it into its place."""
         place = self._owners.turns[turn]
         self.fill(vector_N[place], place.start)
@@ -56,7 +56,7 @@ class SyncedWeights:
             first, end = max(start, place.start), min(start + len(values), place.stop)
             if first < end:
                 write = functools.partial(self._write, values, start, turn)
-                windows.map_windows(self._owners.lane, [slice(first, end)], write)
+                windows.map_windows(self._owners.copy_stream, [slice(first, end)], write)
 
     def _write(self, values: Tensor, start: int, turn: int, window: VectorWindow) -> None:
         window.store(values, self._compute(window, turn), start)
@@ -123,7 +123,7 @@ class CorrectionVector:
         if turns:
             places = self._owners.places_of(turns)
             windows.map_windows(
-                self._owners.lane, places, lambda window: window.store(self.vector_N, compute(window))
+                self._owners.copy_stream, places, lambda window: window.store(self.vector_N, compute(window))
             )
 
     def _rounded(self, model: ModelSum, window: VectorWindow) -> Tensor:

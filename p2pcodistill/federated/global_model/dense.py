@@ -190,7 +190,7 @@ def with_step(
         if (turn := owners.turn_of[index]) not in turns:
             continue
         grown_F = ConcatenatedVector(
-            *(parts := held.empty(held.fragments[index], torch.float16, owners.lane))
+            *(parts := held.empty(held.fragments[index], torch.float16, owners.copy_stream))
         )
         own_moves = [move for move in moves if move.turn == turn]
         add = functools.partial(_add_step, amounts, own_moves, num_intervals, grown_F, place.start)

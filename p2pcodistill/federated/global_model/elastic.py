@@ -216,7 +216,7 @@ class ElasticSyncPolicy(SyncPolicy):
     def is_far_behind(self) -> bool:
         return self._has_given_way or self._rounds.is_far_behind
 
-    def on_giving_way(self) -> None:
+    def on_revert(self) -> None:
         self._has_given_way = True
         self._progress = 0.0
 
@@ -287,7 +287,7 @@ class ElasticSyncPolicy(SyncPolicy):
 
     # --- contributing ------------------------------------------------------------------------------------------------
 
-    def due_turns(self, interval: IntervalStats) -> frozenset[int]:
+    def due_sync_slots(self, interval: IntervalStats) -> frozenset[int]:
         rounds = self._rounds
         is_due = self._member.state is MemberState.TRAINING and rounds.is_due(interval.num_steps)
         if not (is_due and self.progress(interval) < 1):

@@ -48,7 +48,7 @@ class Finisher:
         self._adopt()
         if ending is None or result is None:
             return None
-        self._replica.constants.tell_of_frozen()
+        self._replica.constants.warn_of_frozen_changes()
         finished = replace(
             ending.describe(result), harmful=harmful, has_unseen_data=self._has_unseen_data(has_other_data)
         )

@@ -117,7 +117,7 @@ class ForkState:
     def preview(self, own: ContributionMetadata, max_merged: float) -> None:
         """Like `review` at a site that has no model yet. The verdict only stands if the site has to give way."""
         self.review(own, max_merged, silent_rounds_s=0.0)
-        if not self.gives_way:
+        if not self.must_revert:
             self._vetting.verdict = self.verdict = forks.ForkResolution()
             self._told = {}
 
@@ -181,7 +181,7 @@ class ForkState:
         return verdict.versions.lead(held, verdict.model) > self.max_late
 
     @property
-    def gives_way(self) -> bool:
+    def must_revert(self) -> bool:
         """Whether the site is losing for good, and the winners' frames are here."""
         if not self.is_losing:
             return False
@@ -197,7 +197,9 @@ class ForkState:
         is_informed = not any(map(self._arrivals.is_newer_coming, {*self.trusted} - ahead))
         return (self.verdict.is_clear and is_informed) or self._clock() - self._losing_s >= self._doubt_s
 
-    def give_way(self, own: ContributionMetadata, kept: int, num_tokens: int | None) -> ContributionMetadata:
+    def revert_to_winners(
+        self, own: ContributionMetadata, kept: int, num_tokens: int | None
+    ) -> ContributionMetadata:
         """The site has reverted to the version that is `kept`, which has so many tokens, or as many as the winners say.
         Tell the user, and return its new metadata."""
         winners = [name for name in self.verdict.winners if name != self._site]
@@ -233,7 +235,7 @@ class ForkState:
             "open interval and its outer momentum, but keeps its outer steps"
         )
 
-    def warn_of_mean(self, own: ContributionMetadata, name: str) -> None:
+    def warn_of_scale_back(self, own: ContributionMetadata, name: str) -> None:
         """The site has scaled back for the member `name`. With a budget, nobody makes up for that."""
         apart = own.history.apart[name]
         if own.work.budget_tokens and max(apart.num_open, apart.num_met) > self.max_late:

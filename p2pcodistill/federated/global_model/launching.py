@@ -112,7 +112,7 @@ class Launcher:
         vector = weights.paired(CorrectionVector(weights.held, replica.owners, correction_N, weights.wait))
         if replica.ranks.rank != 0:
             return correction_N, background, None
-        if replica.owners.is_spread and replica.owners.lane.gpu is not None:
+        if replica.owners.is_spread and replica.owners.copy_stream.gpu is not None:
             num_members = 1 + len(self._roster.others)
             warm_up_owners(self._config, weights.held, replica.owners, num_members, background)
         origin = self._origin(num_spent)

@@ -129,7 +129,7 @@ class LocalMember:
         """The members that have yet to take back what they have learnt apart. Until then, the sum is no model."""
         return self.sides.unreverted + (unsettled(self.vetting.metadata_of) if self.sides.takes_mean else [])
 
-    def is_unsound(self, name: str) -> bool:
+    def lacks_valid_contribution(self, name: str) -> bool:
         """Whether the member `name` has no contribution that counts, or its newest ones do not."""
         vetting = self.vetting
         return name not in self.known.counted or name in vetting.refused or vetting.is_diverging(name)

@@ -161,7 +161,7 @@ def read_direction(
     for turn in range(owners.num_turns):  # only the pages of one turn are touched at a time
         vector_N = weights.paired(vectors.empty(owners.size))
         if correction is not None:
-            owners.each(correction.synced_weights().fill_turn, vector_N, turn)
+            owners.each(correction.synced_weights().fill_sync_slot, vector_N, turn)
         weights.barrier()
         weights.read_minus(vector_N, [turn])
         weights.barrier()

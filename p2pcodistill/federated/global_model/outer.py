@@ -49,10 +49,10 @@ class OuterOptimizer:
     rank owns."""
 
     def __init__(self, config: GlobalModelConfig, layout: FlatLayout, owners: VectorShards) -> None:
-        self._layout, self._lane = layout, owners.lane
+        self._layout, self._copy_stream = layout, owners.copy_stream
         self._is_orthogonal = config.outer_optimizer == "orthogonal"
         self._learning_rate, self._momentum = config.outer_settings
-        self._velocity_N = _zeros(layout, owners.lane)
+        self._velocity_N = _zeros(layout, owners.copy_stream)
         self.share = 1.0
         """The site's share in its last step, times the scale of the rate."""
         self._step_sizes: dict[str, float] = {}
@@ -104,10 +104,10 @@ class OuterOptimizer:
 
         if self._is_orthogonal:
             matrices, others = _cut_at_matrices(self._layout, fragment)
-            norms = windows.map_parameters(self._lane, matrices, taking(orthogonal))
-            norms += windows.map_windows(self._lane, others, taking(averaged))
+            norms = windows.map_parameters(self._copy_stream, matrices, taking(orthogonal))
+            norms += windows.map_windows(self._copy_stream, others, taking(averaged))
         else:
-            norms = windows.map_windows(self._lane, [fragment], taking(nesterov))
+            norms = windows.map_windows(self._copy_stream, [fragment], taking(nesterov))
         self._note_sizes(norms)
 
     def _norms(self, window: VectorWindow, step_P: Tensor) -> tuple[int, Tensor]:
@@ -165,10 +165,12 @@ class OuterOptimizer:
                     velocity_P.lerp_(lost_P, 1 - self._momentum**num_lost)
 
 
-def _zeros(layout: FlatLayout, lane: CopyStream) -> ConcatenatedVector:
-    if lane.gpu is None:
+def _zeros(layout: FlatLayout, copy_stream: CopyStream) -> ConcatenatedVector:
+    if copy_stream.gpu is None:
         return ConcatenatedVector(zeros(layout.num_weights, torch.float32))
-    return ConcatenatedVector(*(part.zero_() for part in layout.empty(layout.shapes, torch.float32, lane)))
+    return ConcatenatedVector(
+        *(part.zero_() for part in layout.empty(layout.shapes, torch.float32, copy_stream))
+    )
 
 
 def _cut_at_matrices(layout: FlatLayout, fragment: slice) -> tuple[list[tuple[str, slice]], list[slice]]:

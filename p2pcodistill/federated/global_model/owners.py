@@ -111,14 +111,14 @@ class VectorShards(FragmentOwners):
         if not self.is_spread:
             return vector_W.cpu()
         vector_N = self.new_vector(vector_W.dtype)
-        self.deal_into(vector_N, vector_W)
+        self.scatter_into(vector_N, vector_W)
         return self.set_aside(vector_N)
 
     def set_aside(self, vector_N: Tensor) -> Tensor:
         """The same numbers, which will hardly be read. Those of a spread vector move to the owners' disks."""
         return self.make(_set_aside, self, vector_N) if self.is_spread else vector_N
 
-    def deal_into(self, vector_N: Tensor, values: Tensor, start: int = 0, *, minus: bool = False) -> None:
+    def scatter_into(self, vector_N: Tensor, values: Tensor, start: int = 0, *, minus: bool = False) -> None:
         """Like `dealt`, into a vector that exists. The `values` are those of the whole vector from `start` on. With
         `minus`, what the vector has held is taken from them."""
         for index, batch, place in self._cuts(slice(start, start + len(values))):
@@ -147,7 +147,7 @@ def _places(sizes: Iterable[int]) -> list[slice]:
 @remote
 def _squares(owners: VectorShards, vector_N: windows.Vector, turns: Sequence[int]) -> float:
     return windows.sum_windows(
-        owners.lane, owners.places_of(turns), lambda window: window.floats(vector_N).square_()
+        owners.copy_stream, owners.places_of(turns), lambda window: window.floats(vector_N).square_()
     )
 
 
@@ -157,7 +157,8 @@ def _largest(owners: VectorShards, vector_N: windows.Vector, turns: Sequence[int
         return window.floats(vector_N).abs_().amax()
 
     return max(
-        map(float, windows.map_windows_to_host(owners.lane, owners.places_of(turns), largest)), default=0.0
+        map(float, windows.map_windows_to_host(owners.copy_stream, owners.places_of(turns), largest)),
+        default=0.0,
     )
 
 

@@ -109,10 +109,15 @@ class ContributionEncoder:
         fits_links: bool,
     ) -> Snapshot | Series[_Content]:
         """That of the site's `own` contribution with this `number`. For the rest, see `snapshot_of`."""
-        layout, lane = self._layout, self._owners.lane
+        layout, copy_stream = self._layout, self._owners.copy_stream
         if len(layout.fragments) == 1:
             snapshot = layout.to_snapshot(
-                own, step=number, start=self._start, is_exact=is_exact, tolerances=tolerances, lane=lane
+                own,
+                step=number,
+                start=self._start,
+                is_exact=is_exact,
+                tolerances=tolerances,
+                copy_stream=copy_stream,
             )
             return replace(snapshot, fits_links=fits_links)
         importance_N = own.importance_N if self._tells_importance else None
@@ -164,7 +169,7 @@ class _Encoders(FragmentEncoders[_Content]):
         amounts, told_N = self._held.views(content.amounts, self._held.fragments[index]), content.importance_N
         exact = {} if told_N is None else {IMPORTANCE: told_N[self._places[index]]}
         snapshot = snapshot_of(
-            step, amounts, exact, content.tolerances, self.owners.lane, is_exact=content.is_exact
+            step, amounts, exact, content.tolerances, self.owners.copy_stream, is_exact=content.is_exact
         )
         return replace(snapshot, fits_links=content.fits_links)
 
@@ -247,16 +252,21 @@ class _Decoded(FragmentDecoders):
         names = self._held.fragments[index]
         if base is None or index in self._handed_out:
             self._handed_out.discard(index)
-            self._parts[index] = parts = self._held.empty(names, torch.float16, self._lane)
+            self._parts[index] = parts = self._held.empty(names, torch.float16, self._copy_stream)
             shapes = [self._held.shapes[name] for name in names]
             flats = parts[0].split_with_sizes([*map(math.prod, shapes)]) if len(parts) == 1 else parts
             into = {name: flat.view(shape) for name, flat, shape in zip(names, flats, shapes, strict=True)}
         else:
             into = {name: base.tensors[name] for name in names}
         reference = decode_frame(
-            frame, base, max_bytes=self._max_bytes, schema=self._schema, lane=self._lane, into=into
+            frame,
+            base,
+            max_bytes=self._max_bytes,
+            schema=self._schema,
+            copy_stream=self._copy_stream,
+            into=into,
         )
-        self._squares[index] = sum(squares_of_each(self._parts[index], self._lane))
+        self._squares[index] = sum(squares_of_each(self._parts[index], self._copy_stream))
         return reference
 
     def squares(self) -> float:

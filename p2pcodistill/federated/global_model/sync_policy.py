@@ -147,7 +147,7 @@ class SyncPolicy:
         """The site begins to rest. Returns whether it has to publish that."""
         return False
 
-    def on_giving_way(self) -> None:
+    def on_revert(self) -> None:
         """The site has discarded what it has learnt on a model that has lost a fork."""
 
     def on_caught_up(self) -> None:
@@ -275,7 +275,11 @@ class SyncPolicy:
     def absent(self) -> list[str]:
         """The other members that have not done their training, and are not doing it as far as this site can tell."""
         member = self._member
-        return [name for name in member.roster.others if member.is_unsound(name) or not self.is_present(name)]
+        return [
+            name
+            for name in member.roster.others
+            if member.lacks_valid_contribution(name) or not self.is_present(name)
+        ]
 
     def trouble_of(self, name: str) -> str | None:
         """What keeps an unfinished member, or this site, from contributing; see `TroublesChanged`."""
@@ -313,7 +317,7 @@ class SyncPolicy:
         """The number of the site's next version, unless an earlier version had it."""
         return self._member.own.metadata.step
 
-    def due_turns(self, interval: IntervalStats) -> frozenset[int]:
+    def due_sync_slots(self, interval: IntervalStats) -> frozenset[int]:
         """The turns that are exchanged after this `interval`, although the site's own steps do not say so."""
         return frozenset()
 

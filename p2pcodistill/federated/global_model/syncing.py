@@ -270,7 +270,7 @@ class Syncer:
         weights, buffers = self._replica.weights, {}
         if deals:
             self._replica.owners.each(weights.wait)
-            weights.deal_own(self._correction_N, turns, minus=minus)
+            weights.scatter_own_values(self._correction_N, turns, minus=minus)
             return {} if minus else weights.read(None)
         if minus:
             weights.read_minus(self._correction_N, turns)

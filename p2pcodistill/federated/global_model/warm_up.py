@@ -57,27 +57,27 @@ def warm_up_owners(
 
 @remote
 def _at_owner(config: GlobalModelConfig, held: FlatLayout, owners: VectorShards, num_members: int) -> None:
-    warm_up(config, held, owners.lane, num_members)
+    warm_up(config, held, owners.copy_stream, num_members)
 
 
-def warm_up(config: GlobalModelConfig, held: FlatLayout, lane: CopyStream, num_members: int) -> None:
-    """Take the outer steps of tiny models with the dtypes of the `held` weights. That is done on the `lane` of the real
-    ones, since no other stream could use the memory that it leaves in PyTorch's cache."""
+def warm_up(config: GlobalModelConfig, held: FlatLayout, copy_stream: CopyStream, num_members: int) -> None:
+    """Take the outer steps of tiny models with the dtypes of the `held` weights. That is done on the `copy_stream` of the
+    real ones, since no other stream could use the memory that it leaves in PyTorch's cache."""
     for shapes in _MODELS:
-        _take_steps(config, shapes, {*held.dtypes.values()}, lane, num_members)
+        _take_steps(config, shapes, {*held.dtypes.values()}, copy_stream, num_members)
     if config.outer_optimizer == "orthogonal":  # cuBLAS has kernels for each shape
         for shape in {
             stacked[1:] for name, each in held.shapes.items() if (stacked := as_matrices(name, each))
         }:
-            with contextlib.suppress(torch.OutOfMemoryError), lane.entered():  # the step will tell
-                orthogonalised(torch.ones(shape, dtype=torch.float32, device=lane.gpu))
+            with contextlib.suppress(torch.OutOfMemoryError), copy_stream.entered():  # the step will tell
+                orthogonalised(torch.ones(shape, dtype=torch.float32, device=copy_stream.gpu))
 
 
 def _take_steps(
     config: GlobalModelConfig,
     shapes: Sequence[Sequence[int]],
     dtypes: set[torch.dtype],
-    lane: CopyStream,
+    copy_stream: CopyStream,
     num_members: int,
 ) -> None:
     tensors = {
@@ -87,7 +87,7 @@ def _take_steps(
     }
     layout = FlatLayout(Snapshot(0, tensors, {}))
     owners, ones_N = VectorShards(layout.fragment_sizes), torch.ones(layout.num_weights, device=HOST).float()
-    owners.lane = lane
+    owners.copy_stream = copy_stream
     turns, amounts = owners.all_turns, WeightDeltas(ones_N.half())
     own = Contribution(
         ContributionMetadata(num_steps=1, has_importance=True), amounts, ones_N.to(torch.int8), {}

@@ -78,7 +78,10 @@ def _parts(vector_N: Tensor | ConcatenatedVector, place: slice) -> list[Tensor]:
 
 
 def map_windows[T](
-    lane: CopyStream, places: Iterable[slice], work: Callable[[VectorWindow], T], work_bytes: int = WORK_BYTES
+    copy_stream: CopyStream,
+    places: Iterable[slice],
+    work: Callable[[VectorWindow], T],
+    work_bytes: int = WORK_BYTES,
 ) -> list[T]:
     """The results of `work` on the windows of these `places`, in their order. Several may be worked on at a time."""
 
@@ -88,44 +91,46 @@ def map_windows[T](
     def do(place: slice, device: torch.device | None) -> T:
         return VectorWindow(place, device or HOST).do(work)
 
-    return lane.map(do, cut, vectors.PIECE, work_bytes)
+    return copy_stream.map(do, cut, vectors.PIECE, work_bytes)
 
 
 def map_windows_to_host(
-    lane: CopyStream, places: Iterable[slice], work: Callable[[VectorWindow], Tensor]
+    copy_stream: CopyStream, places: Iterable[slice], work: Callable[[VectorWindow], Tensor]
 ) -> list[Tensor]:
     """The same for a result that goes to the host."""
-    return map_windows(lane, places, functools.partial(_fetched, work))
+    return map_windows(copy_stream, places, functools.partial(_fetched, work))
 
 
 def _fetched(work: Callable[[VectorWindow], Tensor], window: VectorWindow) -> Tensor:
     return window.fetch(work(window))
 
 
-def sum_windows(lane: CopyStream, places: Iterable[slice], work: Callable[[VectorWindow], Tensor]) -> float:
+def sum_windows(
+    copy_stream: CopyStream, places: Iterable[slice], work: Callable[[VectorWindow], Tensor]
+) -> float:
     """The sum of all numbers that `work` gives."""
-    return sum(map(float, map_windows_to_host(lane, places, lambda window: work(window).sum())))
+    return sum(map(float, map_windows_to_host(copy_stream, places, lambda window: work(window).sum())))
 
 
 def stream_windows(
-    lane: CopyStream, place: slice, work: Callable[[VectorWindow], Tensor]
+    copy_stream: CopyStream, place: slice, work: Callable[[VectorWindow], Tensor]
 ) -> Iterator[Tensor]:
     """The vector that `work` gives at this `place`, of which the host only holds a few windows at a time."""
-    for piece in vectors.pieces(place, None if lane.gpu is None else _STREAMED_NUMBERS):
-        yield from map_windows_to_host(lane, [piece], work)
+    for piece in vectors.pieces(place, None if copy_stream.gpu is None else _STREAMED_NUMBERS):
+        yield from map_windows_to_host(copy_stream, [piece], work)
 
 
 def map_parameters[T](
-    lane: CopyStream, places: Iterable[tuple[str, slice]], work: Callable[[VectorWindow], T]
+    copy_stream: CopyStream, places: Iterable[tuple[str, slice]], work: Callable[[VectorWindow], T]
 ) -> list[T]:
     """Like `over`, with one window for each of the `places`, which belong to the parameters with these names. A host is
     slow at large matrices, so they take any room that the GPU can make."""
 
     def do(name: str, place: slice) -> T:
         try:
-            return VectorWindow(place, lane.gpu or HOST).do(work)
+            return VectorWindow(place, copy_stream.gpu or HOST).do(work)
         except torch.OutOfMemoryError:
-            if lane.gpu is None:
+            if copy_stream.gpu is None:
                 raise
         warn(
             f"the GPU has no room for the outer step of {name!r}, so the host takes it, which is far slower: a smaller "
@@ -134,5 +139,5 @@ def map_parameters[T](
         )
         return VectorWindow(place).do(work)
 
-    with lane.entered():
+    with copy_stream.entered():
         return [do(*each) for each in places]

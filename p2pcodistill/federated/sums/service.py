@@ -61,7 +61,7 @@ class SumService(Service[NodeConfig, SiteState]):
         self._joiner = Joiner()
         self.party.begin_launch()
 
-    async def hear_ranks(self, message: RankMessage) -> None:
+    async def on_rank_message(self, message: RankMessage) -> None:
         """Take a question for a sum, or a slice of one."""
         if not isinstance(message, ServiceRequest):
             return
@@ -76,7 +76,7 @@ class SumService(Service[NodeConfig, SiteState]):
         if asked is not None:
             await self._run(lambda now_s: self.party.ask(asked, now_s))
 
-    async def hear_peer(
+    async def on_peer_message(
         self, peer: str, message: ServiceMessage | ServicePiece
     ) -> list[gossip.ProtocolEvent]:
         """Take a message of a ready peer."""

@@ -137,7 +137,7 @@ def test_tensors_of_all_shapes_and_dtypes_move_together_as_each_does_alone() -> 
     moved, kept, at_origin, mean = (experts(0) for _ in range(4))
     move.add_to(moved)
     move.on_host(state, CopyStream()).add_to(kept)
-    move.put_origin(at_origin)
+    move.assign_origin(at_origin)
     assign_average(mean, [theirs, state], [*state], move.owners)
     for name, own in state.items():
         origin = own.double() if name in BUFFERS else earlier.get(name, own).double().lerp(own.double(), 0.25)

@@ -37,7 +37,7 @@ class Site:
         )
         self.codistiller.reporter.tells_progress = True
         self.states: list[RunState] = []
-        self.codistiller.ending.tell_states(self.states.append)
+        self.codistiller.ending.subscribe_to_states(self.states.append)
 
     def stop(self) -> Site:
         self.exchange.stop_requested = True

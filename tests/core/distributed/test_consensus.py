@@ -15,7 +15,7 @@ from p2pcodistill.core.checkpoint.chain import MAX_CHAIN_FRAMES
 from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.codistill.candidates import Vote
 from p2pcodistill.core.codistill.exchange import NO_VERSION
-from p2pcodistill.core.codistill.teacher_status import TeacherStatus, max_bulletin_bytes
+from p2pcodistill.core.codistill.teacher_status import TeacherStatus, max_status_bytes
 from p2pcodistill.core.diagnostics import Warner
 from p2pcodistill.core.distributed import consensus as agreement_module
 from p2pcodistill.core.distributed.consensus import RankConsensus
@@ -89,15 +89,15 @@ def test_bulletin_votes_and_tally_arrive_as_they_were(
         name: CheckpointOffer(name, number, chain[-1].step, folder, chain)
         for name, (number, _, folder, chain) in offers.items()
     }
-    bulletin = TeacherStatus(
+    status_message = TeacherStatus(
         whole, announced, trusted_from, dict(zip(TEACHERS, ages, strict=True)), 1.5, True
     )
     tally = torch.tensor(counts).view(2, 2)
-    agreement = RankConsensus(Ranks(), max_bulletin_bytes(TEACHERS))
-    agreement.propose(votes, tally, bulletin.encode())
+    agreement = RankConsensus(Ranks(), max_status_bytes(TEACHERS))
+    agreement.propose(votes, tally, status_message.encode())
     decision = agreement.conclude()
     assert decision is not None
-    assert TeacherStatus.decode(decision.bulletin) == bulletin
+    assert TeacherStatus.decode(decision.status_message) == status_message
     assert decision.votes == [*votes]
     assert torch.equal(decision.tally, tally)
 
@@ -107,8 +107,8 @@ def test_the_longest_chains_in_the_deepest_folders_fit() -> None:
     offer = CheckpointOffer("", 2**63 - 1, 2**63 - 1, "/" + "x" * 4095, chain)
     offers = {name: replace(offer, teacher=name) for name in TEACHERS}
     versions = dict.fromkeys(TEACHERS, NO_VERSION)
-    bulletin = TeacherStatus(offers, versions, versions, dict.fromkeys(TEACHERS, (0.1, 0.1)), 0.1, True)
-    assert len(bulletin.encode()) <= max_bulletin_bytes(TEACHERS)
+    status_message = TeacherStatus(offers, versions, versions, dict.fromkeys(TEACHERS, (0.1, 0.1)), 0.1, True)
+    assert len(status_message.encode()) <= max_status_bytes(TEACHERS)
 
 
 def test_the_lowest_vote_is_the_strictest() -> None:

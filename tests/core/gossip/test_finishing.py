@@ -186,7 +186,7 @@ def test_who_forges_the_end_of_others_is_refused_by_name_and_quarantined(sites: 
 
     assert node.refusals()[:MAX_REFUSALS] == [("oslo", "bad-signature")] * MAX_REFUSALS
     assert [event.peer for event in node.events if isinstance(event, PeerQuarantined)] == ["oslo"]
-    assert not node.gossip.students_finished and not node.gossip.teachers_told
+    assert not node.gossip.students_finished and not node.gossip.teachers_notified
 
 
 def test_who_has_finished_and_learns_of_a_past_life_says_so_again(sites: Any) -> None:

@@ -698,19 +698,19 @@ def test_the_teachers_are_told_when_each_has_a_session_or_has_finished_itself(si
     connect(node, "lima")
     node.receive("lima", sites.finished("lima", incarnation=1))
     node.feed(TrainingFinished())
-    assert not node.gossip.teachers_told, "oslo is not there"
+    assert not node.gossip.teachers_notified, "oslo is not there"
 
     node.feed(PeerOpened("oslo"))
-    assert not node.gossip.teachers_told, "it has not said hello"
+    assert not node.gossip.teachers_notified, "it has not said hello"
     connect(node, "oslo")
     assert ("oslo", sites.finished("berlin")) in node.take_messages()
     node.feed(PeerClosed("lima", "it is done"))
-    assert node.gossip.teachers_told
+    assert node.gossip.teachers_notified
 
     node.feed(PeerClosed("tokyo", "the line broke"))
-    assert not node.gossip.teachers_told, "it may not have heard"
+    assert not node.gossip.teachers_notified, "it may not have heard"
     node.feed(MemberRevoked("tokyo", "gone"))
-    assert node.gossip.teachers_told
+    assert node.gossip.teachers_notified
 
 
 def test_a_site_without_students_waits_for_nobody(student: Any) -> None:

@@ -581,12 +581,12 @@ def test_a_relay_tells_teacher_and_student_that_the_other_has_finished(sites: An
         tokyo.feed(TrainingFinished())
         net.settle()
         if is_late:
-            assert not tokyo.gossip.students_finished and not lima.gossip.teachers_told
+            assert not tokyo.gossip.students_finished and not lima.gossip.teachers_notified
             net.wait(RELAY_AFTER_S)
 
-        assert tokyo.gossip.students_finished and lima.gossip.teachers_told
+        assert tokyo.gossip.students_finished and lima.gossip.teachers_notified
         net.cut("oslo", "lima")
-        assert lima.gossip.teachers_told, "its teacher needs nothing more"
+        assert lima.gossip.teachers_notified, "its teacher needs nothing more"
         assert not any(node.refusals() for node in net.nodes.values())
 
 
@@ -628,11 +628,11 @@ def test_a_student_is_told_its_end_by_way_of_its_relay_only_while_that_is_there(
     net.wait(RELAY_AFTER_S)
     lima.feed(TrainingFinished())
     net.settle()
-    assert lima.gossip.teachers_told
+    assert lima.gossip.teachers_notified
 
     net.cut("oslo", "lima")
 
-    assert not lima.gossip.teachers_told
+    assert not lima.gossip.teachers_notified
 
 
 def test_a_teacher_learns_of_the_end_of_a_student_that_it_has_met_and_lost(sites: Any) -> None:
@@ -647,7 +647,7 @@ def test_a_teacher_learns_of_the_end_of_a_student_that_it_has_met_and_lost(sites
     net.settle()
 
     assert net.history["berlin", "tokyo"][-1] == sites.finished("lima"), "as lima signed it"
-    assert tokyo.gossip.students_finished and lima.gossip.teachers_told
+    assert tokyo.gossip.students_finished and lima.gossip.teachers_notified
     assert not any(node.refusals() for node in net.nodes.values())
 
 

@@ -115,7 +115,7 @@ def decoded(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     steps: list[int] = []
 
     def decode(
-        data: bytes, base: Reference | None, *, max_bytes: int, schema: Schema | None, lane: object
+        data: bytes, base: Reference | None, *, max_bytes: int, schema: Schema | None, copy_stream: object
     ) -> Reference:
         reference = decode_frame(data, base, max_bytes=max_bytes, schema=schema)
         steps.append(reference.step)

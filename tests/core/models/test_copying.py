@@ -95,7 +95,7 @@ def test_a_hollow_copy_runs_its_scripted_modules_in_eval_mode() -> None:
         return nn.Sequential(nn.Linear(4, 64), torch.jit.script(nn.Dropout()))
 
     model, inputs = make(), torch.ones(2, 4)
-    hollow = UnallocatedCopy(ModelPart(model, make_copy=make))
-    with hollow.runnable():
-        torch.testing.assert_close(hollow.part.module(inputs), model[0](inputs))
-    assert not hollow.part.module.eval().get_submodule("1").training
+    unallocated = UnallocatedCopy(ModelPart(model, make_copy=make))
+    with unallocated.runnable():
+        torch.testing.assert_close(unallocated.part.module(inputs), model[0](inputs))
+    assert not unallocated.part.module.eval().get_submodule("1").training

@@ -13,17 +13,17 @@ from p2pcodistill.core.node.linger import linger
 class Neighbours:
     """What gossip would know, set by hand."""
 
-    def __init__(self, *, students_finished: bool, teachers_told: bool) -> None:
-        self.students_finished, self.teachers_told = students_finished, teachers_told
+    def __init__(self, *, students_finished: bool, teachers_notified: bool) -> None:
+        self.students_finished, self.teachers_notified = students_finished, teachers_notified
         self.moved = asyncio.Event()
         self.delivered: list[int] = []
 
-    def learn(self, *, students_finished: bool | None = None, teachers_told: bool | None = None) -> None:
+    def learn(self, *, students_finished: bool | None = None, teachers_notified: bool | None = None) -> None:
         """Change what is known, and wake the lingering site."""
         if students_finished is not None:
             self.students_finished = students_finished
-        if teachers_told is not None:
-            self.teachers_told = teachers_told
+        if teachers_notified is not None:
+            self.teachers_notified = teachers_notified
         self.moved.set()
 
     def linger(self, linger_s: float = 1e6) -> asyncio.Task[None]:
@@ -62,38 +62,38 @@ async def end_of(task: asyncio.Task[None]) -> None:
 
 
 async def test_a_site_whose_teacher_is_away_just_then_waits_to_tell_it():
-    neighbours = Neighbours(students_finished=True, teachers_told=False)
+    neighbours = Neighbours(students_finished=True, teachers_notified=False)
     task = neighbours.linger()
     neighbours.learn()
     assert not await has_ended(task)
-    neighbours.learn(teachers_told=True)
+    neighbours.learn(teachers_notified=True)
     await end_of(task)
 
 
 async def test_students_are_waited_for_first():
-    neighbours = Neighbours(students_finished=False, teachers_told=True)
+    neighbours = Neighbours(students_finished=False, teachers_notified=True)
     task = neighbours.linger()
     assert not await has_ended(task)
-    neighbours.learn(students_finished=True, teachers_told=False)
+    neighbours.learn(students_finished=True, teachers_notified=False)
     assert not await has_ended(task)
-    neighbours.learn(teachers_told=True)
+    neighbours.learn(teachers_notified=True)
     await end_of(task)
 
 
 async def test_who_waits_for_nobody_leaves_at_once():
-    await end_of(Neighbours(students_finished=True, teachers_told=True).linger())
+    await end_of(Neighbours(students_finished=True, teachers_notified=True).linger())
 
 
 @pytest.mark.parametrize("students_finished", [False, True])
 async def test_no_time_to_linger_ends_it(students_finished):
-    neighbours = Neighbours(students_finished=students_finished, teachers_told=False)
+    neighbours = Neighbours(students_finished=students_finished, teachers_notified=False)
     await end_of(neighbours.linger(linger_s=0.0))
 
 
 async def test_teachers_that_are_gone_cost_a_moment_only(monkeypatch):
     monkeypatch.setattr(lingering, "TELL_TIMEOUT_S", 0.05)
-    await end_of(Neighbours(students_finished=True, teachers_told=False).linger())
-    waiting = Neighbours(students_finished=False, teachers_told=False).linger()
+    await end_of(Neighbours(students_finished=True, teachers_notified=False).linger())
+    waiting = Neighbours(students_finished=False, teachers_notified=False).linger()
     with contextlib.suppress(TimeoutError):
         async with asyncio.timeout(0.2):
             await asyncio.shield(waiting)
@@ -102,7 +102,7 @@ async def test_teachers_that_are_gone_cost_a_moment_only(monkeypatch):
 
 
 async def test_a_student_that_is_fetching_is_not_left_in_the_middle_of_it(clock):
-    neighbours = Neighbours(students_finished=False, teachers_told=True)
+    neighbours = Neighbours(students_finished=False, teachers_notified=True)
     task = neighbours.linger(linger_s=10.0)
     await has_ended(task)
     for second in range(5, 100, 5):
@@ -119,7 +119,7 @@ async def test_a_student_that_is_fetching_is_not_left_in_the_middle_of_it(clock)
 
 
 async def test_what_is_fetched_again_keeps_nobody_here(clock):
-    neighbours = Neighbours(students_finished=False, teachers_told=True)
+    neighbours = Neighbours(students_finished=False, teachers_notified=True)
     neighbours.delivered = [1]
     task = neighbours.linger(linger_s=10.0)
     await has_ended(task)

@@ -164,7 +164,7 @@ def test_a_wrong_guess_is_not_believed(fetched: Any, monkeypatch: pytest.MonkeyP
 def test_the_start_is_fetched_if_the_ranks_never_answer(
     fetched: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(FrameReceiver, "guess_start", lambda *_: None)
+    monkeypatch.setattr(FrameReceiver, "write_local_init", lambda *_: None)
     monkeypatch.setattr(local_init, "PATIENCE_S", 5.0)
     assert fetched() > 0.8
 

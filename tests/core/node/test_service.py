@@ -32,7 +32,7 @@ class Echo(Service):
     async def change_status(self, member, status):
         self.calls.append((member, status))
 
-    async def hear_peer(self, peer, message):
+    async def on_peer_message(self, peer, message):
         self.site.uploads.serve(peer, BODY_ID, 0, lambda _body_id, _index: message.data)
         return []
 

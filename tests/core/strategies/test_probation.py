@@ -102,7 +102,7 @@ def test_a_stored_pass_holds_unless_the_neighbour_has_begun_anew(version: Versio
     start = InitFingerprint(Snapshot(0, {"weight": torch.ones(4, 4)}, {}))
     before, resumed, told = Probation(start), Probation(start), 1.1 * start.describe()
     assert [before.count("b", Version(1, step), told, 1.0) for step in range(5)] == [*range(5)]
-    before.note_mean("b", Version(1, 50))
+    before.note_averaging_step("b", Version(1, 50))
     assert before.state_dict() == {"passed": {"b": [1, 50]}}
     resumed.load_state_dict({"passed": {"b": [1, 50]}})
     assert resumed.count("b", version, told, 1.0) == count

@@ -245,16 +245,16 @@ class Merging(nn.Linear):
 def test_a_hollow_copy_runs_on_the_students_weights_and_never_changes_them(is_training: bool) -> None:
     model = nn.Sequential(Merging(), nn.BatchNorm1d(3), nn.Dropout(), nn.Linear(3, 3)).train(is_training)
     model[3].weight = model[0].extra
-    hollow, inputs = UnallocatedCopy(ModelPart.of(model)), torch.randn(5, 3)
+    unallocated, inputs = UnallocatedCopy(ModelPart.of(model)), torch.randn(5, 3)
     nn.init.normal_(model.train()[0].extra)
     before = copy.deepcopy(model)
-    for change in (hollow.allocate, hollow.free, hollow.allocate):
-        with hollow.runnable():
-            torch.testing.assert_close(hollow.part.module(inputs), copy.deepcopy(before).eval()(inputs))
+    for change in (unallocated.allocate, unallocated.free, unallocated.allocate):
+        with unallocated.runnable():
+            torch.testing.assert_close(unallocated.part.module(inputs), copy.deepcopy(before).eval()(inputs))
         change()
-        if hollow.is_allocated:
-            hollow.part.module.train().load_state_dict(before.state_dict())
-            hollow.part.module.eval()
-        assert bool(hollow.part.module[0].weight.numel()) == hollow.is_allocated
-    assert hollow.part.module[3].weight is hollow.part.module[0].extra
+        if unallocated.is_allocated:
+            unallocated.part.module.train().load_state_dict(before.state_dict())
+            unallocated.part.module.eval()
+        assert bool(unallocated.part.module[0].weight.numel()) == unallocated.is_allocated
+    assert unallocated.part.module[3].weight is unallocated.part.module[0].extra
     torch.testing.assert_close(model.state_dict(), before.state_dict(), rtol=0, atol=0)

@@ -94,8 +94,11 @@ def test_what_another_strategy_changes_before_publishing_is_published() -> None:
 
 
 def test_a_backup_shares_the_origin_only_while_that_has_the_present_weights() -> None:
-    state, lane = {"weight": torch.zeros(3), "buffer": torch.ones(3)}, CopyStream()
-    kept, backup = own_snapshots.OwnSnapshots(["b", "c"], lane), arithmetic.WeightBackup(TensorOwners(), lane)
+    state, copy_stream = {"weight": torch.zeros(3), "buffer": torch.ones(3)}, CopyStream()
+    kept, backup = (
+        own_snapshots.OwnSnapshots(["b", "c"], copy_stream),
+        arithmetic.WeightBackup(TensorOwners(), copy_stream),
+    )
     origin = kept.remember(5, {"weight": state["weight"]}, 5)
     backup.take(state, state, kept.present(5))
     assert backup.tensors()["weight"] is origin.tensors["weight"] and backup.tensors()["buffer"].all()

@@ -46,11 +46,15 @@ class SegmentCodes(NamedTuple):
 class Codes:
     """The buffers for the codes that update these segments of a `reference`."""
 
-    def __init__(self, reference: Sequence[Segment], alphabet: Alphabet, lane: CopyStream) -> None:
-        self._reference, self._alphabet, self._lane = [*chain.from_iterable(reference)], alphabet, lane
+    def __init__(self, reference: Sequence[Segment], alphabet: Alphabet, copy_stream: CopyStream) -> None:
+        self._reference, self._alphabet, self._copy_stream = (
+            [*chain.from_iterable(reference)],
+            alphabet,
+            copy_stream,
+        )
         counts = [sum(num_blocks(part.numel()) for part in segment) for segment in reference]
-        self._scales_B = lane.table(sum(counts), dtype=torch.bfloat16)
-        self._symbols_BS = lane.table(sum(counts), alphabet.block_symbols, dtype=torch.uint8)
+        self._scales_B = copy_stream.table(sum(counts), dtype=torch.bfloat16)
+        self._symbols_BS = copy_stream.table(sum(counts), alphabet.block_symbols, dtype=torch.uint8)
         scales, symbols = (table.split_with_sizes(counts) for table in (self._scales_B, self._symbols_BS))
         self.of_segments = [*map(SegmentCodes, scales, symbols, strict=True)]
         """In the order of the segments."""
@@ -59,9 +63,9 @@ class Codes:
         """Encode the difference to these `weights`, and move the reference in place. `steps` has one for each tensor of
         each segment. For these and `rounds_first`, see `encode_codes`."""
         counts_T = torch.tensor([num_blocks(part.numel()) for part in self._reference], device=HOST)
-        steps_B = self._lane.table(len(self._scales_B), dtype=torch.float32)
+        steps_B = self._copy_stream.table(len(self._scales_B), dtype=torch.float32)
         steps_B.copy_(torch.tensor(steps, dtype=torch.float32, device=HOST).repeat_interleave(counts_T))
-        self._lane.run(
+        self._copy_stream.run(
             functools.partial(encode_codes, self._alphabet, rounds_first=rounds_first),
             [[*chain.from_iterable(weights)], self._reference, steps_B],
             [self._reference, self._scales_B, self._symbols_BS],
@@ -69,7 +73,7 @@ class Codes:
 
     def apply(self, moved: Sequence[Segment]) -> None:
         """Once all segments have their codes: write the moved reference into these, which may be its own."""
-        self._lane.run(
+        self._copy_stream.run(
             functools.partial(apply_codes, self._alphabet),
             [self._reference, self._scales_B, self._symbols_BS],
             [[*chain.from_iterable(moved)]],

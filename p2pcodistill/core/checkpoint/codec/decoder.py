@@ -59,14 +59,15 @@ def decode_frame(
     *,
     max_bytes: int,
     schema: Schema | None = None,
-    lane: CopyStream | None = None,
+    copy_stream: CopyStream | None = None,
     into: Mapping[str, Tensor] | None = None,
 ) -> Reference:
     """The reference that `frame` leads to: a new one for a keyframe, or `base` itself for a delta frame.
 
-    Its tensors move in place, except on a `lane` with a GPU. There, each frame gives new tensors in pinned memory, so the
-    last ones may be kept, or be on their way to the device. A caller may also choose the new tensors, on any lane: these
-    go `into` memory of its own, which has to fit the `schema` and the wire dtypes, and all others move in place.
+    Its tensors move in place, except on a `copy_stream` with a GPU. There, each frame gives new tensors in pinned memory,
+    so the last ones may be kept, or be on their way to the device. A caller may also choose the new tensors, on any
+    stream: these go `into` memory of its own, which has to fit the `schema` and the wire dtypes, and all others move in
+    place.
 
     `max_bytes` caps the total size of the decoded tensors. With a `schema`, a keyframe of another model is refused by its
     header, because decoding tens of thousands of tiny tensors takes seconds. Raises MalformedError, OversizedError,
@@ -75,14 +76,14 @@ def decode_frame(
     """
     view = memoryview(frame).cast("B")
     header = read_header(view, max_bytes=max_bytes)
-    lane = lane or CopyStream(None, sum(entry.num_elements for entry in header.entries))
+    copy_stream = copy_stream or CopyStream(None, sum(entry.num_elements for entry in header.entries))
     if header.base is None and schema is not None:
         schema.check(header.schema, is_header=True)
     with torch.profiler.record_function(_PHASE):
-        reference = _decode(view, header, base, {}, lane, into)
+        reference = _decode(view, header, base, {}, copy_stream, into)
         if header.base is None and schema is not None and schema.base_tag is not None:
             schema.check(reference.schema)
-        reference.checksum = checksum_tensors(reference.tensors.values(), lane)
+        reference.checksum = checksum_tensors(reference.tensors.values(), copy_stream)
     if reference.checksum != header.checksum:
         raise ChecksumError("a frame's tensors do not match its checksum")
     return reference
@@ -95,7 +96,7 @@ def decode_shards(
     *,
     max_bytes: int,
     schema: Schema,
-    lane: CopyStream | None = None,
+    copy_stream: CopyStream | None = None,
 ) -> Reference:
     """Like `decode_frame`, but of the tensors in `cuts`, only these shards are decoded and kept.
 
@@ -107,9 +108,9 @@ def decode_shards(
     header = read_header(view, max_bytes=max_bytes)
     if header.base is None:
         schema.check(header.schema, is_header=True)
-    lane = lane or CopyStream(None, sum(entry.num_elements for entry in header.entries))
+    copy_stream = copy_stream or CopyStream(None, sum(entry.num_elements for entry in header.entries))
     with torch.profiler.record_function(_PHASE):
-        return _decode(view, header, base, cuts, lane)
+        return _decode(view, header, base, cuts, copy_stream)
 
 
 def can_decode_shard(tensor: Tensor) -> bool:
@@ -122,7 +123,7 @@ def _decode(
     header: FrameHeader,
     base: Reference | None,
     cuts: Mapping[str, Cut],
-    lane: CopyStream,
+    copy_stream: CopyStream,
     into: Mapping[str, Tensor] | None = None,
 ) -> Reference:
     """With the header's checksum. Exact tensors are always replaced, not overwritten: others may keep them."""
@@ -132,35 +133,37 @@ def _decode(
         reference = Reference(header.step, {}, dtypes, header.aliases, header.checksum, whole_shapes=shapes)
     else:
         reference = _check_base(header, base)
-    old, is_replaced, into = reference.tensors, lane.gpu is not None and into is None, into or {}
+    old, is_replaced, into = reference.tensors, copy_stream.gpu is not None and into is None, into or {}
     specs = {
         name: ([axis.stop - axis.start for axis in cuts[name]] if name in cuts else shape, wire_dtype)
         for name, _, wire_dtype, shape, encoding, _ in header.entries
         if (encoding in KEYFRAME_ENCODINGS or is_replaced) and name not in into
     }
-    made, work = old | lane.empty(specs) | dict(into), _Work(header.version, lane)
+    made, work = old | copy_stream.empty(specs) | dict(into), _Work(header.version, copy_stream)
     new = {entry.name: made[entry.name] for entry in header.entries}
     for bundle, pieces in read_pieces(view, header):
         names = [entry.name for entry in bundle.members]
         before, after = [old.get(name, new[name]) for name in names], [new[name] for name in names]
         if names[0] in cuts and bundle.encoding != SAME:
-            _decode_shard(bundle, pieces, before[0], after[0], cuts[names[0]], _Work(header.version, lane))
+            _decode_shard(
+                bundle, pieces, before[0], after[0], cuts[names[0]], _Work(header.version, copy_stream)
+            )
         else:
             work.add(bundle, pieces, before, after)
     work.do()
     # Codes keep their results within the range of the dtype.
     unchecked = (entry.name for entry in header.entries if entry.encoding in (EXACT, LOSSLESS))
-    require_finite({name: new[name] for name in unchecked if name not in cuts}, lane)
+    require_finite({name: new[name] for name in unchecked if name not in cuts}, copy_stream)
     reference.step, reference.tensors, reference.checksum = header.step, new, header.checksum
     return reference
 
 
 class _Work:
     """What some bundles of a frame with this format `version` ask for. The host decompresses and checks their pieces, and
-    the `lane` applies their codes."""
+    the `copy_stream` applies their codes."""
 
-    def __init__(self, version: int, lane: CopyStream) -> None:
-        self._version, self._lane = version, lane
+    def __init__(self, version: int, copy_stream: CopyStream) -> None:
+        self._version, self._copy_stream = version, copy_stream
         self._jobs: list[Job[object]] = []
         self._coded: dict[str, list[tuple[TensorEntry, Sequence[memoryview], Segment, Segment]]] = (
             defaultdict(list)
@@ -200,12 +203,12 @@ class _Work:
         """Raises RefusedError."""
         moves = []
         for encoding, segments in self._coded.items():
-            codes = Codes([before for _, _, before, _ in segments], ALPHABETS[encoding], self._lane)
+            codes = Codes([before for _, _, before, _ in segments], ALPHABETS[encoding], self._copy_stream)
             moves.append(partial(codes.apply, [after for _, _, _, after in segments]))
             for (entry, pieces, _, _), into in zip(segments, codes.of_segments, strict=True):
                 size = len(into.scales) * BLOCK_ELEMENTS
                 self._jobs.append((size, partial(_read_codes, entry, pieces, self._version, into)))
-        self._lane.threads.run(self._jobs)
+        self._copy_stream.threads.run(self._jobs)
         for move in moves:
             move()
 

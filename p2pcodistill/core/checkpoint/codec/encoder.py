@@ -102,9 +102,13 @@ class FrameEncoder:
     error occurs after something has been written for a frame, the chain starts again with a keyframe.
     """
 
-    def __init__(self, config: FramesConfig, lane: CopyStream | None = None) -> None:
-        """Encoders that take turns may share a `lane`."""
-        self._config, self._lane, self._own_lane = config, lane or CopyStream(), lane is None
+    def __init__(self, config: FramesConfig, copy_stream: CopyStream | None = None) -> None:
+        """Encoders that take turns may share a `copy_stream`."""
+        self._config, self._copy_stream, self._own_copy_stream = (
+            config,
+            copy_stream or CopyStream(),
+            copy_stream is None,
+        )
         self._reference: Reference | None = None
         self._rate = RateControl(config) if config.delta not in ("lossless", "off") else None
         self._num_keyframe_bytes = 0
@@ -154,7 +158,7 @@ class FrameEncoder:
     ) -> None:
         """Go on with another encoder's chain, whose delta frames have decoded to `reference`. That is copied, and stays on
         its device. Snapshots will come from the `gpu`, if any."""
-        self._choose_lane(reference.tensors, gpu)
+        self._choose_copy_stream(reference.tensors, gpu)
         copies = self._copies(reference.tensors)
         self._reference, self._described = replace(reference, tensors=copies), None
         self.num_deltas, self._num_delta_bytes = num_deltas, num_delta_bytes
@@ -171,17 +175,17 @@ class FrameEncoder:
     @contextlib.contextmanager
     def _reading(self, snapshot: Snapshot) -> Iterator[None]:
         snapshot.wait()
-        self._choose_lane(snapshot.tensors, snapshot.gpu)
-        with _encoding(self._lane):
+        self._choose_copy_stream(snapshot.tensors, snapshot.gpu)
+        with _encoding(self._copy_stream):
             yield
 
-    def _choose_lane(self, tensors: Mapping[str, Tensor], gpu: torch.device | None) -> None:
+    def _choose_copy_stream(self, tensors: Mapping[str, Tensor], gpu: torch.device | None) -> None:
         """Unless one has been given. One with a GPU stays: PyTorch keeps memory for each stream that has been used."""
-        if self._own_lane and (gpu is None or gpu != self._lane.gpu):
-            self._lane = CopyStream(gpu, sum(map(torch.numel, tensors.values())))
+        if self._own_copy_stream and (gpu is None or gpu != self._copy_stream.gpu):
+            self._copy_stream = CopyStream(gpu, sum(map(torch.numel, tensors.values())))
 
     def _copies(self, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
-        copies = self._lane.empty_like(tensors)
+        copies = self._copy_stream.empty_like(tensors)
         copy_each([*copies.values()], [*tensors.values()])
         return copies
 
@@ -203,7 +207,7 @@ class FrameEncoder:
         """
         with self._reading(snapshot):
             # Values that are not finite are found here, before anything has changed.
-            largest = largest or require_finite(snapshot.tensors, self._lane)
+            largest = largest or require_finite(snapshot.tensors, self._copy_stream)
             reference, self._reference = (
                 self._base_for(snapshot),
                 None,
@@ -223,14 +227,16 @@ class FrameEncoder:
         snapshot needs. Raises like `encode`."""
         with self._reading(first):
             self._reference = None
-            require_finite(first.tensors, self._lane)
+            require_finite(first.tensors, self._copy_stream)
             tensors, written = self._wire_start(first, start)
-            if self._lane.gpu is not None:
+            if self._copy_stream.gpu is not None:
                 tensors = self._copies(tensors)
             dtypes = {name: tensor.dtype for name, tensor in first.tensors.items()}
-            checksum = checksum_tensors(tensors.values(), self._lane)
+            checksum = checksum_tensors(tensors.values(), self._copy_stream)
             reference = Reference(step, tensors, dtypes, first.aliases, checksum)
-            frame = encode_reference_keyframe(reference, sink, start_pieces=written, lane=self._lane)
+            frame = encode_reference_keyframe(
+                reference, sink, start_pieces=written, copy_stream=self._copy_stream
+            )
         self._reference = reference
         self._begin_chain(frame)
         return frame
@@ -263,7 +269,7 @@ class FrameEncoder:
             return None
         if step is not None:
             self._reference.step = step
-        frame = encode_reference_keyframe(self._reference, sink, lane=self._lane)
+        frame = encode_reference_keyframe(self._reference, sink, copy_stream=self._copy_stream)
         self._begin_chain(frame)
         return frame
 
@@ -276,7 +282,7 @@ class FrameEncoder:
     ) -> tuple[EncodedFrame, Reference]:
         sources = snapshot.tensors
         wire_dtypes = self._wire_dtypes(snapshot, {name: largest[name] for name in sources})
-        wires, entries = self._lane.empty_like(sources, wire_dtypes), []
+        wires, entries = self._copy_stream.empty_like(sources, wire_dtypes), []
         jobs: list[Iterable[PieceJob]] = []
         for name, source in sources.items():
             wire = wires[name]
@@ -288,9 +294,9 @@ class FrameEncoder:
             else:
                 jobs.append((int8_jobs if is_int8 else exact_jobs)(source, wire))
         writer = FrameWriter(sink)
-        write_entries(writer, entries, jobs, self._lane.threads)
+        write_entries(writer, entries, jobs, self._copy_stream.threads)
         dtypes = {name: source.dtype for name, source in sources.items()}
-        checksum = checksum_tensors(wires.values(), self._lane)
+        checksum = checksum_tensors(wires.values(), self._copy_stream)
         reference = Reference(snapshot.step, wires, dtypes, snapshot.aliases, checksum)
         writer.finish(reference.step, None, reference.checksum, reference.aliases)
         return _describe(writer, reference, None, f"{self._config.keyframe}+blosc2"), reference
@@ -299,7 +305,7 @@ class FrameEncoder:
         self, snapshot: Snapshot, largest: Mapping[str, float], reference: Reference, sink: BinaryIO
     ) -> EncodedFrame:
         base = reference.step, reference.checksum
-        coded = _find_coded(snapshot, reference, largest, self._lane)
+        coded = _find_coded(snapshot, reference, largest, self._copy_stream)
         kinds = self._choose_whole(
             snapshot, reference, {name: largest[name] for name in snapshot.tensors.keys() - coded}
         )
@@ -322,11 +328,13 @@ class FrameEncoder:
             for name in snapshot.tensors
         ]
         writer = FrameWriter(sink, RAW_CODES_VERSION if plan else FORMAT_VERSION)
-        sizes_bytes = zip(entries, write_entries(writer, entries, jobs, self._lane.threads), strict=True)
+        sizes_bytes = zip(
+            entries, write_entries(writer, entries, jobs, self._copy_stream.threads), strict=True
+        )
         if plan is not None and self._rate is not None:
             self._rate.learn(plan, sum(size for entry, size in sizes_bytes if entry.encoding == encoding))
         reference.step = snapshot.step
-        reference.checksum = checksum_tensors(reference.tensors.values(), self._lane)
+        reference.checksum = checksum_tensors(reference.tensors.values(), self._copy_stream)
         writer.finish(reference.step, base, reference.checksum, reference.aliases)
         codec = f"{plan.alphabet.name}+pco" if plan else "lossless+pco"
         self._described = self._described or _describe(writer, reference, base[0], codec)
@@ -389,7 +397,7 @@ class FrameEncoder:
             held += segments_of([reference.tensors[name] for name in names])
             steps += [plan.step * rms[name] for name in names] * len(segments)
             lasts += names[-1:] * len(segments)
-        codes, jobs = Codes(held, plan.alphabet, self._lane), dict[str, list[PieceJob]]()
+        codes, jobs = Codes(held, plan.alphabet, self._copy_stream), dict[str, list[PieceJob]]()
         rounds_first = any(
             (dtype := reference.tensors[name].dtype) != snapshot.tensors[name].dtype
             and not hides_rounding(plan.alphabet, plan.step * each, dtype, largest[name])
@@ -408,7 +416,9 @@ class FrameEncoder:
         tensors = [snapshot.tensors[name] for name in names]
         for name, tensor in zip(names, tensors, strict=True):
             if reference.tensors[name].dtype != bundle.whole.wire_dtype:  # only an exact tensor can change it
-                reference.tensors |= self._lane.empty_like({name: tensor}, {name: bundle.whole.wire_dtype})
+                reference.tensors |= self._copy_stream.empty_like(
+                    {name: tensor}, {name: bundle.whole.wire_dtype}
+                )
         held = [reference.tensors[name] for name in names]
         if bundle.encoding == LOSSLESS:
             return lossless_jobs(tensors, held)
@@ -442,8 +452,8 @@ class FrameEncoder:
 
 
 @contextlib.contextmanager
-def _encoding(lane: CopyStream) -> Iterator[None]:
-    with torch.profiler.record_function("p2pcodistill.encode"), lane.entered():
+def _encoding(copy_stream: CopyStream) -> Iterator[None]:
+    with torch.profiler.record_function("p2pcodistill.encode"), copy_stream.entered():
         yield
 
 
@@ -452,7 +462,7 @@ def _entry(name: str, dtype: torch.dtype, wire: Tensor, encoding: str) -> Tensor
 
 
 def _find_coded(
-    snapshot: Snapshot, reference: Reference, largest: Mapping[str, float], lane: CopyStream
+    snapshot: Snapshot, reference: Reference, largest: Mapping[str, float], copy_stream: CopyStream
 ) -> list[str]:
     """The tensors that a delta frame moves by codes, or by lossless differences if it has no codes."""
     held = {
@@ -465,7 +475,7 @@ def _find_coded(
     }
     # Nor can the difference be measured if the reference holds numbers that are too large to be squared.
     wide = {name: tensor for name, tensor in held.items() if _LARGEST[tensor.dtype] > _LARGEST_CODED}
-    largest_held = dict(zip(wide, largest_of_each(wide.values(), lane), strict=True))
+    largest_held = dict(zip(wide, largest_of_each(wide.values(), copy_stream), strict=True))
     return [name for name in held if largest_held.get(name, 0.0) <= _LARGEST_CODED]
 
 
@@ -497,7 +507,7 @@ def encode_reference_keyframe(
     sink: BinaryIO,
     *,
     start_pieces: Mapping[str, Sequence[memoryview]] | None = None,
-    lane: CopyStream | None = None,
+    copy_stream: CopyStream | None = None,
 ) -> EncodedFrame:
     """Write a reference as a keyframe, bit for bit. If it is a start, `start_pieces` has what is compressed already."""
     writer, written = FrameWriter(sink), start_pieces or {}
@@ -506,9 +516,9 @@ def encode_reference_keyframe(
         copying_jobs(written[name]) if name in written else exact_jobs(wire)
         for name, wire in reference.tensors.items()
     ]
-    lane = lane or CopyStream(None, sum(entry.num_elements for entry in entries))
-    with _encoding(lane):
-        write_entries(writer, entries, jobs, lane.threads)
+    copy_stream = copy_stream or CopyStream(None, sum(entry.num_elements for entry in entries))
+    with _encoding(copy_stream):
+        write_entries(writer, entries, jobs, copy_stream.threads)
     num_body_bytes = writer.num_bytes
     writer.finish(reference.step, None, reference.checksum, reference.aliases)
     word = f" start={writer.num_bytes - num_body_bytes}" if start_pieces is not None else ""

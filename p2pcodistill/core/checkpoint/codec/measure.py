@@ -24,15 +24,15 @@ _ROW_WORDS = 128
 _ROW_BYTES = 8 * _ROW_WORDS
 
 
-def largest_of_each(tensors: Iterable[Tensor], lane: CopyStream | None = None) -> list[float]:
+def largest_of_each(tensors: Iterable[Tensor], copy_stream: CopyStream | None = None) -> list[float]:
     """The largest magnitude of each contiguous tensor: 0 for integers and empty ones, NaN or infinite if any value is."""
-    lane = lane or CopyStream()
+    copy_stream = copy_stream or CopyStream()
     reals = [torch.view_as_real(each) if each.is_complex() else each for each in tensors]
     found = [0.0] * len(reals)
     for indices, group, counts in _by_dtype(reals):
         if group[0].is_floating_point():
-            largest_B = lane.table(sum(counts), dtype=_comparable(group[0].dtype))
-            lane.run(_largest_of_blocks, [group], [largest_B])
+            largest_B = copy_stream.table(sum(counts), dtype=_comparable(group[0].dtype))
+            copy_stream.run(_largest_of_blocks, [group], [largest_B])
             largest_T = np.maximum.reduceat(largest_B.double().numpy(), np.cumsum([0, *counts[:-1]]))
             for index, largest in zip(indices, largest_T.tolist(), strict=True):
                 found[index] = largest
@@ -52,21 +52,23 @@ def _largest_of_blocks(values_BE: Tensor) -> tuple[Tensor]:
     return ((wide_BE.view(words) & torch.iinfo(words).max).amax(1).view(wide_BE.dtype),)
 
 
-def require_finite(tensors: Mapping[str, Tensor], lane: CopyStream | None = None) -> dict[str, float]:
+def require_finite(tensors: Mapping[str, Tensor], copy_stream: CopyStream | None = None) -> dict[str, float]:
     """The largest magnitude of each. Raises NonFiniteError, naming the tensor, if a value is NaN or infinite."""
-    found = dict(zip(tensors, largest_of_each(tensors.values(), lane), strict=True))
+    found = dict(zip(tensors, largest_of_each(tensors.values(), copy_stream), strict=True))
     for name, largest in found.items():
         if not math.isfinite(largest):
             raise NonFiniteError(f"the tensor {name!r} holds NaN or infinite values")
     return found
 
 
-def squares_of_each(tensors: Iterable[Tensor], lane: CopyStream | None = None) -> list[float]:
+def squares_of_each(tensors: Iterable[Tensor], copy_stream: CopyStream | None = None) -> list[float]:
     """The sum of the squares of each contiguous tensor, which has floats of at most 32 bits."""
-    lane, tensors = lane or CopyStream(), [*tensors]
+    copy_stream, tensors = copy_stream or CopyStream(), [*tensors]
     found = [0.0] * len(tensors)
     for indices, group, counts in _by_dtype(tensors):
-        lane.run(_norms_of_blocks, [group], [norms_B := lane.table(sum(counts), dtype=torch.float32)])
+        copy_stream.run(
+            _norms_of_blocks, [group], [norms_B := copy_stream.table(sum(counts), dtype=torch.float32)]
+        )
         squares_T = np.add.reduceat(np.square(norms_B.numpy(), dtype=float), np.cumsum([0, *counts[:-1]]))
         for index, squares in zip(indices, squares_T.tolist(), strict=True):
             found[index] = squares
@@ -78,22 +80,22 @@ def _norms_of_blocks(values_BE: Tensor) -> tuple[Tensor]:
 
 
 def checksum_each(
-    tensors: Iterable[Tensor], lane: CopyStream | None = None, first_byte: int = 0
+    tensors: Iterable[Tensor], copy_stream: CopyStream | None = None, first_byte: int = 0
 ) -> list[int]:
     """The sum s of `reference.checksum_tensors` for each contiguous tensor.
 
     They may be the parts of larger ones that begin at `first_byte`, a multiple of 1024: the sums of all parts add up to
     that of the whole.
     """
-    lane, tensors = lane or CopyStream(), [*tensors]
+    copy_stream, tensors = copy_stream or CopyStream(), [*tensors]
     found = [0] * len(tensors)
     for indices, group, counts in _by_dtype(tensors):
         block_rows = BLOCK_ELEMENTS * group[0].itemsize // _ROW_BYTES
         rows_BK, columns_B = (
-            lane.table(sum(counts), block_rows, dtype=torch.int64),
-            lane.table(sum(counts), dtype=torch.int64),
+            copy_stream.table(sum(counts), block_rows, dtype=torch.int64),
+            copy_stream.table(sum(counts), dtype=torch.int64),
         )
-        lane.run(_sums_of_blocks, [group], [rows_BK, columns_B])
+        copy_stream.run(_sums_of_blocks, [group], [rows_BK, columns_B])
         firsts_T = np.cumsum([0, *counts[:-1]])
         blocks_B = np.arange(len(columns_B)) - firsts_T.repeat(counts)
         numbers_BK = block_rows * blocks_B[:, None] + np.arange(block_rows) + first_byte // _ROW_BYTES

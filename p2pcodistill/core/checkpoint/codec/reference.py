@@ -70,7 +70,7 @@ class Reference:
         return sum(num_fp16_bytes(tensor) for tensor in self.tensors.values())
 
 
-def checksum_tensors(tensors: Iterable[Tensor], lane: CopyStream | None = None) -> int:
+def checksum_tensors(tensors: Iterable[Tensor], copy_stream: CopyStream | None = None) -> int:
     """A 64-bit checksum of the tensors' bytes, in order. It detects accidents, not malice, which is what signatures are for.
 
     A tensor's bytes, padded with zeros, are rows of 128 little-endian 64-bit words w. Let m = w + (w >> 32) (an arithmetic
@@ -78,7 +78,7 @@ def checksum_tensors(tensors: Iterable[Tensor], lane: CopyStream | None = None) 
     sum is s = sum (2i + 1) r_i + 0x9E3779B97F4A7C15 * sum (2j + 1) c_j, and over the tensors c = c * 0x9E3779B97F4A7C15 + s,
     all modulo 2^64. It uses only integers, so it is the same on every device.
     """
-    return combine_checksums(checksum_each(tensors, lane))
+    return combine_checksums(checksum_each(tensors, copy_stream))
 
 
 def combine_checksums(checksums: Iterable[int]) -> int:

@@ -27,21 +27,21 @@ _SIZES = 3, 3, 5, 8, BLOCK_ELEMENTS + 1, BLOCK_ELEMENTS + 1, 32 * BLOCK_ELEMENTS
 
 def warm_up(dtypes: Collection[torch.dtype], gpu: torch.device, *, on_device: bool) -> None:
     """Send and receive tiny frames of each kind, with tensors of these `dtypes`. With `on_device`, snapshots stay there."""
-    lane, snapshots = CopyStream(gpu), []
+    copy_stream, snapshots = CopyStream(gpu), []
     for step in (1, 2):
         tensors = {
             str(index): (torch.arange(size, device=HOST) * step % 7).to(dtype).to(gpu)
             for index, (dtype, size) in enumerate(itertools.product(dtypes, _SIZES))
         }
         state = Snapshot(step, tensors, {}, tolerances=dict.fromkeys(tensors, 1.0))
-        snapshots.append(copy_state(state, on_device=on_device, lane=lane))
-    squares_of_each([torch.ones(size, dtype=torch.float16, device=HOST) for size in _SIZES], lane)
+        snapshots.append(copy_state(state, on_device=on_device, copy_stream=copy_stream))
+    squares_of_each([torch.ones(size, dtype=torch.float16, device=HOST) for size in _SIZES], copy_stream)
     kinds = itertools.product(("fp16", "bf16", "fp32"), ("ternary", "4-bit", "8-bit"))
     for keyframe, delta in (*kinds, ("int8", "lossless")):
         encoder, reference = (
-            FrameEncoder(FramesConfig.model_validate({"keyframe": keyframe, "delta": delta}), lane),
+            FrameEncoder(FramesConfig.model_validate({"keyframe": keyframe, "delta": delta}), copy_stream),
             None,
         )
         for snapshot in snapshots:
             encoder.encode(snapshot, frame := io.BytesIO())
-            reference = decode_frame(frame.getvalue(), reference, max_bytes=1 << 30, lane=lane)
+            reference = decode_frame(frame.getvalue(), reference, max_bytes=1 << 30, copy_stream=copy_stream)

@@ -141,7 +141,7 @@ class ChunkScheduler:
 
     # --- detours -----------------------------------------------------------------------------------------------------
 
-    def hear_route(self, peer: str, route: Route) -> None:
+    def on_route(self, peer: str, route: Route) -> None:
         """A fellow says how it gets the frames of a teacher."""
         self._detour(route.origin).routes[peer] = route
         self._unreviewed[route.origin] = None

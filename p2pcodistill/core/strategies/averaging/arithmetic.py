@@ -141,7 +141,7 @@ class AveragingUpdate:
                 _compute(partial(_moved, self.share, position), [state, self.theirs, *ends], names, state)
             self.owners.broadcast(state, self.theirs)
 
-    def put_origin(self, state: Tensors) -> None:
+    def assign_origin(self, state: Tensors) -> None:
         """Give the tensors of `state` the values of the origin."""
         with torch.profiler.record_function("p2pcodistill.move"):
             for names, position, ends in self._parts(state):
@@ -162,11 +162,13 @@ class AveragingUpdate:
             torch._foreach_mul_([*amounts.values()], self.share)
             yield amounts
 
-    def on_host(self, state: Tensors, lane: CopyStream) -> AveragingUpdate:
+    def on_host(self, state: Tensors, copy_stream: CopyStream) -> AveragingUpdate:
         """The same move, which outlasts the teacher's checkpoint and the student's snapshots. Tensors that other ranks own
         are on the meta device."""
         (buffers, _, _), (weights, position, ends) = self._parts(state)
-        kept = lane.empty({name: (state[name].shape, _wide(state[name])) for name in (*buffers, *weights)})
+        kept = copy_stream.empty(
+            {name: (state[name].shape, _wide(state[name])) for name in (*buffers, *weights)}
+        )
         _compute(_mean, [state, self.theirs], buffers, kept)
         _compute(partial(_difference, position), [state, self.theirs, *ends], weights, kept)
         others = {name: torch.empty_like(each, device="meta") for name, each in self.theirs.items()}
@@ -174,22 +176,24 @@ class AveragingUpdate:
 
 
 def copy_of(
-    state: Tensors, names: Iterable[str], lane: CopyStream, made: Sequence[Snapshot] = ()
+    state: Tensors, names: Iterable[str], copy_stream: CopyStream, made: Sequence[Snapshot] = ()
 ) -> Snapshot:
     """Copies of these tensors on the host, unless they have been `made`. They never change. From a GPU, they come beside
     training."""
     own, known = {name: state[name] for name in names}, {name for each in made for name in each.tensors}
     on_host = host_copies({name: each for name, each in own.items() if each.is_cpu and name not in known})
     made = [*made, Snapshot(0, on_host, {})]
-    copy = copy_state(Snapshot(0, own, {}), made=made, lane=lane, max_stand_in_bytes=MAX_STAND_IN_BYTES)
-    return replace(copy, gpu=lane.gpu)
+    copy = copy_state(
+        Snapshot(0, own, {}), made=made, copy_stream=copy_stream, max_stand_in_bytes=MAX_STAND_IN_BYTES
+    )
+    return replace(copy, gpu=copy_stream.gpu)
 
 
 class WeightBackup:
     """The only backup of the student's tensors, for undoing a change. It is in the host memory of their `owners`."""
 
-    def __init__(self, owners: TensorOwners, lane: CopyStream) -> None:
-        self._owners, self._lane = owners, lane
+    def __init__(self, owners: TensorOwners, copy_stream: CopyStream) -> None:
+        self._owners, self._copy_stream = owners, copy_stream
         self._copy = Snapshot(0, {}, {})
         self.names: Collection[str] = ()
         """What the ranks have kept together."""
@@ -198,7 +202,7 @@ class WeightBackup:
         """Keep these tensors of `state` in place of the last ones, whose memory is freed first. See `copy_of`."""
         with torch.profiler.record_function("p2pcodistill.backup"):
             self.names, self._copy = [*names], Snapshot(0, {}, {})
-            self._copy = copy_of(state, self._owners.own(self.names), self._lane, made)
+            self._copy = copy_of(state, self._owners.own(self.names), self._copy_stream, made)
 
     def tensors(self) -> Tensors:
         """Those that this rank has kept, once they have arrived."""

@@ -240,7 +240,7 @@ class FinalAverage:
 
     def _copy_to_host(self) -> dict[str, Tensor]:
         with self._student.opened():
-            copy = copy_of(floats_of(self._student), self._owners.own(self._names), self._trials.lane)
+            copy = copy_of(floats_of(self._student), self._owners.own(self._names), self._trials.copy_stream)
         copy.wait()
         return copy.tensors
 

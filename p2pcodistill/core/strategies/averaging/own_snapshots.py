@@ -35,10 +35,10 @@ class _Snapshot:
 
 class OwnSnapshots:
     """The snapshots of a student with these `teachers`. They are in host memory, and are copied from a GPU on the side
-    stream `lane`."""
+    stream `copy_stream`."""
 
-    def __init__(self, teachers: Collection[str], lane: CopyStream) -> None:
-        self._teachers, self._lane = frozenset(teachers), lane
+    def __init__(self, teachers: Collection[str], copy_stream: CopyStream) -> None:
+        self._teachers, self._copy_stream = frozenset(teachers), copy_stream
         self._snapshots: dict[int, _Snapshot] = {}  # by step
         self._announced: dict[str, dict[Version, int]] = {}  # the student's step when it learnt of a version
         self._settled: dict[
@@ -59,7 +59,7 @@ class OwnSnapshots:
             used_up = [newer if is_awaited else older]
         if used_up:
             del self._snapshots[used_up[0]]  # its memory serves the next one
-        self._snapshots[step] = _Snapshot(copy := copy_of(state, state, self._lane))
+        self._snapshots[step] = _Snapshot(copy := copy_of(state, state, self._copy_stream))
         return copy
 
     def present(self, step: int) -> list[Snapshot]:

@@ -43,7 +43,7 @@ class Probation:
         distances = self._distances.get(name)
         return name not in self._passed and (not distances or min(distances) >= CATCHING_UP * distances[0])
 
-    def note_mean(self, name: str, version: Version) -> None:
+    def note_averaging_step(self, name: str, version: Version) -> None:
         """The site has taken a mean with this `version` of a teacher."""
         self._passed[name] = version
 

@@ -109,10 +109,10 @@ class AveragingSteps:
             self._buffers, self._statistics = student.read().buffers, running_statistics(student)
             self.owners = TensorOwners.of(student, context.ranks)
             self.trained = TrainedTensors(student, context.ranks, context.report, self.owners)
-        self.lane = CopyStream(gpu_of(student.module))
-        self.origins = OwnSnapshots(self._bank.teachers, self.lane)
+        self.copy_stream = CopyStream(gpu_of(student.module))
+        self.origins = OwnSnapshots(self._bank.teachers, self.copy_stream)
         self._bank.owners = self.owners.rank_of
-        self.backup = WeightBackup(self.owners, self.lane)
+        self.backup = WeightBackup(self.owners, self.copy_stream)
         self.validation = AveragingValidator(context, self.backup)
         self._trial: _Proposal | None = None
         self._first_loss: float | None = None  # of the weights that the student came with
@@ -401,7 +401,9 @@ class AveragingSteps:
             return
         self.recent = None
         with self._student.opened():
-            self._trial = replace(proposal, move=proposal.move.on_host(floats_of(self._student), self.lane))
+            self._trial = replace(
+                proposal, move=proposal.move.on_host(floats_of(self._student), self.copy_stream)
+            )
         with self._bank.opened(MEAN) as mean:
             proposal.move.add_to(mean)
         self._gate.begin_trial()
@@ -482,7 +484,7 @@ class AveragingSteps:
             self._report(WeightsAdopted(step, name, *version, loss, own_loss))
         else:
             self.origins.note_move(name, proposal.peers)
-            self._probation.note_mean(name, version)
+            self._probation.note_averaging_step(name, version)
             chosen_by = chosen_by if self.is_auto else ""
             self._report(
                 WeightsAveraged(step, name, *version, loss, own_loss, share=move.share, chosen_by=chosen_by)

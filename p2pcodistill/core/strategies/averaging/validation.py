@@ -55,7 +55,7 @@ class AveragingValidator:
                 self._backup.take(state, move.theirs)
             try:
                 with self._opened() as state:
-                    move.put_origin(state)
+                    move.assign_origin(state)
                 with self.statistics.measured():
                     own_loss = self._judge.loss()
                 if not (math.isfinite(own_loss) and self._judge.is_available):

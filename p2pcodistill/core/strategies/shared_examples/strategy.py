@@ -48,9 +48,9 @@ class SharedDistillation(Distillation):
             return None
         return super().loss(tried or self._draw(), step)
 
-    def trial_rows(self, batch: Batch) -> TeacherBatch:
+    def teacher_batch_for(self, batch: Batch) -> TeacherBatch:
         self._tried = self._draw()
-        return super().trial_rows(self._tried)
+        return super().teacher_batch_for(self._tried)
 
     def _draw(self) -> Batch:
         rows = self._own.draw()

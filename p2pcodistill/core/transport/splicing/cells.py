@@ -81,7 +81,7 @@ class CellHandler(Protocol):
     def end(self, peer: str) -> None:
         """The session with `peer` is over."""
 
-    def hear_offer(self, peer: str) -> None:
+    def on_cell_offer(self, peer: str) -> None:
         """`peer` says that it takes cells from this side."""
 
     def hear(self, peer: str, cell: Cell) -> bool:

@@ -137,7 +137,7 @@ class Circuits:
         for circuit in self._circuits.pop(peer, {}).values():
             self._forget(circuit)
 
-    def hear_offer(self, peer: str) -> None:
+    def on_cell_offer(self, peer: str) -> None:
         """See `CellHandler`."""
         if peer in self._relays:
             self._circuits.setdefault(peer, {})

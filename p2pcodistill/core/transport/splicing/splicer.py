@@ -80,7 +80,7 @@ class Splicer:
             self._close(peer, other, told=(other,))
         self._circuits.pop(peer, None)
 
-    def hear_offer(self, peer: str) -> None:
+    def on_cell_offer(self, peer: str) -> None:
         """See `CellHandler`."""
         self._circuits.setdefault(peer, {})
 

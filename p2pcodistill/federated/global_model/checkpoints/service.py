@@ -123,7 +123,7 @@ class StartService(Service[NodeConfig, SiteState]):
         if isinstance(event, PeerDisconnected):
             self._transfers.drop(event.peer)
 
-    async def hear_peer(
+    async def on_peer_message(
         self, peer: str, message: ServiceMessage | ServicePiece
     ) -> list[gossip.ProtocolEvent] | None:
         """Take what has the MARK. Revoked and retired members have no session, and so do not get here."""

@@ -75,7 +75,7 @@ def _write_fragments(
         path = Path(folder, f"weights-{index:04}.safetensors")
         with open(path, "wb", opener=private) as file:
             file.write(len(header).to_bytes(8, "little") + header)
-            for weights_P in model.streamed(owners.lane, place):
+            for weights_P in model.streamed(owners.copy_stream, place):
                 file.write(weights_P.numpy().data)
         files[path.name] = _flushed(path)
     return files

@@ -278,5 +278,7 @@ def metadata_in_stage(metadata: ContributionMetadata, stage: int) -> Contributio
 @remote
 def _squared_distance(owners: VectorShards, one: WeightDeltas, other: WeightDeltas) -> float:
     return sum_windows(
-        owners.lane, owners.turns, lambda window: window.floats(one).sub_(window.floats(other)).square_()
+        owners.copy_stream,
+        owners.turns,
+        lambda window: window.floats(one).sub_(window.floats(other)).square_(),
     )

@@ -50,7 +50,7 @@ def _cosine(own: WeightDeltas, other: WeightDeltas, owners: VectorShards) -> flo
 @remote
 def _product(owners: VectorShards, one: WeightDeltas, other: WeightDeltas) -> float:
     return sum_windows(
-        owners.lane, owners.turns, lambda window: window.floats(one).mul_(window.floats(other))
+        owners.copy_stream, owners.turns, lambda window: window.floats(one).mul_(window.floats(other))
     )
 
 

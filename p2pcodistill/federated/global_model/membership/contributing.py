@@ -146,7 +146,7 @@ class Contributor:
         absent = self._pace.absent
         counted = {name: member.known.counted[name] for name in member.others}
         present = [each for name, each in counted.items() if name not in absent]
-        gone = [counted[name] for name in absent if not member.is_unsound(name)]
+        gone = [counted[name] for name in absent if not member.lacks_valid_contribution(name)]
         if not (why := judgement.verdict.why):
             # Members that keep damping their intervals leave their shares to the others.
             present = [each for each in present if each.metadata.work.num_outliers <= MAX_DROPPED]

@@ -58,7 +58,7 @@ class PartitionRecovery:
             return False
         member.own = own
         if turns := member.steps.apply(member.roster.site, own):
-            member.sides.warn_of_mean(own.metadata, name)
+            member.sides.warn_of_scale_back(own.metadata, name)
             self._pace.returned_s.setdefault(name, now_s)
             member.news |= turns
             self._publisher.repeat("")
@@ -75,7 +75,7 @@ class PartitionRecovery:
             member.sides.extend_wait()
             return None
         replay, self._replay = self._replay, None
-        if not member.sides.gives_way:
+        if not member.sides.must_revert:
             return None
         kept = member.sides.verdict.model.get(member.roster.site, 0)
         replayed = None
@@ -94,7 +94,7 @@ class PartitionRecovery:
         amounts = mark.amounts if isinstance(mark.amounts, WeightDeltas) else member.origin.empty.amounts
         return replace(
             member.own,
-            metadata=member.sides.give_way(member.own.metadata, mark.num_exchanges, mark.num_tokens),
+            metadata=member.sides.revert_to_winners(member.own.metadata, mark.num_exchanges, mark.num_tokens),
             amounts=amounts,
         )
 
@@ -116,6 +116,6 @@ class PartitionRecovery:
         """The model in the weights has lost a fork, so what the site has learnt on it since its last exchange is void."""
         self._member.unpublished = None
         self._member.guard.forget()
-        self._pace.on_giving_way()
+        self._pace.on_revert()
         self._member.correction.replace()
         self._member.steps.skip(math.inf)

@@ -157,7 +157,7 @@ class LogCatchUp:
         another sum now."""
         member = self._member
         sides = self._sides
-        if sides.is_losing and not sides.gives_way:
+        if sides.is_losing and not sides.must_revert:
             self.needed = {}
             return None
         self.needed = (
@@ -305,7 +305,7 @@ class LogCatchUp:
         if self._sides.is_losing or isinstance(found, LogLink):
             kept = metadata_in_stage(cursor.metadata, member.config.stage)
             cursor = cursor._replace(
-                metadata=self._sides.give_way(own.metadata, kept.num_exchanges, kept.work.num_tokens)
+                metadata=self._sides.revert_to_winners(own.metadata, kept.num_exchanges, kept.work.num_tokens)
             )
         elif found.target is not None:
             cursor = cursor._replace(metadata=own.metadata)

@@ -94,7 +94,7 @@ class SparseOptimizer:
 
     def __init__(self, config: GlobalModelConfig, layout: FlatLayout, owners: VectorShards) -> None:
         assert config.density is not None
-        self._layout, self._owners, self._lane = layout, owners, owners.lane
+        self._layout, self._owners, self._copy_stream = layout, owners, owners.copy_stream
         self._density, self._learning_rate = config.density, config.outer_settings[0]
         self._decay = 1 - _DECAY_PER_DENSITY * config.density
         self._error = WeightDeltas(zeros(layout.num_weights, torch.float16))
@@ -104,7 +104,7 @@ class SparseOptimizer:
         self._direction_T: Tensor | None = None  # of one tensor at a time, if that is orthogonalised
         if config.outer_optimizer == "orthogonal" and self._matrices:
             largest = max(self._matrices, key=lambda name: math.prod(self._matrices[name]))
-            [self._direction_T] = layout.empty([largest], torch.float32, self._lane)
+            [self._direction_T] = layout.empty([largest], torch.float32, self._copy_stream)
 
     def step(
         self,
@@ -120,7 +120,9 @@ class SparseOptimizer:
             if self._owners.turn_of[index] not in turns:
                 continue
             names, changes = self._layout.fragments[index], dict[str, SparseUpdate]()
-            error_N = self._error.replaced(fragment, *self._layout.empty(names, torch.float16, self._lane))
+            error_N = self._error.replaced(
+                fragment, *self._layout.empty(names, torch.float16, self._copy_stream)
+            )
             with torch.profiler.record_function("p2pcodistill.select"):
                 for group, direction_N in self._directions(pseudo_gradient_N, names):
                     for name, places_K, values_K in self._select(group, direction_N, factor, error_N):
@@ -153,7 +155,9 @@ class SparseOptimizer:
         for name in filter(self._matrices.__contains__, names):
             place, shape = self._layout.places[name], self._matrices[name][1:]
             matrices = [(name, each) for each in pieces(place, math.prod(shape))]
-            windows.map_parameters(self._lane, matrices, functools.partial(orthogonalise, shape, place.start))
+            windows.map_parameters(
+                self._copy_stream, matrices, functools.partial(orthogonalise, shape, place.start)
+            )
             yield [name], ConcatenatedVector(pseudo_gradient_N[: place.start], direction_T)
 
     def _select(
@@ -179,7 +183,7 @@ class SparseOptimizer:
             window.store(error_N, error_P)
             return window.fetch(places_K + start), window.fetch(error_P.index_select(0, places_K))
 
-        found = windows.map_windows(self._lane, [slice(borders[0], borders[-1])], select)
+        found = windows.map_windows(self._copy_stream, [slice(borders[0], borders[-1])], select)
         places_K, values_K = map(torch.cat, zip(*found, strict=True))
         cuts = itertools.pairwise(np.searchsorted(places_K.numpy(), borders).tolist())
         for name, border, (low, high) in zip(names, borders, cuts, strict=False):
@@ -205,12 +209,12 @@ class SparseOptimizer:
     def resume(self, error_N: Tensor | ConcatenatedVector, num_intervals: float) -> None:
         """Go on from an error that is so many intervals old."""
         decay, fragments = self._decay ** max(0, num_intervals), self._owners.places
-        empty = functools.partial(self._layout.empty, dtype=torch.float16, lane=self._lane)
+        empty = functools.partial(self._layout.empty, dtype=torch.float16, copy_stream=self._copy_stream)
         decayed_N = WeightDeltas(
             *(part for index in fragments for part in empty(self._layout.fragments[index]))
         )
         windows.map_windows(
-            self._lane,
+            self._copy_stream,
             fragments.values(),
             lambda window: window.store(decayed_N, window.floats(error_N).mul_(decay)),
         )

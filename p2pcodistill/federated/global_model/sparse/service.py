@@ -117,7 +117,7 @@ class SparseSumService(Service[NodeConfig, SiteState]):
         """The service of a member with this `table`, if it needs one."""
         return None if table is None or table.density is None else cls(serves=table.serves_checkpoints)
 
-    async def hear_peer(
+    async def on_peer_message(
         self, peer: str, message: ServiceMessage | ServicePiece
     ) -> list[gossip.ProtocolEvent] | None:
         """Take what has the MARK. Revoked and retired members have no session, and so do not get here."""
@@ -210,7 +210,7 @@ class SparseSumService(Service[NodeConfig, SiteState]):
 
     # --- fetching ----------------------------------------------------------------------------------------------------
 
-    async def hear_ranks(self, message: RankMessage) -> None:
+    async def on_rank_message(self, message: RankMessage) -> None:
         """Ask the neighbours whose steps are sparse, unless a checkpoint is on its way."""
         if not isinstance(message, CheckpointWanted):
             return

@@ -203,7 +203,7 @@ class UntrainedTensors:
         now = self._present([name]).get(name) if is_statistic else None
         return now is None or any(now.allclose(each[name].to(now)) for each in earlier)
 
-    def tell_of_frozen(self) -> None:
+    def warn_of_frozen_changes(self) -> None:
         """Once the model is the final one: say if other members have changed what is frozen here."""
         first, now = self._first_samples, self._sample() if self._first_samples else {}
         frozen = now.keys() - self._trained()

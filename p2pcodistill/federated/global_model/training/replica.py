@@ -41,7 +41,7 @@ class Replica:
         self.observer = context.observer
         self.layout = layout = FlatLayout(part.read(), num_members)
         self.owners = owners = self._make_owners()
-        if self.ranks.world_size > 1 and (gpu := owners.lane.gpu) is not None:
+        if self.ranks.world_size > 1 and (gpu := owners.copy_stream.gpu) is not None:
             dtypes = {getattr(torch, dtype) for dtype, _ in layout.schema.tensors.values()}
             warm_up({*dtypes, torch.float32, torch.uint8}, gpu, on_device=False)
         self.weights = weights = FlatWeights(part, layout, owners, context.ranks)

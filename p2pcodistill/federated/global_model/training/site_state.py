@@ -99,7 +99,7 @@ class MemberStateDict:
         if len(owners.rank_of) > 1 and not owners.is_spread:  # to the disk, part by part
             vector_N = vectors.as_tensor(owners.joined(self._weights.whole_less(aligned)))
         else:  # only this rank's weights are sure to be those of the checkpoint
-            self._weights.deal_own(vector_N := owners.new_vector())
+            self._weights.scatter_own_values(vector_N := owners.new_vector())
             owners.each(_subtract, owners, vector_N, aligned)
         # `ReusedStorages` would take a tensor for one that lasts.
         return interval | {"progress": vectors.ConcatenatedVector(vector_N) if sharded else vector_N}

@@ -45,7 +45,7 @@ class StartWeights:
             if lowest != highest:  # DDP has yet to give them those of rank 0
                 weights.paired(start_N)
                 if context.ranks.rank == 0:
-                    weights.deal_own(start_N)
+                    weights.scatter_own_values(start_N)
                 weights.barrier()
         kept_N = weights.paired(kept(owners, start_N))
         if isinstance(kept_N, Tensor) and _belongs_on_disk(owners):

@@ -65,7 +65,7 @@ class FlatWeights:
         self._own: dict[str, Tensor] = {}
         self._checked: Snapshot | None = None
         self._checked_identities: list[int] = []
-        self._lane = CopyStream(owners.lane.gpu)
+        self._copy_stream = CopyStream(owners.copy_stream.gpu)
         self._copied: dict[torch.cuda.Stream, torch.cuda.Event] = {}
 
     def new_vector(self, size: int, dtype: torch.dtype = torch.float32) -> Tensor:
@@ -122,7 +122,7 @@ class FlatWeights:
                         values, non_blocking=values.is_cuda and (target.is_cuda or target.is_pinned())
                     )
             if stand_ins:
-                self._copied[self._lane.stream] = stand_ins.download()
+                self._copied[self._copy_stream.stream] = stand_ins.download()
         return buffers
 
     def _own_fragments(self, vector_N: Tensor, turns: Collection[int] | None) -> dict[int, Tensor]:
@@ -132,10 +132,10 @@ class FlatWeights:
     def _stand_ins(self, fragments: Mapping[int, Tensor]) -> StagingBuffers | None:
         """None unless all their weights are on one GPU, and they are pinned."""
         names = (name for index in fragments for name in self._layout.fragments[index])
-        if {self._layout.devices[name] for name in names} != {self._lane.gpu}:
+        if {self._layout.devices[name] for name in names} != {self._copy_stream.gpu}:
             return None
         is_pinned = all(each.is_pinned() for each in fragments.values())
-        return StagingBuffers(self._lane, [*fragments.values()]) if is_pinned else None
+        return StagingBuffers(self._copy_stream, [*fragments.values()]) if is_pinned else None
 
     def _split_up(self, index: int, fragment_F: Tensor) -> Iterator[tuple[str, Tensor]]:
         return split_like(
@@ -150,7 +150,7 @@ class FlatWeights:
         for name, values in self._at_owners(self._state().tensors, turns):
             torch.sub(values.to("cpu", torch.float32), into[name], out=into[name])
 
-    def deal_own(
+    def scatter_own_values(
         self, vector_N: Tensor, turns: Collection[int] | None = None, *, minus: bool = False
     ) -> None:
         """On rank 0 alone: `read`, or `read_minus`, its own values of the weights that are not sharded into the spread
@@ -159,7 +159,7 @@ class FlatWeights:
         for name in self._names(turns):
             if not is_sharded(tensors[name]):
                 start = self._layout.places[name].start
-                self._owners.deal_into(vector_N, tensors[name].detach().reshape(-1), start, minus=minus)
+                self._owners.scatter_into(vector_N, tensors[name].detach().reshape(-1), start, minus=minus)
 
     def whole_less(self, vector_N: Vector) -> Iterator[Tensor]:
         """On rank 0 alone, if the model is not sharded: all its weights less the spread `vector_N`, tensor by tensor."""
@@ -297,7 +297,7 @@ class FlatWeights:
         """On every rank: take these `turns` of the owners' vectors from the weights."""
         own = self._own_fragments(vector_N, turns)
         stays_on_gpu = self._ranks.world_size == 1 or (
-            self._transfers is not None and self._transfers.device == self._lane.gpu
+            self._transfers is not None and self._transfers.device == self._copy_stream.gpu
         )
         if stand_ins := stays_on_gpu and self._stand_ins(own):
             own = dict(zip(own, stand_ins.upload(), strict=True))
