@@ -88,6 +88,14 @@ def _ports_of_the_file() -> Iterator[None]:
     ports.release_ports()
 
 
+@pytest.fixture(autouse=True, scope="module")
+def _templates_of_the_file() -> Iterator[None]:
+    """Later tests would take those of `testing.sites` for processes that they have left behind."""
+    yield
+    if (templates := sys.modules.get("p2pcodistill.testing.templates")) is not None:
+        templates.close_idle_templates()
+
+
 @pytest.fixture(autouse=True)
 def _fresh_warnings() -> None:
     """A real rank meets one node in its life, but a worker runs many tests."""

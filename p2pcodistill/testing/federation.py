@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
+import shlex
+import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
@@ -12,20 +14,26 @@ from typing import TYPE_CHECKING, Any
 
 from p2pcodistill.assembly.mirror.folders import own_folder
 from p2pcodistill.assembly.state import SiteState
-from p2pcodistill.core.config.site import START_FILE_VARIABLE
+from p2pcodistill.core.config.site import LAUNCHER_VARIABLE, START_FILE_VARIABLE
 from p2pcodistill.core.files.private import make_folder
-from p2pcodistill.core.runfolder import lock_folder
+from p2pcodistill.core.runfolder import RunPaths, lock_folder
+from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.core.telemetry.node_events import GroupExited, GroupStarted, NodeStarted
 from p2pcodistill.core.telemetry.state.waits import wait_in_words
 from p2pcodistill.errors import ConfigError, GroupError, UserError
 from p2pcodistill.notebook.command import command_environment
 from p2pcodistill.notebook.settings import path_of
+from p2pcodistill.simulation.forking import stand_in
+from p2pcodistill.simulation.forking.template import Template
 from p2pcodistill.simulation.loopback import Ports
 from p2pcodistill.simulation.processes.site_process import LINGER_S, NODE_COMMAND, tied
 from p2pcodistill.simulation.processes.start_line import StartLine
+from p2pcodistill.testing import alarms
 from p2pcodistill.testing.commands import Flags, Plan, plan_site, words_of
 from p2pcodistill.testing.graphs import placed_sites, print_graph_notes
-from p2pcodistill.testing.watched import POLL_S, Result, WatchedSite, end_all
+from p2pcodistill.testing.node_process import POLL_S
+from p2pcodistill.testing.templates import template_for
+from p2pcodistill.testing.watched import Result, WatchedSite, end_all
 
 if TYPE_CHECKING:
     import networkx
@@ -34,12 +42,12 @@ _LOOK_INTERVAL_S = 0.1
 
 
 class Site(WatchedSite):
-    """One site of a test.
+    """One site of a test: its node and its training ranks.
 
     Attributes:
-        name: Its name.
-        run_folder: Its run folder.
-        working_folder: The folder in which its script starts.
+        name: The site's name.
+        run_folder: The folder with its checkpoints, logs and final model.
+        working_folder: The working directory of its script.
     """
 
     def __init__(
@@ -50,22 +58,27 @@ class Site(WatchedSite):
         working_folder: Path,
         words: Sequence[str],
         environment: Mapping[str, str],
+        template: Template | None,
         check_all: Callable[[], None],
     ) -> None:
         super().__init__(name, log, run_folder)
         self.working_folder = self.node.working_folder = working_folder
+        self.node.template = template
+        if template is not None:
+            environment = {**environment, LAUNCHER_VARIABLE: shlex.join([stand_in.MODULE, template.folder])}
         self._words, self._environment, self._check_all = words, environment, check_all
         self._is_end_known = False
 
     async def reaches(self, *, step: int) -> None:
-        """Wait until the site has come to a step since its last start. It tells its step with each exchange, with each
-        `log`, and about once a second, so it may be further by then.
+        """Wait until the site has reported this step or a later one since its last start.
+
+        A site reports its step at each exchange, at each `log` and about once a second. Training does not pause there.
 
         Args:
-            step: The number of updates.
+            step: The number of optimizer steps.
 
         Raises:
-            GroupError: This site has ended before that step, or any site has failed.
+            GroupError: This site exited before that step, or any site failed.
         """
         state, read = SiteState(), self.news()
 
@@ -75,35 +88,35 @@ class Site(WatchedSite):
         await self.wait_for(has_happened, f"step {step}")
 
     async def kill(self) -> None:
-        """Kill the node, as by `kill -9`, and wait until its ranks are gone, too.
+        """Simulate a crash: kill the node with SIGKILL, and wait until its ranks have exited, too.
 
         Raises:
-            GroupError: It is not running.
+            GroupError: The site is not running.
         """
         self._require_running("kill")
         await self.node.kill()
 
     async def stop(self) -> Result:
-        """Send the node SIGTERM, and wait until its ranks have written a checkpoint and it has ended.
+        """Simulate a preemption: send the node SIGTERM, and wait until its ranks have saved and it has exited.
 
         Returns:
-            How it has ended.
+            The site's result.
 
         Raises:
-            GroupError: It is not running.
+            GroupError: The site is not running.
         """
         self._require_running("stop")
         await self.node.end()
         return self.result()
 
     async def start(self, flags: Flags = ()) -> None:
-        """Start the node again, with its key, port and run folder, and wait until it listens.
+        """Restart the node with the same key, port and run folder, and wait until it listens.
 
         Args:
-            flags: Further flags for this start, such as `"-- --resume"`.
+            flags: Additional flags for this start only, such as `"-- --resume"`.
 
         Raises:
-            GroupError: It is still running, it refuses to start, or a site had failed.
+            GroupError: The node is still running or refuses to start, or a site has failed.
         """
         self._check_all()
         if self.node.is_running:
@@ -112,10 +125,10 @@ class Site(WatchedSite):
         await self._listening()
 
     async def ended(self) -> Result:
-        """Wait until the node has ended, in whatever way. Its failure then raises no error, here or later.
+        """Wait until the node has exited, with any status. Use it to test a failure, which then raises no error.
 
         Returns:
-            How it has ended.
+            The site's result.
 
         Raises:
             GroupError: Another site has failed.
@@ -133,8 +146,8 @@ class Site(WatchedSite):
         """Wait until the node listens, or has ended well, as with `--check`. Later failures, and those of other sites, are
         left to the next wait, so that timing does not decide which call raises them."""
         read = self.news()
-        while self.status != 0 and not any(record["event"] == NodeStarted.name for record in read()):
-            if not self.node.is_running:
+        while (status := self.status) != 0 and not any(each["event"] == NodeStarted.name for each in read()):
+            if status is not None:
                 self._is_end_known = True
                 raise GroupError(self.ending(" before it listened"))
             await asyncio.sleep(POLL_S)
@@ -155,6 +168,16 @@ class Site(WatchedSite):
                 self.ending(f" before {deed}(): call that earlier, or let the site train for longer")
             )
 
+    def _progress(self, *, with_stacks: bool) -> Iterator[str]:
+        state = self.state()
+        doing: str = state.state if self.node.is_running else "down"
+        if state.wait and self.node.is_running:
+            doing += f", {wait_in_words(state.wait.teachers, state.wait.phase)}"
+        yield f"{self.name} was at step {state.step} ({doing}), in {self.run_folder}"
+        for rank, frames in self.node.stacks().items() if with_stacks else ():
+            yield f"  Stack of rank {rank} (most recent call last):"
+            yield from (f"  {self._unmirrored(frame)}" for frame in frames)
+
     def _only_serves(self) -> bool:
         launches = (each["event"] for each in reversed(self.events))
         last = next((each for each in launches if each in (GroupStarted.name, GroupExited.name)), None)
@@ -162,11 +185,11 @@ class Site(WatchedSite):
 
 
 class Sites(Mapping[str, Site]):
-    """The sites of a test, by their names."""
+    """The sites of a test, as a mapping from their names."""
 
     def __init__(self) -> None:
         self._sites: dict[str, Site] = {}
-        self._starting: asyncio.Task[None] | None = None
+        self._noted: BaseException | None = None
 
     def __getitem__(self, name: str) -> Site:
         if name not in self._sites:
@@ -180,16 +203,16 @@ class Sites(Mapping[str, Site]):
         return len(self._sites)
 
     async def finished(self) -> dict[str, Result]:
-        """Wait until all nodes have ended.
+        """Wait until all nodes have exited.
 
-        Nodes that have finished would serve a site that stays down for ten minutes (`linger_s`). They are stopped after five
-        seconds instead, and so have the status 143.
+        If a site stays down, the others would keep serving their checkpoints for ten minutes (`linger_s`). They are stopped
+        five seconds after their training instead, and then have the status 143.
 
         Returns:
-            How each site has ended, by its name.
+            Each site's result, by its name.
 
         Raises:
-            GroupError: A site has failed. The others are not waited for.
+            GroupError: A site has failed. This is raised at once, without waiting for the others.
         """
         busy_s = time.monotonic()
         while running := [site for site in self.values() if site.node.is_running]:
@@ -205,51 +228,68 @@ class Sites(Mapping[str, Site]):
         return {name: site.result() for name, site in self.items()}
 
     def _check(self) -> None:
-        if self._starting is not None and self._starting.done():
-            self._starting.result()
+        alarms.wrap_handler()
         for site in self.values():
             site._require_no_failure()
 
     @contextlib.asynccontextmanager
     async def _running(self, start_file: Path) -> AsyncIterator[None]:
-        try:
-            start_file.unlink(missing_ok=True)
-            for site in self.values():
-                await site._launch()
-            self._starting = asyncio.create_task(self._start_together(start_file), name="start of the sites")
-            for site in self.values():
-                await site._listening()
-            yield
-            self._check()
-        except BaseException as error:
-            error.add_note(self._whereabouts())
-            raise
-        finally:
-            if self._starting is not None:
-                self._starting.cancel()
-            await end_all([site.node for site in self.values()])
-            if self._starting is not None:
-                await asyncio.wait([self._starting])
+        is_over, owner = threading.Event(), asyncio.current_task()
+        assert owner is not None
+        start_file.unlink(missing_ok=True)
+        tails = {name: EventTail(RunPaths(site.run_folder).events) for name, site in self.items()}
+        for tail in tails.values():
+            list(tail.read())  # of earlier blocks
+        # On a thread, since the loop of a fixture need not run during its tests.
+        starting = threading.Thread(
+            target=self._start_together, args=(start_file, tails, is_over), daemon=True
+        )
+        with alarms.listening(lambda error: self._time_out(error, owner)):
+            try:
+                for site in self.values():
+                    await site._launch()
+                starting.start()
+                for site in self.values():
+                    await site._listening()
+                yield
+                self._check()
+            except BaseException as error:
+                is_timeout = isinstance(error, TimeoutError | asyncio.CancelledError | KeyboardInterrupt)
+                self._note_progress(error, with_stacks=is_timeout)
+                raise
+            finally:
+                is_over.set()
+                await end_all([site.node for site in self.values()])
+                if starting.is_alive():
+                    starting.join()
 
-    async def _start_together(self, start_file: Path) -> None:
-        line, news = StartLine(start_file, self), {name: site.news() for name, site in self.items()}
-        while not line.open_if_ready():
-            await asyncio.sleep(POLL_S)
+    def _start_together(
+        self, start_file: Path, tails: Mapping[str, EventTail], is_over: threading.Event
+    ) -> None:
+        line = StartLine(start_file, self)
+        while not line.open_if_ready() and not is_over.wait(POLL_S):
             for name, site in self.items():
-                for record in news[name]():
+                for record in tails[name].read():
                     line.note(name, record)
                 if not site.node.is_running:
                     line.give_up(name)
 
-    def _whereabouts(self) -> str:
-        lines = []
-        for name, site in self.items():
-            state = site.state()
-            doing: str = state.state if site.node.is_running else "down"
-            if state.wait and site.node.is_running:
-                doing += f", {wait_in_words(state.wait.teachers, state.wait.phase)}"
-            lines.append(f"{name} was at step {state.step} ({doing}), in {site.run_folder}")
-        return "\n".join(lines)
+    def _time_out(self, error: BaseException, owner: asyncio.Task[Any]) -> None:
+        """A signal handler is about to raise `error`. The task `owner` has entered the block."""
+        self._note_progress(error, with_stacks=True)
+        if owner.done() or asyncio.current_task(owner.get_loop()) is not None:
+            return  # the teardown of a fixture ends the sites, or the error passes through their block
+        # The owner's loop may not run again for a long time.
+        ending = threading.Thread(target=asyncio.run, args=(end_all([site.node for site in self.values()]),))
+        ending.start()
+        ending.join()
+        owner.cancel()
+
+    def _note_progress(self, error: BaseException, *, with_stacks: bool) -> None:
+        if error is not self._noted:
+            self._noted = error
+            lines = (line for site in self.values() for line in site._progress(with_stacks=with_stacks))
+            error.add_note("\n".join(lines))
 
 
 @contextlib.asynccontextmanager
@@ -263,35 +303,38 @@ async def sites(
     environment: Mapping[str, object] | None = None,
     **settings: Any,
 ) -> AsyncIterator[Sites]:
-    """Run real nodes on loopback within an `async with` block. However the block is left, all their processes end.
+    """Run a federation of real nodes on loopback for the duration of an `async with` block, in a test or a fixture.
 
-    The sites begin to train together. Unless `group.max_restarts` is set, a script that crashes is not restarted.
+    ```python
+    async with p2pcodistill.testing.sites("train.py", 3, topology="ring", folder=tmp_path) as sites:
+        results = await sites.finished()
+    ```
+
+    Training starts once all sites have called `join`. A script that crashes is not restarted, unless `group.max_restarts`
+    is set. All nodes and ranks are ended when the block exits. On Linux, the ranks are forked from a process that has
+    imported the script's libraries, and later tests with the same imports and environment reuse that process.
 
     Args:
-        script: The training script of all sites; None for a built-in task, or for a module in `flags`.
-        sites: The number of sites, which are called berlin, lagos, lima, oslo, perth, quito, seoul and tokyo; or their
-            names; or for each name, a dictionary with that site's own `flags`, `environment` and keys. By default, as many
-            as `topology` has, or else two. Sites that are not named take their names from a graph's nodes.
-        folder: Where all files go, such as pytest's `tmp_path`. With the same folder, a later block resumes.
-        topology: Who teaches whom: a name such as `ring`, a graph file, or a networkx graph. Node k of a numbered graph is
-            site number k.
-        flags: Flags of `p2pcodistill node`, as a list or one text. What follows `--` goes to the script.
-        environment: Further variables for the nodes and their ranks.
-        **settings: Any keys of a site's file, with tables as dictionaries. Paths start from the current folder.
+        script: The training script of all sites. Pass None for a built-in task, or if `flags` names a module.
+        sites: The number of sites, a list of their names, or a dictionary from each name to that site's own `flags`,
+            `environment` and settings. The default is the number of nodes in `topology`, or else two. Unnamed sites are
+            named after the graph's nodes, or else berlin, lagos, lima, oslo, perth, quito, seoul and tokyo.
+        folder: The folder for all keys, logs and run folders, such as pytest's `tmp_path`. A later block with the same
+            folder resumes the run.
+        topology: The communication graph: a name such as `ring`, a graph file, or a networkx graph. Node k of a numbered
+            graph is site number k.
+        flags: Flags of `p2pcodistill node`, as a list or a string. Arguments after `--` are passed to the script.
+        environment: Additional environment variables for the nodes and their ranks.
+        **settings: Any keys of a site's configuration file, with tables as dictionaries. Paths are relative to the current
+            directory.
 
     Yields:
         The sites, once all nodes listen.
 
     Raises:
-        ConfigError: An argument is not valid.
-        UserError: A name, the graph or a key file is not valid, or another test uses the folder.
-        GroupError: A node refuses to start, or has failed when the block ends.
-
-    Examples:
-        ```python
-        async with p2pcodistill.testing.sites("train.py", 3, topology="ring", folder=tmp_path) as sites:
-            results = await sites.finished()
-        ```
+        ConfigError: An argument is invalid.
+        UserError: A name, the graph or a key file is invalid, or another test is using the folder.
+        GroupError: A node refuses to start, or has failed by the end of the block.
     """
     root = path_of(folder, "folder").absolute() / "sites"
     common = {"flags": flags, "environment": environment, **settings}
@@ -323,15 +366,15 @@ async def sites(
         print_graph_notes(plans.values())
         for name, plan in plans.items():
             home = root / "nodes" / name
+            variables = command_environment() | plan.environment | {"PYTHONUNBUFFERED": "1"}
             federation._sites[name] = Site(
                 name,
                 home / "node.log",
                 plan.run_folder,
                 stack.enter_context(_working_folder(plan, home, root)),
                 plan.command(plans.values()),
-                command_environment()
-                | plan.environment
-                | {"PYTHONUNBUFFERED": "1", START_FILE_VARIABLE: str(start_file)},
+                variables | {START_FILE_VARIABLE: str(start_file)},
+                stack.enter_context(template_for(plan, variables)),
                 federation._check,
             )
         async with federation._running(start_file):

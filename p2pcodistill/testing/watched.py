@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import difflib
 import math
 import signal
 import time
@@ -13,6 +14,8 @@ from pathlib import Path
 
 import psutil
 
+from p2pcodistill.assembly.events import EVENTS
+from p2pcodistill.assembly.features import each_feature, folder_of_event
 from p2pcodistill.assembly.mirror.originals import mirrored
 from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.node.workers.group_process import from_traceback, log_tail
@@ -20,15 +23,15 @@ from p2pcodistill.core.runfolder import RunPaths
 from p2pcodistill.core.telemetry.log import EventTail
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.state.ending import shows_finish
-from p2pcodistill.errors import GroupError
+from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.simulation.processes.site_process import (
     OUTLIVED_TIMEOUT_S,
     SiteProcess,
     describe_exit,
     survivors,
 )
+from p2pcodistill.testing.node_process import POLL_S, NodeProcess
 
-POLL_S = 0.025
 _TIDYING_S = 2.0
 """How long nodes get to remove their temporary files before they are killed, and then their guards to kill the ranks."""
 _SIGNAL_INTERVAL_S = 0.1
@@ -38,15 +41,15 @@ _NODE_SAYS = "p2pcodistill: "
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """How a site has ended.
+    """The outcome of a site whose node has exited.
 
     Attributes:
         name: The site's name.
-        folder: Its run folder, which `p2pcodistill.load_weights` and the command `report` take.
-        status: The exit status of its node; the negative number of a signal that has killed it.
-        has_finished: Whether its training has come to its end, also if the node was stopped afterwards.
-        cause: If the status is not 0, the ends of the ranks' log and of the node's.
-        events: All records of its `events.jsonl`, also from before a restart.
+        folder: Its run folder. Pass it to `p2pcodistill.load_weights` or to the command `report`.
+        status: The node's exit status, or minus the number of the signal that killed it.
+        has_finished: Whether training completed, even if the node was stopped afterwards.
+        cause: If `status` is not 0, the traceback or the last lines from the logs of the node and the ranks.
+        events: All records of the site's `events.jsonl`, including those from before a restart.
     """
 
     name: str
@@ -62,7 +65,7 @@ class WatchedSite:
 
     def __init__(self, name: str, log: Path, run_folder: Path) -> None:
         self.name = name
-        self.node = SiteProcess(name, log, stop_timeout_s=math.inf)  # a node has its own limit
+        self.node = NodeProcess(name, log, stop_timeout_s=math.inf)  # a node has its own limit
         self.follow(run_folder)
 
     def follow(self, run_folder: Path) -> None:
@@ -83,7 +86,7 @@ class WatchedSite:
 
     @property
     def events(self) -> list[Record]:
-        """The records of the site's `events.jsonl` so far, also from before a restart."""
+        """The records of the site's `events.jsonl` so far, including those from before a restart."""
         self._records += self._tail.read()
         return self._records
 
@@ -101,25 +104,27 @@ class WatchedSite:
 
     @property
     def status(self) -> int | None:
-        """The exit status of the node; None until it has ended."""
+        """The node's exit status, or None while it is running."""
         return None if self.node.process is None else self.node.process.returncode
 
     async def until(
         self, event: str, condition: Callable[[Record], object] = lambda _: True, *, count: int = 1
     ) -> Record:
-        """Wait for an event, unless it has happened already.
+        """Wait until the site has logged an event. Events that it logged earlier count, too.
 
         Args:
-            event: Its name, such as `teacher-swapped`.
-            condition: What its record has to meet.
-            count: The number of such events to wait for, with those from before a restart.
+            event: The event's name, such as `teacher-swapped`.
+            condition: A predicate on the event's record, which is a dictionary.
+            count: The number of matching events to wait for, including those from before a restart.
 
         Returns:
-            The record of the last of them.
+            The record of the last of these events.
 
         Raises:
-            GroupError: This site has ended without it, or any site has failed.
+            ConfigError: No event has this name.
+            GroupError: This site exited without logging the event, or any site failed.
         """
+        _require_known(event)
         num_read, found = 0, list[Record]()
 
         def has_happened() -> bool:
@@ -137,11 +142,13 @@ class WatchedSite:
 
     async def wait_for(self, has_happened: Callable[[], bool], what: str) -> None:
         """Raises GroupError if the node ends before `what`."""
+        was_running = self.node.is_running  # before the events are read, which are complete once it has ended
         while not has_happened():
             self._check()
-            if not self.node.is_running:
+            if not was_running:
                 raise GroupError(self.ending(f" before {what}"))
             await asyncio.sleep(POLL_S)
+            was_running = self.node.is_running
 
     def _check(self) -> None:
         """Raise if any wait should end."""
@@ -185,9 +192,26 @@ class WatchedSite:
         return "\n".join(told)
 
     def _lines_of(self, log: Path, from_bytes: int) -> list[str]:
+        return self._unmirrored(log_tail(log, max_lines=_MAX_LINES, from_bytes=from_bytes)).splitlines()
+
+    def _unmirrored(self, text: str) -> str:
         """With the paths of the user's files in place of those in a mirror, which lies beside the node's log."""
-        mirror = str(mirrored(self.node.log.parent, Path("/")))
-        return log_tail(log, max_lines=_MAX_LINES, from_bytes=from_bytes).replace(mirror, "").splitlines()
+        return text.replace(str(mirrored(self.node.log.parent, Path("/"))), "")
+
+
+def _require_known(event: str) -> None:
+    """A wait for a misspelt event would never end."""
+    if event in EVENTS.by_name or folder_of_event(event):
+        return
+    names = [
+        *EVENTS.by_name,
+        *(name for each in each_feature() if each.events for name in each.events.by_name),
+    ]
+    near = difflib.get_close_matches(str(event).lower(), names, n=1)
+    advice = (
+        f"did you mean {near[0]!r}?" if near else "take a name from events.jsonl, such as 'teacher-swapped'"
+    )
+    raise ConfigError(f"no site logs an event {event!r}: {advice}")
 
 
 def _size_of(file: Path) -> int:

@@ -58,7 +58,6 @@ FORKING = {
         "tests/integration/test_unlike_models.py",
         "tests/integration/test_warnings.py",
         "tests/notebook/test_running.py::test_a_site_in_a_notebook_fits",
-        "tests/testing/test_training.py",
     ],
     "transformers": [
         "tests/core/strategies/test_written_text.py",

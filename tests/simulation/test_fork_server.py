@@ -23,7 +23,7 @@ from p2pcodistill.simulation.forking.template import CAN_FORK, Template, Templat
 pytestmark = pytest.mark.skipif(not CAN_FORK, reason="nothing is forked elsewhere")
 LINGERING = """
 import os, subprocess, time
-child = subprocess.Popen(["sleep", "1000"])
+child = subprocess.Popen(["sleep", "1000"], start_new_session=True)
 os.write(int(os.environ["PIPE"]), str(child.pid).encode())
 time.sleep(1000)
 """

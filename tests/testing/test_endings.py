@@ -1,4 +1,4 @@
-"""A failure shows its cause, and no way out of the block leaves a process. These scripts need no PyTorch."""
+"""A failure shows its cause, and no way out of the block leaves a process."""
 
 import asyncio
 import subprocess
@@ -12,7 +12,8 @@ from helpers.living import is_alive, survivors
 from helpers.patience import GENEROUS_S
 
 from p2pcodistill import testing
-from p2pcodistill.errors import FolderInUseError, GroupError
+from p2pcodistill.errors import ConfigError, FolderInUseError, GroupError
+from p2pcodistill.testing.watched import WatchedSite
 
 STUBBORN = """
 import os, signal, subprocess, sys, time
@@ -20,12 +21,12 @@ from pathlib import Path
 signal.signal(signal.SIGTERM, signal.SIG_IGN)
 signal.signal(signal.SIGINT, signal.SIG_IGN)
 if "--fail" in sys.argv:
-    {}[os.environ["LACKING"]]
+    {}["labels"]
 child = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(3600)"], start_new_session=True)
 Path(sys.argv[1], f"{os.getpid()} {child.pid}").touch()
 time.sleep(3600)
 """
-FAILING = {"flags": "-- --fail", "environment": {"LACKING": "labels"}}
+FAILING = {"flags": "-- --fail"}
 
 
 @pytest.fixture(autouse=True)
@@ -53,7 +54,7 @@ async def processes_of(sites: testing.Sites, num_ranks: int) -> list[psutil.Proc
     """Once so many ranks run, each with a child: all processes of the sites."""
     await until(lambda: len(noted()) == 2 * num_ranks)
     nodes = [psutil.Process(site.node.process.pid) for site in sites.values()]
-    found = [*nodes, *(each for node in nodes for each in node.children(recursive=True))]
+    found = [*nodes, *(each for site in sites.values() for each in site.node.descendants())]
     assert {*noted()} < {each.pid for each in found}
     return found
 
@@ -75,7 +76,68 @@ async def test_a_timeout_ends_a_node_that_stands_still_and_says_where_the_sites_
             limit.reschedule(0)
             await sites.finished()
     assert [*filter(is_alive, processes)] == []
-    assert "lagos was at step 0 (starting)" in raised.value.__cause__.__notes__[0]
+    (note,) = raised.value.__cause__.__notes__
+    assert "lagos was at step 0 (starting)" in note
+    assert note.count(f'File "{Path.cwd() / "train.py"}", line 10 in <module>') == 2, note
+
+
+SHARED_LOOP = """
+import asyncio, signal, time, pytest, pytest_asyncio, p2pcodistill
+from pathlib import Path
+
+def stubborn(folder):
+    return p2pcodistill.testing.sites("train.py", 1, folder=folder, flags=["--", Path("pids").absolute()])
+
+async def time_out(sites, num_launches):
+    while len([*Path("pids").iterdir()]) < num_launches:
+        await asyncio.sleep(0.02)
+    signal.setitimer(signal.ITIMER_REAL, 0.2)  # brings the plugin's alarm forward
+    await sites.finished()
+
+@pytest.mark.asyncio(loop_scope="module")
+async def test_own_sites():
+    async with stubborn("first") as sites:
+        await time_out(sites, 1)
+
+def test_they_are_gone_without_their_loop():
+    assert not any(Path("/proc", pid).exists() for pid in next(Path("pids").iterdir()).name.split())
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def shared():
+    async with stubborn("second") as sites:
+        yield sites
+
+def test_fixture(shared): ...
+
+@pytest.mark.asyncio
+async def test_sites_of_a_fixture(shared):
+    await time_out(shared, 2)
+
+@pytest.mark.asyncio
+async def test_they_serve_another_loop(shared):
+    await shared["berlin"].kill()
+    await shared["berlin"].start("-- --fail")
+    assert "KeyError" in (await shared["berlin"].ended()).cause
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only forks show their stacks")
+def test_pytest_timeout_shows_the_stacks_and_ends_the_sites_of_its_test_but_not_those_of_a_fixture() -> None:
+    Path("test_sites.py").write_text(SHARED_LOOP)
+    command = [sys.executable, "-m", "pytest", "--tb=short", f"--timeout={GENEROUS_S}", "-rN"]
+    output = subprocess.run(command, stdout=subprocess.PIPE, text=True).stdout
+    assert "2 failed, 3 passed" in output and output.count("Failed: Timeout") == 2, output
+    assert output.count("berlin was at step 0") == output.count('train.py", line 10 in <module>') == 2, output
+
+
+@pytest.mark.parametrize(
+    ("event", "advice"),
+    [("teacher_swapped", "'teacher-swapped'?"), ("OuterStepped", "did you mean"), ("x", "jsonl")],
+)
+async def test_an_unknown_event_is_refused_at_once(event: str, advice: str) -> None:
+    with pytest.raises(ConfigError) as raised:
+        await WatchedSite("berlin", Path("node.log"), Path("run")).until(event)
+    assert advice in str(raised.value)
 
 
 async def test_a_cancellation_of_the_tidying_leaves_nothing_either() -> None:
@@ -125,7 +187,7 @@ asyncio.run(main())
             below = psutil.Process(test.pid).children(recursive=True)
         finally:
             test.kill()
-    assert survivors([each.pid for each in below]) == []
+    assert survivors([*(each.pid for each in below), *noted()]) == []
 
 
 async def test_any_wait_ends_with_the_traceback_of_a_site_that_fails() -> None:
@@ -143,7 +205,7 @@ async def test_a_failure_that_no_wait_has_met_is_raised_when_the_block_ends() ->
 
 
 async def test_an_awaited_failure_is_a_result_and_each_start_has_its_own_cause() -> None:
-    async with stubborn({"lima": {"environment": {"LACKING": "labels"}}}) as sites:
+    async with stubborn(["lima"]) as sites:
         lima, processes = sites["lima"], await processes_of(sites, 1)
         with pytest.raises(GroupError, match="is running"):
             await lima.start()

@@ -41,6 +41,8 @@ START_FILE_VARIABLE = "P2PCODISTILL_START_FILE"
 """For sites on one machine that begin together: ranks wait in `join` until this file exists."""
 VIRTUAL_TIME_VARIABLE = "P2PCODISTILL_VIRTUAL_TIME"
 """For a script in virtual time: the descriptor of its connection to the simulator."""
+LAUNCHER_VARIABLE = "P2PCODISTILL_LAUNCHER"
+"""For tests: a module and its first arguments, through which the node starts torchrun and the ranks."""
 NODE_VARIABLE = "P2PCODISTILL_NODE"
 JOB_KEY_VARIABLE = "P2PCODISTILL_JOB_KEY"
 

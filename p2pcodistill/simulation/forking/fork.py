@@ -55,7 +55,7 @@ def connect(folder: str) -> socket.socket:
 class Fork:
     """Runs `python ARGUMENTS` in a fork of the template that has the folder `template`, once that has done its imports.
 
-    The fork leads a process group, which is killed when the fork ends, this object is closed, or this process dies.
+    The fork is killed when this object is closed, or this process dies. All that it has started is killed when it ends.
 
     Args:
         template: The template's folder.
@@ -134,7 +134,7 @@ class Fork:
                 os.kill(self.pid, number)
 
     def close(self) -> None:
-        """Kill the fork with its process group, and wait for its end, unless it is stuck in a driver."""
+        """Kill the fork with all that it has started, and wait for its end, unless it is stuck in a driver."""
         with self._connection:
             self.send_signal(signal.SIGKILL)
             try:

@@ -16,12 +16,14 @@ import socket
 import sys
 import threading
 import warnings
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import NoReturn
 
+import psutil
+
 from p2pcodistill.assembly.mirror import guard
-from p2pcodistill.core.group.orphans import die_with_parent
+from p2pcodistill.core.group.orphans import adopt_orphans, die_with_parent
 from p2pcodistill.simulation.forking import startup
 
 _NVML_CHECK = "PYTORCH_NVML_BASED_CUDA_CHECK"
@@ -47,6 +49,7 @@ def main() -> None:
     template_pid = os.getpid()
     connection = server.serve()
     die_with_parent(template_pid)
+    adopt_orphans()  # so that the template only inherits them when this fork ends
     startup.run(connection, usual_path, num_threads)
 
 
@@ -82,6 +85,8 @@ class _Server:
     def __init__(self, folder: str, listener: socket.socket) -> None:
         self._folder, self._listener = folder, listener
         self._forks: dict[int, socket.socket] = {}
+        self._of_libraries: set[int] = set()
+        self._reaping = threading.Lock()
         self._poller = select.poll()
         self._poller.register(listener, select.POLLIN)
         # On a thread, since the owner may die during the imports.
@@ -92,6 +97,8 @@ class _Server:
 
     def serve(self) -> socket.socket:
         """Only a fork returns, with the connection that holds its request."""
+        self._of_libraries = {child.pid for child in psutil.Process().children()}
+        adopt_orphans()
         woken, waking = socket.socketpair()
         waking.setblocking(False)
         signal.set_wakeup_fd(waking.fileno(), warn_on_full_buffer=False)
@@ -102,7 +109,8 @@ class _Server:
             for pid, connection in self._forks.items():
                 if connection.fileno() in ready:  # its owner has closed it
                     self._poller.unregister(connection)
-                    _kill_group(pid)
+                    with contextlib.suppress(ProcessLookupError):
+                        os.kill(pid, signal.SIGKILL)
             if woken.fileno() in ready:
                 woken.recv(4096)
                 self._report_ends()
@@ -121,9 +129,8 @@ class _Server:
         except OSError:
             connection.close()
             return None
-        with contextlib.suppress(OSError):
-            os.setpgid(pid, pid)  # on both sides, since either may come first
         if pid == 0:
+            os.setpgid(0, 0)  # a script may signal its whole group
             return connection
         self._forks[pid] = connection
         self._poller.register(connection, select.POLLHUP)
@@ -132,26 +139,32 @@ class _Server:
         return None
 
     def _report_ends(self) -> None:
-        for pid in [*self._forks]:
-            if os.waitid(os.P_PID, pid, os.WEXITED | os.WNOHANG | os.WNOWAIT) is None:
-                continue
-            _kill_group(pid)
-            with self._forks.pop(pid) as connection, contextlib.suppress(OSError):
-                with contextlib.suppress(KeyError):
-                    self._poller.unregister(connection)
-                connection.send(str(os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])).encode())
+        with self._reaping:
+            ended = {pid: each[1] for pid in self._forks if (each := os.waitpid(pid, os.WNOHANG))[0]}
+            connections = [self._forks.pop(pid) for pid in ended]
+            if ended:
+                self._kill_children(but=self._of_libraries | self._forks.keys())
+        for connection, status in zip(connections, ended.values(), strict=True):
+            with contextlib.suppress(KeyError):
+                self._poller.unregister(connection)
+            with connection, contextlib.suppress(OSError):
+                connection.send(str(os.waitstatus_to_exitcode(status)).encode())
+
+    def _kill_children(self, but: Collection[int] = ()) -> None:
+        """And their children in turn, which this process adopts."""
+        while pids := [child.pid for child in psutil.Process().children() if child.pid not in but]:
+            for pid in pids:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
+            for pid in pids:
+                with contextlib.suppress(ChildProcessError):
+                    os.waitpid(pid, 0)
 
     def _end_with_owner(self) -> NoReturn:
         os.read(0, 1)
-        for pid in [*self._forks]:
-            _kill_group(pid)
-        shutil.rmtree(self._folder, ignore_errors=True)
-        for pid in [*self._forks]:
-            with contextlib.suppress(ChildProcessError):
-                os.waitid(os.P_PID, pid, os.WEXITED)
-        os._exit(0)
-
-
-def _kill_group(pid: int) -> None:
-    with contextlib.suppress(ProcessLookupError, PermissionError):
-        os.killpg(pid, signal.SIGKILL)
+        try:
+            self._reaping.acquire()
+            shutil.rmtree(self._folder, ignore_errors=True)
+            self._kill_children()
+        finally:
+            os._exit(0)

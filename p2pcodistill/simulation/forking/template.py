@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import select
 import shutil
 import socket
 import subprocess
@@ -76,6 +77,16 @@ class Template:
             raise MachineError(f"the fork server does not start ({why}): check its environment") from None
         if not is_lazy:
             connect(self.folder).close()
+
+    @property
+    def is_running(self) -> bool:
+        """Whether it has neither been closed nor died."""
+        assert self._process.stdin is not None
+        if self._process.stdin.closed:
+            return False
+        poller = select.poll()
+        poller.register(self._process.stdin, select.POLLERR)
+        return not poller.poll(0)
 
     def fork(
         self,

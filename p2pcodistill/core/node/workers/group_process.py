@@ -15,6 +15,7 @@ import math
 import os
 import random
 import re
+import shlex
 import shutil
 import signal
 import socket
@@ -24,7 +25,13 @@ from datetime import datetime
 from pathlib import Path
 from typing import BinaryIO
 
-from p2pcodistill.core.config.site import GROUP_SPEC_VARIABLE, RUN_FOLDER_VARIABLE, GroupConfig, LaunchSpec
+from p2pcodistill.core.config.site import (
+    GROUP_SPEC_VARIABLE,
+    LAUNCHER_VARIABLE,
+    RUN_FOLDER_VARIABLE,
+    GroupConfig,
+    LaunchSpec,
+)
 from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.core.files.private import FILE_MODE, private
 from p2pcodistill.core.node.workers.program import require_program
@@ -197,7 +204,8 @@ def python_arguments_of(spec: LaunchSpec) -> list[str]:
 def command_of(spec: LaunchSpec) -> list[str]:
     """The command line of the guard, followed by that of torchrun (if needed) and of the training script."""
     guard = [sys.executable, "-m", "p2pcodistill.core.group.reaper", sys.executable]
-    training = python_arguments_of(spec)
+    launcher = ["-m", *words] if (words := shlex.split(os.environ.get(LAUNCHER_VARIABLE, ""))) else []
+    training = [*launcher, *python_arguments_of(spec)]
     if spec.group.num_ranks == 1:
         return [*guard, *training]
     torchrun = ["-m", "p2pcodistill.core.group.torchrun", "--max-restarts", "0"]
@@ -206,7 +214,7 @@ def command_of(spec: LaunchSpec) -> list[str]:
     torchrun += ["--log-dir", os.devnull]
     # Without the dashes, torchrun takes a script's --r or --log for an ambiguous abbreviation of its own flags.
     training.insert(1 if training[0] == "-m" else 0, "--")
-    return [*guard, *torchrun, *training]
+    return [*guard, *launcher, *torchrun, *training]
 
 
 def _free_port() -> int:
