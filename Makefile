@@ -110,6 +110,7 @@ bench: $(READY) ## the benchmarks that need no data; prints one JSON object per 
 bench-peers: $(READY) $(PEERS_READY) ## against Flower (with BANKING77=FOLDER, which has train.csv and test.csv, and CIFAR10=download), torchft (with TEXTS=FOLDER of .txt files) and hivemind
 	$(BIN)/python -m benchmarks $(ARGS) photos $(CIFAR10)
 	$(BIN)/python -m benchmarks $(ARGS) versus_flower $(BANKING77)
+	$(BIN)/python -m benchmarks $(ARGS) many_sites
 	$(BIN)/python -m benchmarks $(ARGS) versus_torchft $(TEXTS)
 	$(BIN)/python -m benchmarks $(ARGS) exchange_vs_hivemind
 
@@ -167,6 +168,9 @@ $(TITAN_READY): tests/integration/titan-requirements.txt | $(TEST_READY)
 $(PEERS_READY): Makefile | $(DEMO_READY)
 	"$(OLDEST_PYTHON)" -m venv --clear $(PEERS)
 	$(PEERS)/bin/pip install --quiet $(PIP_ARGS) 'hivemind==1.1.12' 'torch==2.13.0'
+	@# Flower's simulation needs Ray, which has no build for 3.15. It gets the PyTorch of .venv, for a fair comparison.
+	"$(OLDEST_PYTHON)" -m venv $(PEERS)/simulation
+	$(PEERS)/simulation/bin/pip install --quiet $(PIP_ARGS) 'flwr[simulation]==1.47.0' $$(grep -E '^(torch|scikit-learn)==' constraints.txt)
 	@# The other two run with the Python of .venv.
 	$(BIN)/python -m pip install --quiet --target $(PEERS)/flower 'flwr==1.47.0'
 	@# torchft runs with the PyTorch of .venv, and with the version of opentelemetry that it names. It has to be

@@ -49,6 +49,7 @@ _MODULES = (
     "cost.bus_traffic",
     "cost.loss_traffic",
     "cost.commands",
+    "cost.many_sites",
     "cost.node_thread",
     "large_models.large_exchange",
     "traffic.wan_goodput",

@@ -3,7 +3,7 @@
 `python -m benchmarks --store NAME` stores a summary in `benchmarks/summaries/`. `benchmarks/rows.toml` has the words of
 each row, and no result. The page asks for what stands between two comments:
 
-    <!-- benchmarks: graphs -->    a table of rows.toml, `gpu-sites`, `natural-sites` or `random-jobs FAMILY`
+    <!-- benchmarks: graphs -->    a table of rows.toml, `natural-sites` or `random-jobs FAMILY`
     <!-- end of benchmarks -->
 
 The table `choice` stands in the README and in the manual instead, without the names of its runs.
@@ -34,6 +34,7 @@ _TIMED = {
     "exchange_vs_hivemind",
     "gpu_sites",
     "large_exchange",
+    "many_sites",
     "photos",
     "price",
     "rehearsal",
@@ -64,8 +65,8 @@ def with_benchmarks(text: str, summaries: Summaries) -> str:
             prefix = f"random_jobs {family[0]}-"
             runs = [run for run in summaries["random_jobs"] if any(prefix in each for each in run.figures)]
             return _with_origin(random_jobs.table(runs, *family), _origin("random_jobs", runs))
-        if name == "gpu-sites":
-            return _gpu_table(summaries)
+        if "cases" in TABLES[name]:
+            return _table_of_cases(name, summaries)
         rows = [row(cells, summaries) for cells in TABLES[name]["rows"]]
         if name == "choice":
             return blocks.table(TABLES[name]["columns"], *(cells[:-1] for cells in rows))
@@ -74,16 +75,16 @@ def with_benchmarks(text: str, summaries: Summaries) -> str:
     return blocks.with_blocks(text, "benchmarks", block)
 
 
-def _gpu_table(summaries: Summaries) -> list[str]:
-    """The one row of rows.toml, for each case that has been measured. Not every GPU has room for all."""
-    table = TABLES["gpu-sites"]
-    measured = {name for run in summaries["gpu_sites"] for name in run.figures}
+def _table_of_cases(name: str, summaries: Summaries) -> list[str]:
+    """The one row of rows.toml, for each case that has been measured. Not every machine has room for all."""
+    table, benchmark = TABLES[name], name.replace("-", "_")
+    measured = {figure for run in summaries[benchmark] for figure in run.figures}
     rows = [
-        row([words, *(cell.replace("CASE", name) for cell in table["cells"])], summaries)
+        row([words, *(cell.replace("CASE", figure) for cell in table["cells"])], summaries)
         for case, words in table["cases"].items()
-        if (name := f"gpu_sites {case}") in measured
+        if (figure := f"{benchmark} {case}") in measured
     ]
-    return _table(table["columns"], *rows) if rows else ["No run on a GPU is stored. Benchmark: `gpu_sites`"]
+    return _table(table["columns"], *rows) if rows else [f"No run is stored. Benchmark: `{benchmark}`"]
 
 
 def _table(heading: Sequence[str], *rows: Sequence[str]) -> list[str]:

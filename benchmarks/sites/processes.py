@@ -23,13 +23,12 @@ def flower_surroundings(folder: Path) -> tuple[str, dict[str, str]]:
     """A free address for its server, and the environment of its processes."""
     with socket.create_server(("127.0.0.1", 0)) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
-    environment = {
-        "PYTHONPATH": os.pathsep.join([str(FLOWER), str(ROOT)]),
-        "FLWR_TELEMETRY_ENABLED": "0",
-        "FLWR_DISABLE_UPDATE_CHECK": "1",
-        "FLWR_HOME": str(folder),
-    }
-    return address, environment
+    return address, flower_environment(folder) | {"PYTHONPATH": os.pathsep.join([str(FLOWER), str(ROOT)])}
+
+
+def flower_environment(folder: Path) -> dict[str, str]:
+    """The variables with which Flower calls no server of its makers, and keeps its files in `folder`."""
+    return {"FLWR_TELEMETRY_ENABLED": "0", "FLWR_DISABLE_UPDATE_CHECK": "1", "FLWR_HOME": str(folder)}
 
 
 def run_modules(modules: Sequence[Sequence[str]], folder: Path, environment: Mapping[str, str]) -> float:
