@@ -28,7 +28,7 @@ import itertools
 import os
 import re
 import shutil
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -218,23 +218,30 @@ def write_node_files(
     *,
     addresses: Sequence[str],
     dialled: Dialled | None = None,
+    only: Collection[str] | None = None,
 ) -> list[NodeFiles]:
     """Write the identity and the configuration file of each of the job's sites, and create their run folders.
 
     Existing identities are kept. `scenario` is the one that `write_scenario` returned. `addresses` has one address for each
     site to listen at. `dialled` decides which address each site is given for its peers: by default, where they listen.
+    With `only`, the other sites get nothing but an identity.
     """
     files = node_files(job, folder)
     members = [
         member_at(place.site, place.node_file.with_suffix(".key"), address)
         for place, address in zip(files, addresses, strict=True)
     ]
-    for site, place in zip(job.sites, files, strict=True):
+    chosen = [
+        (site, place)
+        for site, place in zip(job.sites, files, strict=True)
+        if only is None or site.name in only
+    ]
+    for site, place in chosen:
         place.run_folder.mkdir(parents=True, exist_ok=True, mode=0o700)
         config = _node_config(site, members, job, scenario, folder, dialled)
         table = config.model_dump(mode="json", exclude_none=True, exclude_unset=scenario.has_script)
         place.node_file.write_text(_toml(table), encoding="utf-8")
-    return files
+    return [place for _, place in chosen]
 
 
 def remove_job(job: Job, folder: Path) -> None:

@@ -1,11 +1,13 @@
-"""`simulate` runs a user's script at real nodes."""
+"""`simulate` runs a user's script, in virtual time and on real nodes."""
 
 import json
 import math
+import re
 import subprocess
 import sys
 from pathlib import Path
 
+import psutil
 import pytest
 from helpers.patience import GENEROUS_S
 
@@ -42,6 +44,7 @@ def load():
 
 load() if sys.argv[1] == "1" else time.sleep(10_000)
 """
+BOTH_MODES = pytest.mark.parametrize("mode", [[], ["--real-nodes"]], ids=["virtual", "real"])
 
 
 def simulate(folder: Path, script: str, *arguments: str) -> subprocess.CompletedProcess[str]:
@@ -58,11 +61,14 @@ def simulate(folder: Path, script: str, *arguments: str) -> subprocess.Completed
     return subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=3 * GENEROUS_S)
 
 
-def test_sites_that_each_know_one_class_end_better_than_alone(tmp_path: Path) -> None:
+@BOTH_MODES
+def test_sites_that_each_know_one_class_end_better_than_alone(tmp_path: Path, mode: list[str]) -> None:
     (tmp_path / "seen.txt").write_text("by hand")
     for number in range(2):
         (tmp_path / f"{number}.txt").write_text(f"rows {number}")
-    run = simulate(tmp_path, SCRIPT, "--global-model", "--seeds=5", "--latency-ms=5", "--", "{number}.txt")
+    run = simulate(
+        tmp_path, SCRIPT, *mode, "--global-model", "--seeds=5", "--latency-ms=5", "--", "{number}.txt"
+    )
     assert run.returncode == 0, run.stderr
     assert "sites 0 and 1 ended better than alone" in run.stdout, run.stdout
     assert run.stdout.count("Warning") == 1 and "weight=" in run.stdout
@@ -76,16 +82,19 @@ def test_sites_that_each_know_one_class_end_better_than_alone(tmp_path: Path) ->
 
 
 def test_a_failure_shows_its_traceback_and_ends_the_other_sites(tmp_path: Path) -> None:
-    run = simulate(tmp_path, FAILING, "--", "{number}")
+    run = simulate(tmp_path, FAILING, "--real-nodes", "--", "{number}")
     assert run.returncode == 2
     assert "site 1" in run.stderr and "in load" in run.stderr and run.stderr.endswith("KeyError: 'label'\n")
     assert run.stderr.count("Traceback") == 1 and "start again" not in run.stdout
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has leases")
-def test_a_native_library_is_stopped_before_it_overwrites_a_large_file(tmp_path: Path) -> None:
+@BOTH_MODES
+def test_a_native_library_is_stopped_before_it_overwrites_a_large_file(
+    tmp_path: Path, mode: list[str]
+) -> None:
     (tmp_path / "weights").write_bytes(bytes(2 << 20))
-    run = simulate(tmp_path, "import ctypes; ctypes.CDLL(None).fopen(b'weights', b'w')")
+    run = simulate(tmp_path, "import ctypes; ctypes.CDLL(None).fopen(b'weights', b'w')", *mode)
     assert run.returncode == 2 and str(tmp_path / "weights") in run.stderr
     assert (tmp_path / "weights").stat().st_size == 2 << 20
 
@@ -114,3 +123,15 @@ def test_a_script_that_never_takes_the_global_model_is_compared_without_it(tmp_p
     assert "arm global-model is left out" in run.stdout and "never took the global model" in run.stdout
     ways = json.loads((tmp_path / "runs/latest/summary.json").read_text())["ways"]
     assert {entry["arm"] for entry in ways} == {"codistilled", "averaged"}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux runs scripts in virtual time")
+def test_more_sites_than_fit_into_memory_are_refused_before_they_start(tmp_path: Path) -> None:
+    (tmp_path / "seen.txt").write_text("by hand")
+    # A 200th of the machine's memory, which the script only takes in its first step.
+    ballast = f"    ballast = globals().get('ballast') or b'x' * {psutil.virtual_memory().total // 200}\n"
+    script = SCRIPT.replace("    optimizer.step()\n", ballast)
+    run = simulate(tmp_path, script, "--sites=256", "--topology=ring", "--", "seen.txt")
+    fitting = re.search(r"host memory, .* at most (\d+) sites", run.stderr)
+    assert run.returncode == 2 and fitting and int(fitting[1]) < 200, run.stderr
+    assert not [*tmp_path.glob("runs/latest/**/group.log")]

@@ -487,7 +487,7 @@ def test_a_complete_run_warns_that_its_results_are_of_an_earlier_script(
     monkeypatch.setattr(processes.NodeProcesses, "run", pretend)
     monkeypatch.setattr(processes, "report", lambda *_: None)
     (script := tmp_path / "train.py").touch()
-    assert main(["simulate", "train.py"]) == 0
+    assert main(["simulate", "train.py", "--real-nodes"]) == 0
     for is_changed in (False, True):
         os.utime(script, (0, script.stat().st_mtime + 3600 * is_changed))
         assert main(["simulate", "train.py", "--resume", "latest"]) == 0
@@ -574,7 +574,7 @@ def test_the_recorded_duration_counts_from_the_last_start(
     now_s = 1000.0
     monkeypatch.setattr(watch, "time", SimpleNamespace(monotonic=lambda: now_s))
     scenario, jobs = loaded(run_folder)
-    stage = stage_of(list(jobs.values()), scenario)
+    stage = stage_of(list(jobs.values()), scenario, 64)
     progress = RunProgress([("", list(stage.values()))], 1, clock=lambda: now_s)
     finished = FinishedJobs(scenario, run_folder)
     job = jobs["pooled-seed0"]

@@ -124,7 +124,6 @@ def test_a_search_tries_a_scripts_arguments_in_every_arm() -> None:
         ("train.py --site a --site 'b", "--site"),
         ("train.py --data rows.csv", "after --"),
         ("train.py --set training.num_steps=5", "[training]"),
-        ("train.py --set mode=virtual", "real nodes"),
         ('train.py --set arms=[{name="a",kind="pooled"}]', "pooled"),
         ('train.py --set search.grid=[{key="training.learning_rate",values=[1]}]', "arguments"),
         ("train.py --average --global-model", "leave one out"),

@@ -57,6 +57,13 @@ class JobProgress:
         """The share of it that is done, between 0 and 1."""
         return self.step / self.num_steps if self.num_steps else 0.0
 
+    @property
+    def step_in_words(self) -> str:
+        """What follows its title in a list of running jobs. A script need not report its number of steps."""
+        if self.num_steps:
+            return f" (step {self.step} of {self.num_steps})"
+        return f" (step {self.step})" if self.step else ""
+
     def begin(self, now_s: float) -> None:
         """It starts to run."""
         self.state, self._begun_s = "running", now_s
@@ -133,6 +140,12 @@ class RunProgress:
         """Finished jobs of all stages."""
         return sum(job.state == "finished" for job in self.jobs)
 
+    @property
+    def share(self) -> float:
+        """The share of all jobs' processor time that is done, between 0 and 1."""
+        shares = [1.0 if job.state == "finished" else job.share for job in self.jobs]
+        return fmean(shares, [job.cost * min(job.num_cores, self._num_cores) for job in self.jobs])
+
     def time_left_s(self) -> float | None:
         """Seconds until the last job ends; None until there is something to go by."""
         paces_s: dict[str | None, list[float]] = {}  # by kind; None: of all
@@ -177,11 +190,7 @@ class RunProgress:
 
     def running(self) -> list[str]:
         """The running jobs, with their steps."""
-        return [
-            job.title + (f" (step {job.step} of {job.num_steps})" if job.num_steps else "")
-            for job in self.jobs
-            if job.state == "running"
-        ]
+        return [job.title + job.step_in_words for job in self.jobs if job.state == "running"]
 
     def waiting(self) -> list[str]:
         """The groups with waiting jobs, and their number if there are several."""

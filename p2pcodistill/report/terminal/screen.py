@@ -226,7 +226,7 @@ def _lay_out(
         for row, (_, progress) in zip(rows, sites, strict=True):
             is_moving = progress.state in ("training", "simulating") and not blocking_wait(progress, now_s)
             if is_moving and progress.done_share is not None:
-                row["state"] = _bar(progress.done_share, widths["state"])
+                row["state"] = bar(progress.done_share, widths["state"])
     headings = [
         _line({name: Text(words[name][index], style="dim") for name in widths}, widths, gap)
         for index in range(NUM_HEADING_LINES)
@@ -290,7 +290,8 @@ def _of(step: int, num_steps: int | None) -> str:
     return f"{step:>{len(str(num_steps))}}/{num_steps}"  # as wide at the start as at the end
 
 
-def _bar(share: float, width: int) -> Text:
+def bar(share: float, width: int) -> Text:
+    """A progress bar of `width` characters."""
     num_done = min(width, max(0, int(share * width)))
     return Text("━" * num_done, style="green").append("─" * (width - num_done), style="bright_black")
 

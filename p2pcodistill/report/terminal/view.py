@@ -37,10 +37,15 @@ class View(Protocol):
         ...
 
 
+def is_terminal(stream: TextIO) -> bool:
+    """Whether lines on `stream` can be redrawn in place."""
+    return stream.isatty() and os.environ.get("TERM", "dumb") != "dumb"
+
+
 def make_view(title: str, stream: TextIO, *, is_shared: bool = False) -> View:
     """The view that suits `stream`: redrawn in place on a terminal, plain lines with time stamps elsewhere, and if the
     stream `is_shared` with a script's output."""
-    if not is_shared and stream.isatty() and os.environ.get("TERM", "dumb") != "dumb":
+    if not is_shared and is_terminal(stream):
         from rich.console import Console  # late: a service has no terminal
 
         from p2pcodistill.report.terminal.live import LiveView

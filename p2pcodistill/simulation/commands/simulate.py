@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
+import json
+import math
 import re
 import shlex
 import sys
@@ -22,23 +25,26 @@ from p2pcodistill.errors import ConfigError
 
 _EPILOG = """\
 examples:
-  p2pcodistill simulate pair
-  p2pcodistill simulate simulations/pair.toml --data corpus/
   p2pcodistill simulate train.py --sites 3 --topology ring -- --data part{number}.csv
-  p2pcodistill simulate train.py --sites 4 --topology ring full star ours.graphml --average
-  p2pcodistill simulate -m lab.train --outer-optimizer orthogonal
+  p2pcodistill simulate train.py --sites 64 --topology ring exponential --average
+  p2pcodistill simulate train.py --step-time 0.5 --bandwidth-mbit 20 --seeds 0 1 2
+  p2pcodistill simulate -m lab.train --real-nodes --outer-optimizer orthogonal
+  p2pcodistill simulate pair --data corpus/
   p2pcodistill simulate --resume latest
 
-A script's sites codistil, also average, train a global model with the outer
-optimizer orthogonal, and train alone; a flag for one way leaves out the other ways.
-In its arguments, {name}, {number}, {num_sites}, {seed} and {folder} are the site's.
+A script runs in three training modes (codistillation, averaging, and a global model
+with the outer optimizer orthogonal), and as a local-only baseline at each site. A
+flag for one mode leaves out the others. In the script's arguments, {name}, {number},
+{num_sites}, {seed} and {folder} are replaced with each site's values.
 
-Several graphs are compared in one way of training, by default codistillation, and
-with one lone run. The graph pair divides an even number of sites into pairs.
+Scripts run in virtual time: steps and links follow a simulated clock, so results do
+not depend on this machine's speed. Sites with several ranks run on real nodes.
 
-A simulation that was stopped, be it by Ctrl-C, kill or a reboot, can be resumed in
-its run folder. Arms and trials that had finished are not run again. With a
-corrected scenario or command beside --resume, only arms that have changed run again.
+Several graphs are compared in one training mode, by default codistillation, against
+one baseline. The graph pair divides an even number of sites into separate pairs.
+
+--resume continues a stopped simulation, and keeps the runs that had finished. If you
+add it to a corrected command, only the arms that have changed run again.
 """
 _FOR_SCRIPTS = {
     "arguments": "group.script_arguments",
@@ -57,6 +63,8 @@ _FOR_BOTH = (
     "global_model",
     "outer_optimizer",
     "average",
+    "step_time",
+    "real_nodes",
 )
 _NUM_COMPARED_SITES = 4
 """The fewest sites on which a ring, a star and a full graph differ."""
@@ -68,7 +76,8 @@ def add_simulate(commands: Commands) -> None:
         "simulate",
         usage="%(prog)s [FILE | -m MODULE] [options] [-- ARGUMENT ...]",
         help="run several sites on this machine and compare them with baselines",
-        description="Run your training script or a scenario at several sites on this machine, and write a report.",
+        description="Run your training script or a scenario at several sites on this machine, compare the "
+        "result with local-only training, and write a report.",
         epilog=_EPILOG,
     )
     file = simulate.add_argument(
@@ -77,7 +86,7 @@ def add_simulate(commands: Commands) -> None:
         help="your script (.py), a scenario (.toml), or the name of one in simulations/, such as pair",
     )
     arguments = simulate.add_argument(
-        "arguments", metavar="ARGUMENT", nargs="+", help="after --: the script's own"
+        "arguments", metavar="ARGUMENT", nargs="+", help="after --: arguments that are passed to the script"
     )
     # With nargs "?" and "*", argparse would not let options stand between the two.
     file.required = arguments.required = False
@@ -86,7 +95,7 @@ def add_simulate(commands: Commands) -> None:
         metavar="GRAPH",
         nargs="+",
         action="extend",
-        help="who teaches whom, such as ring or a graph file; several are compared (default for a script: full)",
+        help="the communication graph, such as ring or a graph file; several are compared (default for a script: full)",
     )
     simulate.add_argument(
         "--sites",
@@ -96,7 +105,7 @@ def add_simulate(commands: Commands) -> None:
     )
     add_ways(simulate, "let the sites also average their weights")
     simulate.add_argument(
-        "--seeds", metavar="SEED", nargs="+", type=int, help="run everything once with each seed"
+        "--seeds", metavar="SEED", nargs="+", type=int, help="run every arm once with each seed"
     )
     simulate.add_argument(
         "--resume",
@@ -120,9 +129,22 @@ def add_simulate(commands: Commands) -> None:
         help="folder in which run folders are created (default: runs)",
     )
     simulate.add_argument(
+        "--step-time",
+        metavar="[SITE=]SECONDS",
+        nargs="+",
+        action="extend",
+        type=_step_time,
+        help="simulated duration of a training step, for all sites or for one, such as 0.5 lima=2 (default: 0.1)",
+    )
+    simulate.add_argument(
+        "--real-nodes",
+        action="store_true",
+        help="rehearse a deployment: run a script under real nodes with keys and sockets, instead of in virtual time",
+    )
+    simulate.add_argument(
         "--namespaces",
         action="store_true",
-        help="give each codistilling site its own network namespace and address (Linux, as root)",
+        help="run real nodes, each with its own network namespace and address (Linux, as root)",
     )
     add_set(simulate)
     script = simulate.add_argument_group("for a script")
@@ -131,22 +153,31 @@ def add_simulate(commands: Commands) -> None:
         "--site",
         metavar="'NAME ARGUMENTS'",
         action="append",
-        help="a site with its own arguments for the script, such as 'berlin --rows 500'; repeat it for each site",
+        help="a site with its own arguments for the script, such as 'berlin --epochs 5'; repeat it for each site",
     )
     script.add_argument(
-        "--ranks", metavar="N", type=positive, help="the script's ranks at each site (default: 1)"
+        "--ranks",
+        metavar="N",
+        type=positive,
+        help="training processes per site, as for DDP; more than one implies --real-nodes (default: 1)",
     )
     script.add_argument(
         "--cross-site",
         action="store_true",
         default=None,
-        help="test every site's model at every site, and the mean of those that have averaged",
+        help="evaluate every site's model on every site's test data, and also the mean of averaged models",
     )
     script.add_argument(
-        "--bandwidth-mbit", metavar="RATE", type=float, help="limit each link between the script's sites"
+        "--bandwidth-mbit",
+        metavar="RATE",
+        type=float,
+        help="bandwidth of each link, in Mbit/s per direction (default: unlimited)",
     )
     script.add_argument(
-        "--latency-ms", metavar="DELAY", type=float, help="delay these links, in each direction"
+        "--latency-ms",
+        metavar="DELAY",
+        type=float,
+        help="one-way latency of each link, in milliseconds (default: 0)",
     )
     simulate.set_defaults(call=_simulate, if_unknown=" (put a script's own arguments after --)")
 
@@ -175,6 +206,7 @@ def _simulate(options: argparse.Namespace) -> int:
     if options.file is None:
         raise ConfigError("simulate needs a scenario: pass FILE, or --resume RUN to continue one")
     overrides = [f"seeds={options.seeds}"] if options.seeds else []
+    overrides += _step_time_overrides(options)
     path = Path(options.file)
     table = None
     if path.suffix == ".py":
@@ -199,8 +231,39 @@ def _simulate(options: argparse.Namespace) -> int:
         overrides=[*overrides, *options.set],
         run_root=options.runs,
         stream=sys.stdout,
+        real_nodes=options.real_nodes,
         in_namespaces=options.namespaces,
     )
+
+
+def _step_time(text: str) -> tuple[str, float]:
+    """Parse `SECONDS` or `SITE=SECONDS`. The site is empty for all sites."""
+    site, _, number = text.rpartition("=")
+    with contextlib.suppress(ValueError):
+        if 0 < float(number) < math.inf:
+            return site, float(number)
+    raise argparse.ArgumentTypeError(f"{text!r} is not a positive number of seconds, such as 0.5 or lima=2")
+
+
+def _step_time_overrides(options: argparse.Namespace) -> list[str]:
+    """The keys of `[virtual]` that `--step-time` stands for, as assignments of `--set`."""
+    if not options.step_time:
+        return []
+    if options.real_nodes or options.namespaces or (options.ranks or 1) > 1:
+        raise ConfigError(
+            "--step-time is for virtual time, and --real-nodes, --namespaces and several --ranks run real nodes: "
+            "leave one out"
+        )
+    times_s = dict(options.step_time)
+    if len(times_s) < len(options.step_time):
+        raise ConfigError(
+            "--step-time takes one time for all sites, and one for each site that differs, such as 0.5 2=1.5 for site 2"
+        )
+    overrides = [f"virtual.step_time_s={times_s.pop('')}"] if "" in times_s else []
+    if times_s:
+        entries = ", ".join(f"{json.dumps(site)} = {time_s}" for site, time_s in times_s.items())
+        overrides.append(f"virtual.site_step_times_s={{{entries}}}")
+    return overrides
 
 
 def _take_file_from_graphs(options: argparse.Namespace) -> None:
@@ -300,7 +363,7 @@ def _ways(options: argparse.Namespace, assigned: dict[str, Any]) -> list[dict[st
     one_model: dict[str, Any] = {"name": "global-model", "kind": "global-model", "codistillation": pace}
     has_chosen = "averaging_share" in keys or "arms" in assigned
     if options.average and (has_chosen or "global_model" in assigned):
-        raise ConfigError("--set has chosen a way already: leave out --average")
+        raise ConfigError("--set has already chosen a training mode: leave out --average")
     if "global_model" in with_way({}, options):
         return [one_model]
     if options.average:

@@ -8,6 +8,7 @@ last node finishes, when one fails, on a signal, or after a bug. Nodes also die 
 from __future__ import annotations
 
 import asyncio
+import functools
 import io
 import os
 import shlex
@@ -20,9 +21,11 @@ from typing import Any, TextIO
 
 from p2pcodistill.assembly.mirror.originals import Originals
 from p2pcodistill.cli.node_ranks import has_gpu_driver
+from p2pcodistill.core.config.strict import load_toml
 from p2pcodistill.core.node.workers.program import require_program
 from p2pcodistill.core.runfolder import SCENARIO_FILE, lock_folder
 from p2pcodistill.errors import ConfigError, GroupError, NeedsRealNodesError
+from p2pcodistill.report.terminal.bar import BarView
 from p2pcodistill.report.terminal.run_progress import JobProgress, RunProgress
 from p2pcodistill.report.terminal.view import View, make_view
 from p2pcodistill.simulation.correction import correct, is_edited, lay_out
@@ -58,12 +61,13 @@ from p2pcodistill.simulation.scenario.checks import graph_notes
 from p2pcodistill.simulation.scenario.duplicates import duplicate_notes, without_duplicates
 from p2pcodistill.simulation.scenario.file import scenario_digest
 from p2pcodistill.simulation.scenario.loading import find_scenario, load_scenario
+from p2pcodistill.simulation.scenario.mode import mode_in_words
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.doubts import doubts
 from p2pcodistill.simulation.scripts.gpus import Gpus, visible_gpus
 from p2pcodistill.simulation.scripts.job import ScriptJob, originals_of
 from p2pcodistill.simulation.search import SEARCH_FOLDER, choose, describe_choice
-from p2pcodistill.simulation.virtual.forked.template import ScriptTemplate
+from p2pcodistill.simulation.virtual.forked.template import ScriptTemplate, why_real_nodes
 from p2pcodistill.simulation.virtual.pool import VirtualJobs
 from p2pcodistill.training.tasks.preflight import refuse_own_files
 
@@ -83,6 +87,7 @@ def simulate(
     run_root: Path,
     stream: TextIO,
     node_command: Sequence[str] = NODE_COMMAND,
+    real_nodes: bool = False,
     in_namespaces: bool = False,
     show: Callable[[str], View] | None = None,
     how_to_go_on: str = "",
@@ -96,6 +101,8 @@ def simulate(
     runs a node when the path of its file is appended. `show` makes the view of the jobs from a title; by default, the view
     is on `stream`. `how_to_go_on` is the advice after an early end, for a caller whose own work `resume` would not finish.
 
+    A script runs in virtual time, unless `real_nodes` is set or its scenario needs them (see `with_script_mode`).
+
     With `corrects`, the scenario replaces that of this earlier run, which resumes with the arms that have not changed.
 
     Call it from the main thread: SIGINT and SIGTERM stop the nodes cleanly, and a second signal kills them. No process is
@@ -106,17 +113,22 @@ def simulate(
     """
     if table is None:
         path = find_scenario(path)
-    scenario = without_duplicates(load_scenario(path, overrides, data=data, table=table, graphs=graphs))
+    earlier = corrects and find_run_folder(corrects, run_root)
+    needs_nodes = real_nodes or in_namespaces or (earlier is not None and _has_real_nodes(earlier))
+    load = functools.partial(load_scenario, path, overrides, data=data, table=table, graphs=graphs)
+    scenario = load(real_nodes=needs_nodes)
+    if scenario.has_script and why_real_nodes(scenario):
+        scenario = load(real_nodes=True)
+    scenario = without_duplicates(scenario)
+    if real_nodes or in_namespaces:
+        _require_processes(scenario, "--namespaces" if in_namespaces else "--real-nodes")
     if in_namespaces:
-        _require_processes(scenario)
         require_namespaces()
     text = _checked(scenario, run_root)
+    _announce(scenario, stream)
     stream.writelines(f"{note}\n" for note in (*graph_notes(scenario), *duplicate_notes(scenario)))
     digest = scenario_digest(path, overrides, data=data) if table is None and not graphs else ""
-    if corrects is None:
-        folder = create_run_folder(run_root, scenario.name, datetime.now())
-    else:
-        folder = find_run_folder(corrects, run_root)
+    folder = earlier or create_run_folder(run_root, scenario.name, datetime.now())
     with lock_folder(folder, "simulation"):
         if corrects is None:
             point_latest(folder)
@@ -127,9 +139,20 @@ def simulate(
         return _Simulation(folder, stream, node_command, show, how_to_go_on).go_on()
 
 
-def _require_processes(scenario: ScenarioConfig) -> None:
+def _has_real_nodes(folder: Path) -> bool:
+    return load_toml(folder / SCENARIO_FILE).get("mode") != "virtual"
+
+
+def _require_processes(scenario: ScenarioConfig, flag: str) -> None:
     if scenario.mode == "virtual":
-        raise ConfigError('--namespaces is for mode = "processes": sites in virtual time have no network')
+        raise ConfigError(
+            f'{flag} is for mode = "processes", and this scenario sets "virtual": leave out one of them'
+        )
+
+
+def _announce(scenario: ScenarioConfig, stream: TextIO) -> None:
+    if scenario.has_script:
+        print(mode_in_words(scenario, why_real_nodes(scenario)), file=stream, flush=True)
 
 
 def _checked(scenario: ScenarioConfig, run_root: Path) -> ScenarioText | None:
@@ -148,7 +171,7 @@ def _correct(
     scenario: ScenarioConfig, text: ScenarioText | None, folder: Path, digest: str, *, is_own_file: bool
 ) -> None:
     if read_setup(folder).in_namespaces:
-        _require_processes(scenario)
+        _require_processes(scenario, "--namespaces")
     correct(scenario, text, folder, is_own_file=is_own_file)
     note_scenario(folder, digest)
 
@@ -173,6 +196,7 @@ def resume(
         if seeds or is_edited(folder):
             scenario = load_scenario(folder / SCENARIO_FILE, [f"seeds={[*seeds]}"] if seeds else [])
             _correct(scenario, _checked(scenario, folder.parent), folder, "", is_own_file=True)
+        _announce(load_scenario(folder / SCENARIO_FILE), stream)
         return _Simulation(folder, stream, node_command).go_on()
 
 
@@ -192,7 +216,7 @@ class _Simulation:
         how_to_go_on: str = "",
     ) -> None:
         self._how_to_go_on = how_to_go_on
-        self._show = show or (lambda title: make_view(title, stream))
+        self._show = show
         self._folder, self._stream, self._node_command = folder, stream, node_command
         self._setup = read_setup(folder)
         self._num_cores = available_cores()
@@ -204,7 +228,7 @@ class _Simulation:
             remove_leftovers()
         resuming = f"to resume: p2pcodistill simulate --resume {shlex.quote(str(self._folder))}"
         try:
-            stopped_by = self._run()
+            stopped_by = self._run_in_either_mode()
         except GroupError, KeyboardInterrupt:
             self._tell_early_end(self._how_to_go_on or f"finished jobs are kept; {resuming}")
             raise
@@ -216,16 +240,27 @@ class _Simulation:
     def _tell_early_end(self, line: str) -> None:
         print(*doubts([], None, read_shared_files(self._folder)), line, sep="\n", file=self._stream)
 
+    def _run_in_either_mode(self) -> signal.Signals | None:
+        try:
+            return self._run()
+        except NeedsRealNodesError as error:
+            scenario = load_scenario(self._folder / SCENARIO_FILE, real_nodes=True)
+            print(mode_in_words(scenario, str(error)), file=self._stream, flush=True)
+        _correct(scenario, None, self._folder, "", is_own_file=True)
+        for folder in (self._folder, *[self._folder / SEARCH_FOLDER] * (scenario.search is not None)):
+            FinishedJobs(load_scenario(folder / SCENARIO_FILE), folder).follow_scenario()
+        return self._run()
+
     def _run(self) -> signal.Signals | None:
         folder = self._folder
         scenario = load_with_length(folder, self._stream)
-        stages = {"": stage_of(self._planned(scenario), scenario)}
+        stages = {"": stage_of(self._planned(scenario), scenario, self._num_cores)}
         if scenario.search is None:  # there was none, or its choice has been made
             progress = self._progress(stages)
         else:
             trials_folder = folder / SEARCH_FOLDER
             trials = load_with_length(trials_folder, io.StringIO())
-            stages = {"search": stage_of(self._planned(trials), trials)} | stages
+            stages = {"search": stage_of(self._planned(trials), trials, self._num_cores)} | stages
             progress = self._progress(stages)
             title = f"{scenario.title}: search"
             stopped_by = self._run_jobs(trials, trials_folder, title, progress, stages["search"])
@@ -256,6 +291,13 @@ class _Simulation:
     def _progress(self, stages: Mapping[str, Mapping[str, JobProgress]]) -> RunProgress:
         in_order = [(name, list(entries.values())) for name, entries in stages.items()]
         return RunProgress(in_order, self._num_cores)
+
+    def _view(self, scenario: ScenarioConfig, title: str) -> View:
+        if self._show is not None:
+            return self._show(title)
+        if scenario.has_script and scenario.mode == "virtual":
+            return BarView(self._stream)
+        return make_view(title, self._stream)
 
     def _run_jobs(
         self,
@@ -294,7 +336,7 @@ class _Simulation:
         if originals is not None:
             originals.require_safe()
         note_start(self._folder, self._num_cores)
-        with self._show(title) as view:
+        with self._view(scenario, title) as view:
             watch = JobWatch(scenario, stage, progress=progress, finished=finished, view=view)
             try:
                 if originals is not None:

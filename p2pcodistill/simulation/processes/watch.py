@@ -74,17 +74,17 @@ def group_of(job: Job, scenario: ScenarioConfig) -> str:
     return job.arm.name if len(scenario.seeds) == 1 else f"{job.arm.name} seed {job.seed}"
 
 
-def stage_of(jobs: Sequence[Job], scenario: ScenarioConfig) -> dict[str, JobProgress]:
+def stage_of(jobs: Sequence[Job], scenario: ScenarioConfig, num_cores: int) -> dict[str, JobProgress]:
     """The initial progress of `jobs`, by name."""
-    return {job.name: _progress_of(job, scenario) for job in jobs}
+    return {job.name: _progress_of(job, scenario, num_cores) for job in jobs}
 
 
-def _progress_of(job: Job, scenario: ScenarioConfig) -> JobProgress:
+def _progress_of(job: Job, scenario: ScenarioConfig, num_cores: int) -> JobProgress:
     group = group_of(job, scenario)
     return JobProgress(
         group=group,
         kinds=(job.arm.name, job.arm.kind),
-        cost=job.cost,
+        cost=job.cost * max(1, job.num_cores / num_cores),  # more sites than cores take turns
         num_cores=job.num_cores,
         num_sites=1 if scenario.synthetic is not None else len(job.sites),
         title=f"{group}, {' and '.join(named(site.name) for site in job.sites)}"

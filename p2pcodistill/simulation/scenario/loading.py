@@ -17,6 +17,7 @@ from p2pcodistill.simulation.scenario.checks import check_graphs, refuse_overlap
 from p2pcodistill.simulation.scenario.file import load_scenario_table
 from p2pcodistill.simulation.scenario.graphs import implied_sites, on_each_graph, with_named_sites
 from p2pcodistill.simulation.scenario.groups import base_folder, in_its_group, listed_scenarios
+from p2pcodistill.simulation.scenario.mode import with_script_mode
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scenario.synthetic import complete_table
 
@@ -46,19 +47,22 @@ def load_scenario(
     data: Sequence[Path] = (),
     table: dict[str, Any] | None = None,
     graphs: Sequence[str] = (),
+    real_nodes: bool | None = None,
 ) -> ScenarioConfig:
     """The scenario in the file `path`, ready to run: its paths are absolute, and the topology fits the sites.
 
     `overrides` are `dotted.key=value` assignments; relative paths in them mean the same as in the file. `data`, relative to
     the working directory, replaces all data in the file. `table` stands for the file's contents, if `path` is a script.
     One of `graphs` replaces the scenario's topology, and several are compared (see `on_each_graph`). So is one, if an arm
-    is named after the topology that it would replace.
+    is named after the topology that it would replace. A new simulation passes `real_nodes` (see `with_script_mode`).
 
     Raises ConfigError or TopologyError: one line that says what to do.
     """
     table = table or load_scenario_table(path)
     compares = len(graphs) > 1 or (bool(graphs) and _has_arm_of_topology(table))
     table = override(table | {"topology": graphs[0]} if graphs and not compares else table, overrides)
+    if real_nodes is not None:
+        table = with_script_mode(table, real_nodes=real_nodes)
     with _naming(path):
         if "sites" not in table and "num_sites" not in table:
             table |= _sites_of_topology(graphs, table.get("topology"), base_folder(path))

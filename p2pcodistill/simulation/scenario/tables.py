@@ -64,7 +64,7 @@ class VirtualConfig(StrictModel):
 
     step_time_s: PositiveFloat = 0.1
     """Duration of a step in virtual seconds: the median with a lognormal tail, the minimum with an exponential one."""
-    # Not dumped if empty, so that the arms of stored runs keep their digests.
+    # `exclude_if` leaves defaults out of dumps, so that the arms of stored runs keep their digests.
     site_step_times_s: dict[SiteName, PositiveFloat] = Field(default={}, exclude_if=lambda times: not times)
     """Replaces `step_time_s` at single sites, by their names, such as `{ lima = 0.4 }`."""
     step_time_tail: Literal["none", "lognormal", "exponential"] = "none"
@@ -76,6 +76,8 @@ class VirtualConfig(StrictModel):
     teacher_time_ratio: NonNegativeFloat = 1 / 3
     """Time that each teacher's forward pass adds to a step, as a fraction of its duration; 0: none, as on a GPU with spare
     capacity."""
+    probes_memory: bool = Field(default=True, exclude_if=bool)
+    """Run a script for two steps beforehand, and refuse more sites than fit into memory."""
 
     def step_time_s_of(self, site: str) -> float:
         """The duration of a step at `site`, without the tail."""
@@ -96,7 +98,7 @@ class ReportConfig(StrictModel):
     bars: tuple[Literal["final-loss", "churn", "calibration-error", "diversity"], ...] = ()
     """Measures that are shown as a bar for each arm."""
     compares_graphs: bool = False
-    """Set all arms that have a topology against the first lone one, and name the cheapest that is not clearly worse than
+    """Set all arms that have a topology against the first baseline, and name the cheapest that is not clearly worse than
     the best. Several graphs after `--topology` set this."""
     duplicate_arms: dict[str, str] = Field(default_factory=dict)
     """Set by `simulate` in a comparison of graphs: each arm that was not run, and the arm with the same graph and settings

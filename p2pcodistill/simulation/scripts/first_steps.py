@@ -16,6 +16,7 @@ class FirstSteps:
     def __init__(self) -> None:
         self._starts: dict[tuple[int, str, str], StartFingerprinted] = {}
         self._told: set[str] = set()
+        self._has_found_same_batches = False
 
     def doubts(self, job: Job, site: str, record: Record) -> list[str]:
         """The warnings that follow from this `record` of `site`, and have not been given yet."""
@@ -28,7 +29,8 @@ class FirstSteps:
         for (seed, arm, other_site), other in self._starts.items():
             if seed == job.seed and other_site == site:
                 found += unlike_starts(start, other)
-            elif (seed, arm) == key[:2] and start.reads_like(other):
+            elif not self._has_found_same_batches and (seed, arm) == key[:2] and start.reads_like(other):
+                self._has_found_same_batches = True  # one pair stands for all: the verdict names the others
                 found.append(f"sites {other_site} and {site}: {SAME_BATCHES}")
         self._starts[key] = start
         found = [why for why in dict.fromkeys(found) if why not in self._told]

@@ -169,6 +169,10 @@ class VirtualJobs:
         self._stopped_by = self._stopped_by or signal.Signals(signum)
 
     def _start(self, waiting: list[Job], num_cores: int) -> None:
+        if self._template is not None and (max_sites := self._template.max_sites_at_once()) is not None:
+            num_cores = max(
+                1, min(num_cores, max_sites * self._scenario.group.with_exported_threads().num_threads)
+            )
         num_free = num_cores - sum(min(running.job.num_cores, num_cores) for running in self._running)
         for job in startable(waiting, num_free_cores=num_free, num_cores=num_cores):
             waiting.remove(job)

@@ -27,6 +27,7 @@ from p2pcodistill.simulation.scripts.job import ScriptJob, originals_of
 from p2pcodistill.simulation.virtual.forked.cores import Cores
 from p2pcodistill.simulation.virtual.forked.frame_files import FrameFiles
 from p2pcodistill.simulation.virtual.forked.launches import Launches
+from p2pcodistill.simulation.virtual.forked.probe import Probe
 from p2pcodistill.simulation.virtual.forked.ranks import ScriptRanks, Shared
 from p2pcodistill.simulation.virtual.forked.template import ScriptSetup
 from p2pcodistill.simulation.virtual.job_network import JobNetwork
@@ -48,8 +49,10 @@ class ForkedJob:
         *,
         setup: ScriptSetup,
         seat: int,
+        probe: Probe | None = None,
     ) -> None:
-        """Jobs that run side by side have different seats, which decide on their GPUs."""
+        """Jobs that run side by side have different seats, which decide on their GPUs. A `probe` ends the job early."""
+        self._probe = probe
         self._job, self._places, self._logs, self._setup = job, places, logs, setup
         self._scenario = of_arm = scenario.of_arm(job.arm)
         self._frames_folder = folder.absolute() / job.run / f".frames-{job.sites[0].name}"
@@ -89,7 +92,7 @@ class ForkedJob:
                 cleanup.callback(ranks.close)
             self._scripts.start()
             self._run.clock.call_later(STUCK_S, self._require_progress)
-            self._run.run(math.inf, is_over=lambda: not self._unfinished)
+            self._run.run(math.inf, is_over=self._is_over)
         self._network.note_links(self._run)
         self._logs.flush()
         for name in self._expected:
@@ -102,12 +105,11 @@ class ForkedJob:
         num_at_once = max(1, self._setup.num_cores // job.num_threads) + 1
         shared = Shared(
             run.clock,
-            Cores(num_at_once, meanwhile=self._logs.flush),
+            Cores(num_at_once, meanwhile=self._meanwhile),
             FrameFiles(self._frames_folder),
             StepTimes(scenario.virtual, seed=job.seed),
             scenario.virtual.teacher_time_ratio,
             job.seed,
-            on_first_join=lambda _pid: None,
         )
         members, table = run.topology.members, scenario.global_model
         rules = scenario.sums and Rules.of(scenario.sums, table, members, ())
@@ -120,6 +122,20 @@ class ForkedJob:
             node.ranks = self._ranks[name] = ranks
             node.logged_at_start = launches.logged_at_start
             node.sum_rules, node.global_model = lambda: rules, lambda: table
+
+    def _is_over(self) -> bool:
+        self._show_probe()
+        return not self._unfinished
+
+    def _meanwhile(self) -> None:
+        self._logs.flush()
+        self._show_probe()
+
+    def _show_probe(self) -> None:
+        if self._probe is not None:
+            (ranks,) = self._ranks.values()
+            if ranks.pid is not None:
+                self._probe.look(ranks.pid, ranks.num_steps)
 
     def _note_event(self, time_s: float, site: str, event: Event) -> None:
         self._network.note_event(time_s, site, event)

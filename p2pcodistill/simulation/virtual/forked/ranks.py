@@ -56,8 +56,6 @@ class Shared:
     """Draws that of a site's next update."""
     teacher_time_ratio: float
     seed: int
-    on_first_join: Callable[[int], None]
-    """Is given the id of a process."""
 
 
 @dataclass(eq=False, slots=True)
@@ -88,6 +86,12 @@ class ScriptRanks:
         """When it was launched, or has last made a step."""
         self.has_finished = False
         node.is_heard = False
+
+    @property
+    def pid(self) -> int | None:
+        """The script's process, while there is one."""
+        fork = self._launch and self._launch.script.fork
+        return fork.pid if fork else None
 
     # --- for the node --------------------------------------------------------------------------------------------------
 
@@ -211,8 +215,6 @@ class ScriptRanks:
 
     def _welcome(self, launch: _Launch) -> None:
         node = self._node
-        assert launch.script.fork is not None, "it has had a turn"
-        self._shared.on_first_join(launch.script.fork.pid)
         launch.state.update(to_record(GroupJoined()))
         node.report(GroupJoined())
         welcome = node.welcome(may_resume=self._has_checkpoints)

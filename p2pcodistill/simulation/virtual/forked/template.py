@@ -13,6 +13,8 @@ from p2pcodistill.simulation.forking.imports import imports_of
 from p2pcodistill.simulation.forking.template import CAN_FORK, Template
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.gpus import only_gpus
+from p2pcodistill.simulation.scripts.memory import max_sites_at_once
+from p2pcodistill.simulation.virtual.forked.probe import read_footprint
 
 SCRIPTS_VARIABLE = "P2PCODISTILL_SCRIPTS"
 """Tells the jobs their `ScriptSetup`, as JSON."""
@@ -69,10 +71,22 @@ class ScriptTemplate(Template):
         )
         self.environment = _SAME_HASHES | {SCRIPTS_VARIABLE: setup.model_dump_json()}
         """For the process that runs the jobs."""
+        self._scenario = scenario
+        self._max_sites: int | None = None
+
+    def max_sites_at_once(self) -> int | None:
+        """For how many sites there is memory; 0 until the first job has measured that, and None if it will not."""
+        if not self._scenario.virtual.probes_memory:
+            return None
+        if self._max_sites is None and (footprint := read_footprint(self.folder)) is not None:
+            self._max_sites = max_sites_at_once(footprint, self._scenario)
+        return self._max_sites or 0
 
 
 def why_real_nodes(scenario: ScenarioConfig) -> str | None:
     """What keeps the scenario's script out of virtual time, as far as that is known before it runs."""
+    if scenario.group.num_ranks > 1:
+        return f"each site has {scenario.group.num_ranks} ranks"
     if not CAN_FORK:
         return "only Linux lets PyTorch outlive a fork"
     if scenario.cross_site:
