@@ -209,7 +209,8 @@ def test_the_first_pages_quote_the_stored_results() -> None:
             num_figures += len(figures)
     assert num_figures
     shares = re.search(
-        r"helped (\d+%) of the sites and harmed (\d+%) in short jobs, against (\d+%) and (\d+%)", text
+        r"helped (\d+%) of the sites and harmed (\d+%) in short runs\. .* helped (\d+%) and harmed (\d+%)",
+        text,
     )
     averaged = re.findall(r"^\| `--average --wait` \| (\d+%) \| (\d+%) \|", measured, re.MULTILINE)
     assert shares and [*shares.groups()] == [each for row in averaged for each in row]
