@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from typing import TypeAlias
@@ -56,6 +57,22 @@ def headline_arms(arms: Iterable[tuple[Kind, str]]) -> dict[Kind, str]:
     for kind, name in dict.fromkeys(arms):
         names.setdefault(kind, []).append(name)
     return {kind: of[0] for kind, of in names.items() if kind != "pooled" or len(of) == 1}
+
+
+def without_repeated_seeds(arms: Sequence[ArmResult]) -> list[ArmResult]:
+    """The `arms` under the seeds that differ. The runs of a script that ignores its seed are no independent samples, and
+    their agreement would make any gap significant."""
+    runs: dict[int, dict[tuple[str, str], SiteHistory]] = {}
+    for arm in arms:
+        runs.setdefault(arm.seed, {}).update({(arm.name, site): of for site, of in arm.sites.items()})
+    repeated = set()
+    for (_, earlier), (seed, later) in itertools.combinations(runs.items(), 2):
+        both = [
+            (of, later[key]) for key, of in earlier.items() if of.start and key in later and later[key].start
+        ]
+        if both and all(one.starts_like(other) for one, other in both):
+            repeated.add(seed)
+    return [arm for arm in arms if arm.seed not in repeated]
 
 
 def with_like_losses(arms: Sequence[ArmResult]) -> list[ArmResult]:

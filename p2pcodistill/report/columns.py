@@ -88,13 +88,13 @@ class FittedTable:
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         shown = self._with_values()
         leaving = sorted((column for column in shown if column.leaves is not None), key=_leaves)
-        while leaving and sum(column.min_width + _GAP for column in shown) + _EDGE > options.max_width:
+        while leaving and _width(shown) > options.max_width:
             shown.remove(leaving.pop(0))
-        yield self._draw(shown)
+        yield self._draw(shown, has_room=_width(shown) <= options.max_width)
         if self.caption:
             yield Constrain(Text(self.caption), min(options.max_width, MAX_CAPTION_CHARACTERS))
 
-    def _draw(self, columns: Sequence[Column]) -> Table:
+    def _draw(self, columns: Sequence[Column], *, has_room: bool) -> Table:
         table = Table(
             title=Text(self.title, style="bold"),
             title_justify="left",
@@ -104,12 +104,20 @@ class FittedTable:
         )
         for column in columns:
             if column.is_text:
-                table.add_column(Text(column.heading), overflow="fold")
+                lines = (line for text in (column.heading, *column.cells) for line in text.splitlines())
+                is_narrow = (
+                    max(map(cell_len, lines), default=0) <= column.min_width
+                )  # so other columns wrap first
+                table.add_column(Text(column.heading), overflow="fold", no_wrap=is_narrow and has_room)
             else:
                 table.add_column(Text(column.heading), justify="right", no_wrap=True)
         for index, row in enumerate(zip(*(column.cells for column in columns), strict=True)):
             table.add_row(*map(Text, row), end_section=index in self.ends)
         return table
+
+
+def _width(columns: Sequence[Column]) -> int:
+    return sum(column.min_width + _GAP for column in columns) + _EDGE
 
 
 def _leaves(column: Column) -> int:

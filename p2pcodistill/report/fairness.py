@@ -23,7 +23,7 @@ def obstacles(site: str, together: ArmResult, alone: ArmResult, outcome: str) ->
     yield from (*ours.spoilers, *lone.spoilers)
     if is_score((ours, lone), (*together.sites.values(), *alone.sites.values())):
         yield (
-            "the figure rises as the model learns, so higher seems to be better: let validate= and val_loss give a loss, "
+            "the metric rises as the model learns, so higher seems to be better: let validate= and val_loss give a loss, "
             "such as 1 minus the score. If it is a loss that overfits at once, also log it before the first step"
         )
     if any(run.last_evaluation and run.last_evaluation.is_outdated for run in (ours, lone)):
@@ -39,8 +39,8 @@ def obstacles(site: str, together: ArmResult, alone: ArmResult, outcome: str) ->
     has_stopped_early = all(map(_has_levelled_off, (ours, lone)))
     if is_unlike and not (has_stopped_early or outcome.endswith(despite)):
         yield (
-            f"training took {num_ours} steps together, and {num_lone} alone: end it by steps or tokens, and not by "
-            "time. With early stopping, log val_loss after each epoch"
+            f"training took {num_ours} steps with peers, and {num_lone} in the baseline: end it by steps or tokens, "
+            "and not by time. With early stopping, log val_loss after each epoch"
         )
     if not (ours.has_result and lone.has_result):
         yield "the final model was not validated: call codistiller.finish() after the last step"
@@ -90,7 +90,7 @@ def unlike_starts(one: StartFingerprinted, other: StartFingerprinted) -> Iterato
             "those of NumPy and random"
         )
     elif differ("held_out"):
-        yield f"the runs of a site were validated on other rows: seed their choice with {_SEED}"
+        yield f"the runs of a site were validated on other examples: seed their choice with {_SEED}"
 
 
 def _of_teachers(history: SiteHistory, outcome: str) -> Iterator[str]:

@@ -30,6 +30,11 @@ def number(value: float | None, num_digits: int = 0) -> str:
     return ABSENT if value is None else f"{value:.{num_digits}f}"
 
 
+def significant_digits(value: float | None) -> str:
+    """`value` to four significant digits, or a dash for None."""
+    return ABSENT if value is None else f"{value:#.4g}"
+
+
 def percent(ratio: float | None, num_digits: int = 0) -> str:
     """`ratio` as a percentage, or a dash for None."""
     return ABSENT if ratio is None else f"{100 * ratio:.{num_digits}f}%"

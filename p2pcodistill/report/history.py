@@ -94,6 +94,8 @@ class SiteHistory:
     """What is known of the site at the end."""
     start_unix_s: float | None = None
     """The time of the first record."""
+    training_start_s: float = 0.0
+    """When training first began, on the clock of `EvaluationDetail`."""
     attempt_unix_s: float = 0.0
     """When the last attempt began at step 0, if the log tells."""
     evaluations: Curve = field(default_factory=list)
@@ -239,6 +241,7 @@ class SiteHistory:
                 case FinalMeanAwaited() | TeachersAwaited(phase="end") if awaited_s is None:
                     awaited_s = elapsed_s
                 case TrainingStarted():
+                    history.training_start_s = history.training_start_s or elapsed_s
                     history._go_back_to(event.start_step)
                     last_step = event.start_step
                     history.num_parameters = event.num_parameters
@@ -377,9 +380,23 @@ class SiteHistory:
 
     @property
     def final_metrics(self) -> Mapping[str, float]:
-        """What the last evaluation measured besides the loss, by name."""
-        details = self.evaluation_details.get(self.evaluations[-1][0]) if self.evaluations else None
+        """What the last evaluation measured besides the loss, by name; without one, the metrics that a script has logged."""
+        if not self.evaluations:
+            return {name: _number(value) for name, value in self.state.scores.logged.items()}
+        details = self.evaluation_details.get(self.evaluations[-1][0])
         return details.metrics if details is not None else {}
+
+    @property
+    def test_metrics(self) -> dict[str, float]:
+        """What the script's `test` has returned for its final model, as far as it is defined."""
+        tested = self.state.own_test
+        return {name: value for name, value in tested.figures.items() if value is not None} if tested else {}
+
+    def starts_like(self, other: SiteHistory) -> bool:
+        """Whether both runs are known to have begun with the same weights and batch."""
+        start = self.start
+        is_known = start and (start.weights or start.joined_weights) and (start.batch or start.inputs)
+        return bool(is_known) and start == other.start
 
     @property
     def mean_staleness_steps(self) -> float | None:

@@ -73,4 +73,4 @@ def write_tables(tables: Mapping[str, ModelTable], heading: str, folder: Path) -
     write_csv(
         folder / TABLE_FILE, [{heading: [key] * len(part["model"]), **part} for key, part in parts.items()]
     )
-    return [f"The test figures are in {folder / TABLE_FILE}"]
+    return [f"The test metrics are in {folder / TABLE_FILE}"]

@@ -41,7 +41,8 @@ def tell(
     stream: TextIO,
     *,
     warnings: Sequence[str] = (),
+    last_line: str | None = None,
 ) -> None:
     """Print the last screen of a command that has written a report into `folder`."""
     paths = [f"summary: {folder / SUMMARY_FILE}", f"report:  {folder / REPORT_FILE}"]
-    LastScreen(tables, notes, warnings, paths).show(stream)
+    LastScreen(tables, notes, warnings, [*paths, *filter(None, [last_line])]).show(stream)

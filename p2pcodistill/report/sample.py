@@ -1,4 +1,4 @@
-"""How many rows or tokens a verdict rests on, and whether chance could explain a gap in the loss on so many."""
+"""The size of the validation set behind a verdict, and whether sampling error could explain a gap in the loss."""
 
 from __future__ import annotations
 
@@ -11,12 +11,12 @@ from p2pcodistill.core.words import counted
 
 CONFIDENCE = 0.95
 _SPREAD = 2.0
-"""A validation only tells its mean. So two models' losses on a row are taken to differ with this standard deviation, in
+"""A validation only tells its mean. So two models' losses on an example are taken to differ with this standard deviation, in
 units of that mean. Classifiers of digits that share training rows have 1.3 to 2."""
 
 
 def rows_needed(loss: float, other: float) -> int:
-    """The fewest rows or tokens on which a one-sided t-test tells these two different losses apart."""
+    """The fewest examples or tokens on which a one-sided t-test tells these two different losses apart."""
     from scipy.special import stdtrit  # late: most reports do without
 
     gap = abs(loss - other) / (abs(loss) + abs(other)) * 2
@@ -28,8 +28,9 @@ def rows_needed(loss: float, other: float) -> int:
 
 
 def sample_in_words(sample: Mapping[str, Any]) -> str:
-    """Such as `15 rows`, for the `sample` of a verdict."""
-    return ("at least " if sample["is_partial"] else "") + counted(sample["count"], sample["unit"])
+    """Such as `15 examples`, for the `sample` of a verdict."""
+    unit = "example" if sample["unit"] == "row" else sample["unit"]
+    return ("at least " if sample["is_partial"] else "") + counted(sample["count"], unit)
 
 
 def lone_advice(entry: Mapping[str, Any] | None) -> str | None:

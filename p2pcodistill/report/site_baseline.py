@@ -13,9 +13,10 @@ from p2pcodistill.assembly.state import read_state
 from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.core.runfolder import BASELINE_FOLDER, EVENTS_FILE, RunPaths
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.report.against_alone import against_alone, verdict_lines
+from p2pcodistill.report.against_alone import against_alone
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.verdict_text import verdict_lines
 from p2pcodistill.results.events import LONE, ModelTested
 from p2pcodistill.results.writing import retire
 
@@ -79,11 +80,11 @@ def baseline_events(run_folder: Path, history: SiteHistory, entry: dict[str, Any
 
 
 def baseline_lines(entry: dict[str, Any]) -> list[str]:
-    """The verdict, and the figures behind it."""
+    """The verdict, and the metrics behind it."""
     ours, alone = entry["together"], entry["alone"]
-    figures = [f"{name} {ours[name]:#.4g} (alone {alone[name]:#.4g})" for name in ours if name in alone]
+    figures = [f"{name} {ours[name]:#.4g} (baseline {alone[name]:#.4g})" for name in ours if name in alone]
     tests = [
-        f"{name} {of['together']:#.4g} (alone {of['alone']:#.4g})"
+        f"{name} {of['together']:#.4g} (baseline {of['alone']:#.4g})"
         for name, of in entry.get("test", {}).items()
     ]
     return [

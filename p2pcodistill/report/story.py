@@ -7,12 +7,13 @@ from statistics import mean
 
 from p2pcodistill.cards.overview import metric_in_words
 from p2pcodistill.core.words import counted
-from p2pcodistill.report.against_alone import sites_in_words, verdict, verdict_lines
 from p2pcodistill.report.arms import KINDS, Kind
 from p2pcodistill.report.figure_words import byte_count, score
 from p2pcodistill.report.main_metric import NAMED_LOSSES
+from p2pcodistill.report.significance import Paired, may_be_harmed, verdicts
 from p2pcodistill.report.summary import Summary
 from p2pcodistill.report.table import has_pooled_read_less
+from p2pcodistill.report.verdict_text import outcomes_in_words, verdict_lines
 
 
 def story(summary: Summary) -> list[str]:
@@ -39,7 +40,7 @@ def story(summary: Summary) -> list[str]:
 
 
 def harmed_sites(summary: Summary) -> list[str]:
-    """A line that names the sites of a scenario that a mean would hide: those that ended worse than they did alone."""
+    """A line that names the sites of a scenario that a mean would hide: those that ended worse than their baseline."""
     compared, losses, counts = summary["compared_arms"], {}, {}
     for arm in summary["arms"]:
         for site, of in arm["sites"].items():
@@ -53,17 +54,18 @@ def harmed_sites(summary: Summary) -> list[str]:
         alone = losses.get((compared.get("alone"), site, seed))
         if name == compared.get("codistilled") and alone is not None and math.isfinite(alone):
             pairs.setdefault(site, []).append((loss, alone))
-    told = [
-        f"{sites_in_words(sites)} {how}"
-        for outcome, how in (
-            ("diverged", "diverged, and ended worse"),
-            ("worse", "ended worse"),
-            ("probably worse", "probably ended worse"),
-        )
-        if (sites := [site for site, of in pairs.items() if verdict(of, counts.get(site)) == outcome])
+    family = {site: Paired(of, counts.get(site)) for site, of in pairs.items()}
+    harmed = {
+        site: "probably worse" if found.tie_reason else found.outcome
+        for site, found in verdicts(family, num_sites=len(family)).items()
+        if may_be_harmed(family[site], found) or found.outcome == "probably worse"
+    }
+    if not harmed:
+        return []
+    sample = f" A site has at least {counted(min(counts.values()), 'validation example')}." if counts else ""
+    return [
+        f"{compared['codistilled']} against the local-only baseline: {outcomes_in_words(harmed)}.{sample}"
     ]
-    sample = f" A site has at least {counted(min(counts.values()), 'validation row')}." if counts else ""
-    return [f"In the arm {compared['codistilled']}, {' and '.join(told)} than alone.{sample}"] if told else []
 
 
 def _metric(summary: Summary) -> str | None:

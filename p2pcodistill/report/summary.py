@@ -19,10 +19,12 @@ from typing import Any, TypeAlias
 
 from p2pcodistill.core.telemetry.state.ending import ending_of
 from p2pcodistill.core.telemetry.state.fetched import fp16_ratio
-from p2pcodistill.report.against_alone import against_alone, best_arms
-from p2pcodistill.report.arms import KINDS, ArmResult, Kind, headline_arms
+from p2pcodistill.report.against_alone import against_alone
+from p2pcodistill.report.arms import KINDS, ArmResult, Kind, headline_arms, without_repeated_seeds
+from p2pcodistill.report.graphs import compare_graphs
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.main_metric import main_metric_of
+from p2pcodistill.report.modes import compare_modes
 from p2pcodistill.report.notes import notes
 from p2pcodistill.report.peers import PeerHistory
 from p2pcodistill.report.reaching import Point, mean_curve, steps_ratio
@@ -59,6 +61,8 @@ def summarise(
     has_gap: bool = True,
     has_script: bool = False,
     extra_arms: Collection[str] = (),
+    graphs: Mapping[str, str | None] | None = None,
+    is_complete: bool = True,
 ) -> Summary:
     """What `summary.json` holds: JSON without NaN.
 
@@ -67,7 +71,10 @@ def summarise(
     is False for a single site's own run, which has no other arms. `has_gap` is False for a run that is not meant to have
     arms of all `KINDS`, so that none is reported as missing, or if its pooled arm has other data than its codistilled sites.
     With `has_script`, each site may have its own validation data, and is compared with itself in `ways`. `against_alone`
-    has the same entries without those of the `extra_arms`, and `best_way` names the best arm, if any site has gained.
+    has the same entries without those of the `extra_arms`, and `best_way` names the recommended arm.
+
+    The arms in `graphs`, each with its hub, are ranked under that key, and otherwise a script's arms under `modes`. If the
+    run `is_complete`, the winner of the ranking becomes the compared arm of its kind.
 
     Taken for each seed, then as the mean over seeds; None if it is None for one of them:
 
@@ -105,6 +112,17 @@ def summarise(
     - `arms`: per arm, seed and site, everything that the figures were computed from.
     """
     chosen = headline_arms((arm.kind, arm.name) for arm in arms) if compared is None else dict(compared)
+    metric = main_metric_of(name for arm in arms for of in arm.sites.values() for name in of.final_metrics)
+    distinct, baseline = without_repeated_seeds(arms), chosen.get("alone")
+    ways = against_alone(distinct, baseline) if has_script else []
+    if graphs:
+        ranking = compare_graphs(
+            distinct, graphs, baseline, metric=metric, ways=ways, is_complete=is_complete
+        )
+    else:
+        ranking = compare_modes(distinct, baseline, ways, metric=metric, is_complete=is_complete)
+    winner = ranking and (ranking["cheapest"] or ranking["best"])
+    chosen |= {arm.kind: arm.name for arm in arms if arm.name == winner and arm.kind == "codistilled"}
     first = _compared(arms, chosen)
     has_gap = is_compared and has_gap and len({arm.name for arm in arms if arm.kind == "pooled"}) <= 1
     summary: Summary = {
@@ -120,17 +138,22 @@ def summarise(
         "compared_arms": {kind: name for kind, name in chosen.items() if kind in KINDS},
     }
     summary |= _compare(first, has_gap=has_gap)
-    summary["main_metric"] = metric = main_metric_of(
-        name for arm in arms for history in arm.sites.values() for name in history.final_metrics
-    )
+    summary["main_metric"] = metric
     summary["final_metric"] = _final_means(first, lambda history: history.final_metrics.get(metric or ""))
     if has_script:
-        summary["ways"] = ways = against_alone(arms, chosen.get("alone"))
+        summary["ways"] = ways
         summary["against_alone"] = [entry for entry in ways if entry["arm"] not in extra_arms]
-        summary["best_way"] = next(iter(best_arms(ways, arms)), None)
+        summary["best_way"] = ranking and ranking["cheapest"]
+    if ranking:
+        summary["graphs" if graphs else "modes"] = ranking
     summary["arms"] = [_arm_summary(arm, first, is_paired=has_script) for arm in arms]
     summary["notes"] = notes(summary, arms)
     return summary
+
+
+def ranking_of(summary: Summary) -> dict[str, Any] | None:
+    """The ranking of the run's graphs or training modes, if it has one."""
+    return summary.get("graphs") or summary.get("modes")
 
 
 def _compared(arms: Sequence[ArmResult], names: Mapping[Kind, str]) -> list[ArmResult]:

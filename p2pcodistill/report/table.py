@@ -9,7 +9,6 @@ from typing import Any
 
 from p2pcodistill.cards.overview import metric_in_words
 from p2pcodistill.metrics.scores import few_rows_caveat
-from p2pcodistill.report.against_alone import verdict_lines
 from p2pcodistill.report.arms import KINDS, Kind
 from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.figure_words import (
@@ -25,8 +24,10 @@ from p2pcodistill.report.figure_words import (
 )
 from p2pcodistill.report.graphs import graph_lines
 from p2pcodistill.report.main_metric import NAMED_LOSSES, loss_in_words
+from p2pcodistill.report.modes import mode_lines
 from p2pcodistill.report.notes import of_seed, seeds_without_gap, step_in_words
 from p2pcodistill.report.summary import Summary
+from p2pcodistill.report.verdict_text import verdict_lines
 
 _IN_FULL = {
     "contri-\nbutions": "contributions taken in",
@@ -47,7 +48,8 @@ def headline(summary: Summary) -> str:
     if "graphs" in summary:
         return " ".join(graph_lines(summary["graphs"]))
     if summary.get("against_alone"):
-        return " ".join(verdict_lines(summary["ways"]))
+        choice = mode_lines(summary["modes"]) if len(summary.get("modes", {}).get("arms", ())) > 1 else []
+        return " ".join([*choice, *verdict_lines(headline_entries(summary))])
     told = [f"{losses[kind]:.3f} for {_who(kind, summary)}" for kind in KINDS if losses[kind] is not None]
     if not told:
         sites = [site for arm in summary["arms"] for site in arm["sites"].values()]
@@ -76,6 +78,12 @@ def headline(summary: Summary) -> str:
             f"Pooling the data gained nothing here{''.join(without)}, so there was no gap to close."
         )
     return " ".join([*sentences, *_details(summary, with_time=True)])
+
+
+def headline_entries(summary: Summary) -> list[dict[str, Any]]:
+    """The verdicts on the sites of the arm that the headline is about."""
+    own = [entry for entry in summary["ways"] if entry["arm"] == summary["compared_arms"].get("codistilled")]
+    return own or [*summary["ways"]]
 
 
 def _details(summary: Summary, *, with_time: bool) -> list[str]:

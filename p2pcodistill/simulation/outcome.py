@@ -16,19 +16,19 @@ from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.topology.build import build_topology
 from p2pcodistill.core.topology.statistics import hub_of
 from p2pcodistill.errors import GroupError, RunFolderError
-from p2pcodistill.report.against_alone import sites_in_words, verdict_lines, verdict_table
 from p2pcodistill.report.arms import KINDS, ArmResult, headline_arms, with_like_losses
-from p2pcodistill.report.graphs import compare_graphs, graph_lines, graphs_table
+from p2pcodistill.report.graphs import graph_lines
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.main_metric import LOGGED_UNIT
 from p2pcodistill.report.model_files import file_lines
 from p2pcodistill.report.model_tables import tables_of_arms, write_tables
 from p2pcodistill.report.notes import convergence_of_arms
+from p2pcodistill.report.ranking_text import ranking_table
 from p2pcodistill.report.recorded import loss_unit_of_task
 from p2pcodistill.report.results import REPORT_FILE, RESULT_FILE, tell, write_summary
-from p2pcodistill.report.story import harmed_sites, story
-from p2pcodistill.report.summary import Summary, summarise
+from p2pcodistill.report.summary import Summary, ranking_of, summarise
 from p2pcodistill.report.table import table
+from p2pcodistill.report.verdict_text import MAX_LISTED_SITES, sites_in_words
 from p2pcodistill.simulation.deploying import Deployment, remove_saved_graph
 from p2pcodistill.simulation.files import NodeFiles, node_files, simulator_events
 from p2pcodistill.simulation.finished import total_duration_s
@@ -36,13 +36,8 @@ from p2pcodistill.simulation.jobs import Job, make_jobs
 from p2pcodistill.simulation.processes.clocks import put_right
 from p2pcodistill.simulation.processes.job_run import expected_to_finish, failure
 from p2pcodistill.simulation.report.arm_figures import arm_figures
-from p2pcodistill.simulation.report.comparison import (
-    ArmComparison,
-    arms_table,
-    claims_table,
-    compare,
-    markdown,
-)
+from p2pcodistill.simulation.report.comparison import ArmComparison, compare, markdown
+from p2pcodistill.simulation.report.screen import more_seeds_line, screen_of_arms, screen_of_graphs
 from p2pcodistill.simulation.report.synthetic import SyntheticResult, summarise_synthetic, synthetic_table
 from p2pcodistill.simulation.run_record import describe_changes, read_run_record, read_shared_files
 from p2pcodistill.simulation.scenario.arms import ArmConfig
@@ -55,6 +50,7 @@ from p2pcodistill.simulation.search import describe_choice
 
 if TYPE_CHECKING:
     from p2pcodistill.report.html.edges import EdgeResults
+    from p2pcodistill.report.html.plots import Plot
 
 
 def report(
@@ -88,9 +84,8 @@ def report(
 
     results = read_results(scenario, folder, is_partial=is_partial)
     arms = evaluated(scenario, results, folder)
-    codistilled = _first_codistilled(scenario, arms)
     missing, trials = unfinished(scenario, results), describe_choice(folder)
-    remarks = [*describe_changes(folder), *_describe_burn_ins(scenario)]
+    remarks = [*describe_changes(folder), *_describe_burn_ins(scenario), *duplicate_notes(scenario)]
     summary = summarise(
         scenario.name,
         arms,
@@ -100,14 +95,15 @@ def report(
         has_gap=_has_gap(scenario),
         has_script=scenario.has_script,
         extra_arms=scenario.report.extra_arms,
+        graphs=_hubs_of(scenario) if scenario.report.compares_graphs else None,
+        is_complete=not missing,
     )
+    codistilled, ranking = _headline_arm(scenario, summary, arms), ranking_of(summary)
+    graphs, advised = summary.get("graphs"), ranking["cheapest"] if ranking else None
     if scenario.has_script:
         warnings = doubts(arms, summary["compared_arms"].get("alone"), read_shared_files(folder))
     else:
         warnings = _warnings_of_ranks(arms)
-    if graphs := _compare_graphs(scenario, summary, arms, is_complete=not missing):
-        summary["graphs"] = graphs
-        remarks += duplicate_notes(scenario)
     best = [] if missing else _recommend(scenario, summary, arms, out)
     summary["notes"] = [
         *best,
@@ -125,7 +121,9 @@ def report(
     if by_arm := tables_of_arms(arms, summary["compared_arms"].get("alone")):
         summary["cross_site"] = {name: models.as_json() for name, models in by_arm.items()}
     means = ", as means over the seeds" if len(scenario.seeds) > 1 else ""
-    model_tables = {f"Test figures of the arm {name}{means}": models for name, models in by_arm.items()}
+    # Without cross-site tests, the tables of verdicts have the same metrics.
+    crossed = by_arm if scenario.cross_site or not summary.get("against_alone") else {}
+    model_tables = {f"Test metrics of the arm {name}{means}": models for name, models in crossed.items()}
     written = write_tables(by_arm, "arm", out)
     write_summary(summary, out)
     write_report(
@@ -133,11 +131,13 @@ def report(
         title=scenario.title,
         summary=summary,
         arms=arms,
+        plot_folder=out,
+        curves=_script_curves(scenario, arms, advised) if scenario.has_script else {},
         comparison=section,
         model_tables=model_tables,
         configuration_text=(folder / SCENARIO_FILE).read_text(encoding="utf-8"),
         versions=read_run_record(folder),
-        edges=_read_edges(scenario, folder, arms),
+        edges=_read_edges(scenario, folder, arms, codistilled),
         topology=None
         if codistilled is None or len(scenario.components_of(codistilled)) > 1
         else scenario.graph_of(codistilled),
@@ -153,26 +153,25 @@ def report(
             *trials,
         ]
         text = markdown(comparison or table(summary), heading=scenario.title, facts=facts)
-        text += f"\n{graphs_table(graphs).markdown()}" if graphs else ""
+        text += f"\n{ranking_table(ranking).markdown()}" if ranking else ""
         write_whole(out / RESULT_FILE, text.encode())
-    advised = graphs["cheapest"] if graphs else summary.get("best_way")
     tables: list[RenderableType] = [
-        "\n".join([f"Test figures of the arm {name}{means}:", *models.brief_lines()])
-        for name, models in by_arm.items()
-        if advised in (name, None)
+        "\n".join([f"Test metrics of the arm {name}{means}:", *models.brief_lines()])
+        for name, models in crossed.items()
+        if advised in (name, None) and len(models.sites) <= MAX_LISTED_SITES
     ]
     if graphs:
-        shown, told = _screen_of_graphs(summary, comparison)
+        shown, told = screen_of_graphs(summary, comparison)
     else:
-        shown, told = _screen_of_arms(scenario, summary, comparison, is_complete=not missing)
+        shown, told = screen_of_arms(scenario, summary, comparison, is_complete=not missing)
     tables += shown
     saved = _saved_lines(scenario, folder, advised) if scenario.has_script else []
     notes = [*missing, *remarks, *told, *best, *convergence_of_arms(arms), *saved, *written]
-    tell(tables, notes, out, stream, warnings=warnings)
+    tell(tables, notes, out, stream, warnings=warnings, last_line=more_seeds_line(scenario, summary, folder))
 
 
 def _recommend(scenario: ScenarioConfig, summary: Summary, arms: Sequence[ArmResult], out: Path) -> list[str]:
-    """What to run at real sites, with its graph saved in `out`: the cheapest graph, the best way, or the only arm."""
+    """What to run at real sites, with its graph saved in `out`: the recommended graph or mode, or the only arm."""
     remove_saved_graph(out)
     with_graph = {arm.name: arm for arm in scenario.arms if arm.has_graph}
     if "graphs" in summary:
@@ -190,53 +189,6 @@ def _recommend(scenario: ScenarioConfig, summary: Summary, arms: Sequence[ArmRes
     deployment = Deployment(scenario, with_graph[name], out)
     flags = deployment.graph_flags
     return [*advice(scenario, summary, arms, flags), *(deployment.graph_lines() if flags else ())]
-
-
-def _screen_of_arms(
-    scenario: ScenarioConfig, summary: Summary, comparison: ArmComparison | None, *, is_complete: bool
-) -> tuple[list[RenderableType], list[str]]:
-    """The tables and sentences of the last screen."""
-    told = story(summary) if is_complete else []
-    tables: list[RenderableType] = []
-    if comparison is not None:
-        tables += [arms_table(comparison), *([claims_table(comparison)] if comparison.settled else [])]
-    elif scenario.links or not summary.get("against_alone"):
-        tables.append(table(summary, follows_story=bool(told)))
-    if summary.get("against_alone"):
-        tables.append(verdict_table(summary["ways"]))
-    elif is_complete and not comparison:
-        told += harmed_sites(summary)
-    return tables, told
-
-
-def _screen_of_graphs(
-    summary: Summary, comparison: ArmComparison | None
-) -> tuple[list[RenderableType], list[str]]:
-    """The same for a comparison of graphs. A row for each site on each graph would fill it, and is in the report."""
-    graphs = summary["graphs"]
-    tables: list[RenderableType] = []
-    if comparison is not None and len(comparison.rows) > len(graphs["arms"]) + 1:
-        tables.append(arms_table(comparison))
-    if comparison is not None and comparison.settled:
-        tables.append(claims_table(comparison))
-    untold = [entry for entry in summary.get("ways", ()) if entry["verdict"] == "unknown"]
-    return [*tables, graphs_table(graphs)], [*graph_lines(graphs), *verdict_lines(untold)]
-
-
-def _compare_graphs(
-    scenario: ScenarioConfig, summary: Summary, arms: Sequence[ArmResult], *, is_complete: bool
-) -> dict[str, Any] | None:
-    if not scenario.report.compares_graphs:
-        return None
-    return compare_graphs(
-        arms,
-        [arm.name for arm in scenario.arms if arm.has_graph],
-        summary["compared_arms"].get("alone"),
-        metric=summary["main_metric"],
-        ways=summary.get("ways", ()),
-        is_complete=is_complete,
-        hubs=_hubs_of(scenario),
-    )
 
 
 def _hubs_of(scenario: ScenarioConfig) -> dict[str, str | None]:
@@ -262,11 +214,11 @@ def _saved_lines(scenario: ScenarioConfig, folder: Path, best_way: str | None) -
     return [f"What the script has saved at site {places[0].site} is below {places[0].run_folder}"]
 
 
-def _first_codistilled(scenario: ScenarioConfig, arms: Sequence[ArmResult]) -> ArmConfig | None:
-    """The scenario's first codistilled arm, if possible one that is among `arms`."""
-    names = {arm.name for arm in arms}
+def _headline_arm(scenario: ScenarioConfig, summary: Summary, arms: Sequence[ArmResult]) -> ArmConfig | None:
+    """The codistilled arm that plots of a single arm show: that of the headline, if it is among `arms`."""
+    names, compared = {arm.name for arm in arms}, summary["compared_arms"].get("codistilled")
     codistilled = [arm for arm in scenario.arms if arm.kind == "codistilled"]
-    return min(codistilled, key=lambda arm: arm.name not in names, default=None)
+    return min(codistilled, key=lambda arm: (arm.name not in names, arm.name != compared), default=None)
 
 
 def _compare(
@@ -291,21 +243,38 @@ def _compare(
 def _draw(
     comparison: ArmComparison, scenario: ScenarioConfig, out: Path, baseline: str | None
 ) -> dict[str, Any]:
-    """Save the pictures of the comparison in `out`, and return its section of the report."""
+    """Save the plots of the comparison in `out`, and return its section of the report."""
     from p2pcodistill.simulation.report.comparison_figures import CURVE_AXES
-    from p2pcodistill.simulation.report.comparison_html import (
-        comparison_section,
-        draw_comparison,
-        save_pictures,
-    )
+    from p2pcodistill.simulation.report.comparison_html import comparison_section, draw_comparison
 
     wanted = scenario.report
     curves = wanted.curves or (() if baseline is None else CURVE_AXES)
-    pictures = draw_comparison(
-        comparison, curves, metrics=wanted.metrics, loss_unit=loss_unit_of(scenario), hubs=_hubs_of(scenario)
+    plots = draw_comparison(
+        comparison,
+        () if scenario.has_script else curves,  # a script's report has them all in any case
+        metrics=wanted.metrics,
+        loss_unit=loss_unit_of(scenario),
+        hubs=_hubs_of(scenario),
+        is_virtual=scenario.mode == "virtual",
     )
-    save_pictures(pictures, out)
-    return comparison_section(comparison, pictures, paper=wanted.paper)
+    return comparison_section(comparison, plots, out, paper=wanted.paper)
+
+
+def _script_curves(
+    scenario: ScenarioConfig, arms: Sequence[ArmResult], winner: str | None
+) -> dict[str, Plot]:
+    """The mean validation loss of each arm over steps, time and bytes."""
+    from p2pcodistill.simulation.report.comparison_figures import CURVE_AXES
+    from p2pcodistill.simulation.report.comparison_html import draw_curves
+
+    return draw_curves(
+        {name: arm.without_startup() for name, arm in arm_figures(arms, {}).items()},
+        [(None, axis) for axis in CURVE_AXES],
+        loss_unit=LOGGED_UNIT,
+        hubs=_hubs_of(scenario),
+        is_virtual=scenario.mode == "virtual",
+        winner=winner,
+    )
 
 
 def _describe_burn_ins(scenario: ScenarioConfig) -> list[str]:
@@ -399,11 +368,13 @@ def loss_unit_of(scenario: ScenarioConfig) -> str:
     return loss_unit_of_task(scenario.task, has_pieces=scenario.data.vocabulary_size is not None)
 
 
-def _read_edges(scenario: ScenarioConfig, folder: Path, arms: Sequence[ArmResult]) -> EdgeResults | None:
-    """What the sites of the first codistilled arm in `arms` exchanged; None if there is no such arm."""
+def _read_edges(
+    scenario: ScenarioConfig, folder: Path, arms: Sequence[ArmResult], shown: ArmConfig | None
+) -> EdgeResults | None:
+    """What the sites of the arm `shown` exchanged under its first seed in `arms`; None if it has none there."""
     from p2pcodistill.report.html.edges import EdgeResults
 
-    first = next(((arm.name, arm.seed) for arm in arms if arm.kind == "codistilled"), None)
+    first = next(((arm.name, arm.seed) for arm in arms if shown and arm.name == shown.name), None)
     jobs = [job for job in make_jobs(scenario) if (job.arm.name, job.seed) == first]
     if not jobs:
         return None

@@ -27,7 +27,22 @@ from p2pcodistill.simulation.search import SEARCH_FOLDER
 
 COMPARISON_NAME = "comparison"
 """Name of the folder for a comparison, next to the first run."""
-_PICTURES = ("*-over-steps*", "loss-over-*", "final-loss.*", "churn.*", "calibration-error.*", "diversity.*")
+_PICTURES = (
+    "*-over-steps*",
+    "loss-over-*",
+    "final-loss.*",
+    "churn.*",
+    "calibration-error.*",
+    "diversity.*",
+    "loss-by-site.*",
+    "teacher-staleness.*",
+    "distillation-weights.*",
+    "steps-behind.*",
+    "bytes-sent.*",
+    "site-states.*",
+    "knowledge-spread.*",
+    "knowledge-arrivals.*",
+)
 
 
 class SimulationReport(ReportPart):

@@ -226,7 +226,7 @@ def test_a_simulation_shows_means_over_its_seeds_beside_the_lone_models(tmp_path
     ]
     (entry,) = against_alone(arms, "alone")
     assert entry["verdict"] == "tie", "test data decide nothing"
-    assert "auc 0.7500 (alone 0.5000)" in baseline_lines(entry | {"is_start_checked": True})[0]
+    assert "auc 0.7500 (baseline 0.5000)" in baseline_lines(entry | {"is_start_checked": True})[0]
 
 
 def test_a_stored_card_of_a_script_opens() -> None:

@@ -70,7 +70,7 @@ def test_sites_that_each_know_one_class_end_better_than_alone(tmp_path: Path, mo
         tmp_path, SCRIPT, *mode, "--global-model", "--seeds=5", "--latency-ms=5", "--", "{number}.txt"
     )
     assert run.returncode == 0, run.stderr
-    assert "sites 0 and 1 ended better than alone" in run.stdout, run.stdout
+    assert "sites 0 and 1 ended better" in run.stdout, run.stdout
     assert run.stdout.count("Warning") == 1 and "weight=" in run.stdout
     folder = tmp_path / "runs/latest"
     first, second = json.loads((folder / "summary.json").read_text())["against_alone"]

@@ -139,5 +139,5 @@ def without_curves(monkeypatch: pytest.MonkeyPatch) -> None:
     """Reports leave out the figures of losses, ages and traffic, which take seconds to draw."""
     monkeypatch.setattr(
         "p2pcodistill.report.html.document._pictures",
-        lambda *_: dict.fromkeys(("learning_curves", "training_curve", "ages", "traffic"), ""),
+        lambda *_: {},
     )

@@ -9,12 +9,15 @@ from dataclasses import replace
 from typing import Any
 
 import pytest
+from helpers.wording import Naming
 
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated, TrainingEnded, TrainingStarted
+from p2pcodistill.own_model.events import StartFingerprinted
 from p2pcodistill.report.arms import ArmResult
-from p2pcodistill.report.graphs import compare_graphs, graph_lines, graphs_table
+from p2pcodistill.report.graphs import compare_graphs, graph_lines
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.ranking_text import ranking_table
 
 
 class Sent(SiteHistory):
@@ -47,7 +50,7 @@ def compared(*arms: list[ArmResult], **options: Any) -> dict[str, Any]:
     """Alone, `a` ends at 1 and `b` at 10."""
     lone = runs("alone", 0, *[(1.0, 10.0)] * len(arms[0]))
     results = [*lone, *(run for arm in arms for run in arm)]
-    found = compare_graphs(results, [arm[0].name for arm in arms], "alone", **options)
+    found = compare_graphs(results, dict.fromkeys(arm[0].name for arm in arms), "alone", **options)
     assert found is not None
     assert json.loads(json.dumps(found, allow_nan=False)) == found
     return found
@@ -61,14 +64,14 @@ def test_a_row_has_the_gain_the_worst_site_the_bytes_and_the_time() -> None:
     found = compared(
         runs("full", 3000, (0.7, 9.0)), runs("ring", 2000, (0.72, 9.0)), runs("star", 1000, (0.9, 9.8))
     )
-    assert graphs_table(found).rows == [
-        ("full", "+20.0%", "+10.0% (b)", "6.0 kB", "9.0 kB", "6.0 s", "best"),
-        ("ring", "+19.0%", "+10.0% (b)", "4.0 kB", "6.0 kB", "6.0 s", "probably worse"),
-        ("star", "+6.0%", "+2.0% (b)", "2.0 kB", "3.0 kB", "6.0 s", "worse"),
-        ("alone", "–", "–", "–", "–", "6.0 s", "–"),
+    assert ranking_table(found).rows == [
+        ("full", "+20.0%", "+10.0% (b)", "4.850", "6.0 kB", "9.0 kB", "6.0 s", "best"),
+        ("ring", "+19.0%", "+10.0% (b)", "4.860", "4.0 kB", "6.0 kB", "6.0 s", "tie"),
+        ("star", "+6.0%", "+2.0% (b)", "5.350", "2.0 kB", "3.0 kB", "6.0 s", "probably worse"),
+        ("alone", "–", "–", "5.500", "–", "–", "6.0 s", "–"),
     ]
-    choice, seeds = graph_lines(found)
-    assert "the best is ring," in choice and "67% of the bytes" in choice and "--seeds" in seeds
+    (choice,) = graph_lines(found)
+    assert choice == Naming("Provisional", "1 seed", "recommended graph is ring", "full", "67% of the bytes")
 
 
 def test_the_busiest_site_decides_between_graphs_that_send_about_as_much() -> None:
@@ -86,7 +89,19 @@ def test_seeds_tell_a_small_steady_gap_from_a_large_one_that_is_chance() -> None
     )
     assert against_best(found) == ["best", "worse", "tie"]
     assert found["cheapest"] == "shaky"
-    assert graphs_table(found).rows[0][1] == "+20.0% ± 10.0"
+    assert ranking_table(found).rows[0][1] == "+20.0% ± 10.0"
+
+
+def test_a_large_gap_that_the_seeds_leave_open_does_not_make_the_cheaper_graph_as_good() -> None:
+    found = compared(runs("full", 2, *[(0.6, 6.0)] * 3), runs("ring", 1, (0.6, 6.0), (0.7, 7.0), (0.9, 9.0)))
+    assert (against_best(found), found["cheapest"]) == (["best", "tie"], "full")
+    assert Naming("full over ring", "too few seeds") in graph_lines(found)
+
+
+def test_the_highest_gain_does_not_make_up_for_harm_even_with_one_seed() -> None:
+    found = compared(runs("full", 2, (0.9, 9.0)), runs("star", 1, (0.2, 11.0)))
+    assert (against_best(found), found["cheapest"]) == (["best", "harms more"], "full")
+    assert Naming("star has a higher mean gain", "harms more sites") in graph_lines(found)
 
 
 def test_a_cheap_graph_that_harms_a_site_is_not_named_for_its_mean() -> None:
@@ -97,20 +112,25 @@ def test_a_cheap_graph_that_harms_a_site_is_not_named_for_its_mean() -> None:
 
 def test_harm_and_a_lack_of_gain_are_told_with_the_choice() -> None:
     told = " ".join(graph_lines(compared(runs("full", 2, (1.0, 11.0)), runs("ring", 1, (1.0, 11.1)))))
-    assert "With ring, site b ended worse than alone" in told
-    assert "No graph was clearly better than training alone" in told
+    assert "With ring, site b ended worse" in told
+    assert "ring is not clearly better than the local-only baseline" in told
 
 
-def test_a_gain_that_rests_on_too_few_rows_at_every_site_is_not_clear() -> None:
+@pytest.mark.parametrize(("fingerprints", "is_clear"), [("xx", False), ("xy", True)])
+def test_the_mean_gain_rests_on_the_distinct_validation_sets_of_all_sites(
+    fingerprints: str, is_clear: bool
+) -> None:
+    (ring,) = runs("ring", 1, (0.8, 8.0))
+    for history, fingerprint in zip(ring.sites.values(), fingerprints, strict=True):
+        history.start = StartFingerprinted(0, "w", "b", held_out=fingerprint)
+        history.last_evaluation = Evaluated(10, 1.0, 0.0, num_rows=150)
     ways = [{"arm": "ring", "site": site, "verdict": "tie"} for site in "ab"]
-    for entries, is_clear in ((ways, False), (ways[:1], True)):
-        told = " ".join(graph_lines(compared(runs("ring", 1, (0.9, 9.0)), ways=entries)))
-        assert ("No graph was clearly better" in told) != is_clear
+    assert ("too few validation examples" in " ".join(graph_lines(compared([ring], ways=ways)))) != is_clear
 
 
 def test_a_graph_on_which_a_site_diverged_has_no_gain() -> None:
     found = compared(runs("full", 2, (0.9, 9.0)), runs("ring", 1, (0.1, math.nan)))
-    assert graphs_table(found).rows[1][1:3] == ("–", "diverged (b)")
+    assert ranking_table(found).rows[1][1:3] == ("–", "diverged (b)")
     assert (found["best"], found["cheapest"]) == ("full", "full")
 
 
@@ -118,9 +138,9 @@ def test_an_unfair_comparison_gives_no_gain() -> None:
     arms = runs("full", 2, (0.9, 9.0)), runs("ring", 1, (0.1, 10.0))
     ways = [{"arm": arm, "site": site, "verdict": "unknown"} for arm in ("ring", "full") for site in "ab"]
     found = compared(*arms, ways=ways[:1])
-    assert found["best"] == "full" and graphs_table(found).rows[1][1] == "+0.0%*"
+    assert found["best"] == "full" and ranking_table(found).rows[1][1] == "+0.0%*"
     found = compared(*arms, ways=ways)
-    assert found["cheapest"] is None and "No graph can be named" in graph_lines(found)[0]
+    assert found["cheapest"] is None and "No graph can be recommended" in graph_lines(found)[0]
 
 
 @pytest.mark.parametrize("has_lone", [True, False])
@@ -131,7 +151,7 @@ def test_no_graph_is_named_before_all_have_finished(has_lone: bool) -> None:
         runs("alone", 0, (1, 10)),
     )
     arms = [full, replace(ring, is_finished=False), replace(lone, is_finished=has_lone)]
-    found = compare_graphs(arms, ["full", "ring"], "alone", is_complete=False)
+    found = compare_graphs(arms, dict.fromkeys(["full", "ring"]), "alone", is_complete=False)
     if found is None:
         assert not has_lone
     else:

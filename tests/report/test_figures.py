@@ -119,7 +119,7 @@ def test_each_student_has_a_panel_of_its_teachers(make_arms):
         "tokyo learns from berlin, paris, oslo",
     ]
     # Including the zero line.
-    assert all(len(axes.lines) == 3 + 1 and len(axes.collections) == 3 for axes in figure.axes)
+    assert all(len(axes.lines) == 2 * 3 + 1 and len(axes.collections) == 3 for axes in figure.axes)
 
 
 def test_a_negative_lag_stays_in_sight(make_arms):

@@ -3,6 +3,7 @@ from __future__ import annotations
 import re
 from dataclasses import replace
 from html.parser import HTMLParser
+from pathlib import Path
 
 import pytest
 from helpers.wording import Naming
@@ -148,10 +149,10 @@ def test_what_the_paper_reports_is_above_the_claims_and_escaped(make_arms, write
     claim = ClaimConfig(text="It helps", arm="alone", measure="final-loss")
     comparison = compare(arm_figures(arms, {}), [claim])
     paper = "<b>35 %</b> less churn & half the steps"
-    text, page = write(arms, comparison=comparison_section(comparison, {}, paper=paper))
+    text, page = write(arms, comparison=comparison_section(comparison, {}, Path(), paper=paper))
     assert "&lt;b&gt;35 %&lt;/b&gt; less churn &amp; half the steps" in text and "b" not in page.tags
     assert page.text.index("What the paper says") < page.text.index(paper) < page.text.index("It helps")
-    text, _ = write(arms, comparison=comparison_section(comparison, {}))
+    text, _ = write(arms, comparison=comparison_section(comparison, {}, Path()))
     assert "It helps" in text and "What the paper says" not in text
 
 
@@ -194,7 +195,7 @@ def test_a_page_leads_with_the_metric_of_the_task_and_ends_with_transport(
 ):
     arms = make_arms(metrics={"codistilled": {metric: 0.7}, "alone": {metric: 0.5}})
     arms[0].sites["tokyo"] = make_arms(metrics={"codistilled": {metric: 0.9}})[0].sites["tokyo"]
-    section = comparison_section(compare(arm_figures(arms, {})), {})
+    section = comparison_section(compare(arm_figures(arms, {})), {}, Path())
     text, page = write(arms, comparison=section)
 
     assert f"The final held-out {name} is 0.800 for codistilled sites, 0.500 for lone sites." in page.text

@@ -13,11 +13,13 @@ from p2pcodistill.core.telemetry.node_events import GroupExited, GroupJoined
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated
 from p2pcodistill.own_model.events import HeldOutCounted, StartFingerprinted
-from p2pcodistill.report.against_alone import against_alone, is_harmed, verdict_lines, verdict_table
+from p2pcodistill.report.against_alone import against_alone
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.sample import lone_advice, rows_needed
+from p2pcodistill.report.significance import Paired, verdicts
 from p2pcodistill.report.terminal.progress import gain_in_words
+from p2pcodistill.report.verdict_text import verdict_lines, verdict_table
 
 VALIDATE, SHOWN = HeldOutCounted(15, "row", False), HeldOutCounted(900, "token", True, True)
 MEASURED, LOGGED = Evaluated(100, 1.0, 0.0, is_logged=False, validate_loss=1.0), Evaluated(100, 1.0, 0.0)
@@ -42,14 +44,14 @@ def entry_of(count: int | None, loss: float, seeds: int = 1) -> dict[str, Any]:
 @pytest.mark.parametrize(
     ("count", "loss", "verdict", "told", "advice"),
     [
-        (15, 1.3, "tie", "15 rows, so few that chance", None),
-        (15, 9.0, "worse", "15 rows.", "the local-only baseline"),
-        (500, 1.3, "worse", "500 rows.", "the local-only baseline"),
-        (15, 0.8, "tie", "15 rows, so few that chance", None),
-        (500, 0.97, "tie", "500 rows, so few that chance", None),
-        (500, 0.8, "better", "500 rows.", None),
+        (15, 1.3, "tie", "tied (too few validation examples). The validation set has 15 examples", None),
+        (15, 9.0, "worse", "15 examples.", "the local-only baseline"),
+        (500, 1.3, "worse", "500 examples.", "the local-only baseline"),
+        (15, 0.8, "tie", "tied (too few validation examples). The validation set has 15 examples", None),
+        (500, 0.97, "tie", "tied (too few validation examples)", None),
+        (500, 0.8, "better", "500 examples.", None),
         (10**6, 0.97, "probably better", "With one seed", None),
-        (15, 1.0, "tie", "15 rows.", None),
+        (15, 1.0, "tie", "tied. The validation set has 15 examples", None),
         (
             None,
             2.0,
@@ -62,14 +64,31 @@ def entry_of(count: int | None, loss: float, seeds: int = 1) -> dict[str, Any]:
 def test_the_verdict_and_the_advice_depend_on_the_sample(count, loss, verdict, told, advice) -> None:
     entry = entry_of(count, loss)
     assert (entry["verdict"], lone_advice(entry)) == (verdict, advice)
-    assert told in verdict_lines([entry], "node")[-1]
+    assert told in " ".join(verdict_lines([entry], "node"))
 
 
 def test_seeds_that_agree_do_not_make_up_for_few_rows() -> None:
     few, many = entry_of(15, 1.3, seeds=3), entry_of(500, 1.3, seeds=3)
-    assert (few["verdict"], is_harmed(few), is_harmed(many)) == ("tie", False, True)
-    assert "chance" in verdict_lines([few])[-1] and "chance" not in verdict_lines([many])[-1]
-    assert ["15 rows", "500 rows"] in [[*column.cells] for column in verdict_table([few, many]).columns]
+    assert (few["verdict"], many["verdict"]) == ("tie", "worse")
+    assert (
+        "too few validation examples" in verdict_lines([few])[-1]
+        and "too few" not in verdict_lines([many])[-1]
+    )
+    assert ["15 examples", "500 examples"] in [
+        [*column.cells] for column in verdict_table([few, many]).columns
+    ]
+
+
+@pytest.mark.parametrize(
+    ("losses", "count", "reason"),
+    [
+        ((0.80, 0.81, 0.79), 15, "too few validation examples"),
+        ((0.5, 0.9, 1.0), 5000, "too few seeds"),
+        ((0.99, 1.02, 1.0), 15, None),  # more examples would not make so small a gap significant
+    ],
+)
+def test_a_tie_has_its_reason(losses: tuple[float, ...], count: int, reason: str | None) -> None:
+    assert verdicts({0: Paired([(loss, 1.0) for loss in losses], count)})[0] == ("tie", reason)
 
 
 @pytest.mark.parametrize("count", [15, 100, 1000])
@@ -103,4 +122,4 @@ def test_a_stored_log_tells_its_sample() -> None:
     stored = SiteHistory.read(Path(__file__).with_name("stored-sample.jsonl"))
     assert stored.held_out() == VALIDATE
     assert lone_advice(asdict(stored.state.script_compared)) is None
-    assert "15 rows" in gain_in_words(stored.state)
+    assert "15 examples" in gain_in_words(stored.state)

@@ -93,5 +93,5 @@ def test_the_report_draws_the_topology_of_more_than_two_sites(make_arms, tmp_pat
         topology=build_topology("full", sites),
     )
     page = path.read_text()
-    assert ("How the sites ended" in page) == ('id="states-' in page) == is_told
+    assert ("How the sites ended" in page) == ('id="site-states-' in page) == is_told
     assert ("finished (4)" in page) == is_told

@@ -164,6 +164,6 @@ def test_the_report_draws_the_topology_where_it_can_be_read(tmp_path, num_sites:
     assert path.stat().st_mode & 0o077 == 0, "it is written like any other report"
     page = path.read_text()
     assert "&lt;ring&gt;" in page and "<script" not in page
-    assert ('id="states-' in page) == is_drawn
+    assert ('id="site-states-' in page) == is_drawn
     assert ("killed (1)" in page) == is_drawn and "kill at step 20" in page
     assert ("more are left out" in page) == (not is_drawn)

@@ -62,7 +62,9 @@ def test_a_site_that_the_mean_would_hide_is_said_to_have_ended_worse(make_arms):
     arms = make_arms()
     assert harmed_sites(summarise("pair", arms, 2000)) == []
     arms[0].sites["tokyo"].evaluations.append((2000, 1.75))
-    assert harmed_sites(summarise("pair", arms, 2000)) == [Naming("site tokyo ended worse than alone")]
+    assert harmed_sites(summarise("pair", arms, 2000)) == [
+        Naming("local-only baseline", "site tokyo ended worse")
+    ]
     arms[0].sites["tokyo"].evaluations.append((2000, float("nan")))
     assert harmed_sites(summarise("pair", arms, 2000)) == [Naming("site tokyo diverged")]
 

@@ -232,4 +232,4 @@ def test_a_built_in_task_ends_with_the_table_of_graphs(capsys: pytest.CaptureFix
         (RUN / "report.html").read_text(),
         (RUN / "result.md").read_text(),
     ):
-        assert "worst site" in shown and "The cheapest graph" in shown
+        assert "worst site" in shown and "the recommended graph is" in shown

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import csv
 import io
 import json
 import math
 import os
 import re
+import shlex
 import tomllib
 from pathlib import Path
 from typing import Any
 
 import pytest
+from helpers.wording import Naming
 
 import p2pcodistill
 from p2pcodistill.assembly import this_site
@@ -31,10 +34,14 @@ from p2pcodistill.core.telemetry.training_events import Evaluated, TeacherSwappe
 from p2pcodistill.errors import ConfigError, GroupError
 from p2pcodistill.federated.global_model.events import BudgetSpent, GlobalModelFinished, GlobalModelJoined
 from p2pcodistill.own_model.events import StartFingerprinted
-from p2pcodistill.report.against_alone import against_alone, best_arms, verdict, verdict_lines
+from p2pcodistill.report.against_alone import against_alone
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.modes import compare_modes
 from p2pcodistill.report.script_result import pass_on_late_warning, require_result
+from p2pcodistill.report.significance import verdict
+from p2pcodistill.report.verdict_text import verdict_lines
+from p2pcodistill.results.events import OWN, ModelTested
 from p2pcodistill.simulation.files import NodeFiles, node_files, write_node_files
 from p2pcodistill.simulation.jobs import Job, make_jobs
 from p2pcodistill.simulation.loopback import loopback
@@ -255,8 +262,8 @@ def test_a_script_without_a_result_is_told_what_to_add(logged: list[Any], named:
         ([(math.nan, 1.0), (0.5, 1.0)], "diverged"),
         ([(1.0, math.nan)], "unknown"),
         ([], "unknown"),
-        ([(0.234, 0.494), (0.244, 0.473), (0.246, 0.270)], "probably better"),
-        ([(2.0, 1.0), (1.0, 1.0), (1.2, 1.0)], "probably worse"),
+        ([(0.234, 0.494), (0.244, 0.473), (0.246, 0.270)], "tie"),
+        ([(2.0, 1.0), (1.0, 1.0), (1.2, 1.0)], "tie"),
         ([(1.02, 1.0), (1.0, 1.0), (1.002, 1.0)], "tie"),
     ],
 )
@@ -272,11 +279,8 @@ def test_one_sites_gain_does_not_hide_anothers_harm() -> None:
             write_events(place, events(losses[job.arm.name][int(place.site)], batch=place.site))
     report(scenario, RUN, stream := io.StringIO())
     lines = [" ".join(line.split()) for line in stream.getvalue().splitlines()]
-    (first,) = (line for line in lines if "than alone" in line)
-    assert first == (
-        "By the validation loss, site 1 ended worse than alone; site 0 ended better than alone; site 2 tied with "
-        "training alone."
-    )
+    (first,) = (line for line in lines if "ended worse" in line)
+    assert first == "Against the local-only baseline, site 1 ended worse; site 0 ended better; site 2 tied."
     assert "1 worse 0.5000 (0.4000) 2.000 (2.500)" in lines
     assert "Warning" not in stream.getvalue()
     assert "lone sites' best" not in " ".join(lines)
@@ -374,12 +378,12 @@ def swapped(step: int) -> TeacherSwapped:
         (events(1), events(2, weights="other"), "unknown", "other weights"),
         (events(1), events(2, batch="other"), "unknown", "other batches"),
         (events(1, inputs="a"), events(2, inputs="b"), "unknown", "other batches"),
-        (events(1, held_out="a"), events(2, held_out="b"), "unknown", "other rows"),
-        (events(2), events(2, 1), "unknown", "200 alone"),
+        (events(1, held_out="a"), events(2, held_out="b"), "unknown", "other examples"),
+        (events(2), events(2, 1), "unknown", "200 in the baseline"),
         (events(1), events(2, 2), "better", "better"),
         (events(3, 2, 4, 2), events(3, 2, 1.5, 1, 1.2, 1), "worse", "worse"),  # both restore their best epoch
         (events(3, 2, 2.1, 2.2, 2.1, 1), events(3, 2, 4, 2), "better", "better"),  # a final mean has helped
-        (events(3, 2.5, 2), events(3, 2, 1.5, 1, 1.2, 1), "unknown", "600 alone"),
+        (events(3, 2.5, 2), events(3, 2, 1.5, 1, 1.2, 1), "unknown", "600 in the baseline"),
         (taught() + events(1), events(1), "unknown", "nothing was learnt"),
         (taught(0) + events(1), events(1), "tie", "tied"),
         (taught(0) + events(1), events(2), "unknown", "chance"),
@@ -432,29 +436,36 @@ def compared(**ways: tuple[tuple[float, ...], TimeSpent | None]) -> tuple[list[A
     return against_alone(arms, "alone"), arms
 
 
-def test_the_best_way_harms_the_fewest_sites() -> None:
-    def best(**losses: tuple[float, float]) -> list[str]:
-        return best_arms(*compared(**{name: (of_sites, None) for name, of_sites in losses.items()}))
+def recommended(entries: list[Any], arms: list[ArmResult]) -> str | None:
+    ranking = compare_modes(arms, "alone", entries)
+    return ranking and ranking["cheapest"]
 
-    assert best(a=(1.003, 0.6), b=(1.0, 0.9)) == ["a"], "so slight a harm may be chance"
-    assert best(mild=(0.9, 1), good=(0.8, 0.9), harsh=(0.1, 1.1)) == ["good"]
-    assert best(idle=(1, 1), harmful=(1, 2)) == []
+
+def test_the_best_way_harms_the_fewest_sites() -> None:
+    def best(**losses: tuple[float, float]) -> str | None:
+        return recommended(*compared(**{name: (of_sites, None) for name, of_sites in losses.items()}))
+
+    assert best(a=(1.003, 0.6), b=(1.0, 0.9)) == "a", "so slight a harm may be chance"
+    assert best(mild=(0.9, 1), good=(0.8, 0.9), harsh=(0.1, 1.1)) == "good"
+    assert best(idle=(1, 1), harmful=(1, 2)) is None
+    assert best(idle=(1, 0.99), harsh=(0.1, 1.1)) == "harsh", "doing nothing harms nobody"
+    assert best(mild=(0.9, 0.9), unstable=(0.1, math.nan)) == "mild"
 
 
 @pytest.mark.parametrize(
     ("dear", "cheap", "cheap_time", "expected"),
     [
-        ((0.5, 0.5), (0.51, 0.51), spent(11, waiting_s=100), ["cheap", "dear"]),
-        ((0.5, 0.5), (0.51, 0.51), None, ["dear", "cheap"]),
-        ((0.5, 0.5), (0.51, 0.6), spent(11), ["dear"]),
-        ((0.5, 1.04), (0.51, 1.06), spent(11), ["dear"]),  # it harms a site
-        ((0.94, 1.0), (0.97, 1.0), spent(11), ["dear"]),  # its gain may be chance
+        ((0.5, 0.5), (0.51, 0.51), spent(11, waiting_s=100), "cheap"),
+        ((0.5, 0.5), (0.51, 0.51), None, "dear"),
+        ((0.5, 0.5), (0.51, 0.6), spent(11), "dear"),
+        ((0.5, 1.04), (0.51, 1.06), spent(11), "dear"),  # it harms a site
+        ((0.94, 1.0), (0.97, 1.0), spent(11), "dear"),  # its gain may be chance
     ],
 )
 def test_of_ways_that_are_too_close_the_cheaper_is_the_best(
-    dear: Any, cheap: Any, cheap_time: TimeSpent | None, expected: list[str]
+    dear: Any, cheap: Any, cheap_time: TimeSpent | None, expected: str
 ) -> None:
-    assert best_arms(*compared(dear=(dear, spent(16)), cheap=(cheap, cheap_time))) == expected
+    assert recommended(*compared(dear=(dear, spent(16)), cheap=(cheap, cheap_time))) == expected
 
 
 @pytest.mark.parametrize(("time", "expected"), [(spent(13, waiting_s=50), 1.3), (None, None)])
@@ -464,7 +475,7 @@ def test_a_nodes_verdict_gives_the_time_with_and_without_waiting(
     (entry,), _ = compared(together=((0.5,), time))
     assert entry["time_ratio"] == expected
     told = [line for line in verdict_lines([entry], "node") if "times as long" in line]
-    assert ["6.30 times as long as alone, and 1.30 without" in line for line in told] == [True] * bool(
+    assert ["6.30 times as long as the baseline, and 1.30 without" in line for line in told] == [True] * bool(
         expected
     )
 
@@ -476,6 +487,8 @@ def reported(
     *arguments: str,
     global_model: float = 1.0,
     left_out: str | None = None,
+    is_seeded: bool = True,
+    tests: bool = False,
 ) -> str:
     """The output for these losses, against 1 alone."""
     scenario = prepared(*arguments)
@@ -487,7 +500,10 @@ def reported(
     for job in make_jobs(scenario):
         for place in node_files(job, RUN):
             logged = [spent(times_s[job.arm.name]), *([] if job.arm.kind == "alone" else teaching)]
-            write_events(place, logged + events(losses[job.arm.name], batch=place.site))
+            loss, weights = losses[job.arm.name], f"w{job.seed * is_seeded}"
+            *trained, exited = events(loss, weights=weights, batch=place.site)
+            tested = [ModelTested(OWN, "", "d", 50, {"auc": 1 - loss / 4})] if tests else []
+            write_events(place, [*logged, *trained, *tested, exited])
             (place.run_folder / "kept-model.safetensors").touch()
     report(scenario, RUN, stream := io.StringIO())
     return stream.getvalue()
@@ -495,10 +511,10 @@ def reported(
 
 def test_the_cheapest_of_close_ways_is_named_with_its_time_and_its_flags() -> None:
     output = reported(0.9, 0.5, taught(1, last_version=90), global_model=0.51)
-    assert "averaged and global-model were too close" in output and "best way was global-model" in output
-    assert "node --global-model --outer-optimizer orthogonal --wait 600 selects" in output
+    assert output == Naming("recommended mode is global-model", "ties with averaged", "less time")
+    assert "node --global-model --outer-optimizer orthogonal --wait 600\n" in output
     assert "site's file" not in output and "global-model-seed0/0/kept-model" in output
-    assert "global-model 1 better 0.5100 (1.000) 1.05" in " ".join(output.split())
+    assert "global-model +49.0% +49.0% (0) 0.5100 1.961 1.05 tie" in " ".join(output.split())
     assert json.loads((RUN / "summary.json").read_text())["best_way"] == "global-model"
 
 
@@ -525,7 +541,7 @@ def test_a_budget_that_the_global_model_has_pooled_is_named_for_the_sites_files(
 def test_a_node_that_follows_the_advice_trains_as_the_best_arm_did(settings: str) -> None:
     arguments = ["--set", settings] if settings else []
     output = reported(0.9, 0.9, taught(1, last_version=90), *arguments, global_model=0.5)
-    flags = output.partition("p2pcodistill node ")[2].partition(" selects")[0].split()
+    flags = output.partition("p2pcodistill node ")[2].partition("\n")[0].split()
     for table, keys in re.findall(r"under \[(\w+)\]: ([^;\n]*)", output):
         flags += [f"--set={table}.{key}" for key in keys.split(", ")]
     node = _node_config(_parser().parse_args(["node", "--name", "0", *flags]))[0]
@@ -561,30 +577,69 @@ def test_all_ways_are_tried_unless_one_is_chosen(arguments: str, expected: dict[
 @pytest.mark.parametrize(
     ("losses", "seeds", "named"),
     [
-        ((1, 0.982), "0", "No way was clearly better"),
-        ((1.2, 1.2), "0", "No way was better"),
-        ((0.5, 0.495), "0", "least time, the best way was codistilled"),
-        ((1, 0.982), "012", "best way was averaged"),
+        ((1, 0.982), "0", "averaged is not clearly better"),
+        ((1.2, 1.2), "0", "no training mode was better"),
+        ((0.5, 0.495), "0", "recommended mode is codistilled"),
+        ((1, 0.982), "012", "The recommended mode is averaged"),
     ],
 )
 def test_a_lead_that_may_be_chance_makes_no_best_way(
     losses: tuple[float, float], seeds: str, named: str
 ) -> None:
     output = reported(*losses, taught(1, last_version=90), "--seeds", *seeds)
-    assert named in output and ("best way" in output) == ("best way" in named)
+    assert named in output and ("not clearly" in output) == ("not clearly" in named)
+    assert ("Provisional" in output) == ("add seeds" in output) == (seeds == "0")
+
+
+def test_the_last_line_of_a_provisional_ranking_is_the_command_that_adds_seeds() -> None:
+    last = reported(0.9, 0.5, taught(1, last_version=90), "--seeds", "1").splitlines()[-1]
+    assert main(shlex.split(last.partition(": p2pcodistill ")[2])) == 0
+    assert load_scenario(RUN / "scenario.toml").seeds == (1, 0, 2)
+
+
+def test_seeds_that_a_script_ignores_count_as_one() -> None:
+    output = reported(0.51, 0.5, taught(1, last_version=90), "--seeds", *"012", is_seeded=False)
+    assert output == Naming("Provisional", "1 seed", "codistilled") and output == Naming("count as one")
+    assert "add seeds" not in output
+
+
+def test_the_report_shows_the_winner_with_its_test_metrics_and_saves_each_plot() -> None:
+    output = " ".join(reported(0.9, 0.5, taught(1, last_version=90), tests=True).split())
+    assert output == Naming("test", "AUC", "averaged +50.0%", "0.8750", "alone", "0.7500")
+    summary, page = json.loads((RUN / "summary.json").read_text()), (RUN / "report.html").read_text()
+    assert (summary["compared_arms"]["codistilled"], summary["final_val_loss"]["codistilled"]) == (
+        "averaged",
+        0.5,
+    )
+    assert "test AUC of averaged; baseline 0.7500" in page and "0.8750 (0.7500)" in page
+    saved = {file.stem for file in RUN.glob("*.svg")}
+    assert len(saved) == page.count("<svg") and saved <= {file.stem for file in RUN.glob("*.csv")}
+    rows = csv.DictReader((RUN / "loss-by-site.csv").read_text().splitlines())
+    assert {row["series"]: row["y"] for row in rows} == {
+        "0, alone": "1.0",
+        "1, alone": "1.0",
+        "0, averaged": "0.5",
+        "1, averaged": "0.5",
+    }
+
+
+def test_the_last_screen_does_not_grow_with_the_sites() -> None:
+    output = reported(1.1, 0.9, taught(1, last_version=90), "--sites", "40", "--topology", "ring")
+    assert len(output.splitlines()) < 24 and max(map(len, output.splitlines())) < 160
+    assert output == Naming("codistilled", "40 sites", "ended worse")
 
 
 @pytest.mark.parametrize("verdict", ["worse", "better"])
 def test_a_site_that_loses_with_a_global_model_hears_on_which_rows(verdict: str) -> None:
     summary: Any = {"ways": [{"arm": "global-model", "site": "0", "verdict": verdict}]}
     told = " ".join(advice(prepared("--global-model"), summary, []))
-    assert ("its own validation rows" in told) == (verdict == "worse")
+    assert ("its own validation examples" in told) == (verdict == "worse")
 
 
 def test_the_result_of_four_sites_in_three_ways_is_brief() -> None:
     output = reported(1.1, 0.9, taught(1, last_version=90), "--sites", "4")
     assert sum(math.ceil(len(line) / 80) or 1 for line in output.splitlines()) < 28
-    assert "sites 0, 1, 2 and 3 ended worse than alone" in output and "taught" not in output
+    assert "sites 0, 1, 2 and 3 ended worse" in output and "taught" not in output
     assert "Who learnt from whom" in (RUN / "report.html").read_text()
 
 
@@ -596,7 +651,7 @@ def test_the_keys_that_no_flag_sets_are_named_for_the_sites_files() -> None:
 def test_the_best_way_is_named_and_programs_get_one_verdict_for_each_site() -> None:
     output = reported(0.9, 0.5, taught(1, last_version=90))
     for told in (
-        "best way was averaged",
+        "recommended mode is averaged",
         "node --average --wait 600",
         "runs/latest/averaged-seed0/0/kept-model.safetensors",
         "p2pcodistill.load_weights(model, 'runs/latest/averaged-seed0/0')",

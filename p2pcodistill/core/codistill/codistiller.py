@@ -43,7 +43,7 @@ from p2pcodistill.core.models.part import ModelPart
 from p2pcodistill.core.strategies.base import Evaluate, unmeasured
 from p2pcodistill.core.teachers.schedule import agreement_is_due
 from p2pcodistill.core.telemetry.event import Event
-from p2pcodistill.core.telemetry.training_events import Evaluated, LoopEnded, StepsCounted
+from p2pcodistill.core.telemetry.training_events import Evaluated, LoopEnded, MetricsLogged, StepsCounted
 from p2pcodistill.errors import ConfigError
 
 POLL_S = 0.01
@@ -721,27 +721,25 @@ class CoreCodistiller:
                 `note_held_out_loss`), so it should be the mean cross-entropy per prediction in nats, or the mean
                 squared error for regression. A metric for which higher is better is detected, and not used for
                 decisions.
-            **metrics: Other metrics on the same validation data, by name.
-
-        Raises:
-            ValueError: Metrics were passed without `val_loss`.
+            **metrics: Other validation metrics, by name, with or without `val_loss`. They decide nothing. To see them
+                in the tables of a simulation, log them for the final model, after `finish()`.
 
         Examples:
             ```python
             codistiller.log(loss=loss, val_loss=val_loss, accuracy=accuracy)
             ```
         """
-        if metrics and val_loss is None:
-            raise ValueError(
-                f"{', '.join(metrics)} can only be logged together with the val_loss measured on the same data"
-            )
         if self.context.judge.is_asking:
             return
         if self._exchange is not None and self._ranks.rank == 0:
             self.reporter.add_losses(self._num_steps, self.exchange_s, loss, self._teaching.last_loss)
-        if val_loss is not None and self.is_connected:
-            named = {name: to_float(value) for name, value in metrics.items() if self._ranks.rank == 0}
+        if not self.is_connected:
+            return
+        named = {name: to_float(value) for name, value in metrics.items() if self._ranks.rank == 0}
+        if val_loss is not None:
             self.validations.add(Evaluated(self._num_steps, to_float(val_loss), 0.0, named))
+        elif named:
+            self.validations.add_metrics(MetricsLogged(self._num_steps, named))
 
     def metrics(self) -> dict[str, float]:
         """The latest metrics of the federated training, as a flat dictionary of numbers for any logger.

@@ -21,7 +21,7 @@ from p2pcodistill.core.codistill.collaboration import Collaboration
 from p2pcodistill.core.codistill.weight_sample import Sample, WeightFingerprinter, fingerprints_match
 from p2pcodistill.core.distributed.shards import to_local
 from p2pcodistill.core.strategies.base import Context
-from p2pcodistill.core.telemetry.training_events import Evaluated
+from p2pcodistill.core.telemetry.training_events import Evaluated, MetricsLogged
 
 NUM_POINTS = 50
 """A curve has about so many, if there is time. A long run has more at its start."""
@@ -47,6 +47,7 @@ class ValidationLog:
         self._report, self._sampler, self._pid = report, WeightFingerprinter(context.model), os.getpid()
         self._entries: deque[ValidationRecord] = deque(maxlen=_MAX_VALIDATIONS)
         self._result: tuple[int, Sample] | None = None  # the step and the weights of the kept model's file
+        self._metrics: tuple[MetricsLogged, Sample] | None = None  # the last ones that came without a loss
         self._is_scripts = True
         self._has_changed = False
         self._curve_step: float = 0
@@ -72,12 +73,41 @@ class ValidationLog:
             self._logged = event.step, event.val_loss
         self._record(event)
 
+    def add_metrics(self, logged: MetricsLogged) -> None:
+        """On rank 0: the script has logged metrics without a loss. They join the validation of the same weights, whether
+        that came before or follows."""
+        self._context.report(logged)
+        weights = self._sampler.take()
+        self._metrics = (
+            replace(logged, metrics=self._metrics_of(logged.step, weights) | logged.metrics),
+            weights,
+        )
+        last, newest = self.last, self.newest
+        is_same_step = last is not None and last.step == logged.step and not self._has_changed
+        if last and newest and is_same_step and (not weights or fingerprints_match(newest.weights, weights)):
+            self.last = replace(last, metrics=last.metrics | logged.metrics)
+            self._entries[-1] = newest._replace(event=self.last)
+            self._report(self.last)
+
+    def _metrics_of(self, step: int, weights: Sample) -> dict[str, float]:
+        """What `add_metrics` has received for these `weights`."""
+        if self._metrics is None:
+            return {}
+        logged, sample = self._metrics
+        return (
+            logged.metrics
+            if logged.step == step and (not weights or fingerprints_match(sample, weights))
+            else {}
+        )
+
     def _record(self, event: Evaluated) -> None:
         if self._context.ranks.rank == 0:
+            weights = self._sampler.take_to_host()
+            event = replace(event, metrics=self._metrics_of(event.step, weights) | event.metrics)
             if math.isnan(event.val_loss):
                 event = replace(event, is_undefined=_is_sound(self._context.model))
             self.last = event = self._with_direction(event)
-            self._entries.append(ValidationRecord(event, self._sampler.take_to_host()))
+            self._entries.append(ValidationRecord(event, weights))
             self._has_changed = False
             self._report(event)
 
@@ -113,7 +143,7 @@ class ValidationLog:
 
     def note_change(self) -> None:
         """The model has other weights than at the last validation, which no sample shows if it is sharded."""
-        self._has_changed = True
+        self._has_changed, self._metrics = True, None
 
     @property
     def newest(self) -> ValidationRecord | None:

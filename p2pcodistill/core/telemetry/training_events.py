@@ -135,6 +135,13 @@ class Evaluated(Event, name="evaluated"):
     """Whether a script's figure is NaN although the weights are sound, as an AUC is on rows of one class."""
 
 
+class MetricsLogged(Event, name="metrics-logged"):
+    """Validation metrics that a script has logged without a loss, after `step` updates. They decide nothing."""
+
+    step: int
+    metrics: dict[str, float]
+
+
 class TeacherSwapped(Event, name="teacher-swapped"):
     """After `step` updates, this version of `teacher` replaced the previous one, on every rank alike.
 

@@ -106,9 +106,18 @@ def _draw_ages(axes: Axes, history: SiteHistory, colours: dict[str, str]) -> lis
         stale = [
             (step, by_teacher[teacher]) for step, by_teacher in history.staleness if teacher in by_teacher
         ]
-        axes.plot(*zip(*_thinned(lag), strict=True), color=colour, linewidth=1.2)
+        axes.plot(*zip(*_thinned(lag), strict=True), color=colour, linewidth=1.2, label=f"lag of {teacher}")
         steps, heights = zip(*_thinned(stale), strict=True)
         axes.fill_between(steps, heights, step="post", color=colour, alpha=alpha, linewidth=0)
+        axes.step(
+            steps,
+            heights,
+            where="post",
+            color=colour,
+            alpha=alpha,
+            linewidth=0.5,
+            label=f"staleness of {teacher}",
+        )
     return teachers
 
 

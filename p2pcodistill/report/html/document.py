@@ -21,7 +21,6 @@ from p2pcodistill.core.telemetry.state.times import ACTIVITIES
 from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.core.words import duration
 from p2pcodistill.metrics.scores import few_rows_caveat, proportion
-from p2pcodistill.report.against_alone import verdict_table
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.columns import Column, FittedTable
 from p2pcodistill.report.figure_words import (
@@ -31,26 +30,29 @@ from p2pcodistill.report.figure_words import (
     number,
     percent,
     score,
+    significant_digits,
     speed,
     times,
 )
-from p2pcodistill.report.graphs import graphs_table
 from p2pcodistill.report.html import figures
 from p2pcodistill.report.html.ages import MAX_PANELS, fitted_weights, staleness_and_lag
 from p2pcodistill.report.html.edges import EdgeResults, edge_rows
 from p2pcodistill.report.html.learning_curves import learning_curves, training_curve
 from p2pcodistill.report.html.page import render
-from p2pcodistill.report.html.states import state_rows, states_picture
+from p2pcodistill.report.html.plots import Plot, render_plots
+from p2pcodistill.report.html.states import state_rows, states_plot
 from p2pcodistill.report.html.steps_behind_figures import steps_behind_picture
 from p2pcodistill.report.html.traffic import traffic
 from p2pcodistill.report.link_words import link_rows
 from p2pcodistill.report.main_metric import figure_in_words, loss_in_words
 from p2pcodistill.report.outgoing import Outgoing
+from p2pcodistill.report.ranking_text import gain_in_percent, ranking_table
 from p2pcodistill.report.site_baseline import baseline_lines
-from p2pcodistill.report.summary import Summary
+from p2pcodistill.report.summary import Summary, ranking_of
 from p2pcodistill.report.table import has_pooled_read_less, headline, site_table, time_lost
 from p2pcodistill.report.teaching import ONLY_TAUGHT, teaching_of_arms
 from p2pcodistill.report.time_shares import shares_in_words
+from p2pcodistill.report.verdict_text import verdict_table
 
 if TYPE_CHECKING:
     from p2pcodistill.training.report import RegressionResults
@@ -85,22 +87,31 @@ def write_report(
     regression: RegressionResults | None = None,
     outgoing: Outgoing | None = None,
     model_tables: Mapping[str, ModelTable] | None = None,
+    curves: Mapping[str, Plot] | None = None,
+    plot_folder: Path | None = None,
 ) -> None:
     """Write the report of `arms`, with their `summary` (from `summarise`), to `path`.
 
     `configuration_text` is shown verbatim under `configuration_name`; `versions` maps software to its version. `edges` and
-    `topology` are those of the first codistilled arm under the first seed. `comparison` comes from `comparison_section`.
+    `topology` are those of the headline's arm under the first seed. `comparison` comes from `comparison_section`.
     The report of a site's own run begins with its `overview` of all members, and before that with any `regression`.
-    The record of what has left the site, `outgoing`, follows. A simulation has `model_tables`, by their titles.
+    The record of what has left the site, `outgoing`, follows. A simulation has `model_tables`, by their titles, and
+    `curves` of all arms. It also has a `plot_folder`, in which all plots are saved.
     """
+    shown, ranking = summary["compared_arms"].get("codistilled"), ranking_of(summary)
+    if ranking:
+        arms = sorted(arms, key=lambda arm: arm.name != shown)  # plots of a single arm draw the first
     codistilled = next((arm for arm in arms if arm.kind == "codistilled"), None)
     has_timeline = codistilled is not None and _timeline_adds_something(codistilled)
     steps_behind = (
         steps_behind_picture(edges, figures.site_colours(arms), with_timeline=has_timeline) if edges else None
     )
-    states = states_picture(topology, codistilled.sites) if topology and codistilled else None
+    states = states_plot(topology, codistilled.sites) if topology and codistilled else None
     shown_edges = edge_rows(edges.edges) if edges else []
-    has_tiles = overview is None and "graphs" not in summary  # they would be those of the first graph
+    drawn = _pictures(arms, summary) | {"steps-behind": steps_behind, "site-states": states}
+    tiles = _ranking_tiles(ranking) if ranking else [] if summary.get("against_alone") else _tiles(summary)
+    ways = sorted(summary.get("ways", ()), key=lambda entry: entry["arm"] != shown)
+    has_several = len({arm.name for arm in arms if arm.kind == "codistilled"}) > 1
     page = render(
         Path(__file__).with_name("template.html"),
         title=title,
@@ -109,11 +120,14 @@ def write_report(
         regression=regression,
         outgoing=outgoing,
         model_tables=model_tables or {},
-        tiles=_tiles(summary) if has_tiles and not summary.get("against_alone") else [],
-        transport_tiles=[*_transport_tiles(summary)] if has_tiles else [],
-        graphs=graphs_table(summary["graphs"]) if "graphs" in summary else None,
+        tiles=tiles if overview is None else [],
+        transport_tiles=[*_transport_tiles(summary)] if overview is None else [],
+        ranking=ranking and ranking_table(ranking),
+        ranked="graph" if "graphs" in summary else "training mode",
+        of_arm=f" ({codistilled.name})" if codistilled and has_several else "",
+        curves=[*render_plots(curves or {}, plot_folder).values()],
         quality=quality_table(summary) if summary["is_compared"] else None,
-        verdicts=verdict_table(summary["ways"]) if summary.get("against_alone") else None,
+        verdicts=verdict_table(ways, has_reasons=True) if ways else None,
         has_script="against_alone" in summary,
         sections="" if overview is None else render_sections(overview),
         has_global_model=summary["has_global_model"],
@@ -131,7 +145,7 @@ def write_report(
         times=_site_table(summary, _time_figures),
         teaching=teaching_of_arms(arms, is_compared=summary["is_compared"]),
         models=_models(summary) if any(h.has_steps for arm in arms for h in arm.sites.values()) else "",
-        pictures=figures.to_svgs(_pictures(arms, summary) | {"steps_behind": steps_behind, "states": states}),
+        pictures=render_plots(drawn, plot_folder),
         state_rows=state_rows(codistilled.sites) if states and codistilled else [],
         has_timeline=has_timeline,
         num_sites=len(codistilled.sites) if codistilled else 0,
@@ -183,6 +197,24 @@ def _tiles(summary: Summary) -> list[tuple[str, str]]:
         (number(steps, 2), f"of the steps to reach the lone sites' best loss{over_seeds}"),
     ]
     return [(value, meaning) for value, meaning in tiles if value != ABSENT]
+
+
+def _ranking_tiles(ranking: Mapping[str, Any]) -> list[tuple[str, str]]:
+    """The headline metrics of the recommended arm, beside those of the baseline."""
+    row = next((row for row in ranking["arms"] if row["arm"] == ranking["cheapest"]), None)
+    if row is None:
+        return []
+    arm, baseline, metric = row["arm"], ranking["alone"], ranking["metric"]
+    tiles = [(gain_in_percent(row["gain_ratio"]), f"mean gain of {arm} over the local-only baseline")]
+    if metric and None not in (row["score"], baseline["score"]):
+        name = f"validation {metric_in_words(metric)} of {arm}"
+        tiles.append((score(metric, row["score"]), f"{name}; baseline {score(metric, baseline['score'])}"))
+    for metric, value in [*row["test"].items()][:2]:
+        local = significant_digits(baseline["test"].get(metric))
+        tiles.append(
+            (significant_digits(value), f"test {metric_in_words(metric)} of {arm}; baseline {local}")
+        )
+    return [*tiles, (byte_count(row["bytes_sent"]), f"sent per site in {arm}")]
 
 
 def _transport_tiles(summary: Summary) -> Iterator[tuple[str, str]]:
@@ -267,18 +299,21 @@ def _models(summary: Summary) -> str:
     return f"{whose}: {'; or '.join(phrases)}." if phrases else ""
 
 
-def _pictures(arms: Sequence[ArmResult], summary: Summary) -> dict[str, Figure | None]:
+def _pictures(arms: Sequence[ArmResult], summary: Summary) -> dict[str, Plot | Figure | None]:
+    """By the names of their files."""
+    if "against_alone" in summary and ranking_of(summary):  # the other arms are among the `curves`
+        arms = [arm for arm in arms if arm.name in summary["compared_arms"].values()]
     histories = [history for arm in arms for history in arm.sites.values()]
-    drawn: dict[str, Figure | None] = dict.fromkeys(("learning_curves", "training_curve", "ages", "traffic"))
+    drawn: dict[str, Plot | Figure | None] = {}
     if not any(history.has_steps for history in histories):
         pass  # sums are no steps
     elif summary["is_compared"] or histories[0].evaluations:
-        drawn["learning_curves"] = learning_curves(arms, summary)
+        drawn["loss-by-site"] = learning_curves(arms, summary)
     elif histories[0].losses:
-        drawn["training_curve"] = training_curve(histories[0])
+        drawn["training-loss"] = training_curve(histories[0])
     if any(h.has_steps for arm in arms if arm.kind == "codistilled" for h in arm.sites.values()):
-        drawn |= {"ages": staleness_and_lag(arms), "traffic": traffic(arms)}
-    return drawn | {"weights": fitted_weights(arms)}
+        drawn |= {"teacher-staleness": staleness_and_lag(arms), "bytes-sent": traffic(arms)}
+    return drawn | {"distillation-weights": fitted_weights(arms)}
 
 
 def quality_table(summary: Summary) -> dict[str, Any]:

@@ -9,13 +9,12 @@ from __future__ import annotations
 
 import io
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any
 
 import matplotlib
-from markupsafe import Markup
 from matplotlib.axes import Axes
 from matplotlib.backends.backend_agg import FigureCanvasAgg
 from matplotlib.figure import Figure
@@ -74,11 +73,6 @@ def to_svg(figure: Figure, name: str) -> str:
     text = buffer.getvalue()
     text = re.sub(r'(\bid="|href="#|url\(#)', rf"\g<1>{name}-", text[text.index("<svg") :])
     return re.sub(r"<metadata>.*?</metadata>\s*", "", text, count=1, flags=re.DOTALL)
-
-
-def to_svgs(figures: Mapping[str, Figure | None]) -> dict[str, Markup]:
-    """Each by its name, for a template; empty for None. matplotlib escapes the text that it writes into SVG."""
-    return {name: Markup(to_svg(figure, name) if figure else "") for name, figure in figures.items()}
 
 
 def save_png(figure: Figure, path: Path) -> None:

@@ -55,7 +55,7 @@ def learning_curves(arms: Sequence[ArmResult], summary: Summary) -> Figure:
     """
     with style():
         figure, (axes,) = new_figure(9.0, 4.9)
-        lines = [line for line in _lines(arms) if _mean([line])[0]]
+        lines = [line for line in _lines(arms, are_named="against_alone" in summary) if _mean([line])[0]]
         shown = [_mean([line])[0] for line in lines]
         is_crowded = len(lines) > MAX_LABELLED_LINES
         if is_crowded:
@@ -94,7 +94,7 @@ def _draw_line(axes: Axes, line: _Line, colours: Mapping[str, str], summary: Sum
     """Draw one site's line and band. Returns the label for its end; None if the site diverged."""
     middle, low, high = _mean([line])
     colour = POOLED_COLOUR if line.site == POOLED_SITE else colours[line.site]
-    steps = [step for step, _ in middle]
+    steps, name = [step for step, _ in middle], _name_of(line)
     axes.plot(
         steps,
         [loss for _, loss in middle],
@@ -103,15 +103,21 @@ def _draw_line(axes: Axes, line: _Line, colours: Mapping[str, str], summary: Sum
         marker="o" if len(steps) == 1 else "",  # a single point makes no line
         linewidth=1.8 if line.is_first else 1.2,
         zorder=3,
+        label=name,
     )
     if len(line.curves) > 1:
-        axes.fill_between(steps, low, high, color=colour, alpha=0.15, linewidth=0)
+        axes.fill_between(
+            steps, low, high, color=colour, alpha=0.15, linewidth=0, label=f"{name}, over seeds"
+        )
     last_step, last_loss = middle[-1]
     if not math.isfinite(last_loss):
         return None
-    name = line.arm if line.site == POOLED_SITE else f"{line.site}, {line.arm}"
     early = "" if last_step >= summary["num_steps"] else f" at step {last_step:.0f}"
     return LineEnd(last_step, last_loss, f"{name}  {last_loss:.3f}{early}", colour)
+
+
+def _name_of(line: _Line) -> str:
+    return line.arm if line.site == POOLED_SITE else f"{line.site}, {line.arm}"
 
 
 def _draw_many(axes: Axes, lines: Sequence[_Line]) -> list[LineEnd]:
@@ -124,11 +130,23 @@ def _draw_many(axes: Axes, lines: Sequence[_Line]) -> list[LineEnd]:
         colour = MANY_COLOURS.get(kind, POOLED_COLOUR)
         for line in of_arm:
             middle, _, _ = _mean([line])
-            axes.plot(*zip(*middle, strict=True), color=colour, linewidth=0.6, alpha=0.3, zorder=2)
+            axes.plot(
+                *zip(*middle, strict=True),
+                color=colour,
+                linewidth=0.6,
+                alpha=0.3,
+                zorder=2,
+                label=_name_of(line),
+            )
         mean, _, _ = _mean(of_arm)
         if mean and math.isfinite(mean[-1][1]):
             axes.plot(
-                *zip(*mean, strict=True), color=colour, linestyle=of_arm[0].style, linewidth=2.2, zorder=3
+                *zip(*mean, strict=True),
+                color=colour,
+                linestyle=of_arm[0].style,
+                linewidth=2.2,
+                zorder=3,
+                label=f"{arm}, mean",
             )
             of_sites = f", mean of {len(of_arm)} sites" if len(of_arm) > 1 else ""
             ends.append(LineEnd(*mean[-1], f"{arm}{of_sites}  {mean[-1][1]:.3f}", colour))
@@ -149,8 +167,11 @@ class _Line(NamedTuple):
     style: Any
 
 
-def _lines(arms: Iterable[ArmResult]) -> list[_Line]:
-    """All lines to draw. Codistilled sites come last, on top, and the first codistilled arm comes last of all."""
+def _lines(arms: Iterable[ArmResult], *, are_named: bool = False) -> list[_Line]:
+    """All lines to draw. Codistilled sites come last, on top, and the first codistilled arm comes last of all.
+
+    A single codistilled arm is labelled with its training mode, unless the arms `are_named`.
+    """
     names: dict[Kind, list[str]] = {}
     curves: dict[tuple[Kind, str, str], list[list[Point]]] = {}
     unfinished: set[tuple[str, str]] = set()
@@ -176,7 +197,7 @@ def _lines(arms: Iterable[ArmResult]) -> list[_Line]:
         style = LINE_STYLES.get(kind, others) if index == 0 else others
         word = ARM_WORDS.get(kind, name) if len(names[kind]) == 1 else name
         if word == "codistilled":
-            word = next(arm.way for arm in arms if arm.name == name)
+            word = name if are_named else next(arm.way for arm in arms if arm.name == name)
         lines.append(_Line(kind, word, site, evaluations, (name, site) not in unfinished, index == 0, style))
     return sorted(lines, key=lambda line: (line.kind == "codistilled", line.is_first))
 

@@ -13,6 +13,7 @@ from p2pcodistill.core.topology.graph import Topology
 from p2pcodistill.report.figure_words import ABSENT
 from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.html import figures
+from p2pcodistill.report.html.plots import Plot
 
 State: TypeAlias = Literal[
     "finished", "finished after faults", "killed", "left", "not finished", "never started"
@@ -76,6 +77,17 @@ def states_picture(topology: Topology, sites: Mapping[str, SiteHistory]) -> Figu
         ]
         figure.legend(handles=handles, loc="outside lower center", ncols=3)
         return figure
+
+
+def states_plot(topology: Topology, sites: Mapping[str, SiteHistory]) -> Plot | None:
+    """The `states_picture`, with each site's state and teachers as its data."""
+    if (figure := states_picture(topology, sites)) is None:
+        return None
+    names = topology.members
+    teachers = [" ".join(topology.teachers_of(name)) for name in names]
+    return Plot(
+        figure, {"site": names, "state": [state_of(sites[name]) for name in names], "teachers": teachers}
+    )
 
 
 def state_rows(histories: Mapping[str, SiteHistory]) -> list[list[str]]:

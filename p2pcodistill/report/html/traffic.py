@@ -45,7 +45,7 @@ def traffic(arms: Sequence[ArmResult]) -> Figure:
             total = all_reduce_bytes(arm.num_sites, num_parameters, num_steps)
             steps = [max(1, round(num_steps * share / 200)) for share in range(201)]
             moved = [all_reduce_bytes(arm.num_sites, num_parameters, step) for step in steps]
-            over_steps.plot(steps, moved, color=POOLED_COLOUR, linestyle=(0, (1, 1.2)))
+            over_steps.plot(steps, moved, color=POOLED_COLOUR, linestyle=(0, (1, 1.2)), label="all-reduce")
             over_steps.annotate(
                 "all-reduce of fp32 gradients",
                 (num_steps, total),
@@ -54,7 +54,7 @@ def traffic(arms: Sequence[ArmResult]) -> Figure:
                 ha="right",
             )
             rows.append(("all-reduce", total, POOLED_COLOUR))
-        is_crowded = len(arm.sites) > MAX_SITES
+        is_crowded, lines = len(arm.sites) > MAX_SITES, []
         for index, (site, history) in enumerate(arm.sites.items()):
             points = [
                 (point.step, point.num_bytes_sent) for point in history.traffic if point.num_bytes_sent > 0
@@ -62,13 +62,13 @@ def traffic(arms: Sequence[ArmResult]) -> Figure:
             if points:
                 # Sites send similar amounts: wider lines underneath keep all of them visible.
                 width = 0.8 if is_crowded else 1.5 + min(1.6 * (len(arm.sites) - 1 - index), 5)
-                over_steps.step(
+                lines += over_steps.step(
                     *zip(*points, strict=True),
                     where="post",
                     color=SITE_COLOURS[0] if is_crowded else colours[site],
                     linewidth=width,
                     alpha=0.4 if is_crowded else 1.0,
-                    label="" if is_crowded else site,
+                    label=site,
                 )
         if is_crowded:
             sites = sorted(arm.sites.items(), key=lambda item: -item[1].num_bytes_sent)
@@ -89,8 +89,9 @@ def traffic(arms: Sequence[ArmResult]) -> Figure:
         over_steps.set_xlabel("step")
         over_steps.yaxis.set_major_formatter(EngFormatter("B"))
         over_steps.xaxis.set_major_locator(MaxNLocator(nbins=5, integer=True))
-        if len(arm.sites) <= MAX_NAMED_LINES and over_steps.get_legend_handles_labels()[0]:
+        if len(arm.sites) <= MAX_NAMED_LINES and lines:
             over_steps.legend(
+                handles=lines,
                 loc="lower right",
                 title="members" if arm.has_global_model else arm.way,
                 title_fontsize=9,

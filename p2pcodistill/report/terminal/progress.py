@@ -14,7 +14,7 @@ from p2pcodistill.cards.card import full_card
 from p2pcodistill.cards.overview import MemberOverview, metric_in_words
 from p2pcodistill.core.telemetry.node_events import ConfigReloaded, GroupStalled, Refused
 from p2pcodistill.core.telemetry.state.diagnosis import arriving_teachers, frame_ratio
-from p2pcodistill.core.telemetry.state.scores import LOSS
+from p2pcodistill.core.telemetry.state.scores import LOSS, ROWS_METRIC
 from p2pcodistill.core.telemetry.state.site import ENDED
 from p2pcodistill.core.telemetry.state.teachers import TeacherState
 from p2pcodistill.core.telemetry.state.throughput import (
@@ -36,10 +36,16 @@ _LATER = {"own model": "codistils its own model", "baseline": "trains alone for 
 
 
 def main_metric_in_words(progress: SiteState) -> str | None:
-    """The task's own metric at the last evaluation, with the caveat for few rows; None if it only has a loss."""
+    """The task's own metric at the last evaluation, with the caveat for few rows; else the first that a script has
+    logged without a loss, or None."""
     scores = progress.scores
     if scores.metric is None or scores.metric == LOSS or scores.is_outdated:
-        return None
+        logged = (
+            (name, value)
+            for name, value in scores.logged.items()
+            if value is not None and name != ROWS_METRIC
+        )
+        return next((f"{metric_in_words(name)} {show(value)}" for name, value in logged), None)
     caveat = scores.num_rows and few_rows_caveat(scores.num_rows)
     return f"{metric_in_words(scores.metric)} {show(scores.figures[scores.metric])}{f' ({caveat})' if caveat else ''}"
 

@@ -80,6 +80,14 @@ class ArmFigures:
             histories=histories,
         )
 
+    def without_startup(self) -> ArmFigures:
+        """The same with seconds from the first step. Real nodes take long, and unequally long, to start."""
+        curves = {}
+        for seed, curve in self.curves.items():
+            start_s = max(history.training_start_s for history in self.histories[seed].values())
+            curves[seed] = [replace(point, seconds=max(0.0, point.seconds - start_s)) for point in curve]
+        return replace(self, curves=curves)
+
     def _curve_of(self, seed: int, histories: Sequence[SiteHistory]) -> list[Point]:
         curves = mean_curve(histories, is_joint=self.kind == "codistilled"), self.curves[seed]
         return [

@@ -18,10 +18,10 @@ from matplotlib.ticker import EngFormatter, LogLocator, MaxNLocator, NullFormatt
 
 from p2pcodistill.cards.overview import metric_in_words
 from p2pcodistill.core.files.spreadsheets import Part
-from p2pcodistill.report.graphs import with_hub
 from p2pcodistill.report.html.figures import INK, PANEL_SHARE, SITE_COLOURS, new_figure, style
 from p2pcodistill.report.html.labels import LineEnd, label_ends
 from p2pcodistill.report.html.learning_curves import EARLY_SHARE
+from p2pcodistill.report.ranking_text import with_hub
 from p2pcodistill.report.reaching import AXES, Point, side_by_side
 from p2pcodistill.simulation.report.arm_figures import ArmFigures
 from p2pcodistill.simulation.report.comparison import with_spread
@@ -36,7 +36,12 @@ _LINE_MARKS = ("", "– –  ", "·····  ", "– · –  ")
 """Tells the label of a line from others in the same colour."""
 _MIN_BAR_SHARE = 0.3
 """Bars must differ by at least this share of the longest one, or dots are drawn instead."""
-_LABELS = {"steps": "steps per site", "seconds": "seconds of training", "bytes": "bytes sent"}
+_LABELS = {"steps": "steps per site", "bytes": "bytes sent by all sites"}
+_CLOCKS = {
+    True: ("simulated time", "simulated seconds"),
+    False: ("wall-clock time", "seconds on this machine"),
+    None: ("seconds", "seconds of training"),
+}
 
 
 class Look(NamedTuple):
@@ -89,12 +94,14 @@ def loss_curves(
     metric: str | None = None,
     looks: Mapping[str, Look] | None = None,
     hubs: Mapping[str, str | None] | None = None,
+    is_virtual: bool | None = None,
+    winner: str | None = None,
 ) -> Figure | None:
     """Held-out loss of each arm, or `metric`, over `axis`. None if no arm has anything to show over it.
 
     `looks` defaults to `looks_of_arms`. An arm that used none of `axis` (a lone site sends no bytes) is a horizontal line at
     its final loss. Bytes are on a logarithmic scale, as one arm may send a thousand times as many as another.
-    `hubs` has the hub of each arm on a star.
+    `hubs` has the hub of each arm on a star, `is_virtual` names the clock if it is known, and the `winner` is marked.
     """
     value = _value_of(metric)
     means = {name: _mean_over_seeds(arm, AXES[axis], value) for name, arm in arms.items()}
@@ -120,15 +127,16 @@ def loss_curves(
             mark = _LINE_MARKS[_LINES.index(shape)]
             is_whole = all(map(math.isfinite, arms[name].final(value).values()))
             last = f"{line[-1].mean:.3f}" if is_whole else _why_no_figure(arms[name])
-            label = with_hub(name, (hubs or {}).get(name))
+            label = with_hub(name, (hubs or {}).get(name)) + " (recommended)" * (name == winner)
             ends.append(LineEnd(line[-1].amount, line[-1].mean, f"{mark}{label}  {last}", colour))
         axes.set_ylim(*_loss_range([line for line in means.values() if line]))
-        axes.set_xlabel(_LABELS[axis])
+        over, axis_label = _CLOCKS[is_virtual] if axis == "seconds" else (axis, _LABELS[axis])
+        axes.set_xlabel(axis_label)
         if any(point.follows_gap for line in means.values() for point in line[1:]):
             axes.set_title("faint: too few evaluations to tell", loc="right", fontsize=9, fontweight="normal")
         name = "held-out loss" if metric is None else metric_in_words(metric)
         axes.set_ylabel(f"{name} ({loss_unit})" if metric is None else name)
-        axes.set_title(f"{name[:1].upper()}{name[1:]} over {axis}")
+        axes.set_title(f"{name[:1].upper()}{name[1:]} over {over}")
         if axis == "bytes":
             axes.set_xscale("log")
             axes.xaxis.set_major_locator(LogLocator(subs=_ticks_of_a_decade(largest / smallest)))

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
-from matplotlib.figure import Figure
-
-from p2pcodistill.core.files.atomic import write_whole
-from p2pcodistill.core.files.spreadsheets import Part, write_csv
-from p2pcodistill.report.html.figures import save_png, to_svg, to_svgs
+from p2pcodistill.report.html.figures import save_png
+from p2pcodistill.report.html.plots import Plot, render_plots
+from p2pcodistill.simulation.report.arm_figures import ArmFigures
 from p2pcodistill.simulation.report.claim_config import MeasureName
 from p2pcodistill.simulation.report.comparison import (
     ArmComparison,
@@ -34,11 +32,32 @@ _UNITS: dict[MeasureName, tuple[str, str]] = {
 }
 
 
-class Picture(NamedTuple):
-    """A figure, and the `numbers` of its curves. Those of bars are in the table of arms."""
-
-    figure: Figure
-    numbers: Part | None = None
+def draw_curves(
+    arms: Mapping[str, ArmFigures],
+    curves: Sequence[tuple[str | None, CurveAxis]],
+    *,
+    loss_unit: str,
+    looks: Mapping[str, Look] | None = None,
+    hubs: Mapping[str, str | None] | None = None,
+    is_virtual: bool | None = None,
+    winner: str | None = None,
+) -> dict[str, Plot]:
+    """A plot for each metric (None: the loss) and axis in `curves` that has something to show; see `loss_curves`."""
+    drawn = {}
+    for metric, axis in curves:
+        figure = loss_curves(
+            arms,
+            axis,
+            loss_unit=loss_unit,
+            metric=metric,
+            looks=looks,
+            hubs=hubs,
+            is_virtual=is_virtual,
+            winner=winner,
+        )
+        if figure:
+            drawn[f"{metric or 'loss'}-over-{axis}"] = Plot(figure, curve_numbers(arms, axis, metric))
+    return drawn
 
 
 def draw_comparison(
@@ -49,41 +68,35 @@ def draw_comparison(
     metrics: Sequence[str] = (),
     looks: Mapping[str, Look] | None = None,
     hubs: Mapping[str, str | None] | None = None,
-) -> dict[str, Picture]:
-    """Curves over each axis and bars of what was measured, by name. Pictures with nothing to show are left out."""
+    is_virtual: bool | None = None,
+) -> dict[str, Plot]:
+    """Curves over each axis and bars of what was measured, by name. Plots with nothing to show are left out."""
     looks = looks or looks_of_arms(list(comparison.arms))
-    of_metrics: list[tuple[str | None, CurveAxis]] = [(metric, "steps") for metric in metrics]
-    drawn = {}
-    for metric, axis in [*of_metrics, *((None, axis) for axis in curves)]:
-        if figure := loss_curves(
-            comparison.arms, axis, loss_unit=loss_unit, metric=metric, looks=looks, hubs=hubs
-        ):
-            drawn[f"{metric or 'loss'}-over-{axis}"] = Picture(
-                figure, curve_numbers(comparison.arms, axis, metric)
-            )
-    for measure, told in comparison.measured.items():
-        if told:
+    wanted: list[tuple[str | None, CurveAxis]] = [(metric, "steps") for metric in metrics]
+    wanted += [(None, axis) for axis in curves]
+    drawn = draw_curves(
+        comparison.arms, wanted, loss_unit=loss_unit, looks=looks, hubs=hubs, is_virtual=is_virtual
+    )
+    for measure, spreads in comparison.measured.items():
+        if spreads:
             title, unit = _UNITS[measure]
-            drawn[measure] = Picture(bars(told, title=title, unit=unit or loss_unit, looks=looks))
+            data = {
+                key: [getattr(of, key) for of in spreads.values()] for key in ("mean", "lowest", "highest")
+            }
+            figure = bars(spreads, title=title, unit=unit or loss_unit, looks=looks)
+            drawn[measure] = Plot(figure, {"arm": [*spreads], **data})
     return drawn
 
 
-def save_pictures(pictures: dict[str, Picture], folder: Path) -> None:
-    """Save each in `folder` as PNG and SVG, and its numbers as CSV."""
-    for name, (figure, numbers) in pictures.items():
-        save_png(figure, folder / f"{name}.png")
-        write_whole(folder / f"{name}.svg", to_svg(figure, name).encode())
-        if numbers is not None:
-            write_csv(folder / f"{name}.csv", [numbers])
-
-
 def comparison_section(
-    comparison: ArmComparison, pictures: dict[str, Picture], *, paper: str | None = None
+    comparison: ArmComparison, plots: Mapping[str, Plot], folder: Path, *, paper: str | None = None
 ) -> dict[str, Any]:
-    """The values for the template. `paper` says what the paper reports, and is shown above the claims."""
+    """The values for the template. Saves the `plots` in `folder`, also as PNG. `paper` says what the paper reports."""
+    for name, plot in plots.items():
+        save_png(plot.figure, folder / f"{name}.png")
     return {
         "paper": paper,
         "claims": [*map(claim_cells, comparison.settled)],
         "arms": arms_table(comparison),
-        "pictures": [*to_svgs({name: of.figure for name, of in pictures.items()}).values()],
+        "pictures": [*render_plots(plots, folder).values()],
     }

@@ -7,13 +7,12 @@ from typing import Any
 
 from p2pcodistill.core.files.atomic import write_whole
 from p2pcodistill.report.html.page import render
+from p2pcodistill.report.html.plots import Plot
 from p2pcodistill.report.results import REPORT_FILE, RESULT_FILE, write_summary
 from p2pcodistill.simulation.report.comparison_figures import CURVE_AXES, looks_of_runs, tell_lines
 from p2pcodistill.simulation.report.comparison_html import (
-    Picture,
     comparison_section,
     draw_comparison,
-    save_pictures,
 )
 from p2pcodistill.simulation.report.run_comparison import (
     RUN_HEADINGS,
@@ -28,8 +27,6 @@ from p2pcodistill.simulation.report.run_comparison import (
 def write_run_comparison(comparison: RunComparison, folder: Path, *, title: str) -> None:
     """Write report, figures, tables and summary into `folder`."""
     pictures = [_draw(group, index) for index, group in enumerate(comparison.groups)]
-    for of_group in pictures:
-        save_pictures(of_group, folder)
     write_summary(comparison.to_record(), folder)
     write_whole(folder / RESULT_FILE, runs_markdown(comparison, heading=title).encode())
     page = render(
@@ -43,7 +40,7 @@ def write_run_comparison(comparison: RunComparison, folder: Path, *, title: str)
         groups=[
             {
                 "title": group.title,
-                "comparison": comparison_section(group.comparison, of_group),
+                "comparison": comparison_section(group.comparison, of_group, folder),
                 "baseline": group.comparison.baseline,
                 "loss_unit": group.loss_unit,
                 "has_lines_of_runs": bool(_lines_of_runs(group)),
@@ -58,7 +55,7 @@ def write_run_comparison(comparison: RunComparison, folder: Path, *, title: str)
     write_whole(folder / REPORT_FILE, page.encode())
 
 
-def _draw(group: RunGroup, index: int) -> dict[str, Picture]:
+def _draw(group: RunGroup, index: int) -> dict[str, Plot]:
     """The pictures of a group by name. From the second group on, names end in a number."""
     looks = looks_of_runs(group.labels)
     pictures = draw_comparison(group.comparison, CURVE_AXES, loss_unit=group.loss_unit, looks=looks)

@@ -16,7 +16,8 @@ from p2pcodistill.report.figure_words import ABSENT, byte_count, number, percent
 from p2pcodistill.report.html import figures
 from p2pcodistill.report.html.edges import edge_rows
 from p2pcodistill.report.html.page import render
-from p2pcodistill.report.html.states import state_rows, states_picture
+from p2pcodistill.report.html.plots import Plot, render_plots
+from p2pcodistill.report.html.states import state_rows, states_plot
 from p2pcodistill.report.html.steps_behind_figures import draw_histogram, draw_timeline
 from p2pcodistill.report.summary import Summary
 from p2pcodistill.simulation.report.synthetic import (
@@ -42,15 +43,15 @@ def write_synthetic_report(
 ) -> None:
     """Write the report of a run without training, with its `summary` (from `summarise_synthetic`), to `path`.
 
-    `result` is that of the first seed.
+    `result` is that of the first seed. The plots are also saved beside the report.
     """
     histories = {site.name: site.history() for site in result.sites}
-    drawn = {
-        "steps_behind": steps_behind_picture(result),
-        "spread": spread_picture(result),
-        "arrivals": arrivals_picture(result),
-        "traffic": traffic_picture(result),
-        "states": states_picture(topology, histories),
+    drawn: dict[str, Plot | Figure | None] = {
+        "steps-behind": steps_behind_picture(result),
+        "knowledge-spread": spread_picture(result),
+        "knowledge-arrivals": arrivals_picture(result),
+        "bytes-sent": traffic_picture(result),
+        "site-states": states_plot(topology, histories),
     }
     shown_edges = edge_rows(result.edges)
     shown_states = state_rows(histories)
@@ -61,7 +62,7 @@ def write_synthetic_report(
         tiles=_tiles(summary),
         num_seeds=len(summary["seeds"]),
         first_seed=result.seed,
-        pictures=figures.to_svgs(drawn),
+        pictures=render_plots(drawn, path.parent),
         rows=[_row(figures_of_seed) for figures_of_seed in summary["by_seed"]],
         edge_rows=shown_edges,
         num_edges_left_out=len(result.edges) - len(shown_edges),

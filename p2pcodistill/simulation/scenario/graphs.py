@@ -81,7 +81,9 @@ def on_each_graph(table: dict[str, Any], scenario: ScenarioConfig, graphs: Seque
             for written, claim in zip(table.get("claims", ()), scenario.claims, strict=True)
             if gone.isdisjoint((claim.arm, claim.towards, *claim.against))
         ],
-        "report": {"curves": ["steps", "bytes"]} | table.get("report", {}) | {"compares_graphs": True},
+        "report": {"curves": ["steps", "seconds", "bytes"]}
+        | table.get("report", {})
+        | {"compares_graphs": True},
     }
     if scenario.search is None:
         return table

@@ -6,10 +6,10 @@ import itertools
 from collections.abc import Iterator, Sequence
 
 from p2pcodistill.core.telemetry.state.ending import cautions_of, ending_of
-from p2pcodistill.report.against_alone import sites_in_words
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.fairness import unlike_starts
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.verdict_text import sites_in_words
 
 _MAX_NAMED_FILES = 3
 SAME_BATCHES = (
@@ -20,7 +20,7 @@ _OVERFITTED_RATIO = 0.01
 
 
 def doubts(arms: Sequence[ArmResult], baseline: str | None, shared_files: Sequence[str]) -> list[str]:
-    """The warnings about these `arms`. `baseline` names the lone one, and `shared_files` changed while they ran."""
+    """The warnings about these `arms`. `baseline` names the local-only one, and `shared_files` changed while they ran."""
     told = []
     if shared_files:
         named = ", ".join(shared_files[:_MAX_NAMED_FILES])
@@ -63,12 +63,12 @@ def _of_repetitions(
 ) -> Iterator[str]:
     if any(_reads_like_another(site, sites) for sites in (arm.sites, lone) if site in sites):
         yield SAME_BATCHES
-    starts = [other.sites[site].start for other in arms if other.name == arm.name]
-    if any(
-        one == other and one and (one.weights or one.joined_weights) and (one.batch or one.inputs)
-        for one, other in itertools.combinations(starts, 2)
-    ):
-        yield "different seeds began with the same weights and batch: seed the script with p2pcodistill.site().seed"
+    runs = [other.sites[site] for other in arms if other.name == arm.name]
+    if any(one.starts_like(other) for one, other in itertools.combinations(runs, 2)):
+        yield (
+            "different seeds began with the same weights and batch, so they count as one: seed the script with "
+            "p2pcodistill.site().seed"
+        )
 
 
 def _reads_like_another(site: str, sites: dict[str, SiteHistory]) -> bool:
@@ -92,4 +92,4 @@ def _of_pair(together: SiteHistory, alone: SiteHistory) -> Iterator[str]:
     loss = together.evaluations[-1][1]
     best = min(each for _, each in alone.evaluations)
     if best + _OVERFITTED_RATIO * abs(best) < loss < alone.evaluations[-1][1]:
-        yield "training alone overfits, and was better still at an earlier step: also try fewer steps"
+        yield "the local-only baseline overfits, and would have won with early stopping: also try fewer steps"

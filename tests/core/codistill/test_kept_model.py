@@ -16,11 +16,12 @@ from core.validation.test_own_validation import LOSSES
 from p2pcodistill.assembly.simulated import SimulatedCodistiller
 from p2pcodistill.assembly.this_site import Simulation
 from p2pcodistill.core.telemetry.records import to_record
-from p2pcodistill.core.telemetry.training_events import Evaluated
+from p2pcodistill.core.telemetry.training_events import Evaluated, MetricsLogged
 from p2pcodistill.own_model.events import RESTORED_LATE_CODE
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.fairness import obstacles
 from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.terminal.progress import describe
 
 
 def loss_of(skill: float) -> Any:
@@ -47,6 +48,39 @@ def test_a_restored_epoch_has_its_own_figures(calls: str, validate: Any) -> None
             getattr(site.codistiller, call)()
     last = site.all(Evaluated)[-1]
     assert (last.step, last.val_loss, last.metrics, last.is_outdated) == (6, loss_of(3), {"skill": 3}, False)
+
+
+@pytest.mark.parametrize(
+    ("calls", "expected"),
+    [
+        ("finish log", {"accuracy": 0.5}),
+        ("log finish", {"accuracy": 0.5}),
+        ("log other finish", {"accuracy": 0.5, "f1": 0.25}),
+        ("log finish other", {"accuracy": 0.5, "f1": 0.25}),
+        ("log change finish", {}),
+        ("finish change log", {}),
+    ],
+)
+def test_metrics_without_a_loss_join_the_validation_of_the_same_weights(calls: str, expected: Any) -> None:
+    site = Site(model(1), {"a": model(3)}, validate=LOSSES["classes"]).train(2, validates=False)
+    actions = {
+        "finish": site.codistiller.finish,
+        "log": partial(site.codistiller.log, accuracy=0.5),
+        "other": partial(site.codistiller.log, f1=0.25),
+        "change": partial(site.student.load_state_dict, model(4).state_dict()),
+    }
+    site.codistiller.ending._is_compared = True
+    for call in calls.split():
+        actions[call]()
+    assert SiteHistory.of(map(to_record, site.all(Evaluated))).final_metrics == expected
+
+
+def test_metrics_are_shown_for_a_script_that_has_no_validation_loss() -> None:
+    site = Site(model(1), {"a": model(3)}).train(2, validates=False)
+    site.codistiller.log(accuracy=0.5)
+    history = SiteHistory.of(map(to_record, site.all(MetricsLogged)))
+    assert not site.all(Evaluated) and history.final_metrics == {"accuracy": 0.5}
+    assert "accuracy 0.5" in describe(history.state)
 
 
 def test_a_model_that_has_only_been_cast_or_has_trained_on_adds_nothing() -> None:

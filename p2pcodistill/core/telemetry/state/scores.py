@@ -39,6 +39,8 @@ class ScoreState:
     """Of the validation data; None if the training does not tell."""
     curve: list[tuple[int, float]] = field(default_factory=list)
     """Steps and the main metric there, thinned out to `MAX_CURVE_POINTS`."""
+    logged: dict[str, float] = field(default_factory=dict)
+    """The latest value of each metric that a script has logged without a loss. No card has them."""
     is_outdated: bool = False
     """Whether the codistiller has measured a later loss, which does not go with these figures."""
 

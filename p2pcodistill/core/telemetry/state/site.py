@@ -55,6 +55,7 @@ from p2pcodistill.core.telemetry.training_events import (
     FinalMeanTried,
     LengthChanged,
     LoopEnded,
+    MetricsLogged,
     OnlyTeaches,
     SnapshotSkipped,
     StartAwaited,
@@ -313,6 +314,8 @@ class CoreState:
                     self.step = max(self.step, event.step)
                 self.val_loss = event.val_loss
                 self.scores.update(event)
+            case MetricsLogged():
+                self.scores.logged |= event.metrics
             case _:
                 self.take(event)
                 # A start jumps to its first step, and makes none.

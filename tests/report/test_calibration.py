@@ -1,0 +1,94 @@
+"""How often three seeds give a verdict on equal arms, and how often they find a real gap.
+
+To print the rates: pytest tests/report/test_calibration.py -s
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Sequence
+from statistics import fmean
+from typing import Any
+
+import numpy as np
+import pytest
+
+from p2pcodistill.report.arms import ArmResult
+from p2pcodistill.report.history import SiteHistory
+from p2pcodistill.report.ranking import rank_arms
+
+
+def rankings(
+    losses: Sequence[Any], num_sites: int, own: float, shared: float, num_trials: int
+) -> Iterator[dict[str, Any]]:
+    """Of arms with these true `losses`, for all sites or for each, against 1 in the baseline. In each run, every site has
+    noise of its `own`, and noise that is `shared` by all. Sites differ in scale, and a seed shifts all arms alike."""
+    rng, names = np.random.default_rng(0), [str(index) for index in range(len(losses))]
+    true_AS = np.array([np.broadcast_to(each, num_sites) for each in (*losses, 1.0)])
+    arms = [
+        ArmResult(
+            name, "codistilled", seed, {str(site): SiteHistory(finished=True) for site in range(num_sites)}
+        )
+        for seed in range(3)
+        for name in (*names, "alone")
+    ]
+    histories = [history for arm in arms for history in arm.sites.values()]
+    for _ in range(num_trials):
+        noise_RAS = (
+            rng.normal(0, own, (3, *true_AS.shape))
+            + rng.normal(0, shared, (3, len(true_AS), 1))
+            + rng.normal(0, 0.1, (3, 1, 1))
+        )
+        drawn_RAS = true_AS * rng.lognormal(0, 1, num_sites) * np.exp(noise_RAS)
+        for history, loss in zip(histories, drawn_RAS.ravel().tolist(), strict=True):
+            history.evaluations = [(100, loss)]
+        ranking = rank_arms(arms, names, "alone")
+        assert ranking is not None and not ranking["is_provisional"]
+        yield ranking
+
+
+def rate(happened: Iterator[bool], what: str) -> float:
+    found = fmean(happened)
+    print(f"{what}: {found:.1%}")
+    return found
+
+
+NOISE = [(0.03, 0.0), (0.0, 0.08), (0.04, 0.04)]
+
+
+@pytest.mark.parametrize(("own", "shared"), NOISE)
+@pytest.mark.parametrize(("num_arms", "num_sites", "num_trials"), [(2, 4, 1500), (8, 2, 300), (3, 16, 200)])
+def test_equal_arms_seldom_get_a_verdict(
+    num_arms: int, num_sites: int, num_trials: int, own: float, shared: float
+) -> None:
+    """One site is at the edge of being harmed in all arms, so the count of harmed sites varies, too."""
+    losses = [[1.08, *[0.7] * (num_sites - 1)]] * num_arms
+    verdicts = (
+        any(row["against_best"] not in ("best", "tie") for row in ranking["arms"])
+        for ranking in rankings(losses, num_sites, own, shared, num_trials)
+    )
+    assert rate(verdicts, f"{num_arms} arms, {num_sites} sites, noise {own} + {shared}: any verdict") < 0.05
+
+
+@pytest.mark.parametrize(("own", "shared"), NOISE)
+def test_arms_that_equal_the_baseline_seldom_get_a_verdict(own: float, shared: float) -> None:
+    trials = [ranking["arms"] for ranking in rankings([1.0] * 3, 6, own, shared, 400)]
+    of_means = (any(row["against_alone"] != "tie" for row in rows) for rows in trials)
+    of_sites = (bool(row["improved_sites"] or row["harmed_sites"]) for row in itertools.chain(*trials))
+    assert rate(of_means, "a verdict on any arm") < 0.05
+    assert rate(of_sites, "a verdict on any site of an arm") < 0.05
+
+
+@pytest.mark.parametrize("num_arms", [2, 8])
+@pytest.mark.parametrize(("own", "shared", "least"), [(0.02, 0.0, 0.95), (0.03, 0.015, 0.6)])
+def test_a_gap_of_ten_per_cent_is_usually_found(
+    num_arms: int, own: float, shared: float, least: float
+) -> None:
+    losses = [0.77, *[0.7] * (num_arms - 1)]
+    found = (of["arms"][0]["against_best"] == "worse" for of in rankings(losses, 4, own, shared, 150))
+    assert rate(found, f"{num_arms} arms, noise {own} + {shared}: found") > least
+
+
+def test_harm_to_one_site_is_found_although_the_means_are_equal() -> None:
+    trials = rankings([[1.2, 0.6, 0.7, 0.7], [0.9, 0.9, 0.7, 0.7]], 4, 0.03, 0.015, 150)
+    assert rate((of["arms"][0]["against_best"] in ("harms more", "worse") for of in trials), "found") > 0.8
