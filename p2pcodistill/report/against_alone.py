@@ -14,7 +14,7 @@ from p2pcodistill.core.telemetry.state.scores import ROWS_METRIC
 from p2pcodistill.report.arms import ArmResult
 from p2pcodistill.report.fairness import obstacles
 from p2pcodistill.report.history import SiteHistory
-from p2pcodistill.report.significance import Paired, Verdict, verdict, verdicts
+from p2pcodistill.report.significance import LossVerdict, Paired, verdict, verdicts
 
 _Pairs: TypeAlias = list[tuple[ArmResult, ArmResult]]
 """An arm and its baseline, for each seed."""
@@ -88,7 +88,7 @@ def _sample(runs: Sequence[tuple[SiteHistory, SiteHistory]]) -> dict[str, Any] |
     )
 
 
-def _entry(site: str, pairs: _Pairs, found: Verdict, sample: Mapping[str, Any] | None) -> dict[str, Any]:
+def _entry(site: str, pairs: _Pairs, found: LossVerdict, sample: Mapping[str, Any] | None) -> dict[str, Any]:
     runs, losses = _runs(site, pairs), _losses(site, pairs)
     outcome, why = found.outcome, None
     has_diverged = any(not (ours.is_undefined or math.isfinite(ours.evaluations[-1][1])) for ours, _ in runs)

@@ -19,8 +19,8 @@ from p2pcodistill.report.history import SiteHistory
 from p2pcodistill.report.significance import (
     MIN_GAP_RATIO,
     NUM_SEEDS,
+    LossVerdict,
     Paired,
-    Verdict,
     may_be_harmed,
     verdicts,
 )
@@ -31,12 +31,12 @@ type _BySeed = Mapping[int, float]
 
 
 @dataclass(frozen=True)
-class _Site:
+class _RankedSite:
     """One site in one arm, under the seeds with which it has finished there and in the baseline."""
 
     losses: Mapping[int, tuple[float, float]]
     """In the arm and in the baseline, by seed."""
-    verdict: Verdict
+    verdict: LossVerdict
     history: SiteHistory
 
     @cached_property
@@ -55,7 +55,7 @@ class _Site:
         return may_be_harmed(Paired([*self.losses.values()]), self.verdict)
 
 
-type _Sites = Mapping[str, _Site]
+type _Sites = Mapping[str, _RankedSite]
 
 
 def rank_arms(
@@ -75,7 +75,7 @@ def rank_arms(
     """
     runs = {name: [arm for arm in arms if arm.name == name and arm.is_finished] for name in names}
     local = [arm for arm in arms if arm.name == baseline and arm.is_finished]
-    known = {(of["arm"], of["site"]): Verdict(of["verdict"], of.get("tie_reason")) for of in ways}
+    known = {(of["arm"], of["site"]): LossVerdict(of["verdict"], of.get("tie_reason")) for of in ways}
     sites = {name: found for name, own in runs.items() if (found := _sites(own, local, known))}
     if not sites:
         return None
@@ -87,7 +87,7 @@ def rank_arms(
     ranked = sorted(gaining, key=lambda name: -rows[name]["gain_ratio"]) if is_complete else []
     best, against_best = _against_best({name: sites[name] for name in ranked}, rows)
     for name, row in rows.items():
-        found = against_best.get(name, Verdict("unknown" if name in gaining else row["against_alone"]))
+        found = against_best.get(name, LossVerdict("unknown" if name in gaining else row["against_alone"]))
         row |= {"against_best": found.outcome, "tie_reason": found.tie_reason}
     return {
         "arms": [*rows.values()],
@@ -119,7 +119,7 @@ def has_gain(row: Row) -> bool:
 
 
 def _sites(
-    runs: Sequence[ArmResult], local: Sequence[ArmResult], known: Mapping[tuple[str, str], Verdict]
+    runs: Sequence[ArmResult], local: Sequence[ArmResult], known: Mapping[tuple[str, str], LossVerdict]
 ) -> _Sites:
     baselines = {(arm.seed, site): history for arm in local for site, history in _finished(arm).items()}
     losses: dict[str, dict[int, tuple[float, float]]] = {}
@@ -137,7 +137,7 @@ def _sites(
     }
     found = verdicts(family, num_sites=len(family))
     return {
-        site: _Site(of, known.get((runs[0].name, site), found[site]), histories[site])
+        site: _RankedSite(of, known.get((runs[0].name, site), found[site]), histories[site])
         for site, of in losses.items()
     }
 
@@ -201,7 +201,7 @@ def _against_baseline(sites: _Sites) -> Paired:
 
 def _against_best(
     ranked: Mapping[str, _Sites], rows: Mapping[str, Row]
-) -> tuple[str | None, dict[str, Verdict]]:
+) -> tuple[str | None, dict[str, LossVerdict]]:
     """The best of the `ranked` arms, which come in the order of their gains, and the verdict on each against it."""
     if not ranked:
         return None, {}
@@ -226,12 +226,12 @@ def _against_best(
     )
     found = {}
     for name in ranked:
-        found[name] = of_mean = of_means.get((name, best), Verdict("tie"))
+        found[name] = of_mean = of_means.get((name, best), LossVerdict("tie"))
         if rows[name]["num_seeds"] == 1:  # one run shows no noise, so no gap between arms is certain
-            found[name] = Verdict("probably worse" if of_mean.outcome == "worse" else "tie")
+            found[name] = LossVerdict("probably worse" if of_mean.outcome == "worse" else "tie")
         if found[name].outcome != "worse" and any((name, other) in harms_more for other in rivals):
-            found[name] = Verdict("harms more")
-    return best, found | {best: Verdict("best")}
+            found[name] = LossVerdict("harms more")
+    return best, found | {best: LossVerdict("best")}
 
 
 def _harms_more(

@@ -44,7 +44,7 @@ class Paired(NamedTuple):
         return bool(self.losses) and all(math.isfinite(loss) for pair in self.losses for loss in pair)
 
 
-class Verdict(NamedTuple):
+class LossVerdict(NamedTuple):
     """The `outcome` is `better`, `worse`, `tie`, `diverged` or `unknown`; with one seed, also `probably better` or
     `probably worse`. A tie has a `tie_reason` if the losses differ, but the evidence is too weak."""
 
@@ -59,7 +59,7 @@ def verdict(losses: Sequence[tuple[float, float]], num_examples: int | None = No
 
 def verdicts[Key: Hashable](
     family: Mapping[Key, Paired], *, num_arms: int = 2, num_sites: int = 1
-) -> dict[Key, Verdict]:
+) -> dict[Key, LossVerdict]:
     """The verdict on each comparison of a `family`, which compares `num_arms` arms at each of `num_sites` sites.
 
     A gap is significant if its paired, two-sided t-test passes at `ALPHA`, and it also passes with the family's pooled
@@ -99,26 +99,26 @@ def _significant[Key: Hashable](gaps: Mapping[Key, list[float]], num_arms: int, 
     return {*filter(passes, gaps)}
 
 
-def _verdict(paired: Paired, is_significant: bool) -> Verdict:
+def _verdict(paired: Paired, is_significant: bool) -> LossVerdict:
     losses = paired.losses
     if not all(math.isfinite(loss) for loss, _ in losses):
-        return Verdict("diverged")
+        return LossVerdict("diverged")
     if not paired.is_finite:
-        return Verdict("unknown")
+        return LossVerdict("unknown")
     gap = fmean(paired.gaps)
     is_large = abs(gap) >= LARGE_GAP_RATIO
     if abs(gap) <= MIN_GAP_RATIO or not (is_large or is_significant or len(losses) == 1):
-        return Verdict("tie")
+        return LossVerdict("tie")
     loss, reference = map(fmean, zip(*losses, strict=True))
     if paired.num_examples and paired.num_examples < rows_needed(loss, reference):
-        return Verdict("tie", TOO_FEW_EXAMPLES)  # which more seeds would not change
+        return LossVerdict("tie", TOO_FEW_EXAMPLES)  # which more seeds would not change
     direction = "better" if gap < 0 else "worse"
     if len(losses) == 1:
-        return Verdict(direction if is_large else f"probably {direction}")
-    return Verdict(direction) if is_significant else Verdict("tie", TOO_FEW_SEEDS)
+        return LossVerdict(direction if is_large else f"probably {direction}")
+    return LossVerdict(direction) if is_significant else LossVerdict("tie", TOO_FEW_SEEDS)
 
 
-def may_be_harmed(paired: Paired, found: Verdict) -> bool:
+def may_be_harmed(paired: Paired, found: LossVerdict) -> bool:
     """Whether the loss is worse than its reference, or only ties for lack of seeds although it is higher under each."""
     if found.tie_reason == TOO_FEW_SEEDS:
         return all(loss > reference for loss, reference in paired.losses)

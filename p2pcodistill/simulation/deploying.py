@@ -24,6 +24,8 @@ from p2pcodistill.simulation.scenario.model import ScenarioConfig
 GRAPH_STEM = "recommended-graph"
 MAX_SAVED_GRAPHS = 16
 """A named schedule with more graphs is only given by its name and the order of the members."""
+MAX_LISTED_MEMBERS = 16
+"""A longer list would fill the last screen."""
 
 
 class Deployment:
@@ -45,7 +47,8 @@ class Deployment:
         if files_of(spec):
             spec = "files:" * (len(self._files) > 1) + ",".join(map(str, self._files))
         flags = [] if spec == DEFAULT_TOPOLOGY else ["--topology", spec]
-        return [*flags, *(_assignment("members", members) if self._needs_members() else ())]
+        lists_members = len(members) <= MAX_LISTED_MEMBERS and self._needs_members()
+        return [*flags, *(_assignment("members", members) if lists_members else ())]
 
     def _needs_members(self) -> bool:
         """Nodes sort their members by name, which may give another graph, or give site 10 the number 2."""
@@ -68,6 +71,9 @@ class Deployment:
             ]
         hub = hub_of(self._graph)
         told = [f"The hub of the star is {hub}."] if hub else []
+        if len(members := self._graph.members) > MAX_LISTED_MEMBERS and self._needs_members():
+            order = ", ".join([*members[:3], "...", members[-1]])
+            told.append(f"In each site's file, list `members` in the order of the simulation: {order}.")
         if self._files:
             files = f"{self._files[0]}{f' to {self._files[-1].name}' * (len(self._files) > 1)}"
             needed = ", of which every site needs a copy," * bool(files_of(self._spec))

@@ -98,8 +98,8 @@ class ReportConfig(StrictModel):
     bars: tuple[Literal["final-loss", "churn", "calibration-error", "diversity"], ...] = ()
     """Measures that are shown as a bar for each arm."""
     compares_graphs: bool = False
-    """Set all arms that have a topology against the first baseline, and name the cheapest that is not clearly worse than
-    the best. Several graphs after `--topology` set this."""
+    """Set all arms that have a topology against the first baseline, and recommend the cheapest that ties with the
+    best. Several graphs after `--topology` set this."""
     duplicate_arms: dict[str, str] = Field(default_factory=dict)
     """Set by `simulate` in a comparison of graphs: each arm that was not run, and the arm with the same graph and settings
     that stands for it."""
