@@ -79,7 +79,7 @@ class FramePart(StrEnum):
 
     WHOLE = ""
     FRAGMENT = "fragment"
-    """The ranks have no use for it until the record has followed."""
+    """A part of a large checkpoint. The ranks cannot load it until the record has followed."""
     RECORD = "record"
 
 
@@ -122,7 +122,7 @@ class Version(NamedTuple):
 
 
 def is_overtaken(version: Version, later: Version) -> bool:
-    """Whether `later`, heard of after `version` of the same origin, takes its place.
+    """Whether `later`, which was announced after `version` of the same origin, supersedes it.
 
     It does if it is newer, or if `version` is beyond what is credible and `later` is not: then somebody had stolen the
     origin's key, which has been replaced since.
@@ -188,7 +188,7 @@ class Manifest:
 
     @property
     def stride(self) -> int:
-        """What the steps of the origin's frames are divided by before people are told of them."""
+        """The divisor that turns the step numbers of the origin's frames into training steps, for display."""
         found = _STRIDE.search(self.codec)
         return 1 if found is None else int(found[1])
 
@@ -204,7 +204,7 @@ class Manifest:
 
     @property
     def copied(self) -> Version | None:
-        """The version from which whoever holds it can make this frame, instead of fetching it; None for most frames."""
+        """The version from which a site can rebuild this frame instead of downloading it; None for most frames."""
         found = _COPIES.search(self.codec)
         return None if found is None else Version(self.version.incarnation, int(found[1]))
 

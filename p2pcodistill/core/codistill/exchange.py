@@ -64,11 +64,11 @@ class LinkStatus(NamedTuple):
     """The transfers in progress between this site and its neighbours. Neighbours that are not connected are omitted."""
 
     paces: Mapping[str, bytes] = MappingProxyType({})
-    """What each teacher has last given to `send_progress_report`."""
+    """Each teacher's last progress report; see `send_progress_report`."""
     lacking: Sequence[str] = ()
     """The students that this site's last checkpoint has yet to reach."""
     fetching: Sequence[str] = ()
-    """The teachers of which this site is fetching one."""
+    """The teachers from which this site is downloading a checkpoint."""
     num_students: int = 0
     is_encoding: bool = False
     """Whether the students lack that checkpoint because its frames are still being made."""
@@ -106,10 +106,11 @@ class PacedExchange(Protocol):
     planned."""
 
     def send_progress_report(self, data: bytes) -> None:
-        """Rank 0: pass a few bytes on to the students, ahead of any frames. Never blocks."""
+        """Rank 0: send a few bytes to the students, ahead of any frames. Never blocks."""
 
     def allow_frames(self, duration_s: float, min_bytes: int) -> None:
-        """Rank 0: a delta frame only gets coarser if it would take longer than this, and has more than `min_bytes`."""
+        """Rank 0: a delta frame is only quantised more coarsely if its transfer would take longer than this, and it has
+        more than `min_bytes`."""
 
     def links(self) -> LinkStatus:
         """Rank 0, once it has called `send_progress_report`, if only with no bytes."""
@@ -122,12 +123,13 @@ class AttemptExchange(Protocol):
     attempt: int
     """Rank 0: the number of an attempt that begins in this launch."""
     last_attempt: LastAttempt | None
-    """Rank 0: that of the last launch that has trained, if the node knows of any."""
+    """Rank 0: the attempt of the last launch that has trained, if the node has recorded any."""
     program: str
     """See `AttemptBegun`."""
 
     def is_proven(self, teacher: str) -> bool:
-        """Rank 0: whether the `teacher` has finished or has been running since this launch began, or cannot tell."""
+        """Rank 0: whether the `teacher` has finished, or has been running since this launch began, or reports no
+        attempts."""
 
     def doubt(self, teachers: Collection[str]) -> None:
         """Rank 0: from now on, the inbox leaves out the unfinished checkpoints of these `teachers`, until they are known
@@ -159,8 +161,8 @@ class InitialWeightsExchange(Protocol):
         """Rank 0: the teachers' initial weights are compared with these. The first call counts."""
 
     def begin_with(self, start: InitialKeyframe, run_steps: float, *, is_awaited: bool) -> None:
-        """Rank 0, before anything is published: the first checkpoint travels as a change of `start`. If it `is_awaited`,
-        it has a single update, and students stand still for it. `run_steps` is the length of the run."""
+        """Rank 0, before anything is published: the first checkpoint is sent as a difference from `start`. If it
+        `is_awaited`, it has a single update, and students block until it arrives. `run_steps` is the length of the run."""
 
 
 @runtime_checkable
@@ -171,7 +173,7 @@ class SeriesExchange(Exchange, Protocol):
         """Rank 0: also takes a checkpoint with many fragments. Returns the number of an older one that is skipped for it."""
 
     def cut_oversized(self) -> None:
-        """Rank 0, before anything is published: snapshots travel as series if their keyframe would be too large."""
+        """Rank 0, before anything is published: snapshots are sent in fragments if their keyframe would be too large."""
 
     def release(self, teacher: str) -> None:
         """Every rank, once all are done with the last reference of `teacher`: it may change before the next offer is
@@ -230,4 +232,4 @@ class MemberExchange(Exchange, Protocol):
         """Write a checkpoint of the logs for the node. It replaces one that still waits for its turn."""
 
     def want_checkpoint(self, needed: LogCoverage) -> None:
-        """Let the node look for a checkpoint that reaches so far, for some seconds."""
+        """Let the node search its neighbours, for some seconds, for a checkpoint that covers this much of the logs."""

@@ -29,7 +29,8 @@ class Loss:
     minus_entropy: bool = False
     """Whether the target's entropy is subtracted from that cross-entropy."""
     linear_with: tuple[str, ...] = ("mean-losses",)
-    """The aggregations with which its gradient is the mean of those with each teacher alone, so that they can take turns."""
+    """The aggregations for which its gradient is the mean of the gradients for each teacher alone, so that teachers can
+    run round-robin."""
 
 
 def _squared_error(student_C: Tensor, target_C: Tensor) -> Tensor:
@@ -48,7 +49,7 @@ LOSSES: dict[str, Loss] = {
     ),
 }
 LOSS_FOR_NUMBERS = "squared-error"
-"""Takes the place of a loss that needs classes, if a model's outputs are numbers."""
+"""Replaces a loss that needs class logits, if a model has regression outputs."""
 
 if TYPE_CHECKING:
     DistillationLoss: TypeAlias = str

@@ -14,7 +14,7 @@ from p2pcodistill.core.checkpoint.manifest import DIGEST_BYTES, MAX_MANIFEST_BYT
 PROTOCOL_VERSION = 12
 """The only version of the protocol that this release speaks."""
 HELLO_VERSION = 6
-"""What the `Hello` of every release says first, so that any two can tell each other their `Terms`."""
+"""The first field of every release's `Hello`, so that any two releases can exchange their `Terms`."""
 MODEL_DIGEST_BYTES = 16
 MAX_WANT_INDICES = 1024
 MAX_HAVE_BYTES = MAX_MANIFEST_BYTES // DIGEST_BYTES // 8 + 1
@@ -36,7 +36,8 @@ class Message:
 
 @dataclass(frozen=True, slots=True)
 class Hello(Message):
-    """The first message of a session, from both sides: what must agree, and what is known of incarnations.
+    """The first message of a session, from both sides: the settings that must agree, and the launch numbers
+    (*incarnations*).
 
     `incarnation` is the sender's own, `known_incarnation_of_you` the highest under which it has seen the receiver publish
     (0: none). The digests are 32 bytes. If the protocol version is not HELLO_VERSION, the other fields are not decoded.
@@ -99,7 +100,7 @@ class Chunk(Message):
     index: int
     data: bytes
     digest: bytes | None = None
-    """The hash of `data`, if the receiver has computed it already. It does not travel."""
+    """The hash of `data`, if the receiver has computed it already. It is not sent."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -161,7 +162,8 @@ class Have(Message):
 
 @dataclass(frozen=True, slots=True)
 class Follow(Message):
-    """The sender asks to be told of the frames of `origin`, which is the receiver or a member that it is to relay.
+    """The sender subscribes to announcements of the frames of `origin`, which is the receiver or a member that it is to
+    relay.
 
     `held` is the version that the sender, or whoever follows the origin through it, would build on (None: nothing).
     `known_incarnation` is the highest one known there (0: none).
@@ -174,17 +176,18 @@ class Follow(Message):
 
 @dataclass(frozen=True, slots=True)
 class Unfollow(Message):
-    """The end of a `Follow`: the sender no longer needs to be told, or cannot tell the receiver (any more)."""
+    """The end of a `Follow`: the sender no longer needs the announcements, or cannot provide them (any more)."""
 
     origin: str
 
 
 @dataclass(frozen=True, slots=True)
 class Route(Message):
-    """How the sender gets the frames of `origin`; see `fetching.detour`. It holds for the session.
+    """How the sender gets the frames of `origin`; see `fetching.detour`. It is valid for the session.
 
-    If the origin `is_slow` for the sender, a fellow student is to tell it at once of all that arrives. The origin only
-    hears this while others help. The sender `passes_on` if it has a session with the origin, and others may wait for it.
+    If the origin `is_slow` for the sender, another student of it is to announce at once all that arrives there. The
+    origin only gets this message while others help. The sender `passes_on` if it has a session with the origin, and
+    others may wait for it.
     """
 
     origin: str
@@ -194,7 +197,7 @@ class Route(Message):
 
 @dataclass(frozen=True, slots=True)
 class Pace(Message):
-    """How far the sender's training is, for the ranks of a student; see `pacing`. It may be empty."""
+    """The sender's training progress, for the ranks of a student; see `pacing`. It may be empty."""
 
     data: bytes
 
@@ -230,7 +233,7 @@ class Attempt(Message):
 
 @dataclass(frozen=True, slots=True)
 class Ping(Message):
-    """Asks for a sign of life: a `Pong` with the same nonce."""
+    """A liveness check, which asks for a `Pong` with the same nonce."""
 
     nonce: int
 
@@ -244,14 +247,14 @@ class Pong(Message):
 
 @dataclass(frozen=True, slots=True)
 class Ballast(Message):
-    """Bytes that mean nothing: whoever checks a link sends some, to see how fast they arrive."""
+    """Filler bytes, which a link test sends to measure the bandwidth."""
 
     data: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Statement(Message):
-    """What `signer` says on a topic; see `statements`. Of two, the higher `serial` (from 1) counts.
+    """A signed statement of `signer` on a topic; see `statements`. Of two, the higher `serial` (from 1) counts.
 
     The sender need not be the signer. `signature` (64 bytes) is not verified yet; see `codec.statement_text`.
     """
@@ -283,8 +286,8 @@ class ServiceMessage(Message):
 
 @dataclass(frozen=True, slots=True)
 class ServicePiece(Message):
-    """One piece of a large body that a service has asked for. It is not verified yet, and is empty if the sender no longer
-    holds the body. Pieces travel as bulk, like chunks."""
+    """One piece of a large body that a service has requested. It is not verified yet, and is empty if the sender no
+    longer holds the body. Pieces are sent as bulk data, like chunks."""
 
     body_id: str
     index: int

@@ -63,7 +63,7 @@ from p2pcodistill.errors import (
 )
 
 DEFAULT_WINDOW_BYTES = 8 * MAX_CHUNK_BYTES
-"""What a link of 1 Gbit/s holds at a round trip of a quarter of a second. Each window is only as large as necessary."""
+"""The bandwidth-delay product of 1 Gbit/s at a round trip of 250 ms. Each window is only as large as necessary."""
 DEFAULT_STALL_TIMEOUT_S = 10.0
 DEFAULT_RELAY_AFTER_S = 10.0
 DEFAULT_PING_INTERVAL_S = 5.0
@@ -196,7 +196,7 @@ class Gossip:
 
     @property
     def links(self) -> dict[str, LinkEstimate]:
-        """What downloads have shown of the links with peers."""
+        """The estimates of the links with peers, from downloads."""
         return self._transfers.links
 
     @property
@@ -216,8 +216,8 @@ class Gossip:
 
     @property
     def teachers_notified(self) -> bool:
-        """Whether every trusted teacher has finished itself, or is ready, or its relay is. If this site has finished, they
-        have then been told."""
+        """Whether every trusted teacher has finished itself, or is connected, or its relay is. If this site has finished,
+        they have then been notified."""
         return all(
             teacher in self._ready or self._sharing.has_relay(teacher) or self._is_done(teacher)
             for teacher in self._teachers
@@ -241,7 +241,7 @@ class Gossip:
         return self._announcements.newest.get(origin)
 
     def _is_fetching(self, teacher: str) -> bool:
-        """A download that waits for ranks which have yet to start must not put off the teacher's exchanges."""
+        """A download that waits for ranks which have yet to start must not delay the teacher's exchanges."""
         if not self._transfers.is_fetching(teacher):
             return False
         download = self._transfers.plan(teacher).download
@@ -255,7 +255,7 @@ class Gossip:
         return self._finishing.statement_of(member) is not None or member in self._revoked
 
     def may_pass_on(self, origin: str, peer: str) -> bool:
-        """Whether `peer` may have what `origin` has published, or anything that is made of it."""
+        """Whether `peer` may receive what `origin` has published, or anything that is derived from it."""
         return self._withholding.allows(peer, origin)
 
     def frames_in_use(self, now_s: float) -> frozenset[str]:
@@ -272,7 +272,7 @@ class Gossip:
     # --- events ------------------------------------------------------------------------------------------------------
 
     def handle(self, event: events.ProtocolEvent, now_s: float) -> list[Action]:
-        """What follows from `event`, in order. `now_s` is monotonic; only differences matter."""
+        """The actions that follow from `event`, in order. `now_s` is monotonic; only differences matter."""
         if type(event) is events.PayloadReceived:  # by far the most common
             actions = self._sessions.receive(event.peer, event.payload, now_s, event.digest)
         else:
@@ -387,7 +387,7 @@ class Gossip:
     # --- messages of ready peers -------------------------------------------------------------------------------------
 
     def _obey(self, peer: str, message: messages.Message, now_s: float) -> list[Action]:
-        """What follows from `message` of a ready peer. Raises RefusedError."""
+        """The actions that follow from `message` of a ready peer. Raises RefusedError."""
         if type(message) is messages.Chunk:
             actions = self._transfers.receive(peer, message, now_s)
             if not actions:
@@ -446,7 +446,7 @@ class Gossip:
         return []
 
     def _hear(self, peer: str, announce: Announce, now_s: float) -> list[Action]:
-        """Judge an announcement, and say whose fault it is if it is refused. Raises RefusedError."""
+        """Verify an announcement, and attribute the fault if it is refused. Raises RefusedError."""
         origin = claimed_origin(announce.body)
         if origin == self._site and announce.num_more is not None and self._is_flooded:
             return self._recovery.hear(peer, announce, now_s)
@@ -514,7 +514,7 @@ class Gossip:
                 self._transfers.forgo(peer, origin)
 
     def _spread(self, peer: str, accepted: Accepted, *, has_all: bool) -> list[Action]:
-        """Pass on what `peer` has announced, and report it if it is a new version of a teacher."""
+        """Forward what `peer` has announced, and report it if it is a new version of a teacher."""
         passed = self._sharing.announce(peer, accepted, has_all=has_all)
         manifest = accepted.frames[-1].manifest
         if accepted.is_new:
@@ -532,7 +532,7 @@ class Gossip:
         return [*pin, Report(announced), *passed]
 
     def _remind(self, origin: str) -> list[Action]:
-        """`origin` may have lost its memory: show it the newest frame that it once signed."""
+        """`origin` may have lost its stored state: send it the newest frame that it once signed."""
         session, chain = self._ready.get(origin), self._serving.chains.get(origin)
         newest = self._announcements.newest.get(origin) or (chain[-1] if chain else None)
         if newest is None or session is None or session.reminder == newest.frame_id:
@@ -577,6 +577,6 @@ class Gossip:
 
 
 def _credible(claimed_incarnation: int, known_incarnation: int) -> int:
-    """The incarnation that somebody claims to have seen of a site, or 0 if it is too far beyond the known one."""
+    """The incarnation that a peer claims to have seen of a site, or 0 if it is too far beyond the known one."""
     is_credible = claimed_incarnation <= max(MAX_CREDIBLE_INCARNATION, known_incarnation)
     return claimed_incarnation if is_credible else 0

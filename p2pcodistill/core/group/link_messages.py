@@ -37,7 +37,7 @@ class Joined:
 class FrameReady:
     """rank -> node: an encoded frame of this site is ready for the node to take from `path`, in the outbox.
 
-    A delta frame moves the reference from `base_step` to `step`; for a keyframe, `base_step` is None.
+    A delta frame updates the checkpoint of `base_step` to that of `step`; for a keyframe, `base_step` is None.
     """
 
     path: str
@@ -80,7 +80,7 @@ class EventHappened:
 
 @dataclass(frozen=True, slots=True)
 class Stepping:
-    """rank -> node, now and then: training is making progress."""
+    """rank -> node, periodically: training is making progress."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +100,7 @@ class FinishRecorded:
 
 @dataclass(frozen=True, slots=True)
 class VersionKnown:
-    """node -> rank: `origin`, a teacher, announced this version `age_s` seconds ago. It may still be on its way."""
+    """node -> rank: `origin`, a teacher, announced this version `age_s` seconds ago. It may still be downloading."""
 
     origin: str
     incarnation: int
@@ -110,7 +110,7 @@ class VersionKnown:
 
 @dataclass(frozen=True, slots=True)
 class AttemptsKnown:
-    """node -> rank, at each change: the `incarnation` of this launch, and what `gossip.attempts.AttemptTracker` knows."""
+    """node -> rank, at each change: the `incarnation` of this launch, and the state of `gossip.attempts.AttemptTracker`."""
 
     incarnation: int
     proven: dict[str, tuple[int, ...]]
@@ -146,7 +146,7 @@ class Welcome:
 
 @dataclass(frozen=True, slots=True)
 class TrustChanged:
-    """node -> rank: `teacher` may no longer teach, or may teach again. The latter also follows from an offer of a newer
+    """node -> rank: `teacher` has been revoked, or is trusted again. The latter also follows from an offer of a newer
     frame."""
 
     teacher: str
@@ -155,15 +155,15 @@ class TrustChanged:
 
 @dataclass(frozen=True, slots=True)
 class FrameOffered:
-    """node -> rank: a newer checkpoint of a teacher is complete."""
+    """node -> rank: a newer checkpoint of a teacher has been downloaded."""
 
     offer: CheckpointOffer
 
 
 @dataclass(frozen=True, slots=True)
 class FragmentArrived:
-    """node -> rank: a teacher's next checkpoint is on its way. This `offer` has its chain so far, which ends with a
-    fragment, so it can be decoded, but not loaded. Its files may go at any time."""
+    """node -> rank: a teacher's next checkpoint is being downloaded. This `offer` has its chain so far, which ends with a
+    fragment, so it can be decoded, but not loaded. Its files may be deleted at any time."""
 
     offer: CheckpointOffer
 
@@ -180,7 +180,7 @@ class FrameTaken:
 
 @dataclass(frozen=True, slots=True)
 class KeyframeWanted:
-    """node -> rank: a student needs a keyframe of this site's current reference."""
+    """node -> rank: a student needs a keyframe of this site's last published checkpoint."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,8 +197,10 @@ class StopRequested:
 
 @dataclass(frozen=True, slots=True)
 class TeachersFinished:
-    """node -> rank: these `teachers`, and no others, have finished; their last versions have been told before. It is
-    repeated while there are any, so the welcome need not have it."""
+    """node -> rank: these `teachers`, and no others, have finished; their last versions have been sent before.
+
+    It is repeated while there are any, so the welcome need not have it.
+    """
 
     teachers: tuple[str, ...]
 
@@ -210,7 +212,7 @@ class OwnFramesRecovered:
 
 @dataclass(frozen=True, slots=True)
 class ServiceRequest:
-    """rank -> node: a message for a service of the node, which alone knows what the `fields` mean."""
+    """rank -> node: a message for a service of the node. Only that service interprets the `fields`."""
 
     fields: tuple[Plain, ...]
 
@@ -224,8 +226,8 @@ class ServiceAnswer:
 
 @dataclass(frozen=True, slots=True)
 class CopyWanted:
-    """node -> rank: the frame with this `step` of `origin` only repeats its checkpoint of `copied_step`, which is on offer.
-    If the ranks write the same frame, it need not travel."""
+    """node -> rank: the frame with this `step` of `origin` only repeats its checkpoint of `copied_step`, which is on
+    offer. If the ranks write the same frame, it need not be downloaded."""
 
     origin: str
     incarnation: int
@@ -243,7 +245,8 @@ class CheckpointWanted:
 
 @dataclass(frozen=True, slots=True)
 class PaceTold:
-    """rank -> node: send `LinksKnown` from now on, and pass `data` on to the students, unless it is empty."""
+    """rank -> node: send `LinksKnown` from now on, and forward the progress report in `data` to the students, unless it
+    is empty."""
 
     data: bytes
 
@@ -260,8 +263,8 @@ class LinksKnown:
 
 @dataclass(frozen=True, slots=True)
 class StartWanted:
-    """node -> rank, repeated until it is answered: the frame with this `step` and `footer` has initial weights of `origin`.
-    See `node.local_init`. `asked_s` tells a new question from a repeated one."""
+    """node -> rank, repeated until it is answered: the frame with this `step` and `footer` has initial weights of
+    `origin`. See `node.local_init`. `asked_s` distinguishes a new request from a repeated one."""
 
     origin: str
     incarnation: int
@@ -297,7 +300,7 @@ NodeOrder: TypeAlias = (
     | FinishRecorded
     | RunTotals
 )
-"""What the node sends after its welcome."""
+"""The messages that the node sends after its welcome."""
 NodeMessage: TypeAlias = Welcome | NodeOrder
 _TYPES: tuple[type[Any], ...] = (
     *get_args(_FirstRankMessage),

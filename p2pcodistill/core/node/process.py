@@ -158,7 +158,7 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
             former_keys=plan.roster.former_keys,
         )
         self.state = read_state_of(self._folder.events, features.state_type)
-        """What the events of this site say of it, across restarts of the node; always up to date."""
+        """The site's state as derived from its events, across restarts of the node; always up to date."""
         self._events = EventLog(
             self._folder.events,
             self.state.update,
@@ -237,7 +237,7 @@ class Node[ConfigT: CoreConfig, StateT: CoreState]:
 
     @property
     def warning(self) -> str | None:
-        """What the user should know at once, although the site can start."""
+        """A warning to show at once, although the site can start."""
         return self._plan.warning
 
     @property

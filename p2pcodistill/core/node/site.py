@@ -80,7 +80,8 @@ REFUSAL_INTERVAL_S = 1.0
 PRUNE_INTERVAL_S = 5.0
 """How often to look for frames that were kept for a reader, while no new one supersedes any."""
 _ASIDE_BYTES = 1 << 20
-"""Another thread hashes and writes a chunk of this size, while this one serves. For less, the hand-over costs too much."""
+"""A chunk of this size is hashed and written on another thread, while this one serves. For smaller ones, the hand-over
+costs too much."""
 _FLUSH_BYTES = 32 << 20
 """Flush chunks to disk after this many bytes: for fewer, the flush would cost more than writing them."""
 
@@ -176,7 +177,7 @@ class SiteRuntime:
             service.attach(self)
 
     def run_finished(self, refused_step: int = 0) -> RunFinished | None:
-        """What ranks have to know if the site has finished this run before."""
+        """The message for the ranks if the site has finished this run before."""
         role, finished_with = self.role, self._store.record.finished_with
         if finished_with is None:
             return None
@@ -186,7 +187,7 @@ class SiteRuntime:
         return RunFinished(why, "" if role.has_lead else next_run_name(role.run), is_complete, refused_step)
 
     def attempts_known(self, *, may_resume: bool = True) -> AttemptsKnown:
-        """What ranks have to know of their own attempt and of their teachers'."""
+        """The message for the ranks about their own training attempt and their teachers'."""
         attempts, incarnation = self.gossip.attempts, self.gossip.incarnation
         if (last := attempts.last) is not None:
             own = self._store.frames(self.role.name)
@@ -228,7 +229,8 @@ class SiteRuntime:
                     await self.feed(gossip.TransportRefused(peer, reason, num_times))
 
     async def tick(self) -> None:
-        """Let time pass: notice what has stalled, measure, and remove the frames that nobody needs any more."""
+        """Do the periodic work: detect stalled requests, measure the links, and remove the frames that are no longer
+        needed."""
         async with self._lock:
             self._told_links = None  # a job may have missed it
             await self.feed_locked(gossip.Ticked())
@@ -272,7 +274,7 @@ class SiteRuntime:
             await self.feed_locked(gossip.KeyframeUnavailable())
 
     async def change_status(self, member: str, status: MemberStatus, why: str | None = None) -> None:
-        """`member` has this `status` from now on. `why` tells the user more than the status alone would."""
+        """`member` has this `status` from now on. `why` is an explanation for the user."""
         async with self._lock:
             for service in self._services:
                 await service.change_status(member, status)
@@ -294,7 +296,8 @@ class SiteRuntime:
                 await self.feed_locked(gossip.ChainDecodeFailed(broken.origin))
 
     async def pass_to_services(self, message: RankMessage) -> None:
-        """Give the services a message of rank 0, or gossip its pace. If nobody takes it, nothing of it leaves the site."""
+        """Pass a message of rank 0 to the services, or its progress report to gossip. If none handles it, nothing of it
+        leaves the site."""
         if isinstance(message, PaceTold):
             await self.feed(gossip.PaceChanged(message.data))
             return
@@ -368,7 +371,7 @@ class SiteRuntime:
                 await self.world.ranks.send(FrameOffered(offer))
 
     async def perform(self, action: gossip.Action) -> Sequence[gossip.ProtocolEvent]:
-        """Carry out `action`, and return the events that gossip has to hear of."""
+        """Carry out `action`, and return the resulting events for gossip."""
         store, world = self._store, self.world
         match action:
             case gossip.Report(event, cause):
@@ -504,7 +507,7 @@ class SiteRuntime:
             await self.feed_locked(gossip.FrameLost(frame_id))
 
     async def report(self, event: Event, cause: RefusalCause | None = None) -> None:
-        """Log `event`, and act on what it says of peers. Refusals are logged at a bounded rate."""
+        """Log `event`, and act on any information about peers in it. Refusals are logged at a bounded rate."""
         if isinstance(event, Refused):
             self._refusals.note(event.peer, event.reason, event.why, self.world.clock(), cause)
             return

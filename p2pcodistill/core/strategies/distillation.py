@@ -39,7 +39,7 @@ from p2pcodistill.errors import ConfigError
 
 
 def first_rows(inputs: Any, num_taken: int, *, of: int) -> Any:
-    """`inputs` with only the first rows of all tensors that have `of` rows. Raises ConfigError if none has."""
+    """`inputs` with only the first examples of all tensors that have `of` examples. Raises ConfigError if none has."""
     num_cut = 0
 
     def take(tensor: Tensor) -> Tensor:
@@ -66,7 +66,7 @@ def _blank_out(logits: Tensor, mask: Tensor) -> Tensor:
 
 
 def distil_from(teacher: nn.Module, context: Context, batch: Batch, state: State) -> tuple[Tensor, State]:
-    """The psi of a batch for a single teacher that needs no gate, and the state that this teacher carries on."""
+    """The distillation loss of a batch for a single teacher that needs no gate, and that teacher's next recurrent state."""
     with torch.no_grad():
         theirs, state = context.forward(teacher, batch.inputs, state)
     outputs, logits = context.gate.outputs, context.gate.comparable(batch.logits)
@@ -92,7 +92,8 @@ class TeacherBatch(NamedTuple):
 
     @classmethod
     def of(cls, logits: Tensor, inputs: Any, targets: Any, mask: Tensor | None, share: float) -> TeacherBatch:
-        """The first `share` of a batch, always the same number of rows: teachers may carry a state for each."""
+        """The first `share` of a batch. It is always the same number of examples, since teachers may carry a recurrent
+        state for each."""
         uncut = None
         if share < 1:
             num_rows = len(logits)
@@ -117,12 +118,12 @@ class Distillation(TeachingStrategy):
     name = "distillation"
     gathers_logits = True
     own_loss: TeacherLoss | None = None
-    """The script's, in place of that which the site's file names."""
+    """The script's own distillation loss, which replaces the configured one."""
 
     def __init__(self, *, fits_weights: bool = False) -> None:
         self._fits_weights = fits_weights
         self.change = BatchPostprocessing()
-        """What the loop has done to the student's outputs in this batch, as far as a check has told."""
+        """The loop's post-processing of the student's outputs in this batch, as far as a check has determined it."""
 
     def setup(self, context: Context) -> None:
         self._config, self._schedule = context.config, context.schedule
@@ -136,33 +137,35 @@ class Distillation(TeachingStrategy):
         self._planned_burn_in, self._told_burn_in = context.burn_in_steps, context.config.burn_in_steps
         self._balance = GradientBalancer(compares_probabilities=LOSSES[context.config.loss].needs_classes)
         self.loop = PostprocessingTracker(context.model, context.forward)
-        """A check uses it to tell the `change`."""
+        """A check uses this tracker to determine the `change`."""
 
     def _burn_in_steps(self, step: int) -> int:
-        """A teacher that leads may begin before the site itself publishes."""
+        """Distillation from a teacher that is clearly better may begin before the site itself publishes."""
         if self.fit is None or self.fit.student.first_step is None:
             return self._planned_burn_in(step)
         return min(self.fit.student.first_step, self._planned_burn_in(step))
 
     def wants_batch(self, step: int) -> bool:
-        """While teachers wait, for the student's training loss."""
+        """While distillation is deferred, batches are needed to measure the student's training loss."""
         is_compared = self._gate.outputs.kind != "none" and bool(self._bank.teachers)
         return is_compared and self.fit is not None and self.fit.need.wants_batch(step)
 
     def teacher_weights(self, step: int) -> dict[str, float]:
-        """Who teaches in the next update, and with which weights, which add up to 1; the same on every rank.
+        """The teachers of the next update, with their weights, which add up to 1; the same on every rank.
 
-        This leaves aside burn-in, the ramp, and teachers that the gate keeps out of a single batch.
+        This ignores burn-in, the ramp, and teachers that the gate excludes from a single batch.
         """
         return self._weigh(self._eligible(step))[0]
 
     def loss_weights(self, step: int) -> dict[str, float]:
-        """These include burn-in and the ramp. If teachers take turns, they are the means over the turns."""
+        """Each teacher's coefficient in the loss, including burn-in and the ramp. With round-robin teachers, it is the
+        mean over the updates."""
         shares, factor = self._weigh(self._eligible(step))
         return {name: self._weight(step) * factor * share for name, share in shares.items()}
 
     def running(self, step: int) -> set[str]:
-        """The teachers that teach, those that are probed, and the mean of weights that is on trial, if there is one."""
+        """The models that run on a batch: the active teachers, those that the gate is probing, and any averaged weights
+        that it is evaluating."""
         probed = () if self.fit is None else self.fit.probed
         if (self._all_wait and not (probed or self._gate.judges_all)) or self._weight(step) <= 0:
             return set(self._gate.on_trial)
@@ -178,7 +181,7 @@ class Distillation(TeachingStrategy):
 
     @property
     def _takes_turns(self) -> bool:
-        """Whether one teacher a step is enough. One that carries a state has to see every batch."""
+        """Whether one teacher per step is enough. A teacher with a recurrent state has to run on every batch."""
         if self._bank.runner.carries_state or self._gate.judges_all:
             return False
         is_linear = self.own_loss is None and self._gate.outputs.is_linear_in_teachers(self._config)
@@ -190,7 +193,7 @@ class Distillation(TeachingStrategy):
         return distillation_weight(self._config, step, self._burn_in_steps(step))
 
     def _eligible(self, step: int) -> dict[str, float]:
-        """The teachers whose turn it is, and whose checkpoint has been loaded and is within the limits, gated or not; with
+        """The teachers that the schedule lists now, and whose checkpoint is loaded and not too stale, gated or not; with
         their weights in the schedule."""
         expired, teachers = self._limits.expired, self._bank.teachers
         return {
@@ -203,11 +206,11 @@ class Distillation(TeachingStrategy):
         }
 
     def _admits(self, teacher: str) -> bool:
-        """For subclasses that judge teachers before the gate does."""
+        """A hook for subclasses that filter teachers before the gate does."""
         return True
 
     def _fitted(self, eligible: Mapping[str, float]) -> Mapping[str, float]:
-        """The fitted weights of those that do not rest; without a fit, the weights of all in the schedule."""
+        """The fitted weights that are above 0; without a fit, the weights of all teachers in the schedule."""
         if self._all_wait:
             return {}
         if self.fit is None or not self.fit.weights:
@@ -215,9 +218,10 @@ class Distillation(TeachingStrategy):
         return {name: weight for name in eligible if (weight := self.fit.weights.get(name))}
 
     def _weigh(self, eligible: Mapping[str, float]) -> tuple[dict[str, float], float]:
-        """The shares of those who teach, which add up to 1, and the factor that the fit gives their loss.
+        """The active teachers' shares of the target, which add up to 1, and the factor that the fit gives their loss.
 
-        A fitted weight is lowered as far as the schedule and its age make a teacher count less than another."""
+        A fitted weight is lowered as far as the schedule and its age make a teacher count less than another.
+        """
         fitted = self._fitted(eligible)
         gated = self._gate.gated
         ages_s = {name: self._limits.age_s(name) for name in fitted if name not in gated}
@@ -229,7 +233,7 @@ class Distillation(TeachingStrategy):
         return {name: weight / total for name, weight in weights.items()}, total
 
     def loss(self, batch: Batch, step: int) -> Tensor | None:
-        """The weighted psi of this batch; see `Codistiller.loss`."""
+        """The weighted distillation loss of this batch; see `Codistiller.loss`."""
         batch = self._with_spread_mask(batch)
         weight, running = self._weight(step), self.running(step)
         self.last_loss = None
@@ -253,7 +257,7 @@ class Distillation(TeachingStrategy):
         return weight * factor * psi if meeting is None else meeting.watch(weight * factor * psi)
 
     def _meeting(self, batch: Batch) -> GradientJunction | None:
-        """None for a term that keeps its formula."""
+        """Where the term's gradient is rescaled; None for a term whose gradient is left unchanged."""
         if self.fit is None or self.own_loss is not None:
             return None
         return self._balance.meeting(self._gate.outputs, batch.logits, self._labels(batch))
@@ -266,7 +270,7 @@ class Distillation(TeachingStrategy):
                 fit.need.note_batch(self._gate.outputs, batch.logits, labels, step)
 
     def _labels(self, batch: Batch) -> Tensor | None:
-        """Those of the default loss; None if the targets are of another kind."""
+        """The labels for the default loss; None if the targets are of another kind."""
         outputs = self._gate.outputs
         try:
             labels = outputs.labels(strip_metadata(batch.targets), batch.logits, batch.mask)
@@ -277,7 +281,7 @@ class Distillation(TeachingStrategy):
         return labels.to(batch.logits.device, non_blocking=labels.is_cpu)
 
     def teacher_batch_for(self, batch: Batch) -> TeacherBatch:
-        """Those on which teachers would run if `loss` were called with this `batch` next."""
+        """The examples on which teachers would run if `loss` were called with this `batch` next."""
         return self._rows(self._with_spread_mask(batch))
 
     def _with_spread_mask(self, batch: Batch) -> Batch:
@@ -291,14 +295,15 @@ class Distillation(TeachingStrategy):
         return TeacherBatch.of(self._gate.comparable(batch.logits), *batch[1:], share)
 
     def is_due(self, step: int) -> bool:
-        """Whether anybody is to teach in the update after this step."""
+        """Whether the update after this step has any teacher."""
         if self._all_wait:
             return False
         has_teacher = bool(self._fitted(self._eligible(step))) and bool(self.teacher_weights(step))
         return has_teacher and distillation_weight(self._config, step, self._burn_in_steps(step)) > 0
 
     def after_update(self, step: int) -> None:
-        """Tell the node of a burn-in that is not that of the site's file. Once it is over, another changes nothing."""
+        """Report to the node a burn-in that differs from the configured one. Once burn-in is over, later changes are
+        ignored."""
         num_steps, told = self._burn_in_steps(step), self._told_burn_in
         is_open = told == self._config.burn_in_steps or step <= max(num_steps, told)
         if self._bank.teachers and is_open and num_steps != told:
@@ -338,7 +343,8 @@ class Distillation(TeachingStrategy):
     def _distil(
         self, batch: TeacherBatch, running: Collection[str], weights: Mapping[str, float], step: int
     ) -> Tensor | None:
-        """The psi of this batch; None if nobody teaches. Of the `running` teachers, those without `weights` are probed."""
+        """The distillation loss of this batch; None if no teacher is active. Of the `running` teachers, those without
+        `weights` are only measured."""
         predicted = self._bank.runner.predict(batch.inputs, running)
         predicted = {name: self._like_student(name, predicted.pop(name), batch) for name in [*predicted]}
         if batch.mask is not None:

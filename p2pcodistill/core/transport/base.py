@@ -65,7 +65,7 @@ class RefusalCause(Enum):
     """Causes of refusals that code acts on, and that the coarser `reason` does not distinguish."""
 
     OWN_KEY_UNKNOWN = auto()
-    """The peer was reached, and has turned down this site's key."""
+    """The peer was reached, and has rejected this site's key."""
     DIGESTS_DIFFER = auto()
     """The peer is of the same run, but its hello states other members or another topology."""
 
@@ -78,7 +78,7 @@ class UnknownKey:
     curve_key: bytes
 
     def in_words(self, key: str | None = None) -> str:
-        """The sentence for the user. Whoever knows whose key it was can describe the `key`."""
+        """The message for the user. A caller that has identified the key's owner can describe the `key`."""
         excerpt = excerpt_with(self.curve_key)
         key = key or f"a public identity that contains {excerpt}, which is not on this site's list of peers"
         return f"{self.address} tried to connect with {key}"
@@ -157,7 +157,7 @@ class Transport(Sender, Protocol):
 
 
 def check_payload(lane: Lane, part_sizes_bytes: Sequence[int]) -> None:
-    """Raise MalformedError or OversizedError unless a payload with parts of these sizes may travel on `lane`."""
+    """Raise MalformedError or OversizedError unless a payload with parts of these sizes may be sent on `lane`."""
     if not part_sizes_bytes:
         raise MalformedError("a payload has at least one part")
     if len(part_sizes_bytes) > MAX_PAYLOAD_PARTS:
