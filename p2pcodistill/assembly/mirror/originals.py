@@ -48,7 +48,7 @@ _OUTPUT_PATH = re.compile(
 _HARMLESS = re.compile(r"\..*|__pycache__|site-packages|.*\.(log|out|err|pyc?)")
 
 
-class Handover(NamedTuple):
+class MirrorSettings(NamedTuple):
     """What all runs of one simulation are told alike: see the guard's `Run`."""
 
     roots: list[Path]
@@ -71,14 +71,14 @@ class Originals:
         *,
         shared: Iterable[Path] = (),
         study_folder: Path | None = None,
-        handover: Handover | None = None,
+        handover: MirrorSettings | None = None,
     ) -> None:
         self._script = script if script is not None and script.is_file() else None
         code = [self._script.read_text(encoding="utf-8", errors="replace")] if self._script else []
         self.text = "\n".join([*arguments, *code])
         self.started_in = started_in.resolve()
         self.shared = [_shared_folder(folder, self.started_in) for folder in shared]
-        self.handover = handover or Handover(
+        self.handover = handover or MirrorSettings(
             _roots(self._script, self.text, self.started_in),
             time.time(),
             tempfile.mkdtemp(prefix="p2p"),  # short, as the paths of sockets have to be

@@ -8,7 +8,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from p2pcodistill.assembly.mirror.folders import own_folder
-from p2pcodistill.assembly.mirror.originals import Handover, Originals, mirrored
+from p2pcodistill.assembly.mirror.originals import MirrorSettings, Originals, mirrored
 from p2pcodistill.assembly.this_site import (
     NUM_SITES_VARIABLE,
     NUMBER_VARIABLE,
@@ -126,7 +126,9 @@ class ScriptJob:
         self._folders.close()
 
 
-def originals_of(scenario: ScenarioConfig, started_in: Path, handover: Handover | None = None) -> Originals:
+def originals_of(
+    scenario: ScenarioConfig, started_in: Path, handover: MirrorSettings | None = None
+) -> Originals:
     """The user's files, with the arguments of all sites and arms."""
     arguments = [*scenario.group.script_arguments]
     arguments += [argument for site in scenario.sites for argument in site.script_arguments]

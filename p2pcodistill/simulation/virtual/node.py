@@ -212,7 +212,7 @@ class VirtualNode:
         if isinstance(event, AttemptBegun | OnlyTeaches | TeacherSwapped):
             self._run(SiteRuntime.feed, gossip.RanksReported(event))
 
-    def feed(self, event: gossip.Event) -> None:
+    def feed(self, event: gossip.ProtocolEvent) -> None:
         """Tell gossip what has become of the ranks."""
         self._run(SiteRuntime.feed, event)
 

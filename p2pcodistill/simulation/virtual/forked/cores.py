@@ -20,7 +20,7 @@ from p2pcodistill.simulation.virtual.forked.meeting import Resumption, Turn, rec
 LOOK_INTERVAL_S = 1.0
 
 
-class Script:
+class ScriptLaunch:
     """One launch of a script. `start` forks it, given the descriptor of its connection, when its first turn has come.
 
     While a turn lasts, `look` is called every `LOOK_INTERVAL_S` with its real seconds so far.
@@ -59,20 +59,20 @@ class Cores:
 
     def __init__(self, num_at_once: int, meanwhile: Callable[[], None]) -> None:
         self._num_at_once, self._meanwhile = num_at_once, meanwhile
-        self._queue: list[tuple[float, int, Script, Resumption]] = []
+        self._queue: list[tuple[float, int, ScriptLaunch, Resumption]] = []
         self._numbers = itertools.count()
-        self._running: dict[Script, list[int]] = {}
-        self._by_descriptor: dict[int, Script] = {}
+        self._running: dict[ScriptLaunch, list[int]] = {}
+        self._by_descriptor: dict[int, ScriptLaunch] = {}
         self._poller = select.poll()
         self._look_s = time.monotonic() + LOOK_INTERVAL_S
 
-    def resume(self, script: Script, resumption: Resumption) -> None:
+    def resume(self, script: ScriptLaunch, resumption: Resumption) -> None:
         """Queue a turn of `script`."""
         script.is_busy = True
         heapq.heappush(self._queue, (resumption.now_s, next(self._numbers), script, resumption))
         self._advance(0.0)
 
-    def turn_of(self, script: Script) -> Turn | None:
+    def turn_of(self, script: ScriptLaunch) -> Turn | None:
         """Wait for the turn of `script`. None if the script has ended instead."""
         while script.is_busy:
             self._advance(LOOK_INTERVAL_S)
@@ -96,7 +96,7 @@ class Cores:
                 script.busy_s += LOOK_INTERVAL_S  # not by the clock, which goes on while a job is suspended
                 script.look(script.busy_s)
 
-    def _read(self, script: Script, descriptor: int) -> None:
+    def _read(self, script: ScriptLaunch, descriptor: int) -> None:
         assert script.connection is not None, "it is running"
         if descriptor == script.connection.fileno():
             try:

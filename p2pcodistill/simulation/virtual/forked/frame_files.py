@@ -14,7 +14,7 @@ _NUM_KEPT_OFFERS = 2
 """Of each teacher, as `CheckpointOffer` promises."""
 
 
-class FrameFiles:
+class JobFrameFiles:
     """The files of one job, in `folder`. Each stays as long as any site holds it."""
 
     def __init__(self, folder: Path) -> None:
@@ -40,7 +40,7 @@ class FrameFiles:
 class OfferedFiles:
     """What one fork may read of the `files`."""
 
-    def __init__(self, files: FrameFiles) -> None:
+    def __init__(self, files: JobFrameFiles) -> None:
         self._files = files
         self._offers: dict[tuple[str, bool], deque[list[str]]] = {}
         self._outdated: list[str] = []

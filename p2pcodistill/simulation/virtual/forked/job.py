@@ -25,10 +25,10 @@ from p2pcodistill.simulation.loopback import Ports
 from p2pcodistill.simulation.scenario.model import ScenarioConfig
 from p2pcodistill.simulation.scripts.job import ScriptJob, originals_of
 from p2pcodistill.simulation.virtual.forked.cores import Cores
-from p2pcodistill.simulation.virtual.forked.frame_files import FrameFiles
+from p2pcodistill.simulation.virtual.forked.frame_files import JobFrameFiles
 from p2pcodistill.simulation.virtual.forked.launches import Launches
 from p2pcodistill.simulation.virtual.forked.probe import Probe
-from p2pcodistill.simulation.virtual.forked.ranks import ScriptRanks, Shared
+from p2pcodistill.simulation.virtual.forked.ranks import JobResources, ScriptRanks
 from p2pcodistill.simulation.virtual.forked.template import ScriptSetup
 from p2pcodistill.simulation.virtual.job_network import JobNetwork
 from p2pcodistill.simulation.virtual.logs import VirtualLogs
@@ -103,10 +103,10 @@ class ForkedJob:
         job, scenario, run = self._job, self._scenario, self._run
         # One more than fit, so that no core idles while the simulator hands it the next.
         num_at_once = max(1, self._setup.num_cores // job.num_threads) + 1
-        shared = Shared(
+        shared = JobResources(
             run.clock,
             Cores(num_at_once, meanwhile=self._meanwhile),
-            FrameFiles(self._frames_folder),
+            JobFrameFiles(self._frames_folder),
             StepTimes(scenario.virtual, seed=job.seed),
             scenario.virtual.teacher_time_ratio,
             job.seed,

@@ -1,4 +1,5 @@
-"""In the simulator: the script of one site, as its node's `Ranks`. It does what a real node's supervisor and link do."""
+"""In the simulator: the script of one site, as its node's `VirtualRanks`. It does what a real node's supervisor and link
+do."""
 
 from __future__ import annotations
 
@@ -33,8 +34,8 @@ from p2pcodistill.core.telemetry.node_events import GroupJoined, GroupStarted, R
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import Evaluated
 from p2pcodistill.simulation.virtual.clock import VirtualClock
-from p2pcodistill.simulation.virtual.forked.cores import Cores, Script
-from p2pcodistill.simulation.virtual.forked.frame_files import FrameFiles, OfferedFiles
+from p2pcodistill.simulation.virtual.forked.cores import Cores, ScriptLaunch
+from p2pcodistill.simulation.virtual.forked.frame_files import JobFrameFiles, OfferedFiles
 from p2pcodistill.simulation.virtual.forked.launches import Launches
 from p2pcodistill.simulation.virtual.forked.meeting import Resumption, Turn
 from p2pcodistill.simulation.virtual.node import VirtualNode
@@ -46,12 +47,12 @@ _MOMENT_S = 1e-6
 
 
 @dataclass(frozen=True, slots=True)
-class Shared:
+class JobResources:
     """What the scripts of a job share."""
 
     clock: VirtualClock
     cores: Cores
-    files: FrameFiles
+    files: JobFrameFiles
     step_time_s: Callable[[str], float]
     """Draws that of a site's next update."""
     teacher_time_ratio: float
@@ -60,7 +61,7 @@ class Shared:
 
 @dataclass(eq=False, slots=True)
 class _Launch:
-    script: Script
+    script: ScriptLaunch
     offered: OfferedFiles
     orders: list[bytes] = field(default_factory=list)
     state: SiteState = field(default_factory=SiteState)
@@ -68,10 +69,11 @@ class _Launch:
 
 
 class ScriptRanks:
-    """See `virtual.ranks.Ranks`. Whatever ends the job is raised from the clock's callbacks, as `Launches` describes."""
+    """See `virtual.ranks.VirtualRanks`. Whatever ends the job is raised from the clock's callbacks, as `Launches`
+    describes."""
 
     def __init__(
-        self, node: VirtualNode, launches: Launches, shared: Shared, finish: Callable[[], None]
+        self, node: VirtualNode, launches: Launches, shared: JobResources, finish: Callable[[], None]
     ) -> None:
         """`finish` is called whenever `has_finished` has changed."""
         self._node, self._launches, self._shared, self._note_finish = node, launches, shared, finish
@@ -96,9 +98,11 @@ class ScriptRanks:
     # --- for the node --------------------------------------------------------------------------------------------------
 
     def launch(self, offers: Sequence[CheckpointOffer]) -> None:
-        """See `Ranks`. The script gets its offers when it joins."""
+        """See `VirtualRanks`. The script gets its offers when it joins."""
         self._launches.prepare()
-        script = Script(self._launches.fork, lambda busy_s: self._launches.look(busy_s, self._node.report))
+        script = ScriptLaunch(
+            self._launches.fork, lambda busy_s: self._launches.look(busy_s, self._node.report)
+        )
         self._launch = launch = _Launch(script, OfferedFiles(self._shared.files))
         self.num_steps, self.stepped_s, self.has_finished = 0, self._clock.now_s, False
         self._note_finish()
@@ -106,7 +110,7 @@ class ScriptRanks:
         self._resume(launch, self._clock.now_s, START_S)
 
     def kill(self) -> None:
-        """See `Ranks`. The turn that is under way is completed, or chance would decide what the script has saved."""
+        """See `VirtualRanks`. The turn that is under way is completed, or chance would decide what the script has saved."""
         if self._launch is not None:
             self._shared.cores.turn_of(self._launch.script)
         self.close()
@@ -120,7 +124,7 @@ class ScriptRanks:
             launch.offered.close()
 
     def leave(self, done: Callable[[], None]) -> None:
-        """See `Ranks`."""
+        """See `VirtualRanks`."""
         if (launch := self._launch) is None:
             done()
             return
@@ -130,7 +134,7 @@ class ScriptRanks:
         self._clock.call_later(grace_s, self._stop_by_force, launch, done)
 
     def obey(self, order: NodeOrder) -> None:
-        """See `Ranks`."""
+        """See `VirtualRanks`."""
         if self._launch is None or not self._node.is_heard:
             return
         if isinstance(order, FrameOffered | FragmentArrived):
@@ -141,16 +145,16 @@ class ScriptRanks:
         self._send(self._launch, order)
 
     def slow_down(self, factor: float) -> None:
-        """See `Ranks`."""
+        """See `VirtualRanks`."""
         self._factor = factor
 
     def forget(self) -> None:
-        """See `Ranks`."""
+        """See `VirtualRanks`."""
         self._has_checkpoints = False
         self._launches.replace_machine()
 
     def corrupt(self) -> None:
-        """See `Ranks`."""
+        """See `VirtualRanks`."""
         self._ruin_seed = self._shared.seed
 
     # --- turns ---------------------------------------------------------------------------------------------------------

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from pathlib import Path
 
-from p2pcodistill.assembly.mirror.originals import Handover, Originals
+from p2pcodistill.assembly.mirror.originals import MirrorSettings, Originals
 from p2pcodistill.core.config.strict import StrictModel
 from p2pcodistill.core.node.workers.group_process import environment_of
 from p2pcodistill.errors import NeedsRealNodesError
@@ -31,7 +31,7 @@ class ScriptSetup(StrictModel):
 
     template: str
     """Its folder."""
-    originals: Handover
+    originals: MirrorSettings
     started_in: Path
     run_root: Path
     num_cores: int
