@@ -57,7 +57,7 @@ def await_looks(num_looks: int) -> None:
             has_looked.set()
         return judge(states)
 
-    rpc.awaited_in_vain = noted
+    rpc.ranks_missing_from_collective = noted
     assert has_looked.wait(GENEROUS_S) and not any(verdicts)
 
 
