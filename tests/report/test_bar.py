@@ -47,7 +47,7 @@ def test_a_pipe_gets_a_line_now_and_then_for_all_sites() -> None:
 def test_a_terminal_redraws_one_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TERM", "xterm")
     shown = watch(Terminal())
-    assert "━" in shown and "20% done" in shown and shown.count("\n") <= 1
+    assert "━" in shown and "0:01:00 20% done" in shown and shown.count("\n") <= 1
 
 
 def test_a_warning_of_all_sites_is_shown_once_and_stays_text() -> None:

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable
+from datetime import timedelta
 from typing import Self, TextIO
 
 from rich.console import Console
 from rich.live import Live
 from rich.text import Text
 
+from p2pcodistill.assembly.state import SiteState
 from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.training_events import WorkerWarned
 from p2pcodistill.core.words import named, printable
-from p2pcodistill.report.terminal.live import REDRAW_INTERVAL_S
+from p2pcodistill.report.terminal.live import redrawn
 from p2pcodistill.report.terminal.plain import MAX_NEWS_CHARACTERS, WARNING_LABEL, time_stamp
 from p2pcodistill.report.terminal.run_progress import RunProgress, about
 from p2pcodistill.report.terminal.screen import MAX_BAR_CHARACTERS, bar
@@ -28,35 +31,44 @@ class BarView:
 
     def __init__(self, stream: TextIO, clock: Callable[[], float] = time.monotonic) -> None:
         self._stream, self._clock = stream, clock
-        self._live = (
-            Live(console=Console(file=stream), auto_refresh=False, transient=True)
-            if is_terminal(stream)
-            else None
-        )
+        self._console = Console(file=stream) if is_terminal(stream) else None
+        self._drawing = contextlib.ExitStack()
         self._jobs: RunProgress | None = None
-        self._shown_s = float("-inf")
+        self._begun_s, self._printed_s = clock(), float("-inf")
         self._warnings: set[str] = set()
 
     def __enter__(self) -> Self:
-        if self._live is not None:
-            self._live.start()
+        if self._console is not None:
+            live = Live(self, console=self._console, auto_refresh=False, transient=True)
+            self._drawing.enter_context(redrawn(live))
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._live is not None:
-            self._live.stop()
+        self._drawing.close()
+
+    def __rich__(self) -> Text:
+        if self._jobs is None:
+            return Text()
+        elapsed = timedelta(seconds=int(self._clock() - self._begun_s))
+        words = f" {elapsed} {_in_words(self._jobs)}"
+        return Text.assemble(
+            bar(self._jobs.share, MAX_BAR_CHARACTERS), words, no_wrap=True, overflow="ellipsis"
+        )
+
+    def follow_node(self, group: str, site: str, state: SiteState) -> None:
+        """See `View.follow_node`. The bar shows nothing of a single site."""
 
     def update(self, group: str, site: str, record: Record) -> None:
         """See `View.update`."""
         if record.get("event") == WorkerWarned.name:
             self._warn(f"{group} {named(site)}", str(record.get("why")))
-        self._show_if_due()
+        self._print_if_due()
 
     def show_jobs(self, jobs: RunProgress) -> None:
         """See `View.show_jobs`."""
         self._jobs = jobs
         if jobs.running():
-            self._show_if_due()
+            self._print_if_due()
 
     def _warn(self, who: str, why: str) -> None:
         if why in self._warnings:
@@ -67,31 +79,27 @@ class BarView:
         elif len(self._warnings) == MAX_WARNINGS + 1:
             self._print("there are more warnings: see the report")
 
-    def _show_if_due(self) -> None:
-        interval_s = LINE_INTERVAL_S if self._live is None else REDRAW_INTERVAL_S
-        if self._jobs is None or self._clock() - self._shown_s < interval_s:
-            return
-        self._shown_s = self._clock()
-        words = printable(_in_words(self._jobs))
-        if self._live is None:
-            self._print(words)
-        else:
-            line = bar(self._jobs.share, MAX_BAR_CHARACTERS).append(f" {words}", style="default")
-            line.truncate(self._live.console.width, overflow="ellipsis")
-            self._live.update(line, refresh=True)
+    def _print_if_due(self) -> None:
+        if (
+            self._console is None
+            and self._jobs is not None
+            and self._clock() - self._printed_s >= LINE_INTERVAL_S
+        ):
+            self._printed_s = self._clock()
+            self._print(_in_words(self._jobs))
 
     def _print(self, line: str) -> None:
-        if self._live is None:
+        if self._console is None:
             print(f"{time_stamp()}{line}", file=self._stream, flush=True)
         else:
-            self._live.console.print(Text(line, style="yellow"), soft_wrap=True)
+            self._console.print(Text(line, style="yellow"), soft_wrap=True)
 
 
 def _in_words(jobs: RunProgress) -> str:
     """Such as `42% done, about 2 min left: averaged (step 250 of 600)`."""
     left_s = jobs.time_left_s()
     words = f"{int(100 * jobs.share)}% done" + ("" if left_s is None else f", about {about(left_s)} left")
-    match jobs.running():
+    match [*map(printable, jobs.running())]:
         case [first]:
             return f"{words}: {first}"
         case [first, *others]:

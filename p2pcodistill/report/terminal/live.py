@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import threading
 import time
+from collections.abc import Iterator
 from typing import Self
 
 from rich.console import Console, ConsoleOptions, RenderResult
@@ -18,6 +20,26 @@ from p2pcodistill.report.terminal.screen import Groups, screen
 REDRAW_INTERVAL_S = 0.25
 
 
+@contextlib.contextmanager
+def redrawn(live: Live) -> Iterator[None]:
+    """Show `live`, and refresh it from a thread. Rich's own thread would never be joined."""
+    left = threading.Event()
+
+    def redraw() -> None:
+        while not left.wait(REDRAW_INTERVAL_S):
+            live.refresh()
+
+    thread = threading.Thread(target=redraw, name="live-view", daemon=True)
+    live.start(refresh=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        left.set()
+        thread.join()
+        live.stop()
+
+
 class LiveView:
     """A table with a line per site, redrawn a few times a second from a thread of its own."""
 
@@ -26,26 +48,15 @@ class LiveView:
         self._groups: Groups = {}
         self._jobs: RunProgress | None = None
         self._lock = threading.Lock()  # records come from one thread, another draws
-        self._console = console
+        self._console, self._drawing = console, contextlib.ExitStack()
         self._is_real_time = False  # simulated sites may have a clock of their own
 
     def __enter__(self) -> Self:
-        self._live = Live(self, console=self._console, auto_refresh=False)
-        # Not rich's own thread: that one is never joined.
-        self._thread = threading.Thread(target=self._redraw, name="live-view", daemon=True)
-        self._left = threading.Event()
-        self._live.start(refresh=True)
-        self._thread.start()
+        self._drawing.enter_context(redrawn(Live(self, console=self._console, auto_refresh=False)))
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._left.set()
-        self._thread.join()
-        self._live.stop()  # draws the last state, which stays on the screen
-
-    def _redraw(self) -> None:
-        while not self._left.wait(REDRAW_INTERVAL_S):
-            self._live.refresh()
+        self._drawing.close()  # draws the last state, which stays on the screen
 
     def follow_node(self, group: str, site: str, state: SiteState) -> None:
         """See `View.follow_node`."""

@@ -31,4 +31,4 @@ def mode_in_words(scenario: ScenarioConfig, why_real_nodes: str | None) -> str:
         return f"{start} on real nodes" + (f", because {why_real_nodes}." if why_real_nodes else ".")
     times_s = [*map(scenario.virtual.step_time_s_of, scenario.site_names)]
     span = " to ".join(f"{time_s:g}" for time_s in sorted({min(times_s), max(times_s)}))
-    return f"{start} in virtual time, with {span} s per step (--real-nodes rehearses a deployment)."
+    return f"{start} in virtual time, with {span} s per step."

@@ -29,16 +29,16 @@ class Footprint(StrictModel):
 
 
 class _Memory(NamedTuple):
-    """The host's memory, or that of `count` GPUs. Each site takes `site_bytes` of one of them."""
+    """The host's memory, or that of `num_devices` GPUs. Each site takes `site_bytes` of one of them."""
 
     name: str
     site_bytes: float
     free_bytes: int
-    count: int
+    num_devices: int
 
     @property
     def num_sites(self) -> int:
-        return self.count * int(self.free_bytes // max(1.0, self.site_bytes))
+        return self.num_devices * int(self.free_bytes // max(1.0, self.site_bytes))
 
 
 def _scarcest(footprint: Footprint, has_global_model: bool, num_others: int) -> _Memory:
@@ -85,7 +85,7 @@ def require_room(footprint: Footprint, scenario: ScenarioConfig, arm: ArmConfig)
     )
     raise ConfigError(
         f"the {num_sites} sites of the arm {arm.name!r} need at least {num_sites * memory.site_bytes / 1e9:.3g} GB of "
-        f"{memory.name}, and {memory.count * memory.free_bytes / 1e9:.3g} GB are free: {advice} (to try anyway, add "
+        f"{memory.name}, and {memory.num_devices * memory.free_bytes / 1e9:.3g} GB are free: {advice} (to try anyway, add "
         "--set virtual.probes_memory=false)"
     )
 

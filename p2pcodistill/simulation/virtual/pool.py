@@ -29,6 +29,8 @@ from p2pcodistill.simulation.virtual.forked.template import ScriptTemplate
 
 WORKER_COMMAND = (sys.executable, "-m", "p2pcodistill.simulation.virtual.job")
 POLL_INTERVAL_S = 0.25
+_PAUSE_PER_LOG_S = 0.02
+"""The logs of hundreds of sites are read less often, or following them would take a good part of a core."""
 WORKERS_LOCK = "workers.lock"
 """The worker and its jobs inherit the lock on this file, so it is free only when the last of them has ended."""
 MAX_DYING_S = 60.0
@@ -113,7 +115,7 @@ def _wait_for_earlier_workers(lock: IO[bytes], folder: Path) -> None:
         time.sleep(0.05)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Running:
     job: Job
     index: int
@@ -121,6 +123,7 @@ class _Running:
     log: Path
     tails: list[tuple[str, EventTail]]
     """(site, its event log); the site is "" for the simulator's log."""
+    next_read_s: float = 0.0
 
 
 class VirtualJobs:
@@ -202,7 +205,9 @@ class VirtualJobs:
             self._template.originals.require_no_writer()
         for running in list(self._running):
             status = self._worker.poll(running.index)
-            self._read_events(running)  # after `poll`, so that none are missed when the job has ended
+            if status is not None or time.monotonic() >= running.next_read_s:
+                self._read_events(running)  # after `poll`, so that none are missed when the job has ended
+                running.next_read_s = time.monotonic() + _PAUSE_PER_LOG_S * len(running.tails)
             if status is None:
                 continue
             self._running.remove(running)
