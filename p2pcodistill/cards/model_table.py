@@ -16,7 +16,7 @@ LINE_CHARS = 80
 MAX_METRICS, MAX_ROWS = 2 * MAX_FIGURES, 300
 """Sites may name different figures and models. These limits keep the cards of a few from filling any page."""
 _ORDER = (MEMBER, OWN, CONSENSUS, GLOBAL, LONE)
-_NAMES = {OWN: "each site's kept model", LONE: "each site's lone model"}
+_NAMES = {OWN: "each site's kept model", LONE: "each site's baseline"}
 _LIGHT, _DARK = (240, 246, 252), (84, 158, 214)
 """Black text can be read on both."""
 

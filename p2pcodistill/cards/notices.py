@@ -36,10 +36,10 @@ def of_own(site: str, full: Card, allowed: Card, config: CardsConfig) -> Iterato
     """Which results of a script the site's file lists, but `min_rows` keeps at home."""
     reasons = []
     if "test" in config.fields and full.test and not allowed.test:
-        reasons.append("its test figures, since it has fewer test rows")
+        reasons.append("its test metrics, since it has fewer test examples")
     if "gain" in config.fields and full.gain and full.gain.verdict and not allowed.gain:
         remedy = "until the script calls log(val_loss=..., num_rows=...) after finish()"
-        why = "since it has fewer validation rows" if full.gain.num_rows else remedy
+        why = "since it has fewer validation examples" if full.gain.num_rows else remedy
         reasons.append(f"its gain on validation data, {why}")
     if reasons:
         words = f"cards.min_rows = {config.min_rows} keeps off its card {'; and '.join(reasons)}"

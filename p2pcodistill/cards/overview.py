@@ -192,8 +192,8 @@ class MemberOverview:
         """Its `verdict`, or what is known in its place. Only a script knows whether a higher test figure is better."""
         cells = self.card.test.cells() if self.card and self.card.test else ()
         if any(cell.kind == LONE for cell in cells):
-            return self.verdict or "see the test figures"
-        return self.verdict or ("still training alone" if self.trains_baseline else "")
+            return self.verdict or "see the test metrics"
+        return self.verdict or ("still training its baseline" if self.trains_baseline else "")
 
     @property
     def evidence(self) -> str:
@@ -300,8 +300,8 @@ class Overview:
             if not self.lacks_baseline:
                 return ""
             return (
-                "No site has told how the model compares with training alone. A node that is started with `--baseline` "
-                "measures that after the run."
+                "No site has published how the model compares with training alone. A node that is started with "
+                "`--baseline` measures that after the run."
             )
         by_verdict: dict[str, list[str]] = {}
         for member in self.members:
@@ -335,18 +335,18 @@ class Overview:
             same = _by_consensus(self.members).get(consensus.digest, [])
             where = "all members" if len(same) == len(self.members) else ", ".join(same)
             notes.append(
-                f"The consensus model {consensus.digest} is the mean of {', '.join(consensus.members)}{lacking}."
+                f"The consensus model {consensus.digest} is the average of {', '.join(consensus.members)}{lacking}."
                 + (f" It is the same at {where}." if len(same) > 1 else "")
             )
         tests = {of.name: of.card.test for of in self.members if of.card and of.card.test}
         if tests and (silent := [of.name for of in self.members if of.name not in (*tests, *self.relays)]):
             notes.append(
-                f"No test figures on the rows of {', '.join(silent)} have come. A site tells its own at its end, if it has "
-                '"test" in cards.fields and at least cards.min_rows test rows.'
+                f"No test metrics have arrived from {', '.join(silent)}. A site publishes them when it ends, if it has "
+                '"test" in cards.fields and at least cards.min_rows test examples.'
             )
         if cut := [name for name, test in tests.items() if test.is_cut]:
             notes.append(
-                f"Not all figures fit on the cards of {', '.join(cut)}: their own reports have the rest."
+                f"Not all metrics fit on the cards of {', '.join(cut)}: their own reports have the rest."
             )
         return notes
 
@@ -465,7 +465,7 @@ def _problems(state: SiteState, members: Sequence[MemberOverview]) -> Iterable[s
     if withheld := state.notices.get(f"withheld {site}"):
         yield f"at {site}, {withheld}"
     if state.state in ("stopped", "killed") and state.owes_comparison:
-        what = "baseline" if isinstance(state.later_progress, BaselineAdvanced) else "own model"
+        what = "baseline" if isinstance(state.later_progress, BaselineAdvanced) else "personalised model"
         yield f"{site} was stopped before its {what} was done: run its node again"
     if state.last_crash is not None:
         yield printable(f"the workers of {site} {state.last_crash.how}{state.last_crash.last_words}")

@@ -22,7 +22,7 @@ _MAX_NAMED = 3
 _CAPTIONS = {
     "steps taught": "Steps taught: those in which the site learnt from the neighbour's predictions, of those in which it "
     "could have.",
-    "means": "Means: how often the site averaged with the neighbour, of the times that it tried.",
+    "averaged": "Averaged: the averaging steps that the site accepted, of those that it tried.",
 }
 
 
@@ -48,7 +48,7 @@ def teaching_of_arms(arms: Sequence[ArmResult], *, is_compared: bool) -> FittedT
         Column("site", [site for _, site, _ in rows], is_text=True),
     ]
     reasons = [printable(teacher.unmoved or ABSENT) for *_, teacher in rows]
-    why = Column("last mean turned down, as", reasons, is_text=True, leaves=0)
+    why = Column("last averaging step rejected, as", reasons, is_text=True, leaves=0)
     seed = f" Seed {arms[0].seed}." if len(first) < len(arms) else ""
     columns = [*(whose if is_compared else ()), *table.columns, why]
     return replace(table, columns=columns, caption=table.caption + seed)
@@ -103,8 +103,8 @@ def _cells(state: SiteState, name: str, teacher: TeacherState) -> dict[str, str]
         "from": printable(name),
         "steps taught": ABSENT if teacher.was_idle and not num_usable else f"{num_taught} of {num_usable}",
         "mean weight": f"{teacher.mean_weight(learning.step):.2f}" if teacher.weights else ABSENT,
-        "means": f"{teacher.num_averaged} of {num_tried}" if num_tried or teacher.was_idle else ABSENT,
-        "final mean": "kept" if _is_in_final_mean(state, name) else ABSENT,
+        "averaged": f"{teacher.num_averaged} of {num_tried}" if num_tried or teacher.was_idle else ABSENT,
+        "final average": "kept" if _is_in_final_mean(state, name) else ABSENT,
         "copied at": ABSENT if teacher.adopted_step is None else f"step {teacher.adopted_step}",
         "wrote text": "yes" if teacher.has_written else ABSENT,
     }

@@ -79,7 +79,7 @@ def test_a_baseline_is_only_advised_when_the_run_is_over_without_one() -> None:
         [*ENDED, BaselineAdvanced(3, 200)],
     ):
         assert "trains_baseline" not in overview_of(events).gains
-    assert "still training alone: oslo" in overview_of(events).gains
+    assert "still training its baseline: oslo" in overview_of(events).gains
     assert "--baseline" in overview_of(ENDED).gains
 
 

@@ -102,7 +102,7 @@ def test_different_consensus_models_do_not_share_a_row() -> None:
 def test_a_site_with_few_rows_is_named_as_lacking_and_is_told() -> None:
     events = three_sites() | {"lima": cross_site_events("lima", OWNERS, 49)}
     overview = seen_from("berlin", events)
-    assert overview.model_table.sites == OWNERS and "rows of lima" in overview.table_notes[1]
+    assert overview.model_table.sites == OWNERS and "from lima" in overview.table_notes[1]
     (notice,) = notices.of_own(
         "lima", full_card(state_of("lima", events["lima"]), 0), sent("lima", events["lima"]), ALL
     )
@@ -158,7 +158,7 @@ def test_a_script_with_only_validate_and_test_tells_its_gain_by_the_test_figures
         ScriptCompared(9, "worse", None, {"val_loss": 0.5}, {"val_loss": 0.4}),
     ]
     overview = seen_from("berlin", {"berlin": [], "tokyo": events})
-    assert "see the test figures: tokyo" in overview.gains and overview.model_table.rows[1].kind == "lone"
+    assert "see the test metrics: tokyo" in overview.gains and overview.model_table.rows[1].kind == "lone"
     (notice,) = notices.of_own("tokyo", full_card(state_of("tokyo", events), 0), sent("tokyo", events), ALL)
     (warning,) = site_warnings(state_of("tokyo", [*events, notice, NodeStopped("tokyo", "finished")]))
     assert "num_rows=" in warning, "the last screen says what is lacking"
@@ -221,7 +221,7 @@ def test_a_simulation_shows_means_over_its_seeds_beside_the_lone_models(tmp_path
     rows = csv.DictReader((tmp_path / TABLE_FILE).read_text("utf-8-sig").splitlines())
     assert [(row["model"], row["at 0"]) for row in rows] == [
         ("each site's kept model", "0.75"),
-        ("each site's lone model", "0.5"),
+        ("each site's baseline", "0.5"),
         ("", "5"),
     ]
     (entry,) = against_alone(arms, "alone")

@@ -169,7 +169,7 @@ async def test_a_baseline_gives_the_verdict_and_changes_no_file(sites, monkeypat
     assert "kept-model.safetensors" in last_lines.partition("Use the run's model")[2].splitlines()[0]
     assert ("To measure the gain" in (sites.folder / "berlin.log").read_text()) == is_asked_later
     for text in (last_lines, report.getvalue(), (berlin.run_folder / "report.html").read_text()):
-        assert "site berlin ended better" in text and "No site has told" not in text
+        assert "site berlin ended better" in text and "No site has published" not in text
         assert ("only holds if" in text) == is_asked_later
 
 

@@ -115,7 +115,7 @@ def test_no_view_says_that_an_averaged_neighbour_teaches_rests_or_needs_the_loss
     [
         (loaded(10, "adoption"), Naming("other weights", "same seed")),
         ([*loaded(10, "adoption"), OTHER_START, TeachersIdle(1000, {})], Naming("other weights")),
-        ([*loaded(10, "memory"), OTHER_START], Naming("no room")),
+        ([*loaded(10, "memory"), OTHER_START], Naming("does not fit")),
         (loaded(900), Naming("too late", "--wait")),
         (loaded(1000), Naming("after the last step")),
         ([*loaded(10), TeacherExpired(10, "tokyo", 1, 10, 900, 1.0, "900 steps")], Naming("too old")),
@@ -134,7 +134,7 @@ def test_a_site_that_has_learnt_nothing_is_told_the_true_reason(events: list[Eve
     ("refusal", "why"),
     [
         (WeightsKept(900, "tokyo", 1, 900, "it did harm"), "it did harm"),
-        (FinalMeanTried(1000, NAMES, 1.1, 1.0, False), "final mean"),
+        (FinalMeanTried(1000, NAMES, 1.1, 1.0, False), "final average"),
     ],
 )
 def test_a_site_that_has_turned_all_means_down_says_so_and_has_no_fault(refusal: Event, why: str) -> None:
@@ -166,7 +166,7 @@ def test_a_run_that_had_fitted_weights_keeps_their_record_and_shows_no_present_o
         "from": "tokyo",
         "steps taught": "400 of 400",
         "mean weight": "0.36",
-        "means": "1 of 1",
+        "averaged": "1 of 1",
     }
     assert status_of(state).as_json()["teachers"]["tokyo"]["weight"] is None
 

@@ -126,8 +126,8 @@ def test_a_model_that_is_in_no_file_comes_first_unless_the_exit_has_written_it()
 
 def test_figures_of_other_members_are_only_missed_where_they_were_asked_for() -> None:
     log("codistilled", ModelTested(OWN, "berlin", "d", 100, {"accuracy": 0.9}))
-    assert "No test figures" not in screen_of("codistilled", SCRIPT)
-    assert "No test figures" in screen_of("codistilled", SCRIPT | {"cross_site": True})
+    assert "No test metrics" not in screen_of("codistilled", SCRIPT)
+    assert "No test metrics" in screen_of("codistilled", SCRIPT | {"cross_site": True})
 
 
 def test_a_built_in_task_names_its_model_and_the_line_that_loads_it() -> None:

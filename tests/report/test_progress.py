@@ -230,7 +230,7 @@ def test_teachers_that_are_kept_from_teaching_are_named_until_they_teach_again()
     resumed = replace(TRAINING_STARTED, start_step=60)
     assert resting_teachers(progress_of(GATED, resumed)) == {"tokyo": GATED.why}
     line = describe(progress_of(NODE_STARTED, swapped, GATED))
-    assert "teacher tokyo is of no help for now" in line
+    assert "teacher tokyo is not used for now" in line
 
 
 def test_unknown_records_change_nothing():

@@ -98,7 +98,7 @@ def test_a_site_that_trains(tmp_path):
         text, told = shown(folder), as_json(folder)
     assert "training (process 4711, last event 1:00 ago)" in text
     assert "80 of 200, 10.0 steps/s, 0:12 left" in text
-    assert "tokyo: step 50, 1:00 old, 25 steps behind its newest" in text
+    assert "tokyo: step 50, 1:00 old, staleness 25 steps" in text
     assert "lima: nothing has arrived yet" in text
     assert "tokyo: connected, 12.0 Mbit/s up, 8.0 Mbit/s down, 25 ms round trip" in text
     assert "nobody answers at" in text and "refused" not in text, "lima is only late"
@@ -152,7 +152,7 @@ def test_what_came_of_averaging_weights_is_told(tmp_path):
         FinalMeanTried(200, ["tokyo"], 0.9, 1.0, True),
     )
     text = shown(write(tmp_path, *TRAINING, *averaged))
-    assert "from steps taught means final mean tokyo 25 of 25 1 of 2 kept" in " ".join(text.split())
+    assert "from steps taught averaged final average tokyo 25 of 25 1 of 2 kept" in " ".join(text.split())
     assert text == Naming("tokyo after the last step", "from 1.000 to 0.900")
 
 

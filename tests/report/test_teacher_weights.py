@@ -48,7 +48,7 @@ def test_what_was_taken_of_the_weights_and_that_no_validation_chose_it() -> None
     state.learning.update(WeightsAdopted(30, "tokyo", 1, 25, None, None))
     state.learning.update(WeightsAveraged(55, "tokyo", 1, 50, None, None, 0.5, "gate"))
     (row,), (caution,) = rows_of(state), cautions_of(state)
-    assert (row["copied at"], row["means"]) == ("step 30", "1 of 1")
+    assert (row["copied at"], row["averaged"]) == ("step 30", "1 of 1")
     assert "validate=" in caution and not is_as_if_alone(state)
 
 
@@ -57,7 +57,7 @@ def test_means_that_the_validation_has_refused_are_counted_and_no_cause_for_alar
     state.learning.update(WeightsAveraged(25, "tokyo", 1, 25, 1.0, 1.1, 0.3, "validation"))
     for step in (50, 75):
         state.learning.update(WeightsKept(step, "tokyo", 1, step, "it did harm"))
-    assert rows_of(state)[0]["means"] == "1 of 3" and cautions_of(state) == never_averaged(state) == []
+    assert rows_of(state)[0]["averaged"] == "1 of 3" and cautions_of(state) == never_averaged(state) == []
 
 
 def test_a_site_says_once_why_it_has_never_averaged_unless_it_has_kept_the_final_mean() -> None:
@@ -66,7 +66,7 @@ def test_a_site_says_once_why_it_has_never_averaged_unless_it_has_kept_the_final
         state.learning.update(WeightsKept(50, name, 1, 50, "it does not average"))
     assert never_averaged(state) == ["has not averaged with tokyo, lima, as it does not average"]
     state.final_mean = FinalMeanTried(100, ["tokyo", "lima"], 0.9, 1.0, True)
-    assert never_averaged(state) == [] and rows_of(state)[0]["final mean"] == "kept"
+    assert never_averaged(state) == [] and rows_of(state)[0]["final average"] == "kept"
 
 
 def test_who_taught_and_how_much() -> None:
@@ -130,7 +130,7 @@ def test_a_resting_teacher_that_writes_has_taught() -> None:
     state = taught_with(0.0, 0.0)
     state.learning.update(TeacherWrites(0, "tokyo"))
     assert rows_of(state)[0]["wrote text"] == "yes" and not is_as_if_alone(state)
-    assert "only writes" in _others_in_words(state)[0]
+    assert "only generates" in _others_in_words(state)[0]
 
 
 def test_a_long_run_keeps_the_shape_of_its_weights_in_bounded_memory() -> None:

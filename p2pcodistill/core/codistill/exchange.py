@@ -19,12 +19,12 @@ from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.checkpoint.offer import ChainFile, CheckpointOffer
 from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.checkpoint.snapshot import Snapshot
-from p2pcodistill.core.group.link_messages import RunTotals
 from p2pcodistill.core.run_state import LastAttempt
 from p2pcodistill.core.series.decoding import ChainDecoder
 from p2pcodistill.core.series.encoding import Series
 from p2pcodistill.core.series.teachers import TeacherFragments
 from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.state.totals import RunTotals
 
 NO_VERSION = Version(2**63 - 1, 2**63 - 1)
 """Higher than any real version. Used in `ExchangeInbox.trusted_from` while no version is trusted."""

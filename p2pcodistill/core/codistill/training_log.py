@@ -27,8 +27,11 @@ MIN_COUNT_INTERVAL_S, MAX_COUNT_INTERVAL_S = 1.0, 30.0
 """Within these limits, steps are counted after each hundredth of the time so far, so that a long run has a short log."""
 NUM_SPEED_INTERVALS = 30
 """A site that waits for its neighbours trains in bursts, so a single interval says little about the time left."""
+MIN_OUTAGE_S, OUTAGE_FACTOR = 10.0, 4.0
+"""A pause that is so long, and so many times longer than any before it, is an outage. It is left out of the speed, which
+would otherwise be far too low for many intervals. A pause that recurs counts from its second time on."""
 MIN_TIME_INTERVAL_S, MAX_TIME_INTERVAL_S = 5.0, 120.0
-"""The same for the shares of the time, after each twentieth."""
+"""Within these limits, the breakdown of the time is reported after each twentieth of the time so far."""
 
 
 def to_float(value: Number) -> float:
@@ -97,6 +100,7 @@ class TrainingLog:
         self._first_exchange_s = self._last_exchange_s = exchange_s
         self._last_num_tokens = num_tokens
         self._has_begun, self._num_steps = False, 0
+        self._longest_pause_s = 0.0
         self._counts: deque[tuple[int, float, float]] = deque(
             maxlen=NUM_SPEED_INTERVALS
         )  # step, time, exchange
@@ -106,13 +110,22 @@ class TrainingLog:
         it may compile the model, or wait for the other sites."""
         now_s = self._clock()
         if self._counts:
-            (first_step, first_s, _), (_, last_s, last_exchange_s) = self._counts[0], self._counts[-1]
+            _, last_s, last_exchange_s = self._counts[-1]
             interval_s = min(max(MIN_COUNT_INTERVAL_S, (now_s - self._started_s) / 100), MAX_COUNT_INTERVAL_S)
             if now_s - last_s <= 0 or (now_s - last_s < interval_s and not is_last):
                 return
+            self._skip_outage(exchange_s - last_exchange_s, now_s - last_s)
+            first_step, first_s, _ = self._counts[0]
             speed = (step - first_step) / (now_s - first_s)
             self._report(StepsCounted(step, speed, exchange_s - last_exchange_s, now_s - last_s))
         self._counts.append((step, now_s, exchange_s))
+
+    def _skip_outage(self, paused_s: float, interval_s: float) -> None:
+        """The last interval has included this pause. If that was an outage, move the earlier counts past it."""
+        if max(MIN_OUTAGE_S, OUTAGE_FACTOR * self._longest_pause_s) < paused_s < interval_s:
+            moved = [(step, time_s + paused_s, exchange_s) for step, time_s, exchange_s in self._counts]
+            self._counts = deque(moved, maxlen=NUM_SPEED_INTERVALS)
+        self._longest_pause_s = max(self._longest_pause_s, paused_s)
 
     def add(
         self,

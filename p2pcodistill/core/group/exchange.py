@@ -57,7 +57,6 @@ from p2pcodistill.core.group.link_messages import (
     NodeOrder,
     OwnFramesRecovered,
     PaceTold,
-    RunTotals,
     ServiceAnswer,
     ServiceRequest,
     StartWanted,
@@ -78,6 +77,7 @@ from p2pcodistill.core.series.decoding import ChainDecoder, EarlierChain
 from p2pcodistill.core.series.encoding import Series
 from p2pcodistill.core.series.teachers import TeacherFragments
 from p2pcodistill.core.telemetry.event import Event
+from p2pcodistill.core.telemetry.state.totals import RunTotals
 from p2pcodistill.core.telemetry.training_events import (
     AttemptBegun,
     EarlierTrainingAhead,

@@ -18,6 +18,7 @@ from p2pcodistill.core.checkpoint.offer import CheckpointOffer, offer_fields, re
 from p2pcodistill.core.checkpoint.run_finished import RunFinished
 from p2pcodistill.core.run_state import LastAttempt
 from p2pcodistill.core.telemetry.records import CORE_EVENTS, EventTypes, Record
+from p2pcodistill.core.telemetry.state.totals import RunTotals
 from p2pcodistill.errors import MalformedError
 
 Plain: TypeAlias = str | bytes | int | None
@@ -117,17 +118,6 @@ class AttemptsKnown:
     last: LastAttempt | None = None
     holders: tuple[str, ...] = ()
     """The proven teachers that have learnt from an earlier launch of this site."""
-
-
-@dataclass(frozen=True, slots=True)
-class RunTotals:
-    """node -> rank, in the welcome and whenever the traffic has changed: the totals that `status` shows. The averaging
-    steps and the seconds of waiting are those of earlier launches, so only the welcome has them."""
-
-    num_bytes_sent: int = 0
-    num_bytes_received: int = 0
-    num_averaged_earlier: int = 0
-    waiting_earlier_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,7 +40,6 @@ from p2pcodistill.core.group.link_messages import (
     FrameReady,
     Left,
     ReferenceReady,
-    RunTotals,
     Welcome,
 )
 from p2pcodistill.core.node.full_disk import FullDiskRetries
@@ -71,6 +70,7 @@ from p2pcodistill.core.telemetry.records import Record
 from p2pcodistill.core.telemetry.state.ending import ending_of, shows_finish
 from p2pcodistill.core.telemetry.state.saving import read_state_of, saved
 from p2pcodistill.core.telemetry.state.site import CoreState
+from p2pcodistill.core.telemetry.state.totals import RunTotals
 from p2pcodistill.core.telemetry.training_events import (
     AttemptBegun,
     OnlyTeaches,

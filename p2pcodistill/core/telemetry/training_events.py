@@ -93,7 +93,7 @@ class StepMeasured(Event, name="step-measured"):
 
 class StepsCounted(Event, name="steps-counted"):
     """A script has made `step` updates, whether it logs anything or not. `steps_per_s` spans several of these events, and
-    includes waits. Of the `duration_s` since the last one, the exchange has taken `exchange_s`."""
+    includes waits that recur. Of the `duration_s` since the last one, the exchange has taken `exchange_s`."""
 
     step: int
     steps_per_s: float

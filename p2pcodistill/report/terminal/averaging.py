@@ -47,7 +47,7 @@ def left_out_in_words(left: TensorsLeftOut) -> str:
 def adoption_in_words(adopted: WeightsAdopted) -> str:
     """Why a site has taken a neighbour's weights."""
     loss, own = adopted.loss, adopted.student_loss
-    why = "to have the same start"
+    why = "for a common initialisation"
     if loss is not None and own is not None and loss < own:
         why = f"whose loss is {loss:.3f} against its own {own:.3f}"
     elif loss is not None and own is not None and 0 < 2 * own < loss:
@@ -59,11 +59,9 @@ def partner_in_words(name: str, teacher: TeacherState) -> str | None:
     """How often a site has averaged with the neighbour `name` so far; None if it has not."""
     if not teacher.num_averaged:
         return None
-    num_tried = teacher.num_averaged + teacher.num_unmoved
+    tried = counted(teacher.num_averaged + teacher.num_unmoved, "averaging step")
     where = "" if teacher.progress is None else f", which is at {teacher.progress:.0%} of its run"
-    return (
-        f"averages with {named(name)}{where} ({teacher.num_averaged} of {counted(num_tried, 'mean')} taken)"
-    )
+    return f"averages with {named(name)}{where} ({teacher.num_averaged} of {tried} accepted)"
 
 
 def final_mean_in_words(tried: FinalMeanTried) -> str:
@@ -77,5 +75,5 @@ def final_mean_in_words(tried: FinalMeanTried) -> str:
     if tried.is_kept:
         return f"averaged its weights {how}, which took its held-out loss {losses}"
     if tried.loss < tried.own_loss:
-        return f"took a neighbour's weights, which were better than the mean {how}"
+        return f"took a neighbour's weights, which were better than the average {how}"
     return f"did not average its weights {how}: that would have taken its held-out loss {losses}"

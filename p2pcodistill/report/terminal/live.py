@@ -59,7 +59,7 @@ class LiveView:
         self._drawing.close()  # draws the last state, which stays on the screen
 
     def follow_node(self, group: str, site: str, state: SiteState) -> None:
-        """See `View.follow_node`."""
+        """See `NodeView.follow_node`."""
         with self._lock:
             self._groups.setdefault(group, {})[site] = copy.deepcopy(state)
             self._is_real_time = True

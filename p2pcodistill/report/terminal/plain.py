@@ -138,7 +138,7 @@ class PlainView:
             self._print_refusals(who, shown)
 
     def follow_node(self, group: str, site: str, state: SiteState) -> None:
-        """See `View.follow_node`."""
+        """See `NodeView.follow_node`."""
         shown = _PlainSite(copy.deepcopy(state), told_refusals=state.refusals.by_reason.copy())
         self._sites[f"{group} {site}: "] = shown
 

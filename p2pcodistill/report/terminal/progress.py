@@ -31,8 +31,8 @@ from p2pcodistill.report.sample import sample_in_words
 
 _MAX_NAMED_PEERS = 3
 _SERVING = "serving its result to its peers"
-_IDLE_ROLES = {"adoption": "has no common start yet", "memory": "has no room on the device"}
-_LATER = {"own model": "codistils its own model", "baseline": "trains alone for its baseline"}
+_IDLE_ROLES = {"adoption": "has another initialisation", "memory": "does not fit on the device"}
+_LATER = {"own model": "trains its personalised model", "baseline": "trains its local-only baseline"}
 
 
 def main_metric_in_words(progress: SiteState) -> str | None:
@@ -126,10 +126,10 @@ def _role(teacher: TeacherState) -> str:
     if not teacher.resting:
         return f"has weight {teacher.weight:.2f}" if teacher.weight else "is loaded"
     if teacher.has_written and not teacher.is_ruined:
-        return "only writes text"
+        return "only generates text"
     if teacher.is_waiting and not teacher.is_ruined:
-        return "is not needed so far" if teacher.is_needless else "waits (burn-in)"
-    return "has yet to be measured" if teacher.is_unmeasured else "is of no help for now"
+        return "is not needed so far" if teacher.is_needless else "is not used during burn-in"
+    return "has no fitted weight yet" if teacher.is_unmeasured else "is not used for now"
 
 
 class _Need(IntEnum):

@@ -470,7 +470,7 @@ def _weight_lines(groups: Groups) -> list[Text]:
                 shown = weights[:: -math.ceil(len(weights) / MAX_BAR_CHARACTERS)][::-1]
                 curve = "".join("_▁▂▃▄▅▆▇█"[min(8, math.ceil(4 * weight))] for weight in shown)
                 what = f"the predictions of {named(name)}" if teacher.has_given_weights else named(name)
-                lines.append(f"~ {who}: the weight of {what} is {weights[-1]:.2f} {curve}")
+                lines.append(f"~ {who}: the distillation weight of {what} is {weights[-1]:.2f} {curve}")
     return [Text(printable(line), style="dim") for line in lines]
 
 

@@ -309,7 +309,7 @@ class SiteStatus:
         what = "does not teach" if name in resting_teachers(self.state) else "its predictions are not used"
         resting = f"; {what} {'at the end' if self.state.has_finished else 'for now'}: {why}" if why else ""
         if teacher.weight and not why:
-            resting = f"; teaches with a weight of {teacher.weight:.{2 if teacher.weight >= 0.01 else 3}f}"
+            resting = f"; distillation weight {teacher.weight:.{2 if teacher.weight >= 0.01 else 3}f}"
         for part in parts_of(self.state.features):
             if told := part.holding(self.state, name, f"{duration(age_s)} old{resting}"):
                 return told
@@ -320,7 +320,7 @@ class SiteStatus:
             held = "the end of its run"  # its last checkpoint may be numbered one past the last step
         elif teacher.progress is not None:
             held += f" ({teacher.progress:.0%} of its run)"
-        return f"{held}, {duration(age_s)} old, {counted(stale, 'step')} behind its newest{resting}"
+        return f"{held}, {duration(age_s)} old, staleness {counted(stale, 'step')}{resting}"
 
     def _link_in_words(self, peer: str) -> str:
         state = self.state

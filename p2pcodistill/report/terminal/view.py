@@ -23,11 +23,6 @@ class View(Protocol):
 
     def __exit__(self, *_: object) -> None: ...
 
-    def follow_node(self, group: str, site: str, state: SiteState) -> None:
-        """The records of `site` will come from a node in this process, whose log has led to `state` so far. The view goes
-        on from a copy of it, so that it shows the same totals as `status` after a restart."""
-        ...
-
     def update(self, group: str, site: str, record: Record) -> None:
         """Show what `record` says of `site`. Sites of one `group` (an arm, a run) are shown together."""
         ...
@@ -37,12 +32,21 @@ class View(Protocol):
         ...
 
 
+class NodeView(View, Protocol):
+    """A view that a running node can use, too."""
+
+    def follow_node(self, group: str, site: str, state: SiteState) -> None:
+        """The records of `site` will come from a node in this process, whose log has led to `state` so far. The view goes
+        on from a copy of it, so that it shows the same totals as `status` after a restart."""
+        ...
+
+
 def is_terminal(stream: TextIO) -> bool:
     """Whether lines on `stream` can be redrawn in place."""
     return stream.isatty() and os.environ.get("TERM", "dumb") != "dumb"
 
 
-def make_view(title: str, stream: TextIO, *, is_shared: bool = False) -> View:
+def make_view(title: str, stream: TextIO, *, is_shared: bool = False) -> NodeView:
     """The view that suits `stream`: redrawn in place on a terminal, plain lines with time stamps elsewhere, and if the
     stream `is_shared` with a script's output."""
     if not is_shared and is_terminal(stream):

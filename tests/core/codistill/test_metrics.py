@@ -13,7 +13,8 @@ import p2pcodistill
 from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.checkpoint.manifest import Version
 from p2pcodistill.core.group.exchange import RankExchange
-from p2pcodistill.core.group.link_messages import RunTotals, Welcome
+from p2pcodistill.core.group.link_messages import Welcome
+from p2pcodistill.core.telemetry.state.totals import RunTotals
 
 
 def update(model: nn.Module, codistiller: Codistiller) -> float:

@@ -11,6 +11,7 @@ from p2pcodistill.core.telemetry.event import Event
 from p2pcodistill.core.telemetry.records import to_record
 from p2pcodistill.core.telemetry.training_events import (
     StepMeasured,
+    StepsCounted,
     TrainingEnded,
     TrainingStarted,
 )
@@ -28,6 +29,20 @@ class Told:
     def add(self, step: int, **told: float | torch.Tensor | None) -> None:
         given = {"loss": None, "distillation_loss": None, **told}
         self.log.add(step, exchange_s=step / 100, **given)
+
+
+@pytest.mark.parametrize(("pauses", "steps_per_s"), [({50: 300.0}, 1.0), ({50: 30.0, 58: 30.0}, 0.5)])
+def test_an_outage_does_not_lower_the_speed_but_a_pause_that_recurs_does(
+    pauses: dict[int, float], steps_per_s: float
+) -> None:
+    told, exchange_s = Told(), 0.0
+    for step in range(1, 61):
+        exchange_s += pauses.get(step, 0.0)
+        told.now_s += 1.0 + pauses.get(step, 0.0)
+        told.log.count(step, exchange_s, is_last=step == 60)
+    counted = [event for event in told.events if isinstance(event, StepsCounted)]
+    assert counted[-1].steps_per_s == pytest.approx(steps_per_s, rel=0.2)
+    assert sum(event.exchange_s for event in counted) == exchange_s, "the share of waiting has all pauses"
 
 
 def test_a_loop_is_measured_between_the_calls_that_bring_a_loss() -> None:

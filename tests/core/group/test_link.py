@@ -31,7 +31,6 @@ from p2pcodistill.core.group.link_messages import (
     LinksMeasured,
     PaceTold,
     ReferenceReady,
-    RunTotals,
     ServiceAnswer,
     ServiceRequest,
     StartWanted,
@@ -45,6 +44,7 @@ from p2pcodistill.core.group.link_messages import (
     encode_link_message,
 )
 from p2pcodistill.core.telemetry.records import to_record
+from p2pcodistill.core.telemetry.state.totals import RunTotals
 from p2pcodistill.core.telemetry.training_events import Evaluated
 from p2pcodistill.errors import MachineError, MalformedError
 

@@ -504,6 +504,8 @@ class CoreState:
         is_starting = not self.step or (
             self.wait is not None and self.wait.phase in ("start", "keyframe") and self.step <= _OPENING_STEPS
         )
+        if self.state == "own model":
+            return "personalising"
         return "starting" if self.state == "training" and is_starting else self.state
 
     @property

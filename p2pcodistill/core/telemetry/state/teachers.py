@@ -48,8 +48,8 @@ _MAX_HEARD = 64
 _MAX_WEIGHTS = 512
 """Fits of one teacher that are kept. In a long run, the older ones are thinned out."""
 _IDLE_WORDS = {
-    "adoption": "it started from other weights, and neither site has taken over the other's",
-    "memory": "there is no room for its model on the device",
+    "adoption": "it started from other weights, and neither site has copied the other's",
+    "memory": "its model does not fit on the device",
 }
 
 
@@ -151,11 +151,11 @@ class TeacherState:
             return why
         if self.is_waiting:
             until = (
-                "the student overfits, or is clearly worse"
+                "the student overfits, or a teacher has a clearly lower validation loss"
                 if self.is_needless
                 else "the validation loss rises"
             )
-            return f"it waits until {until}"
+            return f"distillation starts once {until}"
         if self.is_unused:
             return "the training loss has no term from codistiller.loss"
         if self.is_unmeasured:
@@ -312,7 +312,7 @@ class TeacherTracker:
             case FinalMeanTried():
                 for teacher in map(self.of, event.teachers):
                     if teacher.idle and not (event.is_kept or teacher.has_given_weights):
-                        teacher.unmoved = "the final mean did not lower the held-out loss"
+                        teacher.unmoved = "the final average did not lower the held-out loss"
             case LossUseChanged():
                 self._is_loss_used = event.is_used
                 for teacher in self.teachers.values():

@@ -10,6 +10,17 @@ from p2pcodistill.core.telemetry.node_events import GroupStarted, NodeStarted, T
 from p2pcodistill.core.telemetry.training_events import AttemptBegun, TrainingRefused
 
 
+@dataclass(frozen=True, slots=True)
+class RunTotals:
+    """The totals that `status` shows, for rank 0. The node sends them in its welcome, and whenever the traffic has changed.
+    The averaging steps and the seconds of waiting are those of earlier launches, so only the welcome has them."""
+
+    num_bytes_sent: int = 0
+    num_bytes_received: int = 0
+    num_averaged_earlier: int = 0
+    waiting_earlier_s: float = 0.0
+
+
 @dataclass(slots=True)
 class TrafficTotals:
     """Bytes sent and received across restarts of a node, from counters that begin at 0 with each start."""
