@@ -67,7 +67,7 @@ class Warner:
     @contextlib.contextmanager
     def if_slow(self, after_s: float, why: str) -> Iterator[threading.Timer]:
         """Warn once this context has lasted so long, and withdraw that if it then ends without an error. Then such waits
-        are usual here, and are not told again."""
+        are usual here, and are not reported again."""
 
         def tell() -> None:
             if why not in self._waits:
@@ -105,5 +105,5 @@ def append_to(path: Path, event: Event) -> None:
 
 
 def note(words: str, error: BaseException | None = None) -> None:
-    """For the script's output alone: news that needs no action, what no node can hear, or the traceback of an `error`."""
+    """For the script's output alone: news that needs no action, what cannot reach a node, or the traceback of an `error`."""
     _logger.warning("%s", escaped(words), exc_info=error)

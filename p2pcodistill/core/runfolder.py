@@ -4,7 +4,7 @@
   config.json        what this run is; once it has begun (run_state.py), a node with another configuration is refused
   events.jsonl       every event of the node and its ranks, one JSON object per line (telemetry/)
   group.log          output of the ranks
-  group.json         what the node told its ranks at the last launch
+  group.json         the node's settings for its ranks at the last launch
   group-error.txt    why a rank ended, if only the user can fix it; group-error-machine.txt: if the machine failed
   initial-weights.frame  what training has started from, until it has finished
   job-finished       there from the end of a job's training until its node ends in order

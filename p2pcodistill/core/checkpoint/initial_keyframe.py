@@ -149,7 +149,7 @@ class InitialKeyframe:
 
     def imitate(self, footer: bytes, sink: BinaryIO, *, max_bytes: int) -> None:
         """Write a guess at the keyframe that ends with this `footer`: own pieces where they have the sizes that it
-        lists, and zeros elsewhere. Only the origin's hashes tell where the guess is right."""
+        lists, and zeros elsewhere. Only the origin's hashes show where the guess is right."""
         entries = read_footer(memoryview(footer), max_bytes=max_bytes).entries
         if sum(entry.num_wire_bytes for entry in entries) > max_bytes:
             raise OversizedError(f"a frame's pieces are over the cap of {max_bytes} bytes")

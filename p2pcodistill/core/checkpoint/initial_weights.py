@@ -41,12 +41,12 @@ class InitFingerprint:
     def __init__(self, state: Snapshot) -> None:
         self._samples = _sample(state)
         self.near = init_similarity_of(state)
-        """Knows the parameters in the order in which their start is told, which the model may lose later."""
+        """Knows the parameters in the order in which their samples are published, which the model may lose later."""
         self._adopted: Tensor | None = None
         self._joined: Tensor | None = None
         self._described: tuple[object, Tensor] | None = None  # of these samples, which are only ever replaced
         self.has_moved = False
-        """Whether the script has loaded weights after `join`, of which the start that the site tells may say nothing."""
+        """Whether the script has loaded weights after `join`, of which the start that the site publishes may say nothing."""
 
     def take_over(self, repeat: Callable[[Tensor], None]) -> None:
         """Take over the start of rank 0, whose numbers `repeat` puts in the place of a rank's own: only that model's weights
@@ -58,20 +58,21 @@ class InitFingerprint:
             self._samples = dict(zip(self._samples, parts, strict=True))
 
     def adopt(self, told: Tensor | None, state: Snapshot | None = None) -> None:
-        """The model now has the weights of a site that tells this of its start. Changes count from `state`, if given."""
+        """The model now has the weights of a site that has published this fingerprint of its start. Changes count from
+        `state`, if given."""
         self._adopted = told
         if state is not None:
             self._samples, self._joined, self.has_moved = _sample(state), None, False
 
     def move_to(self, state: Snapshot) -> None:
-        """A script has loaded these weights after `join`. They may be its own training checkpoint, so the site still tells
-        the start that it has joined with, until `reconsider` finds no use for that."""
+        """A script has loaded these weights after `join`. They may be its own training checkpoint, so the site still
+        publishes the start that it has joined with, until `reconsider` finds no use for that."""
         self._adopted = self._joined = self.describe()
         self._samples, self.has_moved = _sample(state), True
 
     def reconsider(self, told: Tensor | None) -> None:
         """A teacher has `told` its start. After `move_to`, keep the earlier one for good if any teacher shares it, and
-        tell that of the loaded weights while none does."""
+        publish that of the loaded weights while none does."""
         if self._joined is not None and told is not None:
             self._adopted = self._joined
             if self.is_like(told):
@@ -85,8 +86,8 @@ class InitFingerprint:
         return replace(snapshot if snapshot.base_tag is None else self.mark(snapshot), tolerances=tolerances)
 
     def mark(self, snapshot: Snapshot, *, is_last: bool = False) -> Snapshot:
-        """`snapshot`, which also tells what it started from, and whether training has ended. Students' copies will hold
-        nearly all of the change since the start, because their weights may be averaged."""
+        """`snapshot`, with the fingerprint of its initial weights, and a mark of whether training has ended. Students'
+        copies will hold nearly all of the change since the start, because their weights may be averaged."""
         told = with_final_mark(self.tell("frame"), is_last)
         return replace(
             snapshot,
@@ -106,7 +107,7 @@ class InitFingerprint:
         return self._described[1].clone()
 
     def tell(self, carrier: Carrier) -> Tensor:
-        """The same for other sites, which it also tells that a near start will do."""
+        """The same for other sites, with a mark that similar initial weights are acceptable."""
         return accepting_near(self.describe(), carrier)
 
     def is_same(self, told: Tensor | None) -> bool:

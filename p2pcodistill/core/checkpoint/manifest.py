@@ -245,7 +245,7 @@ class Manifest:
     def from_bytes(cls, body: bytes) -> Manifest:
         """Parse a body written by someone else. Raises MalformedError or OversizedError, and nothing else.
 
-        This does not tell who wrote it: see `verify_manifest`.
+        This does not verify who wrote it: see `verify_manifest`.
         """
         _check_body_size(body)
         try:

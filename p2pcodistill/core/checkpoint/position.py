@@ -37,7 +37,7 @@ class RunPosition(NamedTuple):
         return torch.tensor([*_LAYOUT.pack(_MAGIC, *self)], dtype=torch.uint8, device="cpu")
 
     def add_to(self, snapshot: Snapshot) -> Snapshot:
-        """The same snapshot, which also tells this position."""
+        """The same snapshot, with this position."""
         return _with_note(snapshot, self.to_tensor())
 
     @classmethod
@@ -75,7 +75,7 @@ def rollback_mark(note: Tensor | None) -> int | None:
 
 
 ONLY_TEACHING = RunPosition(1.0, 1e-9, is_last=True)
-"""What a site tells that offers a finished model, and trains nothing. No run has so short an interval."""
+"""The report of a site that offers a finished model, and trains nothing. No run has so short an interval."""
 
 
 class ProgressReport(NamedTuple):
@@ -105,5 +105,5 @@ class ProgressReport(NamedTuple):
 
 
 WITHDRAWN = ProgressReport(0.0, 0.0, 0.0, 1e-9, is_last=True).encode()
-"""What a site tells in place of its pace while it cannot publish. It gives no progress away, and no real pace has the
+"""What a site reports in place of its progress while it cannot publish. It gives no progress away, and no real pace has the
 interval 0."""

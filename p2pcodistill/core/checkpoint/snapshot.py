@@ -32,8 +32,8 @@ from p2pcodistill.core.distributed.shards import full_tensor, is_sharded, to_loc
 from p2pcodistill.errors import ConfigError, OtherArchitectureError, OtherColumnsError, SchemaMismatchError
 
 START = "p2pcodistill.start"
-"""Name of the tensor that tells what the model started from (see `checkpoint.initial_weights`). It is no part of the
-schema."""
+"""Name of the tensor with the fingerprint of the model's initial weights (see `checkpoint.initial_weights`). It is no part
+of the schema."""
 MAX_TOLD_SAMPLES = 4
 """Values of each tensor that travel in it."""
 METADATA = "p2pcodistill.note"
@@ -179,7 +179,7 @@ class Schema:
         )
 
     def _propose_local(self, theirs: Schema) -> str:
-        """How the sites could keep the tensors at home whose shapes differ; "" if those are many, or leave no matrix."""
+        """How the sites could declare the tensors local whose shapes differ; "" if those are many, or leave no matrix."""
         shapes = {name: shape for name, (_, shape) in self.tensors.items() if not name.startswith(_ADDED)}
         unlike = [name for name, shape in shapes.items() if theirs.tensors.get(name, ("", shape))[1] != shape]
         paths = sorted({name.rpartition(".")[0] + "." if "." in name else name for name in unlike})
@@ -463,7 +463,7 @@ def read_state(state: Mapping[str, Any], modules: ModuleIndex, step: int) -> Sna
 
 
 def _sharing(tensors: Mapping[str, Tensor]) -> list[list[str]]:
-    """The names of those that have one `identity`. Most can be told from all others by their address alone."""
+    """The names of those that have one `identity`. Most can be distinguished from all others by their address alone."""
     addresses = [tensor.data_ptr() if type(tensor) is Tensor else 0 for tensor in tensors.values()]
     counts, places = Counter(addresses), dict[Identity, list[str]]()
     for name, address in zip(tensors, addresses, strict=True) if len(counts) < len(addresses) else ():
@@ -513,7 +513,7 @@ def _require_plain(name: str, value: Any) -> None:
 
 
 def column_mark(column: str, kind: Literal["numbers", "categories"]) -> str:
-    """The name of an empty buffer which says that a model reads this column of a table, so that sites are told if theirs
+    """The name of an empty buffer which says that a model reads this column of a table, so that sites get an error if theirs
     differ."""
     return f"column:{kind}:{column[:_MAX_SHOWN_CHARS].replace('%', '%25').replace('.', '%2E')}"
 

@@ -131,7 +131,7 @@ class CopyStream:
         """The results of `work` on each piece, which takes `work_bytes` for an element. `cut` makes pieces of at most so
         many elements, each with its size.
 
-        `work` is told the device; without a GPU, none. It has to store nothing before it has all the memory that it needs,
+        `work` is given the device; without a GPU, none. It has to store nothing before it has all the memory that it needs,
         since the host repeats a piece for which the GPU has no room.
         """
         with self.entered():

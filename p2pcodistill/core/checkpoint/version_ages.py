@@ -87,7 +87,7 @@ class VersionAges:
         ]
 
     def state_dict(self) -> dict[str, Any]:
-        """Plain data: (incarnation, step, age in seconds) of the versions heard of, per teacher."""
+        """Plain data: (incarnation, step, age in seconds) of the announced versions, per teacher."""
         return {
             teacher: [[*version, age_s] for version, age_s in self.ages_s(teacher).items()]
             for teacher in self._heard

@@ -24,7 +24,7 @@ _SURE = math.log(0.9)
 """Where a softmax is this sure, rounding or a penalty on the logits may outweigh its gradient."""
 _LOG_SOFTMAX_TOLERANCE = 0.1
 _PARALLEL = 0.99
-"""A gradient with this cosine to the logits only shrinks them, and tells nothing of any targets."""
+"""A gradient with this cosine to the logits only shrinks them, and has no information on any targets."""
 _LARGE_SHARE = 0.2
 _MIN_SEVERAL_SHARE = 0.05
 

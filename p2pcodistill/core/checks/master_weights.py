@@ -18,7 +18,7 @@ from p2pcodistill.errors import ConfigError
 MAX_WATCHED_UPDATES = 8
 """The weights may not move in the first updates: the learning rate begins at 0, or a `GradScaler` skips them."""
 _NUM_SOUGHT = 16
-"""So many numbers in a row tell a copy of a weight from any other tensor."""
+"""So many numbers in a row distinguish a copy of a weight from any other tensor."""
 _SEARCHED_AT_ONCE = 1 << 22
 
 

@@ -35,7 +35,7 @@ class _Doubt(NamedTuple):
 
     why: str
     targets: Literal["none", "classes", "square", "one-hot", "other"]
-    """`square` ones are classes that fit two axes, which a batch of another length may tell apart."""
+    """`square` ones are classes that fit two axes, which a batch of another length may distinguish."""
 
 
 class OutputKindCheck(Check):
@@ -170,7 +170,7 @@ class OutputKindCheck(Check):
 
     @torch.no_grad()
     def _is_softmax(self, logits: Tensor, targets: Any, axis: int) -> bool | None:
-        """Whether the criterion reads a softmax over `axis`; None if that cannot be told.
+        """Whether the criterion reads a softmax over `axis`; None if that cannot be determined.
 
         Such a loss stays the same if all logits of a position are shifted alike, whatever the batch holds.
         """

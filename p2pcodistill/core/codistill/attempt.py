@@ -36,8 +36,8 @@ class TrainingAttempt:
         return self._last is None or self._last.may_resume
 
     def expect_update(self) -> None:
-        """The script has loaded whatever it resumes from. If it begins anew to correct something, its user has to hear now
-        that the teachers will hand the earlier training back."""
+        """The script has loaded whatever it resumes from. If it begins anew to correct something, its user has to be
+        warned now that the teachers will hand the earlier training back."""
         if self._is_expected or self._exchange is None or self._last is None:
             return
         self._is_expected = True

@@ -120,7 +120,7 @@ class Backpressure:
         self._clock.note_paces({name: pace for name in paces if (pace := ProgressReport.decode(paces[name]))})
 
     def tell(self, step: int, *, is_held: bool = False, is_last: bool = False) -> None:
-        """After each update and exchange: tell the students how far the site is, if that is news to them. Only a site
+        """After each update and exchange: send the site's progress to the students, if it has changed. Only a site
         whose file lets it wait has agreed to that. Other ranks than 0 need not call it."""
         self._watch(step)
         if self._exchange is None or self._ranks.rank or not self._config.wait_s or self.is_withdrawn:
@@ -138,8 +138,8 @@ class Backpressure:
             self._exchange.send_progress_report(pace.encode())
 
     def withdraw(self, is_withdrawn: bool) -> None:
-        """After an attempt to publish: tell the students whether they would wait for checkpoints in vain. A site that waits
-        has to `tell` its pace afterwards."""
+        """After an attempt to publish: notify the students whether they would wait for checkpoints in vain. A site that
+        waits has to `tell` its pace afterwards."""
         if self._paced is None or self._ranks.rank or is_withdrawn == self.is_withdrawn:
             return
         self.is_withdrawn, self._told = is_withdrawn, None

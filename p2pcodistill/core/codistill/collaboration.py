@@ -148,7 +148,7 @@ class Collaboration:
         return 0.0
 
     def has_changed_since_publishing(self, step: int) -> bool:
-        """Whether this rank has published the student after `step` updates, and can tell that it has other weights now."""
+        """Whether this rank has published the student after `step` updates, and can detect that it has other weights now."""
         return False
 
     def before_finish(self) -> None:

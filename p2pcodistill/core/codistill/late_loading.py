@@ -51,7 +51,7 @@ class InitialWeightsTracker:
             self._late = LateLoadDetector(self._context.teachers.student)
 
     def after_update(self) -> None:
-        """The start is what the model held before the first update, unless the other sites have been told of another one.
+        """The start is what the model held before the first update, unless the other sites have been sent another one.
 
         Raises ConfigError if the global model would then be wrong.
         """

@@ -21,13 +21,14 @@ class TrainingProgress:
         """Raises ConfigError for a `num_tokens` that is no count."""
         self._num_steps = self._given_steps = num_steps
         self.has_given_steps = num_steps is not None
-        """Whether the script or its trainer has told its steps. Those of a loader without any batch are 0."""
+        """Whether the script or its trainer has declared its steps. Those of a loader without any batch are 0."""
         self.budget_tokens = tokens_of(num_tokens)
         """The tokens after which training ends; 0 if steps end it."""
         self.num_tokens = 0
         """The tokens of all completed updates."""
         self.counts_sequences = False
-        """Whether these are tokens indeed, and not examples: the loop has told them, or its logits have an axis of time."""
+        """Whether these are tokens indeed, and not examples: the loop has passed them, or its logits have an axis of
+        time."""
         self._num_predicted: int | None = None
 
     @functools.cached_property
@@ -36,7 +37,8 @@ class TrainingProgress:
         return steps_of(self._num_steps)
 
     def plan(self, num_steps: int | None) -> None:
-        """A trainer has found out how many updates it makes, perhaps anew. What the script has told `join` stands."""
+        """A trainer has computed how many updates it makes, perhaps anew. What the script has passed to `join` takes
+        precedence."""
         self._num_steps = self._given_steps or num_steps
         self.has_given_steps |= num_steps is not None
         vars(self).pop("planned_steps", None)
@@ -48,7 +50,7 @@ class TrainingProgress:
         return self.planned_steps or None
 
     def note_batch(self, logits: Tensor | None, targets: Any, class_axis: int) -> None:
-        """The present update has one more batch on this rank. Without `logits`, its `targets` tell how large it is."""
+        """The present update has one more batch on this rank. Without `logits`, its `targets` give its size."""
         if logits is not None:
             self.counts_sequences |= logits.ndim == 3 and class_axis == -1
             has_classes = logits.ndim > 1 and -logits.ndim <= class_axis < logits.ndim
@@ -60,7 +62,7 @@ class TrainingProgress:
         self._num_predicted = (self._num_predicted or 0) + num_predictions
 
     def end_update(self, told_tokens: int | None, ranks: Ranks) -> int | None:
-        """On every rank: the tokens of the update that has just been made, as the loop has told them, or else its
+        """On every rank: the tokens of the update that has just been made, as the loop has passed them, or else its
         predictions. None if neither is known. Raises ConfigError if `told_tokens` is no count."""
         num_predicted, self._num_predicted = self._num_predicted, None
         if told_tokens is None and num_predicted is None:

@@ -72,7 +72,7 @@ class CheckpointPublisher:
         self.is_withdrawn = False
         """Whether the model had other tensors than at first when a snapshot was last due. Nobody could use that one."""
         self.position: RunPosition | None = None
-        """What the next snapshot tells of the site's progress, if anything."""
+        """The progress that the next snapshot includes, if any."""
         self.rollback_mark: int | None = None
         """If its weights lack the other sites' training: how far they have gone back; see `teachers.rollbacks`."""
 

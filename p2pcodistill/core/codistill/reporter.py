@@ -29,7 +29,7 @@ class StepReporter:
         self._has_told_state = False
         self.validations = ValidationLog(context, collaboration, self._report_validation)
         self.tells_progress = False
-        """Whether the node hears of the step, the speed and the loss of `validate`. `join` switches that on, and a loop
+        """Whether the node is sent the step, the speed and the loss of `validate`. `join` switches that on, and a loop
         that reports all of this itself switches it off."""
 
     def count_from(self, step: int, exchange_s: float) -> None:
@@ -38,7 +38,7 @@ class StepReporter:
         self._log = TrainingLog(model, self._report, step, exchange_s, num_tokens=num_tokens, clock=clock)
 
     def begin(self) -> None:
-        """Tell that training has begun, or that its length has changed."""
+        """Report that training has begun, or that its length has changed."""
         if self.tells_progress:
             self._log.begin(self._planned_steps(), is_counted=True)
 
@@ -72,5 +72,5 @@ class StepReporter:
             self._report(StateKept())
 
     def end(self, step: int, exchange_s: float, *, is_finished: bool) -> None:
-        """Tell that training has ended, unless nothing has been told before."""
+        """Report that training has ended, unless nothing has been reported before."""
         self._log.end(step, is_finished=is_finished, exchange_s=exchange_s)

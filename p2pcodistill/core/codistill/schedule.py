@@ -82,7 +82,7 @@ class PeakRates:
         return peaks
 
     def recover(self) -> str | None:
-        """Give each group an `initial_lr`. Returns what the user has to be told of that."""
+        """Give each group an `initial_lr`. Returns the message about that for the user."""
         told = []
         for optimizer in self._optimizers:
             for group, peak in zip(optimizer.param_groups, self._peaks(optimizer), strict=True):

@@ -328,13 +328,13 @@ class TeacherCollaboration(Collaboration):
                 self._note_withdrawals(self._publisher, step, is_last=is_last)
 
     def _is_too_soon(self, publisher: CheckpointPublisher, step: int) -> bool:
-        """The clock does not hear of what `publish_last` has sent, since rank 0 may be the only one to call that."""
+        """The clock is not notified of what `publish_last` has sent, since rank 0 may be the only one to call that."""
         return (
             publisher.last_step is not None and step < publisher.last_step + self._config.min_interval_steps
         )
 
     def _note_withdrawals(self, publisher: CheckpointPublisher, step: int, *, is_last: bool) -> None:
-        """Tell the students if this site has ceased to publish, or does so again. Tell the user if a teacher has."""
+        """Notify the students if this site has ceased to publish, or does so again. Notify the user if a teacher has."""
         if publisher.is_withdrawn != self._deliveries.is_withdrawn:
             self._deliveries.withdraw(publisher.is_withdrawn)
             self._deliveries.tell(step, is_last=is_last)

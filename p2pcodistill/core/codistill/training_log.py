@@ -59,7 +59,7 @@ class TimeLog:
         self._due_s = self._clock() + MIN_TIME_INTERVAL_S
 
     def stop(self, step: int) -> None:
-        """The run is over: tell of the rest of its time."""
+        """The run is over: report the rest of its time."""
         self._stopwatch.switch(None)
         self.tell(step, is_last=True)
         self._due_s = None

@@ -60,7 +60,7 @@ class ValidationLog:
         """Whether the function has given a loss, and the script has logged none; the same on every rank."""
 
     def add(self, event: Evaluated) -> None:
-        """On any rank: the weights as they are now have been validated. The gate and the fit hear of it, too."""
+        """On any rank: the weights as they are now have been validated. The gate and the fit are notified of it, too."""
         context = self._context
         loss = event.val_loss if self._judge.directions.note_logged(event.val_loss, event.step) else None
         if context.gate.criterion is None:

@@ -33,7 +33,8 @@ from p2pcodistill.core.words import named
 MAX_LEAD_EXCHANGES = 1.25
 """A site never waits for a teacher whose loaded checkpoint is at most so many intervals behind."""
 MAX_LEAD_OVER_PACE = 0.5
-"""Nor for one that has told a progress so near to its own. Sites tell it four times an interval, and it has to travel."""
+"""Nor for one that has reported a progress so near to its own. Sites report it four times an interval, and each report
+takes time to arrive."""
 MIN_TOLD_COST_S = 10.0
 _LONG_WAIT_S = 60.0
 _MAX_LEAD_WITH_SIGNS = 2.01
@@ -42,7 +43,7 @@ _MAX_LEAD_WITH_SIGNS = 2.01
 @dataclass(slots=True)
 class _Silence:
     """The site has `waited_s`, perhaps in several waits, for a teacher to get beyond the `furthest` progress that it has
-    told, the highest steps that it has announced and that have been loaded, or how far it has come towards its first
+    reported, the highest steps that it has announced and that have been loaded, or how far it has come towards its first
     checkpoint."""
 
     furthest: float | None = None
@@ -133,7 +134,7 @@ class TeacherWait:
         ]
 
     def _furthest(self, name: str) -> float | None:
-        """All that a site hears of a mere student is that checkpoints have reached it."""
+        """All that a site receives from a mere student is that checkpoints have reached it."""
         is_teacher = name in self._bank.teachers
         return self._clock.furthest.get(name) if is_teacher else self._deliveries.num_completed[name]
 

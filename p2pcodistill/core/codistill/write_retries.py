@@ -20,7 +20,7 @@ class WriteRetries:
     ) -> None:
         self._warn, self._hears_stop, self._sleep = warn, hears_stop, sleep
         self.patience_s = 0.0
-        """For how long failed writes are repeated. `join` sets it under a node, which can tell the user."""
+        """For how long failed writes are repeated. `join` sets it under a node, which can notify the user."""
         self._waited_s = 0.0
 
     def __call__[T](self, path: Path, write: Callable[[], T]) -> T:

@@ -94,7 +94,7 @@ class LazyFullTensor:
 
 
 def is_finite(piece: Tensor) -> bool:
-    """The ends of the range tell that several times as fast as `isfinite`, and without its temporary copies. Floats of one
+    """The ends of the range show that several times as fast as `isfinite`, and without its temporary copies. Floats of one
     byte have neither."""
     if piece.is_complex():
         piece = torch.view_as_real(piece.resolve_conj())

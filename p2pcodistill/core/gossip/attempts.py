@@ -31,7 +31,7 @@ from p2pcodistill.errors import RefusedError, SignatureError
 
 MAX_HOPS = 8
 MAX_UPDATES_PER_S, MAX_BURST_UPDATES = 2.0, 50.0
-"""How often news is written to disk and told unasked, however fast a teacher changes its mind."""
+"""How often news is written to disk and sent unasked, however fast a teacher changes its mind."""
 
 
 class _Heard(NamedTuple):
@@ -41,7 +41,7 @@ class _Heard(NamedTuple):
 
     @property
     def gist(self) -> tuple[int, bool, int, int]:
-        """The higher, the more it counts. Peers are told at once if it changes, and of the rest with the next frame."""
+        """The higher, the more it counts. Peers are notified at once if it changes, and of the rest with the next frame."""
         hops, standing = self.message.num_hops, self.standing
         return standing.last, standing.has_finished, -MAX_HOPS if hops is None else -hops, standing.first
 

@@ -23,7 +23,7 @@ the second, which only some have, is their bulk data, so that it is never copied
     16    Statement topic, signer, serial number, signature                                 its body
     17    Subscribe topic                                                                   [[signer, serial], ...]
     18    Route     origin, is it slow?, does the sender pass on?
-    19    Pace      -                                                                       what the ranks have told
+    19    Pace      -                                                                       the ranks' progress report
     20    AskReceipt      number
     21    Receipt   number
     22    Attempt   origin, its signature, hops (nil: not known to run)                     its body

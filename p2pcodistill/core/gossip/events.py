@@ -126,7 +126,8 @@ class TrainingFinished(ProtocolEvent):
 
 @dataclass(frozen=True, slots=True)
 class KeyframeUnavailable(ProtocolEvent):
-    """Nobody can make the keyframe of a `RequestKeyframe` now: those who are waiting for it get what there is."""
+    """The ranks cannot make the keyframe of a `RequestKeyframe` now: the peers that are waiting for it get the existing
+    frames."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -164,7 +165,7 @@ class MemberRekeyed(ProtocolEvent):
 
 @dataclass(frozen=True, slots=True)
 class StatementDeclared(ProtocolEvent):
-    """This site has something new to say on one of its topics. It is signed, kept, and passed on to all members."""
+    """This site has a new statement on one of its topics. It is signed, stored, and forwarded to all members."""
 
     topic: str
     body: bytes
@@ -179,7 +180,8 @@ class StatementFound(ProtocolEvent):
 
 @dataclass(frozen=True, slots=True)
 class PaceChanged(ProtocolEvent):
-    """The ranks want receipts for their checkpoints, and their students to be told `data`, unless that is empty."""
+    """The ranks want receipts for their checkpoints, and the progress report `data` sent to their students, unless that
+    is empty."""
 
     data: bytes
 
@@ -324,7 +326,7 @@ class KeepStatement:
 
 @dataclass(frozen=True, slots=True)
 class KeepFinish:
-    """Remember across restarts that this site has finished its run. If it was `told_by` a peer, tell the ranks at once."""
+    """Remember across restarts that this site has finished its run. If it was `told_by` a peer, notify the ranks at once."""
 
     told_by: str
 
@@ -346,7 +348,7 @@ class PassToService:
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """Tell telemetry. A refusal may have a `cause`, which services can act on."""
+    """Write an event to the site's log. A refusal may have a `cause`, which services can act on."""
 
     event: TelemetryEvent
     cause: RefusalCause | None = None

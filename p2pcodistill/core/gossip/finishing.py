@@ -21,7 +21,7 @@ from p2pcodistill.errors import (
 
 MAX_STATEMENTS = 20
 """How many statements of a member are accepted between two of its hellos, each under a higher incarnation: it signs a new
-one for each earlier incarnation that it is told of."""
+one for each earlier incarnation that is reported to it."""
 
 
 class FinishedMembers:

@@ -27,7 +27,7 @@ class MismatchAdvice(NamedTuple):
     members: str = "lists different members: both sites must list the same names in the same order"
     topology: str = "has a different topology: use the same topology, with the same weights, on both sites"
     of_known_topology: Callable[[bytes], str | None] = lambda _digest: None
-    """What is told instead of `topology`, if the peer's digest shows which one it has."""
+    """The advice instead of `topology`, if the peer's digest shows which one it has."""
 
 
 PLAIN_ADVICE = MismatchAdvice()

@@ -33,9 +33,9 @@ class Pacing:
     ) -> None:
         self._role, self._is_fetching, self._is_suspect = role, is_fetching, is_suspect
         self.own: bytes | None = None
-        """What the ranks of this launch have told last; None if they take no part."""
+        """The last progress report of this launch's ranks; None if they take no part."""
         self.paces: dict[str, bytes] = {}
-        """What each ready teacher has told last."""
+        """The last progress report of each ready teacher."""
         self._told = b""
         self._rate_limit = TokenBucket(MAX_PACES_PER_S, 10 * MAX_PACES_PER_S)
         self._teachers: dict[str, int | None] = {}
@@ -65,7 +65,7 @@ class Pacing:
         )
 
     def open(self, peer: str) -> list[Action]:
-        """`peer` has become ready, and has been told of the newest frame."""
+        """`peer` has become ready, and has been sent the newest announcement."""
         if peer in self._role.teachers:
             self._teachers[peer] = None
         if peer not in self._role.students:

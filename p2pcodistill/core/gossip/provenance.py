@@ -45,7 +45,7 @@ class AttemptStatement(NamedTuple):
     has_finished: bool
     sources: Mapping[str, ProvenanceEntry]
     folders: Mapping[str, str] = MappingProxyType({})
-    """The mark of the run folder from which each source has first come, as far as it has told one."""
+    """The mark of the run folder from which each source has first come, as far as it has sent one."""
 
     def encode(self) -> bytes:
         """The body of an `Attempt`."""
@@ -71,7 +71,7 @@ class AttemptStatement(NamedTuple):
 
 
 def _read_folders(pairs: Any) -> dict[str, str]:
-    """What is no list of names and marks tells nothing."""
+    """What is no list of names and marks is ignored."""
     try:
         return {
             name: mark for name, mark in pairs if type(name) is type(mark) is str and len(mark) == _MARK_CHARS

@@ -28,7 +28,7 @@ from p2pcodistill.errors import MalformedError, ReplayedError
 MAX_FOLLOWERS = 256
 """The cap on the followers of one origin, at the origin itself or at a relay: any further `Follow` is declined."""
 MAX_ANSWERS = 32
-"""How often a peer is told a path of one origin before this site holds something new of it; honest ones stop far earlier."""
+"""How often a peer is sent a path of one origin before this site holds something new of it; honest ones stop far earlier."""
 MAX_FRAMES_PER_REQUEST = 2
 """A keyframe that has not come after this many other frames is requested again, if somebody is still waiting for it."""
 BELIEVE_AGAIN_AFTER_S = 3600.0
@@ -81,7 +81,7 @@ class FrameAnnouncer:
         self._known: dict[str, int] = {}  # the highest incarnation that each ready peer has seen of this site
         self._credit: dict[str, TokenBucket] = {}  # of peers that claim to know an earlier incarnation
         self.withheld: set[str] = set()
-        """Ready peers that are told of no frames for now."""
+        """Ready peers to which no frames are announced for now."""
         # What each peer that is behind will ask for next. Newer frames may overtake every request on a link with delay.
         self._promised: dict[str, SignedManifest] = {}
         self._followers: dict[str, None] = {}
@@ -114,7 +114,7 @@ class FrameAnnouncer:
         self._followers.pop(peer, None)
 
     def follow(self, peer: str, known_incarnation: int, now_s: float) -> list[Action]:
-        """`peer` asks to be told of this site's frames, to relay them to somebody who has seen `known_incarnation`."""
+        """`peer` subscribes to this site's frames, to relay them to somebody who has seen `known_incarnation`."""
         if peer not in self._followers and len(self._followers) >= MAX_FOLLOWERS:
             return [send(peer, Unfollow(self._site))]
         if peer in self._followers and known_incarnation <= self._known[peer]:
@@ -124,7 +124,7 @@ class FrameAnnouncer:
         return [*self._believe(peer, known_incarnation, now_s), *self._announce_to(peer)]
 
     def unfollow(self, peer: str) -> None:
-        """`peer` no longer needs to be told."""
+        """`peer` has unsubscribed."""
         self._followers.pop(peer, None)
 
     def release(self, peer: str) -> list[Action]:

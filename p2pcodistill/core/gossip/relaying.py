@@ -44,7 +44,7 @@ from p2pcodistill.errors import UnknownPeerError
 MAX_PARTS_TOLD = 16
 """The progress of a frame being fetched is reported in this many parts, whatever its size; the rest waits for a tick."""
 MAX_NEAR = 4
-"""If there are no more others than this, all of them are told of chunks."""
+"""If there are no more others than this, all of them are notified of chunks."""
 KEYFRAME_REST_VERSIONS = 8
 """A teacher is asked for a keyframe on behalf of its followers here at most once in this many new versions."""
 NEWS_FACTOR = 6
@@ -60,7 +60,7 @@ MAX_RELAYED_ORIGINS = 16
 @dataclass(slots=True)
 class _Relayed:
     is_followed: bool = False
-    """Whether the origin was told so in its current session."""
+    """Whether the origin was notified of that in its current session."""
     idle_s: float | None = None
     known_incarnation: int = 0
 
@@ -158,7 +158,7 @@ class FrameForwarder:
         return self._neighbours_of is not None and origin in self._teachers
 
     def _beyond(self, origin: str) -> list[str]:
-        """The listeners that depend on flooding to hear of `origin`."""
+        """The listeners that depend on flooding for the announcements of `origin`."""
         if self._neighbours_of is None or not self._floods(origin):
             return []
         return [peer for peer in self._listeners.get(origin, ()) if peer not in self._neighbours_of[origin]]
@@ -252,7 +252,7 @@ class FrameForwarder:
         return actions
 
     def _introduce(self, peer: str, origins: Collection[str]) -> list[Action]:
-        """Tell `peer` from now on what it should know of those of `origins` that teach it, too."""
+        """From now on, forward to `peer` the announcements of those of `origins` that teach it, too."""
         actions: list[Action] = []
         for origin in origins:
             if peer != origin and peer in self._students_of.get(origin, ()):
@@ -278,7 +278,7 @@ class FrameForwarder:
     # --- following ---------------------------------------------------------------------------------------------------
 
     def follow(self, peer: str, request: Follow) -> list[Action]:
-        """`peer` asks to be told of another member's frames. Raises UnknownPeerError if that member does not teach it."""
+        """`peer` subscribes to another member's frames. Raises UnknownPeerError if that member does not teach it."""
         origin = request.origin
         if origin not in self._members or peer not in self._students_of.get(origin, ()):
             raise UnknownPeerError(f"{peer} asked to follow {origin!r}, which does not teach it")
@@ -301,7 +301,7 @@ class FrameForwarder:
         return actions
 
     def unfollow(self, peer: str, origin: str, now_s: float) -> list[Action]:
-        """`peer` no longer needs to be told of `origin`, except as its student, or does not relay it (any more)."""
+        """`peer` no longer needs announcements of `origin`, except as its student, or does not relay it (any more)."""
         if self._relay_search.decline(peer, origin):
             return []
         actions = self._let_go(peer, origin)
@@ -320,7 +320,8 @@ class FrameForwarder:
         return self._tell([peer], self._chains[origin][-1], has_all=True)
 
     def finish(self, peer: str, statement: Finished) -> list[Action]:
-        """`peer` says that a member has finished: tell those whom the member cannot tell itself. Raises RefusedError."""
+        """`peer` reports that a member has finished: notify the peers that the member cannot reach itself. Raises
+        RefusedError."""
         if not self._finishing.hear(peer, statement):
             return []  # others are told once, however often it is repeated
         member = statement.member
@@ -356,7 +357,7 @@ class FrameForwarder:
         return actions
 
     def _let_go(self, follower: str, origin: str) -> list[Action]:
-        """`follower` is no longer told of `origin`. If it is waiting for a path, it learns that none will come."""
+        """`follower` gets no more announcements of `origin`. If it is waiting for a path, it learns that none will come."""
         self._followers.get(origin, {}).pop(follower, None)
         was_waiting = self._waiting.get(origin, {}).pop(follower, None) is not None
         return [send(follower, NoPath(origin))] if was_waiting else []
@@ -378,7 +379,7 @@ class FrameForwarder:
     # --- what happens to frames --------------------------------------------------------------------------------------
 
     def announce(self, peer: str, accepted: Accepted, *, has_all: bool) -> list[Action]:
-        """`peer` announced frames of one origin. Those who follow it hear of a new version before it has arrived."""
+        """`peer` announced frames of one origin. Those who follow it are notified of a new version before it has arrived."""
         for signed in accepted.frames:
             self.hear(peer, signed, has_all=has_all)
         if not accepted.is_new:
@@ -395,7 +396,7 @@ class FrameForwarder:
         return actions + self._tell(self._followers.get(origin, ()), accepted.frames[-1], has_all=False)
 
     def hear(self, peer: str, signed: SignedManifest, *, has_all: bool) -> None:
-        """`peer` holds a frame, or a part of it, so it need not be told of it."""
+        """`peer` holds a frame, or a part of it, so it needs no announcement of it."""
         origin = signed.manifest.origin
         if peer == origin or peer not in self._listeners.get(origin, ()):
             return
@@ -405,7 +406,7 @@ class FrameForwarder:
             self._num_answers.pop((peer, origin), None)
 
     def announce_newest(self, peer: str, origin: str) -> list[Action]:
-        """Tell `peer` of the newest frame that was announced of `origin`, unless it knows."""
+        """Forward the newest announcement of `origin` to `peer`, unless that has it."""
         newest = self._announcements.newest.get(origin)
         if self._floods(origin):
             newest = next(reversed(self._chains.get(origin, ())), None)
@@ -460,7 +461,7 @@ class FrameForwarder:
         return actions + self._tell(peers, signed, has_all=True)
 
     def abandon(self, frame_id: str) -> list[Action]:
-        """A frame is no longer being fetched: those who were told of it need not wait for it."""
+        """A frame is no longer being fetched: the peers to which it was announced need not wait for it."""
         self._num_untold.pop(frame_id, None)
         origin = self._told_parts_of.pop(frame_id, None)
         listeners = list(self._listeners.get(origin, ())) if origin is not None else []
@@ -473,7 +474,7 @@ class FrameForwarder:
 
     def answer(self, peer: str, origin: str, request: CatchUp, now_s: float) -> list[Action]:
         """`peer` asks for a path of another origin. Raises UnknownPeerError if that origin does not teach it."""
-        wants_own = peer == origin and self._floods(origin)  # see `recovering`
+        wants_own = peer == origin and self._floods(origin)  # see `recovery`
         if peer not in self._students_of.get(origin, ()) and not wants_own:
             raise UnknownPeerError(f"{peer} asked for a path of {origin!r}, which does not teach it")
         if path := self._find_path(peer, request, origin):
@@ -498,7 +499,7 @@ class FrameForwarder:
         return []
 
     def pass_path(self, path: Sequence[SignedManifest]) -> list[Action]:
-        """A path has arrived: tell those who are waiting for it."""
+        """A path has arrived: notify the peers that are waiting for it."""
         origin, start = path[0].manifest.origin, path[0].base
         helped = self._take_waiting(origin, lambda waiting: start is None or waiting.request.held == start)
         self._ask_for_next(origin)
@@ -553,7 +554,7 @@ class FrameForwarder:
     # --- telling -----------------------------------------------------------------------------------------------------
 
     def _tell(self, peers: Collection[str], signed: SignedManifest, *, has_all: bool) -> list[Action]:
-        """Tell those of `peers` that need to know that this frame is here, or (unless `has_all`) will be."""
+        """Notify those of `peers` that need to know that this frame is here, or (unless `has_all`) will be."""
         actions: list[Action] = []
         for peer in peers:
             if self._has_reached(peer, signed):
@@ -579,7 +580,8 @@ class FrameForwarder:
         ]
 
     def _near(self, origin: str) -> Collection[str]:
-        """Who is told of chunks: the listeners 1, 2, 4, 8 and so on places after this site, and all who wait for it."""
+        """The peers that are notified of chunks: the listeners 1, 2, 4, 8 and so on places after this site, and all who
+        wait for it."""
         listeners = self._listeners.get(origin, {})
         if len(listeners) <= MAX_NEAR:
             return listeners

@@ -35,7 +35,7 @@ class Role:
     relay_members: Collection[str] = ()
     """The members that only relay; this site may be one. See `relay_filter`."""
     model_digest: bytes = bytes(MODEL_DIGEST_BYTES)
-    """What peers are told of this site's model (see `Terms`)."""
+    """The digest of this site's model that peers are sent (see `Terms`)."""
     neighbours_of: Mapping[str, Collection[str]] | None = None
     """The neighbours of every member, if the frames of all teachers are flooded along these links (see `FrameForwarder`).
     The ranks are then also offered the site's own frames."""

@@ -66,7 +66,7 @@ class FrameServer:
         self._window_bytes, self._keeps_onward = window_bytes, keeps_onward
         self._downloads = downloads
         self.chains = {origin: list(frames) for origin, frames in chains.items()}
-        """The frames of each other origin that peers may be told of, by version."""
+        """The frames of each other origin that may be announced to peers, by version."""
         self._num_manifest_bytes: dict[str, int] = {}  # of each chain
         self._held: dict[str, Manifest] = {}
         self._offered: dict[str, dict[str, None]] = {}
@@ -112,7 +112,7 @@ class FrameServer:
         self.hold(origin, self.chains[origin], now_s)
 
     def withdraw(self, origin: str) -> None:
-        """Nobody is to be told of the frames of `origin` any more. They can be asked for until they are lost."""
+        """Stop announcing the frames of `origin`. They can be asked for until they are lost."""
         self.chains.pop(origin, None)
         self._num_manifest_bytes.pop(origin, None)
 

@@ -76,8 +76,8 @@ BROKEN_MEMORY_S = 3600.0
 
 BLAMED = frozenset((MalformedError.reason, OversizedError.reason, FloodedError.reason))
 """What the transport refuses that can only be the fault of whoever holds the key. `replayed` is not among it: if two
-machines share a key, the older one is told so whenever it dials, and the newer one would be shut out for that. Nor is what
-an honest site runs into again and again until somebody corrects a file or installs another release: `unknown-peer`,
+machines share a key, the older one gets that refusal whenever it dials, and the newer one would be shut out for that. Nor
+is what an honest site runs into again and again until somebody corrects a file or installs another release: `unknown-peer`,
 `unresolved`, `revoked`, `hello-mismatch`."""
 _REASONS = frozenset(error.reason for error in RefusedError.__subclasses__())
 

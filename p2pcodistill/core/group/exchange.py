@@ -100,7 +100,7 @@ _MAX_FAILURE_CHARACTERS = 200
 
 
 def _failure(error: BaseException | None) -> str:
-    """What a job's node is told of the exception that ends it; empty if there is none."""
+    """What a job's node is sent about the exception that ends it; empty if there is none."""
     if error is None or (isinstance(error, SystemExit) and not error.code):
         return ""
     first_line = str(error).strip().partition("\n")[0][:_MAX_FAILURE_CHARACTERS]
@@ -162,11 +162,11 @@ class RankExchange:
         self._pace: bytes | None = None
         self._links: LinksKnown | None = None
         self.trains = True
-        """Ranks that train nothing cannot inherit anything, so they are not told that the run has finished before."""
+        """Ranks that train nothing cannot inherit anything, so they are not notified that the run has finished before."""
         self.ask_service: Callable[[ServiceRequest | CheckpointWanted | PaceTold], None] | None = None
         """Sends a request to the node without waiting; None on ranks other than 0."""
         self.service_client: ServiceClient | None = None
-        """Hears the answers. Whoever asks sets it first."""
+        """Receives the answers. Whoever asks sets it first."""
 
     def publish(self, checkpoint: Snapshot | Series[Any]) -> int | None:
         """See `FrameSender.publish`."""
@@ -460,7 +460,7 @@ class GroupExchange(RankExchange):
         machine: Machine = THIS_MACHINE,
     ) -> None:
         self.spec: CoreSpec = node if isinstance(node, LaunchSpec) else node.spec
-        """What the node has told the ranks."""
+        """What the node has sent to the ranks."""
         self._pid, self._machine = os.getpid(), machine
         self._told_s = -math.inf
         self._only_teaches = False
@@ -526,7 +526,7 @@ class GroupExchange(RankExchange):
         return functools.partial(append_to, launch.warnings_path)
 
     def inbox(self) -> ExchangeInbox:
-        """Also tells the node that training goes on."""
+        """Also notifies the node that training goes on."""
         now_s = self._clock()
         if self._link is not None and now_s - self._told_s >= SIGN_INTERVAL_S:
             self._link.send(Stepping())

@@ -207,7 +207,7 @@ def await_start(start_file: str | Path | None) -> None:
 
 @contextlib.contextmanager
 def _leaving(reached: LaunchSpec | Attachment, why: str) -> Iterator[None]:
-    """If this raises ConfigError, a job tells its node `why` it leaves."""
+    """If this raises ConfigError, a job reports to its node `why` it leaves."""
     try:
         yield
     except ConfigError:
@@ -280,7 +280,7 @@ def _join_once(spec: LaunchSpec) -> None:
 
 
 def prepare_launch(launch: LaunchSpec) -> None:
-    """Tie this process to the node that has launched it, and tell that of mistakes."""
+    """Tie this process to the node that has launched it, and report mistakes to it."""
     die_with_parent()
     sys.excepthook = functools.partial(_tell_node_why, launch, sys.excepthook)
 
@@ -337,10 +337,10 @@ def _refuse_flattened(model: nn.Module) -> None:
 
 
 def report_error_to_node(spec: LaunchSpec, error: BaseException) -> None:
-    """Tell the node about an `error` that only the user can fix, so that it does not launch the workers again, or about one
-    of the machine.
+    """Report to the node an `error` that only the user can fix, so that it does not launch the workers again, or one of
+    the machine.
 
-    Exit statuses cannot tell it this, because torchrun does not pass them on.
+    Exit statuses cannot carry this, because torchrun does not pass them on.
     """
     if isinstance(error, BeginAgainError):
         write_whole(spec.begin_again_path, f"{error}\n".encode())
@@ -353,13 +353,13 @@ def report_error_to_node(spec: LaunchSpec, error: BaseException) -> None:
 def _tell_node_why(
     spec: LaunchSpec, show: Callable[..., Any], kind: type, error: BaseException, at: Any
 ) -> None:
-    """Handle an exception that a user's script has not caught: show it as usual, and tell the node."""
+    """Handle an exception that a user's script has not caught: show it as usual, and report it to the node."""
     report_error_to_node(spec, error)
     show(kind, error, at)
 
 
 def read_launch[Launch: LaunchSpec](launch_type: type[Launch]) -> Launch | None:
-    """What the node tells its ranks; None if no node has started this process. Raises ConfigError."""
+    """The node's settings for its ranks; None if no node has started this process. Raises ConfigError."""
     path = os.environ.get(GROUP_SPEC_VARIABLE)
     if path is None:
         return None

@@ -103,7 +103,7 @@ class NodeLink:
             raise MalformedError(f"rank 0 sent a {type(message).__name__}")
 
     async def send(self, message: NodeMessage) -> None:
-        """Send a message to rank 0, or drop it if rank 0 is not connected: the welcome will tell it everything when it
+        """Send a message to rank 0, or drop it if rank 0 is not connected: the welcome will bring it up to date when it
         joins.
 
         Never waits: a ROUTER drops what it cannot deliver.

@@ -1,4 +1,5 @@
-"""How a simulator puts a script into virtual time: the script's process `enter`s it before the script begins.
+"""The hooks by which a simulator runs a script on a simulated clock (*virtual time*). The script's process calls `enter`
+before the script begins.
 
 `join` then takes its exchange, its clock and its waits from there. Everything else is as under a real node.
 """
@@ -49,7 +50,7 @@ def enter(time: VirtualTime) -> None:
 
 def of(node: LaunchSpec | Attachment) -> VirtualTime | None:
     """The time of this rank; None if its `node` is real. Raises NeedsRealNodesError if the script trains in further
-    processes, which the simulator does not hear."""
+    processes, which the simulator is not connected to."""
     if VIRTUAL_TIME_VARIABLE not in os.environ or not isinstance(node, LaunchSpec):
         return None
     time = _entered.get(os.getpid())

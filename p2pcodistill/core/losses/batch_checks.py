@@ -78,7 +78,7 @@ def compare_losses(
 def mask_invalid_teachers(
     weights: Sequence[float], is_sound: Sequence[Tensor]
 ) -> tuple[Sequence[float | Tensor], Tensor]:
-    """Set the weights of unsound teachers to 0 and scale up the others to add up to 1. The second value tells whether any
+    """Set the weights of unsound teachers to 0 and scale up the others to add up to 1. The second value is whether any
     weight is left; the loss has to be multiplied by it, as a lone teacher keeps its weight.
 
     Everything stays on the device, with weights in float32. If all teachers are sound, the weights do not change by a bit.

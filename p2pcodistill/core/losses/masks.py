@@ -29,7 +29,8 @@ def masked_like(own: Tensor, theirs: Tensor) -> Tensor:
 
 
 def without_padding(outputs: OutputSpec, logits: Tensor, targets: Any) -> Tensor | None:
-    """A `spread` mask of the targets that are not -100, or of all if there is no other; None if they cannot tell."""
+    """A `spread` mask of the targets that are not -100, or of all if there is no other; None if they do not show the
+    padding."""
     if (
         not (isinstance(targets, Tensor) and targets.is_signed() and targets.ndim)
         or outputs.kind == "numbers"

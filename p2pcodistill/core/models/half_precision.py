@@ -51,7 +51,7 @@ def should_use_half_precision(config: CodistillationConfig, *, averages: bool) -
 
 
 def autocast_matrices(part: ModelPart) -> dict[str, Tensor]:
-    """Those of its matrices that autocast may cast, as far as their modules tell; tied ones under each name."""
+    """Those of its matrices that autocast may cast, as far as their modules show; tied ones under each name."""
     if part.is_sharded:
         return {}
     never = {

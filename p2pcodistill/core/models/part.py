@@ -149,7 +149,7 @@ class ModelPart:
         return ModelPart.of(model, published, [*map(glob.escape, fitting)])
 
     def with_local(self) -> ModelPart:
-        """For work at home, which must never be published: a part that also has the local tensors that may change."""
+        """For local use, which must never be published: a part that also has the local tensors that may change."""
         if self.names is None or not self.local:
             return self
         reshard(self.module)
@@ -292,8 +292,8 @@ class ModelPart:
 
     @contextlib.contextmanager
     def gathered(self, ranks: Ranks) -> Iterator[dict[str, LazyFullTensor] | None]:
-        """On every rank: the module's tensors of this part for rank 0, sorted by name; see `whole.gathered`. Tied ones come
-        once."""
+        """On every rank: the module's tensors of this part for rank 0, sorted by name; see `full_tensors.gather_to_rank0`.
+        Tied ones come once."""
         with in_training_mode(self.module):
             tensors = {name: each for name, each in self.tensors().items() if isinstance(each, Tensor)}
             with contextlib.suppress(ConfigError):  # a model that cannot travel can still be tested

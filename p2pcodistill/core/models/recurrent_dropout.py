@@ -20,7 +20,7 @@ from p2pcodistill.core.distributed.devices import is_capturing
 @contextlib.contextmanager
 def without_reseeding_cudnn() -> Iterator[None]:
     """In this context, the state of a GPU's generator is set through an alias, which shares its numbers, but not the flag
-    that tells cuDNN."""
+    that makes cuDNN reseed."""
     generators: Any = torch.cuda.default_generators
     if not generators or is_capturing():
         yield

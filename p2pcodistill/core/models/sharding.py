@@ -51,7 +51,7 @@ def replicated_by_ddp(weights: dict[str, Tensor]) -> set[str]:
 
 
 def ignored_by_ddp(model: nn.Module, names: Collection[str], ranks: Ranks) -> set[str]:
-    """On all ranks, with the same `names`: those of these weights of which each rank may train its own. DDP has been told
+    """On all ranks, with the same `names`: those of these weights of which each rank may train its own. DDP has been set
     to ignore them at some rank, or only wraps other parts of `model`. A script may arrange both after `join`."""
     weights = dict(own_tensors(model))
     wrappers = _ddp_wrappers()

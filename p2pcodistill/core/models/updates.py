@@ -138,7 +138,7 @@ class TrainedTensorDetector:
         return self._switched_on.ongoing()
 
     def watch(self, names: Collection[str] | None = None) -> None:
-        """Find out in the next updates which of these tensors, or of all, change steadily without a gradient. It does
+        """Detect in the next updates which of these tensors, or of all, change steadily without a gradient. It does
         nothing while that is under way."""
         if self._window is None:
             self._window = _Window(sorted(self._watchable if names is None else self._watchable & {*names}))

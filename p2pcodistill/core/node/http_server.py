@@ -38,7 +38,7 @@ _CONFINED = (
 
 
 class MetricsServer:
-    """Tells of `state` as it is at each request, at the `metrics_port` of `config`. `page` makes what is served at `/`."""
+    """Serves `state` as it is at each request, at the `metrics_port` of `config`. `page` makes what is served at `/`."""
 
     def __init__(
         self, config: CoreConfig, state: CoreState, run_folder: Path, page: Callable[[], str | None]

@@ -11,7 +11,8 @@ from collections.abc import Callable, Collection, Hashable
 from typing import Protocol
 
 TELL_TIMEOUT_S = 30.0
-"""How long to try to tell teachers. One that is not told serves for its whole `linger_s`; one that is gone never answers."""
+"""How long to try to notify teachers. One that is not notified serves for its whole `linger_s`; one that is gone never
+answers."""
 LOOK_INTERVAL_S = 1.0
 """Look for newly delivered chunks no more often than this, although everything that gossip does wakes a lingering site."""
 
@@ -35,7 +36,7 @@ async def linger(
     linger_s: float,
     delivered: Callable[[], Collection[Hashable]],
 ) -> None:
-    """Return when every student has finished and every teacher has been told, or when time is up.
+    """Return when every student has finished and every teacher has been notified, or when time is up.
 
     Students have `linger_s` from the last time a new chunk was `delivered`, so that a transfer is not cut off halfway.
     Teachers have the rest of that time, but at most TELL_TIMEOUT_S. `moved` is set whenever something may have changed.

@@ -234,7 +234,8 @@ class LinkReporter:
         self._reported_s = world.clock()
 
     def tick(self, now_s: float) -> float | None:
-        """Write what is due. Returns the bytes per second that rank 0's frames can count on, when it is time to tell it."""
+        """Write what is due. Returns the bytes per second that rank 0's frames can count on, when it is time to report
+        that."""
         if now_s - self._reported_s < self._world.measure_interval_s:
             return None
         self._reported_s = now_s

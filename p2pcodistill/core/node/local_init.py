@@ -38,7 +38,7 @@ class LocalInitialWeights:
         self._unanswered_s: float | None = None  # since when; fragments do not each get the whole patience
 
     async def begin(self, signed: SignedManifest, begun: FetchBegun) -> FetchBegun:
-        """The download of a teacher's start has `begun`. Returns what gossip is told instead."""
+        """The download of a teacher's start has `begun`. Returns the events for gossip instead."""
         manifest = signed.manifest
         first = max(0, manifest.num_bytes - manifest.start_footer_bytes) // manifest.chunk_bytes
         if begun.present.issuperset(range(first)):

@@ -95,7 +95,7 @@ class TeacherOffers:
             self._offered[origin].clear()
 
     def hear(self, origin: str, version: Version, stride: int, part: FramePart) -> VersionKnown | None:
-        """Note that `origin` has announced a frame. Returns what the ranks are told of it, if anything."""
+        """Note that `origin` has announced a frame. Returns the message about it for the ranks, if any."""
         if origin not in self._offered or (part is FramePart.FRAGMENT and not self._steps_of_frames):
             return None
         told = Version(version.incarnation, self._told_step(version.step, stride))

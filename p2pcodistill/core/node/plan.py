@@ -116,7 +116,7 @@ class CorePlan[ConfigT: CoreConfig]:
         self.students = self.students_of.get(config.name, ())
         self.revocable_students = self.training_members if config.may_gain_members else self.students
         """All members keep this site's frames from those of these that it revokes. A new member can make any member that
-        trains a student, and other sites may hear of the new member first."""
+        trains a student, and other sites may be notified of the new member first."""
         gone = roster.having(MemberStatus.REVOKED, MemberStatus.RETIRED)
         self.neighbours = self.topology.neighbours_past(config.name, gone) if trains else roster.placed
         self.relays = (
@@ -278,7 +278,7 @@ class CorePlan[ConfigT: CoreConfig]:
         )
 
     def role(self) -> Role:
-        """What the site's protocol is told."""
+        """The settings of the site's gossip protocol."""
         config = self._config
         return Role(
             name=config.name,
@@ -301,7 +301,7 @@ class CorePlan[ConfigT: CoreConfig]:
         )
 
     def exchange_spec(self) -> CoreSpec:
-        """What any ranks are told."""
+        """The settings for any ranks."""
         config = self._config
         schedule = [{}] if config.only_tests else self.topology.schedule_of(config.name)
         return CoreSpec(

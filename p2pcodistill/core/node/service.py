@@ -62,7 +62,7 @@ class Service[ConfigT: CoreConfig, StateT: CoreState]:
     async def on_peer_message(
         self, peer: str, message: ServiceMessage | ServicePiece
     ) -> list[gossip.ProtocolEvent] | None:
-        """Take a message of `peer`, and return the events that gossip has to hear of; None if this service takes none.
+        """Take a message of `peer`, and return the events for gossip; None if this service takes none.
 
         These messages name no service, so they go to the first service of a node that takes them."""
         return None
@@ -86,7 +86,7 @@ class Service[ConfigT: CoreConfig, StateT: CoreState]:
         """Work beside the node's own tasks, until done or cancelled."""
 
     async def finish(self, node: Node[ConfigT, StateT]) -> None:
-        """The workers have ended, and the peers have not been told yet."""
+        """The workers have ended, and the peers have not been notified yet."""
 
     def is_delivered(self) -> bool:
         """Whether the peers have all that they need of this service. A finished node waits a while for this."""

@@ -144,7 +144,7 @@ class Signer:
             self._idle.set()
 
     async def take(self, ready: FrameReady | ReferenceReady, source: Path | bytes) -> None:
-        """Publish or refuse one frame, and tell rank 0 which. The one before must have been taken."""
+        """Publish or refuse one frame, and report which to rank 0. The one before must have been taken."""
         launch = self._launch
         try:
             if isinstance(ready, ReferenceReady) and ready.codec == GUESS:

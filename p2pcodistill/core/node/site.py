@@ -475,7 +475,7 @@ class SiteRuntime:
 
     def _require_room(self, origin: str) -> None:
         """Raise OversizedError if `origin` is only relayed, and the store would fill up once its chain of series has grown.
-        A record tells the size, and is announced long before its fragments have arrived. `join` checks the teachers."""
+        A record gives the size, and is announced long before its fragments have arrived. `join` checks the teachers."""
         newest, teachers = self.gossip.newest_of(origin), self.role.teachers
         if newest is not None and newest.part is FramePart.RECORD:
             self._series_bytes[origin] = newest.manifest.num_fp16_bytes

@@ -49,7 +49,7 @@ class RankZero(Protocol):
         """Whether rank 0 of the current launch has joined and not left."""
 
     async def send(self, message: NodeOrder) -> None:
-        """Send a message to rank 0, or drop it if that has not joined: the welcome will tell it everything. Never waits."""
+        """Send a message to rank 0, or drop it if that has not joined: the welcome will bring it up to date. Never waits."""
 
 
 @dataclass(frozen=True, slots=True)

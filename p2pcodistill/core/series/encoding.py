@@ -152,7 +152,7 @@ class FragmentEncoders[C](ABC):
         return math.ceil(num_bytes * self.owners.sizes[index] / self.owners.num_weights)
 
     def encode_start(self, content: C, index: int, start: InitialKeyframe | bytes) -> Encoded:
-        """Before that: the keyframe of a fragment's `start`. Other ranks than 0 get a `InitialKeyframe.part`."""
+        """Before that: the keyframe of a fragment's `start`. Other ranks than 0 get an `InitialKeyframe.part`."""
         start = InitialKeyframe(start) if isinstance(start, bytes) else start
         first = self._snapshot(content, index, index)
         return _into_bytes(functools.partial(self._encoders[index].encode_start, first, index, start))

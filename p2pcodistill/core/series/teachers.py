@@ -214,11 +214,11 @@ class TeacherFragments:
         rpc.pair(self)
 
     def expect(self, teacher: str) -> Future[Reference]:
-        """At the other ranks: what rank 0 will `tell` of the teacher's present offer, or has told already."""
+        """At the other ranks: what rank 0 will `tell` of the teacher's present offer, or has sent already."""
         return self._next_future(teacher, self._num_expected)
 
     def tell(self, teacher: str, follower: TeacherDecoder | None) -> None:
-        """At rank 0, once for each offer: give the other ranks the `follower`'s reference, or tell them of a failure."""
+        """At rank 0, once for each offer: give the other ranks the `follower`'s reference, or notify them of a failure."""
         if self.rpc.world_size > 1:
             call = functools.partial(self.settle, teacher, None if follower is None else follower.assembly())
             self.rpc.at(dict.fromkeys(range(1, self.rpc.world_size), call))

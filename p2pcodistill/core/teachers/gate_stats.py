@@ -18,7 +18,7 @@ class GateCounts(NamedTuple):
     """One teacher's statistics over some batches."""
 
     num_run: float
-    """Batches that tell something about it. Those that are not among `num_measured` had no targets."""
+    """Batches that are evidence about it. Those that are not among `num_measured` had no targets."""
     num_broken: float
     """Batches on which its predictions were not finite."""
     num_measured: float
@@ -89,7 +89,7 @@ class GateAccumulator:
         self._own[row].add_(torch.stack(list(counts)).to(self._sums.device))
 
     def add_unmeasured(self, row: int, is_finite: Tensor, *, has_targets: bool) -> None:
-        """Count a batch on which no loss was measured. If one could have been, finite predictions tell nothing."""
+        """Count a batch on which no loss was measured. If one could have been, finite predictions are no evidence."""
         self._num_broken[row].add_((~is_finite).to(self._sums.device))
         if not has_targets:
             self._num_run[row].add_(1)

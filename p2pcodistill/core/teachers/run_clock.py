@@ -42,15 +42,15 @@ class RunClock:
         self._config, self._length_of, self._now_s = config, length_of, now_s
         self._published_s = now_s()
         self.furthest: dict[str, float] = {}
-        """The highest progress that each teacher has told, or else its highest step."""
+        """The highest progress that each teacher has reported, or else its highest step."""
         self.told: dict[str, RunPosition] = {}
-        """What the loaded checkpoint of each teacher tells, if anything."""
+        """The position in the loaded checkpoint of each teacher, if any."""
         self.published: float | None = None
         """The site's progress at its last exchange; None before the first of this launch."""
         self.owes_exchange = False
         """Whether a site that waits publishes after the next update in any case."""
         self.paces: dict[str, ProgressReport] = {}
-        """What the teachers that are connected now have told ahead of their checkpoints."""
+        """What the teachers that are connected now have reported ahead of their checkpoints."""
         self.is_put_off = False
         """Whether an exchange is due, but the last one is not complete."""
         self.lacks_updates = False
@@ -234,7 +234,7 @@ class RunClock:
         self._published_s = min(self._published_s + delay_s, self._now_s())
 
     def position(self, step: int, *, is_last: bool) -> RunPosition | None:
-        """What the checkpoint of `step` tells. Only a site whose file lets it wait has agreed to tell that."""
+        """The position for the checkpoint of `step`. Only a site whose file lets it wait has agreed to publish that."""
         return (
             RunPosition(self.progress(step), self.usual_interval(step), is_last)
             if self._config.wait_s
@@ -242,7 +242,7 @@ class RunClock:
         )
 
     def pace(self, step: int, *, is_last: bool) -> ProgressReport:
-        """What such a site tells between its checkpoints."""
+        """What such a site reports between its checkpoints."""
         intervals = self.real_interval(step), self._shortest_interval(step, self.usual_interval(step))
         return ProgressReport(self.progress(step), self.published or 0.0, *intervals, is_last)
 
@@ -265,7 +265,7 @@ class RunClock:
                 self.furthest[name] = max(self.furthest[name], pace.progress)
 
     def exchange_of(self, teacher: str) -> float | None:
-        """The progress at the exchange that the loaded checkpoint of `teacher` belongs to, if it tells that."""
+        """The progress at the exchange that the loaded checkpoint of `teacher` belongs to, if it includes that."""
         told = self.told.get(teacher)
         return None if told is None else _slot_of(told.progress, self._planned_by(teacher, told.progress))
 

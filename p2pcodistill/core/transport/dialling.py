@@ -91,8 +91,8 @@ class Backoff:
 class _Dial:
     """One attempt to reach a peer at an address.
 
-    `over` is set once its channel has been dropped, `broken` for each lane whose connection is gone. `refusal` tells the
-    user why the connection was turned down, if it was. For a dial that `is_spliced`, the address names the relay.
+    `over` is set once its channel has been dropped, `broken` for each lane whose connection is gone. `refusal` explains to
+    the user why the connection was turned down, if it was. For a dial that `is_spliced`, the address names the relay.
     """
 
     def __init__(self, channel: Channel, over: asyncio.Event, address: str, *, is_spliced: bool) -> None:

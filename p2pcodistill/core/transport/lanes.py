@@ -56,7 +56,7 @@ MAX_HEADERS_PER_S = 100.0
 MAX_BURST_HEADERS = 1000.0
 """Limits on messages that carry nothing. An honest peer only sends receipts, and an occasional sign of life."""
 LEAVE_WITHIN_S = 2.0
-"""How long a peer may take to read what it was told last, and to leave, when it is denied or this site closes."""
+"""How long a peer may take to read the last message, and to leave, when it is denied or this site closes."""
 MAX_BURST = 16
 MAX_BURST_BYTES = 1 << 20
 """What is read in one go, in messages and in bytes: other sockets, which may have control messages, need their turn."""
@@ -433,7 +433,7 @@ class Lanes:
         self.put(channel, Lane.CONTROL, wire.encode_streams(self.max_streams, channel.streams.num_wanted))
 
     def offer_cells(self, peer: str) -> None:
-        """Tell `peer` that this side takes its cells. A process that only checks the links does not splice, and a member
+        """Notify `peer` that this side takes its cells. A process that only checks the links does not splice, and a member
         has circuits only through the relays of its own file."""
         if (channel := self.peers[peer].in_use) is not None:
             self.put(channel, Lane.CONTROL, wire.OFFER)
@@ -495,7 +495,7 @@ class Lanes:
             handler.begin(peer)
 
     def _send_receipt(self, channel: Channel, number: int) -> None:
-        """Tell the peer what has arrived on a stream, now or soon."""
+        """Acknowledge what has arrived on a stream, now or soon."""
         stream = channel.streams.by_number[number]
         if stream.receipt_is_due or channel not in self.peers[channel.peer].channels:
             return
@@ -532,7 +532,7 @@ def revoked(peer: str) -> str:
 
 
 def _note_connection(channel: Channel, number: int, frame: zmq.Frame) -> None:
-    """The first `frame` on a connection tells its descriptor. Bulk on a long link gets BBR."""
+    """The first `frame` on a connection gives its descriptor. Bulk on a long link gets BBR."""
     if number == Lane.CONTROL:
         return
     descriptor = channel.streams.by_number[number].descriptor = descriptor_of(frame)

@@ -9,7 +9,7 @@ from p2pcodistill.core.transport.base import RefusalCause, Rejected, UnknownKey
 
 MAX_INTERVAL_S = 60.0
 _FLOOD = 20.0
-"""More than this in an interval of the original length is told early, once: whoever sends them is to be quarantined."""
+"""More than this in an interval of the original length is reported early, once: whoever sends them is to be quarantined."""
 
 
 @dataclass(slots=True)

@@ -36,8 +36,8 @@ class Timing:
     keep_alive_s: float = 2.0
     silence_timeout_s: float = 10.0
     undelivered_s: float = 120.0
-    """How long TCP may fail to deliver. It cannot tell a broken link from a peer that does not read for a while, because its
-    disk is busy; whoever is gone altogether is noticed by its silence."""
+    """How long TCP may fail to deliver. It cannot distinguish a broken link from a peer that does not read for a while,
+    because its disk is busy; whoever is gone altogether is noticed by its silence."""
     min_redial_s: float = 0.1
     max_redial_s: float = 5.0
     unanswered_s: float = 60.0
@@ -137,7 +137,7 @@ def send_now(route: ConnectionHandle, frames: Sequence[bytes | zmq.Frame]) -> in
 
 
 def cut_connection(frame: zmq.Frame) -> None:
-    """Break the TCP connection that `frame` came on: libzmq cannot be asked to, but tells which one it is."""
+    """Break the TCP connection that `frame` came on: libzmq cannot be asked to, but reports which one it is."""
     with suppress(OSError), borrowed(descriptor_of(frame)) as connection:  # it may be broken already
         host = cast(str, frame.get("Peer-Address")).partition("%")[0]
         if connection.getpeername()[:1] == (host,):  # otherwise the descriptor is somebody else's by now

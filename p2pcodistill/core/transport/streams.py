@@ -142,7 +142,8 @@ class Streams:
         return is_more
 
     def observe(self, states: Sequence[TcpState], now_s: float) -> None:
-        """Want more streams if the present ones hold a transfer back. `states` are theirs, as far as the system tells."""
+        """Want more streams if the present ones hold a transfer back. `states` are theirs, as far as the system reports
+        them."""
         self.observed_s = now_s
         num_streams = len(self.by_number)
         if len(states) == num_streams and self._sees_whole_way(states[0]):

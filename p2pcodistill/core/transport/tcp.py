@@ -44,7 +44,7 @@ def borrowed(descriptor: int) -> Iterator[socket.socket]:
 
 
 def read_state(descriptor: int) -> TcpState | None:
-    """None if the connection is gone, or the system does not tell."""
+    """None if the connection is gone, or the system does not report it."""
     if sys.platform == "linux":
         with suppress(OSError, struct.error), borrowed(descriptor) as connection:
             info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)

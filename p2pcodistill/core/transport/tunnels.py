@@ -98,8 +98,8 @@ class Tunnels:
             far_writer.transport.abort()
 
     async def is_full(self, peer: str, address: str) -> bool:
-        """Whether the proxy refuses one more tunnel to a peer to which it has some. Its answers do not tell a limit on
-        connections from a forbidden or absent host."""
+        """Whether the proxy refuses one more tunnel to a peer to which it has some. Its answers do not distinguish a limit
+        on connections from a forbidden or absent host."""
         try:
             async with self.open(peer, address):
                 return False
@@ -206,7 +206,7 @@ class _Request:
         self._host, self._port = split_address(address)
         self._reader, self._writer = reader, writer
         self.is_made = False
-        """Whether the proxy has been told where to connect."""
+        """Whether the proxy has been sent the target."""
 
     async def http(self) -> None:
         target = host_and_port(self._host, self._port)

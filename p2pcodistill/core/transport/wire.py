@@ -94,7 +94,7 @@ def encode_join(join: StreamJoin) -> bytes:
 
 
 def encode_streams(max_streams: int, num_wanted: int) -> list[bytes]:
-    """The message that tells how many streams this side allows, and wants."""
+    """The message that states how many streams this side allows, and wants."""
     return [KEEP, _STREAMS + bytes([max_streams, num_wanted])]
 
 

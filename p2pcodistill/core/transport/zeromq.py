@@ -162,7 +162,7 @@ class ZeroMQTransport:
     def serve_as_relay(self, caps: UploadCaps, is_serving: Callable[[], bool] = lambda: False) -> None:
         """Splice the connections of peers with each other, within `caps`. Call this before `open`.
 
-        `is_serving` tells whether uploads of the node's own wait for the same caps.
+        `is_serving` returns whether uploads of the node's own wait for the same caps.
         """
         self._lanes.cell_handler = Splicer(self._lanes, caps, is_serving)
 

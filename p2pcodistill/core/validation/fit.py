@@ -357,7 +357,7 @@ class TeacherWeightFit:
     def _fit(
         self, loss_of: MixtureLoss, step: int, teachers: Collection[str], source: str, max_weight: float
     ) -> None:
-        """`source` is what `TeachersWeighed` tells."""
+        """`source` is what `TeachersWeighed` reports."""
         is_memorised = source == "repeated training"
         if self._config.averaging_share not in (0, "auto"):
             max_weight = min(max_weight, MAX_AVERAGING_WEIGHT)

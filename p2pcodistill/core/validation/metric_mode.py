@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 SAME_FIGURE = 1e-4
 """Two validations of one model on the same rows differ by less than this share."""
 _MARGIN = 0.1
-"""A share of the figure. A model that is closer to guessing tells nothing."""
+"""A share of the figure. A model that is closer to guessing is inconclusive."""
 _FIRST_CHECK_STEP = 10
 """From then on, it is checked ever more rarely whether the function gives a loss."""
 _SCORE_ADVICE = "a loss, such as 1 minus the score"
@@ -117,8 +117,8 @@ class MetricModes:
             self.check_function(is_last=False)
 
     def check_function(self, *, is_last: bool = True) -> None:
-        """On every rank: find out whether the function gives a loss, and the same one twice. An early score may be
-        chance, so the node is told when it is found again, or if this check `is_last`."""
+        """On every rank: detect whether the function gives a loss, and the same one twice. An early score may be
+        chance, so the node is notified when it is found again, or if this check `is_last`."""
         if not self._may_be_score:
             return
         with self._judge.asking(None if is_last else "score"):

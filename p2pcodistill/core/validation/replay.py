@@ -51,7 +51,7 @@ class ReplayCheck:
             self.seen[batch] = self._some_logits(batch, follows=not self.seen), rewind
 
     def compare(self) -> ReplayResult:
-        """Run the batches that are still kept. A last layer of zeros tells nothing."""
+        """Run the batches that are still kept. A last layer of zeros is inconclusive."""
         seen = [*self.seen.items()]
         if self._identify_weights() != self._weights:
             return ReplayResult.UNKNOWN

@@ -12,14 +12,14 @@ from p2pcodistill.core.losses.mixture import MixtureLoss
 MAX_WEIGHT = 2.0
 """Of all teachers together. With SGD, the distillation loss acts like a higher learning rate."""
 MAX_AVERAGING_WEIGHT = 0.3
-"""Of teachers whose weights are averaged in, too. They resemble the student, so that the labels hardly tell them apart."""
+"""Of teachers whose weights are averaged in, too. They resemble the student, so that the labels hardly distinguish them."""
 MAX_UNDERCONFIDENT_WEIGHT = 0.25
 """For a student whose logits validate better if they are sharper. It still needs its steps for the labels, and soft targets
 slow it down, even those of a far better teacher. Losses that always reward sharper logits, such as a soft Dice loss, would
 also give the slightest lead the highest weight."""
 MAX_UNCERTAIN_WEIGHT, MAX_UNCERTAIN_WEIGHT_FOR_NUMBERS = 0.25, 0.5
-"""From a fit on at most `_FEW_POSITIONS`, where chance often decides which model is ahead. A number tells more of a model
-than a class does."""
+"""From a fit on at most `_FEW_POSITIONS`, where chance often decides which model is ahead. A regression target carries
+more information about a model than a class label."""
 _FEW_POSITIONS, _ENOUGH_POSITIONS = 48, 128
 ODDS = (0.25, 1.0, 2.0)
 """What is tried for each teacher, besides 0."""

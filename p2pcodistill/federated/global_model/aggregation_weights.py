@@ -213,12 +213,12 @@ def _step_ratio(metadata_of: Sequence[ContributionMetadata], max_share: float | 
 
 
 def class_rarities(class_counts: Sequence[float]) -> bytes:
-    """What a site tells of its class frequencies: each is rounded to a power of the square root of two."""
+    """What a site publishes of its class frequencies: each is rounded to a power of the square root of two."""
     return bytes(min(255, round(-2 * math.log2(share))) for share in _frequencies(class_counts).tolist())
 
 
 def label_shift(class_counts: Sequence[float], metadata_of: Collection[ContributionMetadata]) -> Tensor:
-    """log(the site's class frequencies) - log(those of all members whose metadata tells theirs, the site's own included).
+    """log(the site's class frequencies) - log(those of all members whose metadata has theirs, the site's own included).
 
     A model that is trained with this added to its logits predicts for the frequencies of all (Menon et al. 2021).
     """

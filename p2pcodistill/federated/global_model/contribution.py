@@ -67,7 +67,7 @@ class ContributionMetadata:
     has_importance: bool = False
     is_final: bool = False
     class_rarities: bytes = b""
-    """For each class, -2 log2 of its frequency at the site, rounded; empty if the site does not tell."""
+    """For each class, -2 log2 of its frequency at the site, rounded; empty if the site does not publish them."""
     digest: str = ""
     """Of the global model with which the member has ended; empty before that."""
     discarded_progress: float = 0.0
@@ -85,7 +85,7 @@ class ContributionMetadata:
 
     @property
     def done_share(self) -> float:
-        """How much of its training in this stage the member has done, if it has told how much that is."""
+        """How much of its training in this stage the member has done, if it has declared how much that is."""
         return (
             min(1.0, self.step / self.num_steps) if self.num_steps else float(self.is_final and self.step > 0)
         )
@@ -276,7 +276,7 @@ class FlatLayout:
         return Snapshot(0, tensors, {}, base_tag=self._base_tag).schema
 
     def schema_of(self, names: Collection[str]) -> Schema:
-        """What the frames of the fragment with these `names` have in common, if they tell importance."""
+        """What the frames of the fragment with these `names` have in common, if they include importance."""
         return Snapshot(0, self._outline(names), {}).schema
 
     @functools.cached_property
@@ -289,7 +289,7 @@ class FlatLayout:
         return tensors | {IMPORTANCE: torch.empty(size, dtype=torch.int8, device="meta")}
 
     def record_of(self, contribution: Contribution, start: Tensor) -> dict[str, Tensor]:
-        """The tensors that travel beside amounts and importance. `start` tells which weights the site began with."""
+        """The tensors that travel beside amounts and importance. `start` identifies the weights that the site began with."""
         start = start if self._base_tag is None else self._base_tag.write_into(start)
         buffers = {name: contribution.buffers[name] for name in self._buffers}
         return buffers | {METADATA: contribution.metadata.encode(self._num_members), START: start}

@@ -127,7 +127,7 @@ class Coordinator:
         self._class_counts = class_counts
         self._gone = gone
         self.mismatches: MismatchDetector | None = None
-        """None at a site that tells nothing of its first updates."""
+        """None at a site that publishes nothing of its first updates."""
         self.keeper: CheckpointWriter | None = None
         """None at a site that has no place for checkpoints."""
         self.has_batches = True

@@ -197,8 +197,8 @@ class ElasticSyncPolicy(SyncPolicy):
         return self._heard_s.get(name, self._launched_s) - since_s
 
     def _unheard(self) -> set[str]:
-        """Once the run is under way, only those whose frames are needed for its present model. Until a member has been
-        heard from, the frames on this site's disk may be of any age."""
+        """Once the run is under way, only those whose frames are needed for its present model. Until anything has arrived
+        from a member, the frames on this site's disk may be of any age."""
         rounds, unheard = self._rounds, super()._unheard()
         if any(metadata.step for metadata in self._member.others.values()):
             unheard = {name for name in unheard if self._member.arrivals.is_newer_coming(name)} | self._lost()
@@ -221,7 +221,7 @@ class ElasticSyncPolicy(SyncPolicy):
         self._progress = 0.0
 
     def sits_out(self) -> bool:
-        """The site notices a slow download by itself, and hears of a slow upload from the others."""
+        """The site notices a slow download by itself, and the others report a slow upload."""
         member = self._member
         rounds = self._rounds
         is_resting = member.state is MemberState.SITTING_OUT

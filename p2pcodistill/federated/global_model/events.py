@@ -18,7 +18,7 @@ class GlobalModelJoined(Event, name="global-model-joined"):
 
 class BudgetSpent(Event, name="budget-spent"):
     """As far as this site knows, all members together have trained on this `share` of the run's `budget_tokens`, and the
-    site itself on `own_tokens`. The site tells so when it joins, and at each exchange."""
+    site itself on `own_tokens`. The site reports this when it joins, and at each exchange."""
 
     share: float
     budget_tokens: int
@@ -26,9 +26,9 @@ class BudgetSpent(Event, name="budget-spent"):
 
 
 class MembersAwaited(Event, name="members-awaited"):
-    """The site waits at most `wait_s` for these `members`; none: it has stopped waiting. `reason`: `start` (they have not
-    been heard of), `present` (they train, and their newest frames have not arrived), `refused` (their models do not fit),
-    `pace` (they are behind) or `end` (they have not finished).
+    """The site waits at most `wait_s` for these `members`; none: it has stopped waiting. `reason`: `start` (nothing has
+    arrived from them), `present` (they train, and their newest frames have not arrived), `refused` (their models do not
+    fit), `pace` (they are behind) or `end` (they have not finished).
 
     With a budget of tokens, a member is given up once it has been silent for `silence_s`, or for three
     rounds if these take longer. Short waits are not reported. `ForkState.wait` has the limits of the waits for a
@@ -52,7 +52,7 @@ class MembersGivenUp(Event, name="members-given-up"):
 
 class ContributionLeftOut(Event, name="contribution-left-out"):
     """The guards of `member`, which is this site, have dropped its last interval, which is left out of the global model.
-    Earlier releases also told this of other members."""
+    Earlier releases also reported this of other members."""
 
     step: int
     member: str

@@ -255,7 +255,7 @@ class FinalSync:
 
 
 def _weights_of(metadata_of: Mapping[str, ContributionMetadata]) -> dict[str, float]:
-    """How much each member has counted: its tokens if shares go by these, and otherwise the size that it tells."""
+    """How much each member has counted: its tokens if shares go by these, and otherwise the size that it publishes."""
     trained = [metadata.work for metadata in metadata_of.values() if metadata.step]
     by_tokens = any(work.num_tokens for work in trained) and all(
         work.num_tokens or work.last_tokens or work.budget_tokens for work in trained

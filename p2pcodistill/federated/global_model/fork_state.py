@@ -53,7 +53,7 @@ class ForkState:
         self.takes_mean = True
         """Whether sides merge: without a budget, and under a cap."""
         self.unreachable: set[str] = set()
-        """The members whose model this site has awaited in vain, until one of them is heard from."""
+        """The members whose model this site has awaited in vain, until anything arrives from one of them."""
         self.awaited: list[str] = []
         self._reason = ""
         self._told: dict[str, ContributionMetadata] = {}
@@ -171,7 +171,7 @@ class ForkState:
     @property
     def holds_lost_steps(self) -> bool:
         """Whether the site's sum is on a side that has lost, although none of its own outer steps is. It has then come
-        upon a fork, and heard of the losers first."""
+        upon a fork, and received the losers' versions first."""
         verdict = self.verdict
         if self.is_losing or not (verdict.losers or verdict.versions.reverts):
             return False
@@ -201,7 +201,7 @@ class ForkState:
         self, own: ContributionMetadata, kept: int, num_tokens: int | None
     ) -> ContributionMetadata:
         """The site has reverted to the version that is `kept`, which has so many tokens, or as many as the winners say.
-        Tell the user, and return its new metadata."""
+        Notify the user, and return its new metadata."""
         winners = [name for name in self.verdict.winners if name != self._site]
         if num_tokens is None:
             witness = max(

@@ -119,9 +119,9 @@ def resolve_fork(
 ) -> ForkResolution:
     """The verdict on what the members have last `told`, in a run of so many. Steps may be `max_late` exchanges late.
 
-    With `max_merged`, sides take their mean instead (see `absence`), unless they have been apart for more exchanges than
+    With `max_merged`, sides take their mean instead (see `partitions`), unless they have been apart for more exchanges than
     that. The models of the `unreachable` members cannot be had, and so come last. The members `in_doubt` may have made
-    more steps than they have told, so any step that they have made far behind the winners is taken for a fork.
+    more steps than they have published, so any step that they have made far behind the winners is taken for a fork.
     """
     versions = VersionTree(told.values())
     models = {name: model_of(name, metadata) for name, metadata in told.items()}
@@ -171,7 +171,7 @@ def resolve_fork(
 
 
 def _num_unsettled(told: Mapping[str, ContributionMetadata], name: str, other: str) -> int:
-    """The exchanges that the member `name` has made without the `other`, and of which that has not heard."""
+    """The exchanges that the member `name` has made without the `other`, and of which that has received none."""
     ours = told[name].apart_from(other)
     return min(ours.num_open, ours.num_own - told[other].apart_from(name).num_settled)
 
@@ -219,8 +219,8 @@ def trained_on(
 def reverted(
     site: str, told: Mapping[str, ContributionMetadata], winner: str, kept: int, num_tokens: int
 ) -> ContributionMetadata:
-    """What `site` tells once it has taken the model of the `winner`, in which it has `kept` a version with so many tokens.
-    It tells its history as if it had been offline."""
+    """The metadata of `site` once it has taken the model of the `winner`, in which it has `kept` a version with so many
+    tokens. It reports its history as if it had been offline."""
     own = told[site]
     theirs = told[winner].history
     heard: dict[str, SeenVersion] = {

@@ -91,9 +91,10 @@ class ContributionHistory:
     without: Annotated[tuple[_Word, ...], Field(max_length=_MAX_NAMES)] = ()
     """Training has begun again without these members; sorted. Only contributions that agree in this add up."""
     line: _Word = ""
-    """A digest of the contribution's first version, which tells it from another one that the member may have begun."""
+    """A digest of the contribution's first version, which distinguishes it from another one that the member may have
+    begun."""
     heard: Annotated[dict[_Word, SeenVersion], Field(max_length=_MAX_NAMES)] | None = None
-    """What it has been trained on, by `ModelMembers.alias`. None: it is from a release that did not tell."""
+    """What it has been trained on, by `ModelMembers.alias`. None: it is from a release that did not publish it."""
     apart: Annotated[dict[_Word, UnsyncedExchanges], Field(max_length=_MAX_NAMES)] = field(
         default_factory=dict
     )

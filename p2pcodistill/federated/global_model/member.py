@@ -158,8 +158,8 @@ class LocalMember:
         self.own = replace(self.own, metadata=replace(self.own.metadata, **changes))
 
     def plan(self, num_steps: int) -> None:
-        """Call this just before an exchange, to tell this length of the run. Members that compared other lengths than they
-        have published could wait for each other. A privacy budget keeps its plan."""
+        """Call this just before an exchange, to publish this length of the run. Members that compared other lengths than
+        they have published could wait for each other. A privacy budget keeps its plan."""
         if self.origin.num_spent:
             return
         first_steps = self.origin.empty.metadata.num_steps

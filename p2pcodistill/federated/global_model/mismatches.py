@@ -6,7 +6,7 @@ comparisons.
 | both draw the same batches | their first updates have the same direction |
 | one sums its loss, or has no Adam for most weights | their first importances, which are far apart |
 | unlike batches | their sizes, against the members' weights |
-| tokens are not counted | under an outer optimizer, a member tells none |
+| tokens are not counted | under an outer optimizer, a member reports none |
 
 Members begin with the same weights, so their first updates can be compared; later ones compensate for each other. Nothing
 here reads a batch: a hash of one would let a member confirm a guess of its examples. `FirstUpdates` has what is published
@@ -149,7 +149,7 @@ def last_linear_of(part: ModelPart, layout: FlatLayout) -> str | None:
 
 
 def _is_uncounted(metadata: ContributionMetadata) -> bool:
-    """A private site, which tells nothing of its first updates, must not count its tokens either."""
+    """A private site, which publishes nothing of its first updates, must not count its tokens either."""
     return metadata.work.first is not None and metadata.work.last_steps > 0 and not metadata.work.last_tokens
 
 

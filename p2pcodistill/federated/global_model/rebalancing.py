@@ -28,8 +28,8 @@ from p2pcodistill.federated.global_model.windows import VectorWindow
 HORIZON_INTERVALS = 128
 """A younger contribution is left as it is."""
 _PLAIN_HORIZONS = 4
-"""Without an outer optimizer, it is left so many times as long. Most such runs end before, so that `guards.harm` can tell
-what each member has added."""
+"""Without an outer optimizer, it is left so many times as long. Most such runs end before, so that `guards.harm` can
+determine what each member has added."""
 _UNIT = 2.0**-24
 """Rates are whole multiples of this, so that their sums are exact."""
 _MAX_SIZE_RATIO = 1024

@@ -96,7 +96,7 @@ class SavedContribution:
 
 
 def other_kind(begun: ContributionMetadata, density: float | None) -> ConfigError:
-    """What a site with this `density` is told if it has `begun` the run with steps that it cannot add to its own."""
+    """The message for a site with this `density` if it has `begun` the run with steps that it cannot add to its own."""
     why = "dense steps: remove global_model.density, or"
     if begun.work.density and density:
         why = "an earlier format of sparse steps: update all sites, and"
@@ -130,7 +130,7 @@ def resume(
     num_spent: int,
 ) -> tuple[Contribution, UnpublishedUpdate | None]:
     """The later one of what was `saved` and `published`, in the stage of the site's `empty` contribution, and what remains
-    to be added to it. Until the site trains again, it goes on telling the size that it has trained with.
+    to be added to it. Until the site trains again, it goes on publishing the size that it has trained with.
 
     Of the steps that it plans, `num_spent` cannot be made any more. Raises ConfigError if it was in a later stage before.
     """
@@ -212,7 +212,7 @@ def has_left_model(site: str, saved: ContributionMetadata, own: ContributionMeta
 
 
 def begin(empty: Contribution, own: Contribution, *, num_spent: int) -> Contribution:
-    """`own` before its first step of a stage, with what the site's `empty` contribution tells of its data and its plan."""
+    """`own` before its first step of a stage, with what the site's `empty` contribution has on its data and its plan."""
     kept = ("serial", "num_exchanges", "largest_progress", "has_importance", "history")
     num_lost = max(0, num_spent - empty.metadata.step)  # a rollback keeps the steps of its checkpoint
     metadata = replace(

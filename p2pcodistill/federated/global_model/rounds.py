@@ -207,7 +207,7 @@ class Rounds:
         slow: Collection[str] | None = None,
     ) -> None:
         """A frame of `name` has arrived. It is as late as it was long on the way, whenever its sender began it. That member
-        has told that frames reach it `told_steps` late, and whom it finds `slow`."""
+        has reported that frames reach it `told_steps` late, and whom it finds `slow`."""
         self.taken[name] = its_round
         self._told_steps[name] = told_steps
         self._named[name] = slow

@@ -127,7 +127,7 @@ class GlobalModelStatus(StatePart):
                     state.step, state.open_wait = event.step, None
 
     def state_in_words(self, state: SiteState) -> str | None:
-        """A script may tell of no step, but its tokens show that it trains."""
+        """A script may report no step, but its tokens show that it trains."""
         return state.state if self.budget and self.budget.spent.own_tokens else None
 
     def exchange_shortfalls(self, state: SiteState) -> list[Shortfall] | None:
@@ -138,7 +138,7 @@ class GlobalModelStatus(StatePart):
 
 
 def event_in_words(event: Event, site: str) -> str | None:
-    """What `site` tells its user of an event of the global model; None if there is nothing to say."""
+    """The message that `site` shows for an event of the global model; None if there is nothing to say."""
     match event:
         case MembersAwaited(reason="checkpoint" | "fork" | "revert") if event.members:
             return wait_in_words(event.members, event.reason)

@@ -86,7 +86,7 @@ class Stepper:
         return metadata.with_history(line=metadata.history.line or name, branches=branches)
 
     def wants_importance(self, own: ContributionMetadata) -> bool:
-        """Whether the next exchange tells the others this site's importance anew. It changes slowly, and costs bytes."""
+        """Whether the next exchange publishes this site's importance anew. It changes slowly, and costs bytes."""
         num_turns = self._owners.num_turns
         num_intervals = own.num_exchanges // num_turns
         if num_turns > 1 and own.num_exchanges and not own.work.budget_tokens:

@@ -56,7 +56,7 @@ class OuterSteps(ABC):
 
     @abstractmethod
     def name_of_step(self, own: Contribution, turns: Collection[int]) -> str:
-        """Eight hexadecimal digits that tell the step just made, in these `turns`, from any other."""
+        """Eight hexadecimal digits that distinguish the step just made, in these `turns`, from any other."""
 
     @abstractmethod
     def publish(
@@ -68,7 +68,7 @@ class OuterSteps(ABC):
         is_exact: bool,
         fits_links: bool,
     ) -> None:
-        """Send `own` as the version with this `number`. `readers` has what each other member has told, if anything."""
+        """Send `own` as the version with this `number`. `readers` has each other member's metadata, if any."""
 
     @abstractmethod
     def take_encoded(self, number: int, adopt: Callable[[WeightDeltas], None]) -> bool:

@@ -154,7 +154,7 @@ class SyncPolicy:
         """The last exchange has contributed steps that an earlier launch had made."""
 
     def begin_exchange(self, interval: IntervalStats, *, is_final: bool) -> TrainingStats:
-        """Called before the outer step. Returns what the site tells of its work, without this `interval`."""
+        """Called before the outer step. Returns the training statistics that the site publishes, without this `interval`."""
         return self._member.own.metadata.work
 
     def end_interval(self, interval: IntervalStats) -> None:
@@ -273,7 +273,7 @@ class SyncPolicy:
 
     @property
     def absent(self) -> list[str]:
-        """The other members that have not done their training, and are not doing it as far as this site can tell."""
+        """The other members that have not done their training, and are not doing it as far as this site can observe."""
         member = self._member
         return [
             name

@@ -39,7 +39,7 @@ class FirstUpdates:
     direction: Annotated[str, Field(pattern=r"^([0-9a-f]{62})?$")] = ""
     """Of its progress in those steps: 31 sums over the weights, of a byte each."""
     batch_tokens: _Count = 0
-    """The predictions of an update, as a power of two. A member only tells this with `tells_batch_size`."""
+    """The predictions of an update, as a power of two. A member only publishes this with `tells_batch_size`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,7 +75,7 @@ class TrainingStats:
     serves_checkpoints: bool = False
     """With sparse steps: whether the others can fetch its sum, and so need not keep old steps."""
     first_steps: _Count = 0
-    """The length that it has told at its start, if it has corrected that since; otherwise 0."""
+    """The length that it has declared at its start, if it has corrected that since; otherwise 0."""
 
     def after(self, interval: IntervalStats) -> TrainingStats:
         """This work, and one more `interval`."""
@@ -106,7 +106,7 @@ _ADAPTER = TypeAdapter(TrainingStats)
 
 def interval_sizes(works: Sequence[TrainingStats]) -> list[float]:
     """How much each of these members trains in an interval: in tokens, or in steps unless all count their tokens. A member
-    that has yet to tell counts as the mean of the others."""
+    that has yet to publish one counts as the mean of the others."""
     told = [work for work in works if work.last_steps]
     by_tokens = all(work.last_tokens for work in told)
 

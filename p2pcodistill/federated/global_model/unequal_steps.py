@@ -24,7 +24,7 @@ def common_interval(
     """The steps between the exchanges of the member `own`, whose file has this `interval_steps`.
 
     If the members' runs differ by an interval or more, it exchanges `min_exchanges` times, if it has the steps for that.
-    What a peer tells cannot make it send more than that.
+    No metadata of a peer can make it send more than that.
     """
     lengths = [each.num_steps for each in (own, *_training(others))]
     if not (min_exchanges and min(lengths)) or max(lengths) - min(lengths) < interval_steps:
@@ -64,7 +64,8 @@ def why_weight_is_needed(others: Mapping[str, ContributionMetadata]) -> str | No
 
 
 def wrong_length_warning(step: int, planned_steps: int) -> str | None:
-    """The warning that is due if a member's last `step` is far from its `planned_steps`, which are 0 if it has told none."""
+    """The warning that is due if a member's last `step` is far from its `planned_steps`, which are 0 if it has declared
+    none."""
     if not 0 < FAR_OFF * min(step, planned_steps) < max(step, planned_steps):
         return None
     return (
@@ -75,7 +76,8 @@ def wrong_length_warning(step: int, planned_steps: int) -> str | None:
 
 
 def unplanned_warning(metadata_of: Mapping[str, ContributionMetadata]) -> str | None:
-    """The warning that is due once a member has finished an interval or more before another, unless all told their steps."""
+    """The warning that is due once a member has finished an interval or more before another, unless all declared their
+    steps."""
     trained = {name: each for name, each in sorted(metadata_of.items()) if each.step}
     untold = [name for name, each in trained.items() if not (each.num_steps or each.work.budget_tokens)]
     finished = [name for name, each in trained.items() if each.is_final]

@@ -494,7 +494,7 @@ def _find_too_coarse(snapshot: Snapshot, names: Iterable[str], dtype: torch.dtyp
 
 def _gains_by_draft(start: Tensor, tensor: Tensor) -> bool:
     """Whether a draft rounds most weights, and by less than `_DRAFT_STEPS` updates like the first would move them.
-    Students can only tell a rounded start by its size, which hardly changes for a small tensor, or one that comes from
+    Students can only recognise a rounded start by its size, which hardly changes for a small tensor, or one that comes from
     bfloat16. And for the rare words of an embedding, later frames would carry more rounding than learning."""
     places = sample_places(start.numel(), MIN_SAMPLES)
     old, new = (each.view(-1)[places.to(each.device)].cpu() for each in (start, tensor))

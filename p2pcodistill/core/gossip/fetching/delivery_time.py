@@ -16,7 +16,7 @@ SLOW_RATIO = 3.0
 RECOVERED_RATIO = 1.5
 """It stays slow until the ratio is below this."""
 HOP_S = 0.02
-"""What a peer needs to store a frame and tell of it. A shorter wait is not worth a detour."""
+"""What a peer needs to store a frame and announce it. A shorter wait is not worth a detour."""
 _QUEUE_ROUND_TRIPS = 3
 _MEMORY_S = 4.0
 _MIN_KEPT = 0.3

@@ -84,7 +84,7 @@ class PlannedFrame:
         )
 
     def is_lost(self, ready: Collection[str]) -> bool:
-        """Whether it cannot be had: nobody has it, or its origin no longer does and can tell another path."""
+        """Whether it cannot be had: nobody has it, or its origin no longer does and can announce another path."""
         if not any(source.is_usable for source in self.sources.values()):
             return True
         origin = self.signed.manifest.origin

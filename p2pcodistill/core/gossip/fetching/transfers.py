@@ -136,7 +136,7 @@ class ChunkScheduler:
         self._late_bytes.pop(peer, None)
 
     def suspect(self, peer: str, *, is_suspect: bool) -> None:
-        """`peer` has fallen silent, or was heard again: suspects are asked last."""
+        """`peer` has fallen silent, or has answered again: suspects are asked last."""
         self._windows[peer].is_suspect = is_suspect
 
     # --- detours -----------------------------------------------------------------------------------------------------
@@ -162,7 +162,7 @@ class ChunkScheduler:
         return self._detours[origin]
 
     def _review(self, origin: str, now_s: float) -> list[Action]:
-        """Decide anew on the detour around `origin`, and tell those whom that concerns."""
+        """Decide anew on the detour around `origin`, and notify the peers that it concerns."""
         detour = self._detours.get(origin)
         fellows = self.fellows.get(origin, {})
         if detour is None or not (fellows or detour.routes or detour.slow):

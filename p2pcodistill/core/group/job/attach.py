@@ -63,7 +63,7 @@ def attach(timeout_s: float, spec_type: type[CoreSpec] = CoreSpec) -> Attachment
 
 
 def _meet() -> dist.ProcessGroup | None:
-    """A new gloo group of all ranks. It cannot tell a rank that is late from one that will never come: after
+    """A new gloo group of all ranks. It cannot distinguish a rank that is late from one that will never come: after
     MEETING_TIMEOUT, it raises MachineError."""
     rank = dist.get_rank()
     advice = (

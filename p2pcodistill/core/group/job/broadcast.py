@@ -45,7 +45,7 @@ class FrameBroadcast:
             ) from self._failure
 
     def stop(self) -> None:
-        """See `FrameSource`. The other ranks hear of it at their next transfer, and make no more."""
+        """See `FrameSource`. The other ranks are notified at their next transfer, and make no more."""
         if self._group is not None and not self._is_stopped:
             self._group.deadline_s = time.monotonic() + ABANDON_S
         self._is_stopped = True

@@ -67,7 +67,7 @@ class JobLink:
         deadline_s = time.monotonic() + timeout_s
         self._connection = JobConnection(job, self._attach, lambda: time.monotonic() < deadline_s)
         self.spec = self._connection.spec
-        """What the node has told this job at first: a `CoreSpec` in JSON."""
+        """What the node has sent this job at first: a `CoreSpec` in JSON."""
         self.first_welcome = self._connection.welcome
         self._lock = threading.Lock()
         self._is_attached = True

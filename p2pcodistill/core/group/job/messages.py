@@ -38,7 +38,7 @@ PART_BYTES = 1 << 20
 MAX_JOB_MESSAGE_BYTES = MAX_LINK_MESSAGE_BYTES + PART_BYTES
 ALIVE_INTERVAL_S = 0.5
 SILENCE_S = 20.0
-"""Either end takes the other for gone if it has heard nothing for this long."""
+"""Either end takes the other for gone if it has received nothing for this long."""
 UNDELIVERED = "has finished without handing over its last checkpoint: launch it again"
 """The one reason for `Leaving` after `finish` on which the node waits for another job."""
 FILE_NAME = re.compile(r"\w[\w.-]{0,199}", re.ASCII)

@@ -58,7 +58,7 @@ class Trust[ConfigT: CoreConfig]:
         return self.config.roster
 
     async def begin(self) -> None:
-        """Tell the site whom it refuses. This has to come before any message of a peer."""
+        """Pass the members that the site refuses to its runtime. This has to come before any message of a peer."""
         await declare_revoked(self.site, self.config, self.plan)
         for name, status in self.roster.refused.items():
             await self.site.change_status(name, status)

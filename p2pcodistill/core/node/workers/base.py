@@ -40,7 +40,7 @@ class Workers(RankZero, Protocol):
 
     async def run(self) -> bool:
         """Train, in as many launches as it takes. Returns True if training has finished, and False if the node's switch has
-        stopped it; by then, the node has heard all that the ranks had to say. Raises UserError and OSError; after a
+        stopped it; by then, the node has received all messages of the ranks. Raises UserError and OSError; after a
         LateFailureError, training has finished, too."""
 
 

@@ -60,8 +60,9 @@ _ALONE = {
     # accelerate takes any LOCAL_RANK for one of several ranks, and would refuse a model that is spread over GPUs.
     "ACCELERATE_BYPASS_DEVICE_MAP": "true",
 }
-"""What torchrun would tell a single rank, without its port, and without its run's id: libraries that find one do not let a
-script start ranks of its own. This overrides whatever the node itself was told, for example by Slurm."""
+"""The variables that torchrun would set for a single rank, without its port, and without its run's id: libraries that find
+one do not let a script start ranks of its own. This overrides whatever the node itself has inherited, for example from
+Slurm."""
 _OF_A_SLURM_TASK = ("SLURM_NTASKS", "SLURM_NPROCS", "SLURM_PROCID", "SLURM_LOCALID")
 """These describe the node. A script that finds them takes itself for the only rank, and starts no others."""
 _GROUP_PORTS = range(24_000, 32_768)

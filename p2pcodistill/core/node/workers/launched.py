@@ -86,7 +86,7 @@ class LaunchedWorkers:
         return finished
 
     async def _prepare(self, link_address: str) -> LaunchSpec:
-        """Prepare the next launch, and return what its ranks are told."""
+        """Prepare the next launch, and return the settings for its ranks."""
         await self._node.begin_launch()
         token = secrets.token_hex(8)
         self._link.expect(token)

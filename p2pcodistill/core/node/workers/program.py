@@ -69,7 +69,7 @@ def _require_module(name: str) -> None:
 
 
 def _may_hide_modules(spec: ModuleSpec, folders: list[str]) -> bool:
-    """Whether only an import could tell what is in this package."""
+    """Whether only an import could show what is in this package."""
     with contextlib.suppress(OSError):
         if folders and spec.origin is not None and _MAKES_MODULES.search(Path(spec.origin).read_bytes()):
             return True

@@ -33,6 +33,6 @@ def exception_in(log: str) -> str | None:
 
 
 def library_error_in(log: str) -> str | None:
-    """The message of the exception that has ended the workers, if only the user can mend it. A rank usually tells its node
-    itself, but not before `join`, under `mp.spawn`, or if a framework prints the exception and exits."""
+    """The message of the exception that has ended the workers, if only the user can mend it. A rank usually reports it to
+    its node itself, but not before `join`, under `mp.spawn`, or if a framework prints the exception and exits."""
     return dict(_OF_LIBRARY.findall(log)).get(exception_in(log))

@@ -201,7 +201,7 @@ class AveragingSteps:
 
     def may_soon_share_start(self, name: str, step: int) -> bool:
         """Whether this loaded teacher has another start, which one of the two sites may yet give up. Its next checkpoint
-        usually tells, but it may send none."""
+        usually shows that, but it may send none."""
         teacher = self._bank.teachers[name]
         if name in self._told or not self.may_adopt(name) or teacher.version is None:
             return False

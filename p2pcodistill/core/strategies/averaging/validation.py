@@ -39,7 +39,7 @@ class AveragingValidator:
         return self._judge.is_available
 
     def own_loss(self) -> float | None:
-        """The loss of the student as it is; None if the site cannot tell."""
+        """The loss of the student as it is; None if the site cannot measure it."""
         if not self._judge.is_available:
             return None
         with self._judge.asking(None), self.statistics.measured():
@@ -49,7 +49,7 @@ class AveragingValidator:
     def losses(self, move: AveragingUpdate, purpose: Purpose | None) -> tuple[float, float] | None:
         """The loss with the move, which may be NaN, and without it. The student's own weights wait in the backup.
 
-        None if the validation cannot tell, as when it reads a moving average in place of the student."""
+        None if the validation cannot measure it, as when it reads a moving average in place of the student."""
         with self._judge.asking(purpose):
             with self._opened() as state:
                 self._backup.take(state, move.theirs)

@@ -5,9 +5,9 @@ follows the header `wire.CELL` as one part, and its data as another:
 
     order (1 byte), lane (1), circuit id (8), number of bytes (4), name of the member at the other end
 
-    OPEN    the caller asks for a circuit. The relay tells the other member, with the window for bulk
-    ACCEPT  that member agrees. The relay tells the caller, with the same window
-    DATA    a piece of the lane's stream, on that lane. All other cells travel on the control lane
+    OPEN    the caller asks for a circuit. The relay notifies the other member, with the window for bulk
+    ACCEPT  that member agrees. The relay notifies the caller, with the same window
+    DATA    a piece of the lane's stream, on that lane. All other cells are sent on the control lane
     CREDIT  the receiver has taken this much from the lane's stream, so as much more may be sent
     CLOSE   the circuit is over, or cannot be made
 

@@ -71,7 +71,7 @@ class ContributionFilter:
         return {name: each.metadata for name, each in self._known.counted.items()}
 
     def hear(self, name: str, arrived: Contribution | RefusedError) -> None:
-        """Remember what `name` tells, before it is judged."""
+        """Remember the metadata of `name`, before it is checked."""
         if isinstance(arrived, Contribution | InitMismatchError):
             self.told[name] = arrived.metadata
         (self._unreadable.discard if isinstance(arrived, Contribution) else self._unreadable.add)(name)
@@ -109,7 +109,7 @@ class ContributionFilter:
         return {name for name, told in self.told.items() if told.history.rollback < self._config.rollback}
 
     def adds_up(self, name: str, own: ContributionMetadata) -> bool:
-        """Whether the model of which `name` has last told could become this site's."""
+        """Whether the model that `name` has last reported could become this site's."""
         told = self.told[name]
         history = told.history
         return not (
@@ -123,7 +123,7 @@ class ContributionFilter:
         )
 
     def has_lost_steps(self, name: str, own: ContributionMetadata) -> bool:
-        """Whether `name` has told of a model with far more of this site's steps than its `own` contribution still has."""
+        """Whether `name` has reported a model with far more of this site's steps than its `own` contribution still has."""
         told = self.told.get(name)
         if told is None or self.other_rollback(told) or told.history.without != own.history.without:
             return False

@@ -72,7 +72,7 @@ class _Turn:
 
     @property
     def usual_speed(self) -> float:
-        """The median, or more after a steady rise, as in a warm-up; 0 if it is too early to tell."""
+        """The median, or more after a steady rise, as in a warm-up; 0 if it is too early to estimate."""
         if len(self.speeds) < 2:
             return 0.0
         rising = min(self.speeds[-1], self.speeds[1] ** 2 / self.speeds[0])
@@ -171,7 +171,7 @@ class SpikeGuard:
         return ClipDecision(min(1.0, CLIP_RATIO / ratio))
 
     def close(self, turns: frozenset[int], verdict: ClipDecision, work: TrainingStats) -> TrainingStats:
-        """End the interval of these `turns`. Returns `work` with what the site tells of it."""
+        """End the interval of these `turns`. Returns `work` with what the site publishes of it."""
         self._sound_surplus += -1 if verdict.why else 1
         for index, turn in enumerate(self._turns):
             if index in turns:

@@ -199,7 +199,7 @@ class FirstContribution:
         return True
 
     def follow_revocations(self) -> None:
-        """Raise BeginAgainError if what the others have told shows that the members train again without some."""
+        """Raise BeginAgainError if the others' metadata shows that the members train again without some."""
         own = self._member.own.metadata
         if (without := self._member.vetting.without(own)) != own.history.without:
             self._begin_again(without)

@@ -75,7 +75,7 @@ class LogCatchUp:
         )
 
     def _may_be_discarded(self, name: str, told: ContributionMetadata) -> bool:
-        """After a long time apart, only the end of a member's backlog tells whether a mean can be taken."""
+        """After a long time apart, only the end of a member's backlog shows whether the sides can be averaged."""
         member = self._member
         ours = member.own.metadata.apart_from(name)
         if not (self._sides.takes_mean and 2 * ours.num_open > self.max_merged):

@@ -47,7 +47,7 @@ from p2pcodistill.federated.global_model.config import GlobalModelConfig
 MARK = b"sum-of-all-steps"
 """Messages begin with this. The id of a body is this, followed by half the id of a frame."""
 PATIENCE_S = 10.0
-"""After so long, a checkpoint will do that only closes some gaps. Without any, the user is told."""
+"""After so long, a checkpoint will do that only closes some gaps. Without any, the user is notified."""
 SILENCE_S = 120.0
 """Another peer is tried if a connected one is silent for so long. A peer whose checkpoint is refused rests as long."""
 MAX_QUESTIONS_PER_S = 5.0

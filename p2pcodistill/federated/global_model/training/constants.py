@@ -131,7 +131,7 @@ class UntrainedTensors:
                 self._settings[name].note(weight)
 
     def _set_by_script(self) -> list[str]:
-        """Before the first update, only a training checkpoint tells settings from weights."""
+        """Before the first update, only a training checkpoint distinguishes settings from weights."""
         names = self._loose & self._settings.keys()
         if not self._updates.count:
             names &= self._saved.keys()
