@@ -59,6 +59,7 @@ class SimulatedCodistiller(Codistiller):
         self.counts_shown = True
         """False if a trainer adds them itself."""
         super().__init__(*arguments, **options)
+        self.validations.fills_gaps = not self._is_at_real_site
         self._joined_weights = self._fingerprint_weights()
         self._first_weights: str | None = None
         self._first_batch: str | None = None

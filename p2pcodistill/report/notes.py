@@ -41,10 +41,10 @@ def notes(summary: Mapping[str, Any], arms: Sequence[ArmResult]) -> list[str]:
         for site, values in arm["sites"].items() if has_baseline and "against_alone" not in summary else ():
             if values["finished"] and values["steps_to_baseline_loss_ratio"] is None:
                 name = f"{site} ({arm['name']}{of_seed(arm['seed'], summary)})"
-                found.append(f"{name} never reached the lone sites' best loss.")
+                found.append(f"{name} never reached the local-only sites' best loss.")
     for seed in seeds_without_gap(summary):
         found.append(
-            f"Pooling the data gained nothing over being alone{of_seed(seed, summary)}: "
+            f"Pooling the data gained nothing over the local-only baseline{of_seed(seed, summary)}: "
             "there is no gap that could be closed."
         )
     return found
@@ -73,7 +73,7 @@ def _on_training(history: SiteHistory, num_steps: int) -> Iterator[str]:
         trains = not (history.state.only_teaches or history.state.site in history.state.testing_members)
         yield from ["was never evaluated."] * trains
     elif history.is_undefined:
-        yield "has sound weights, but its last validation figure is undefined (NaN)."
+        yield "has sound weights, but its last validation metric is undefined (NaN)."
     elif history.final_val_loss is None or not math.isfinite(history.final_val_loss):
         yield "diverged: its last held-out loss is not finite."
     elif not history.reached_end:

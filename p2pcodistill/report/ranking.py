@@ -76,7 +76,7 @@ def rank_arms(
     runs = {name: [arm for arm in arms if arm.name == name and arm.is_finished] for name in names}
     local = [arm for arm in arms if arm.name == baseline and arm.is_finished]
     known = {(of["arm"], of["site"]): LossVerdict(of["verdict"], of.get("tie_reason")) for of in ways}
-    sites = {name: found for name, own in runs.items() if (found := _sites(own, local, known))}
+    sites = {name: paired for name, own in runs.items() if (paired := _sites(own, local, known))}
     if not sites:
         return None
     rows = {name: {"arm": name, **_gains(of), **_results(runs[name], metric)} for name, of in sites.items()}

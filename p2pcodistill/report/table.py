@@ -54,7 +54,7 @@ def headline(summary: Summary) -> str:
     if not told:
         sites = [site for arm in summary["arms"] for site in arm["sites"].values()]
         if any(site["finished"] for site in sites):  # of other kinds, or several pooled arms
-            return "No codistilled or lone sites have a result to compare: see the final losses of all arms below."
+            return "No codistilled or local-only sites have a result to compare: see the final losses of all arms below."
         return "No arm has finished: there is nothing to compare yet."
     metric = summary["main_metric"]
     scored = [
@@ -93,10 +93,12 @@ def _details(summary: Summary, *, with_time: bool) -> list[str]:
         pass  # a script's sites differ in their steps and validation data, so their mean curve says nothing
     elif summary["steps_to_baseline_loss_ratio"] is not None:
         steps = _with_spread(summary, "steps_to_baseline_loss_ratio", 100, 0)
-        sentences.append(f"Together, the sites reach the lone sites' best loss in {steps}% of the steps.")
+        sentences.append(
+            f"Together, the sites reach the local-only sites' best loss in {steps}% of the steps."
+        )
     elif losses["codistilled"] is not None and losses["alone"] is not None and summary["has_steps"]:
         under = " under every seed" if len(summary["by_seed"]) > 1 else ""
-        sentences.append(f"The lone sites' best loss is not reached{under}.")
+        sentences.append(f"The local-only sites' best loss is not reached{under}.")
     if with_time and summary["seconds_ratio_vs_alone"] is not None:
         seconds = _with_spread(summary, "seconds_ratio_vs_alone", 1, 2)
         sentences.append(f"Training took {seconds} times as long as alone.")
@@ -111,7 +113,7 @@ def _details(summary: Summary, *, with_time: bool) -> list[str]:
         else:
             sentences.append(f"Checkpoints were {no_smaller(ratio)} plain 16-bit weights.")
     if (num_seeds := len(summary["by_seed"])) > 1:
-        sentences.append(f"Each figure is the mean of {num_seeds} seeds, ± half their range.")
+        sentences.append(f"Each result is the mean of {num_seeds} seeds, ± half their range.")
     return sentences
 
 
@@ -119,7 +121,7 @@ def _who(kind: Kind, summary: Summary) -> str:
     """The sites of this kind that the headline is about; with their arm, if the run has several of the kind."""
     who = {
         "codistilled": "the global model" if summary["has_global_model"] else "codistilled sites",
-        "alone": "lone sites",
+        "alone": "local-only sites",
         "pooled": "one site with all data pooled",
     }[kind]
     is_one_of_several = len({arm["name"] for arm in summary["arms"] if arm["kind"] == kind}) > 1
@@ -151,13 +153,13 @@ def _gap_sentence(summary: Summary) -> str:
     is_global = summary["has_global_model"]
     method, sites = ("the global model", "members") if is_global else ("codistillation", "codistilled sites")
     if summary["gap_closed_ratio"] < 0:
-        return f"{method.capitalize()} was worse than being alone."
+        return f"{method.capitalize()} was worse than the local-only baseline."
     gap = _with_spread(summary, "gap_closed_ratio", 100, 0)
     losses = summary["final_val_loss"]
     by_pooling, by_method = (losses["alone"] - losses[kind] for kind in ("pooled", "codistilled"))
     digits = max(3, 2 - math.floor(math.log10(by_pooling)))  # or a small gain would not show the share
     told = (
-        f"Pooling the data lowers the lone sites' loss by {by_pooling:.{digits}f}. "
+        f"Pooling the data lowers the local-only sites' loss by {by_pooling:.{digits}f}. "
         f"{method.capitalize()} lowers it by {by_method:.{digits}f}, which is {gap}% of that."
     )
     if has_pooled_read_less(summary):

@@ -38,7 +38,7 @@ def test_every_line_has_its_label_and_a_site_its_colour(make_arms):
     labels = " | ".join(texts(figure)).replace("\n", " ")
     for label in ("berlin, codistilled  1.473", "tokyo, alone  1.613", "all data pooled  1.479"):
         assert label in labels
-    assert "lone sites' mean, at best 1.601" in labels
+    assert "local-only sites' mean, at best 1.601" in labels
     assert "reached at step 1250 (berlin) 1350 (tokyo)" in labels
     assert "no distillation yet" in labels
     colours = site_colours(arms)

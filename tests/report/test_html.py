@@ -198,7 +198,9 @@ def test_a_page_leads_with_the_metric_of_the_task_and_ends_with_transport(
     section = comparison_section(compare(arm_figures(arms, {})), {}, Path())
     text, page = write(arms, comparison=section)
 
-    assert f"The final held-out {name} is 0.800 for codistilled sites, 0.500 for lone sites." in page.text
+    assert (
+        f"The final held-out {name} is 0.800 for codistilled sites, 0.500 for local-only sites." in page.text
+    )
     assert f"codistilled0.800{worst}{best}" in page.text
     assert (section["arms"].headings[1], section["arms"].rows[0][1]) == (name, "0.800")
     order = (

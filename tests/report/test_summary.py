@@ -192,7 +192,7 @@ def test_sites_that_never_reach_the_lone_loss_in_the_mean_have_no_share_of_steps
 def test_a_codistilled_arm_that_is_worse_is_called_worse():
     summary = summarise("pair", simple_arms(berlin=3.0, tokyo=3.0), 100)
     assert summary["gap_closed_ratio"] == pytest.approx(-1.0)
-    assert "worse than being alone" in headline(summary)
+    assert "worse than the local-only baseline" in headline(summary)
 
 
 def test_several_seeds_give_mean_and_half_the_range():

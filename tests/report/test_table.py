@@ -16,10 +16,11 @@ from p2pcodistill.report.table import headline, table
 
 def test_the_headline_of_a_good_run(make_arms):
     assert headline(summarise("pair", make_arms(), 2000)) == (
-        "The final held-out loss, in nats/byte, is 1.485 for codistilled sites, 1.601 for lone sites, 1.479 for one site "
-        "with all data pooled. Pooling the data lowers the lone sites' loss by 0.122. Codistillation lowers it by 0.116, "
+        "The final held-out loss, in nats/byte, is 1.485 for codistilled sites, 1.601 for local-only sites, 1.479 for "
+        "one site with all data pooled. Pooling the data lowers the local-only sites' loss by 0.122. "
+        "Codistillation lowers it by 0.116, "
         "which is 95% of that. "
-        "Together, the sites reach the lone sites' best loss in 63% of the steps. Training took 1.33 times "
+        "Together, the sites reach the local-only sites' best loss in 63% of the steps. Training took 1.33 times "
         "as long as alone. Checkpoints were as large as plain 16-bit weights."
     )
 
@@ -173,7 +174,7 @@ def test_a_classifier_leads_with_its_accuracy(make_arms):
     arms = make_arms(metrics=metrics)
     summary = summarise("pair", arms, 2000)
     assert headline(summary) == Naming(
-        "accuracy", "90.0%", "codistilled", "80.0%", "lone", "92.5%", "pooled", "loss"
+        "accuracy", "90.0%", "codistilled", "80.0%", "local-only", "92.5%", "pooled", "loss"
     )
     assert "lowers it by 0.116, which is 95% of that" in headline(summary)
     row = next(line for line in rendered(summary, 60) if "berlin" in line)
@@ -196,4 +197,4 @@ def test_the_headline_says_if_the_pooled_site_has_read_less(make_arms, pooled_pa
 def test_the_headline_names_its_arm_if_there_are_several_of_the_kind(make_arms):
     arms = make_arms()
     told = headline(summarise("pair", [replace(arms[0], name="averaged"), *arms], 2000))
-    assert "for codistilled sites (arm averaged), 1.601 for lone sites, " in told
+    assert "for codistilled sites (arm averaged), 1.601 for local-only sites, " in told

@@ -283,7 +283,7 @@ def test_one_sites_gain_does_not_hide_anothers_harm() -> None:
     assert first == "Against the local-only baseline, site 1 ended worse; site 0 ended better; site 2 tied."
     assert "1 worse 0.5000 (0.4000) 2.000 (2.500)" in lines
     assert "Warning" not in stream.getvalue()
-    assert "lone sites' best" not in " ".join(lines)
+    assert "local-only sites' best" not in " ".join(lines)
     assert first in (RUN / "report.html").read_text()
 
 

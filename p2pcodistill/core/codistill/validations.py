@@ -25,6 +25,8 @@ from p2pcodistill.core.telemetry.training_events import Evaluated, MetricsLogged
 
 NUM_POINTS = 50
 """A curve has about so many, if there is time. A long run has more at its start."""
+_MAX_GAP_SHARE = 0.1
+"""Of the run, between two points of a curve that `fills_gaps`."""
 _MAX_VALIDATIONS = 4096
 _MAX_WEIGHT = 1e4
 """Weights that are still finite can make a forward pass overflow."""
@@ -51,6 +53,9 @@ class ValidationLog:
         self._is_scripts = True
         self._has_changed = False
         self._curve_step: float = 0
+        self._point_step = self._num_extra_points = 0
+        self.fills_gaps = False
+        """Whether the curve gets points beyond the validation budget; the same on every rank."""
         self._logged = -1, math.inf  # the last step with a logged figure, and the first of these
         self.last: Evaluated | None = None
         """The last validation in the log."""
@@ -131,13 +136,24 @@ class ValidationLog:
             return
         self._curve_step = step
         if step != known_step:
-            if not (judge.has_function and judge.time.allows("curve")):
+            if not judge.has_function:
                 return
-            with judge.asking("curve"):
+            is_budgeted = judge.time.allows("curve")
+            if not (is_budgeted or self._needs_extra_point(step, planned_steps)):
+                return
+            self._num_extra_points += not is_budgeted
+            with judge.asking("curve" if is_budgeted else None):
                 loss = judge.candidate_loss()
+        self._point_step = step
         self.has_curve |= math.isfinite(loss)
         if self.has_curve:
             self._record(Evaluated(step, loss, 0.0, is_logged=False))
+
+    def _needs_extra_point(self, step: int, planned_steps: int) -> bool:
+        """Averaging and fits can use up the budget, which would leave a simulation no curve to plot. Extra points are not
+        charged to it, so that training decides as at a real site, but have a limit of the same size."""
+        is_due = self.fills_gaps and step - self._point_step >= _MAX_GAP_SHARE * max(step, planned_steps)
+        return is_due and self._judge.time.covers("curve", self._num_extra_points + 1)
 
     # --- the kept model ----------------------------------------------------------------------------------------------
 

@@ -81,6 +81,11 @@ class TimeBudget:
         num_passes = account.extra_passes - (1 - extra_share) * EXTRA_PASSES if purpose in _OF_FITS else 0.0
         return times * cost <= max(0.0, credit) + num_passes * pass_cost
 
+    def covers(self, purpose: Purpose, times: int) -> bool:
+        """Whether the whole budget of this launch would pay for `purpose` so many `times`, if nothing else used it."""
+        cost, _ = self._settled().last_costs[purpose]
+        return times * cost <= TIME_SHARE * self._num_updates
+
     @contextlib.contextmanager
     def spending(self, purpose: Purpose | None) -> Iterator[None]:
         """The time in this context is that of the validation. The `purpose`, if any, pays for it."""

@@ -194,7 +194,7 @@ def _tiles(summary: Summary) -> list[tuple[str, str]]:
     tiles = [
         (score(metric, finals["codistilled"]), name),
         (percent(gap), f"of the gap between alone and pooled closed{over_seeds}{read_less}"),
-        (number(steps, 2), f"of the steps to reach the lone sites' best loss{over_seeds}"),
+        (number(steps, 2), f"of the steps to reach the local-only sites' best loss{over_seeds}"),
     ]
     return [(value, meaning) for value, meaning in tiles if value != ABSENT]
 
@@ -243,7 +243,7 @@ def _training_figures(values: Mapping[str, Any], summary: Summary) -> dict[str, 
     return {
         metric_in_words(metric): score(metric, values["metrics"].get(metric)),
         "balanced accuracy": percent(values["metrics"].get("balanced_accuracy"), 1),
-        "validation rows, and the interval of the accuracy": _rows_and_interval(values),
+        "validation examples, and the interval of the accuracy": _rows_and_interval(values),
         f"final held-out {loss_in_words(loss_unit)}": number(values["final_val_loss"], 3),
         "calibration error": percent(values["metrics"].get("calibration_error"), 1),
         "steps": str(values["num_steps"]) + ("" if values["finished"] else " (not finished)"),

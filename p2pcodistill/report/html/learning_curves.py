@@ -41,6 +41,7 @@ ARM_WORDS: dict[Kind, str] = {"codistilled": "codistilled", "alone": "alone", "p
 MANY_COLOURS: dict[Kind, str] = {"codistilled": SITE_COLOURS[0], "alone": SITE_COLOURS[1]}
 """Of an arm's lines, if there are too many for a colour each."""
 MAX_LABELLED_LINES = 20
+_MAX_MARKED_POINTS = 3
 EARLY_SHARE = 0.2
 """In this first share of a curve's steps, steep losses may be cut off at the top."""
 
@@ -100,7 +101,9 @@ def _draw_line(axes: Axes, line: _Line, colours: Mapping[str, str], summary: Sum
         [loss for _, loss in middle],
         color=colour,
         linestyle=line.style,
-        marker="o" if len(steps) == 1 else "",  # a single point makes no line
+        marker="o"
+        if len(steps) <= _MAX_MARKED_POINTS
+        else "",  # so few points do not show the curve between them
         linewidth=1.8 if line.is_first else 1.2,
         zorder=3,
         label=name,
@@ -279,7 +282,7 @@ def _mark_baseline(
                 )
             reached[line.site] = round(crossing[0])
     # Short lines, as the curves cross this level somewhere in the middle.
-    text = f"lone sites' mean,\nat best {baseline_loss:.3f}"
+    text = f"local-only sites' mean,\nat best {baseline_loss:.3f}"
     if len(reached) > 2:
         first, last = min(reached.values()), max(reached.values())
         text += (

@@ -70,6 +70,26 @@ def test_a_slow_validation_gets_fewer_points() -> None:
     assert script.validated_s <= TIME_SHARE * script.now_s
 
 
+@pytest.mark.parametrize(
+    ("validation_s", "fills_gaps", "num_points"), [(0.05, False, 1), (0.05, True, 10), (0.4, True, 4)]
+)
+def test_a_simulation_has_a_curve_although_averaging_has_spent_the_budget(
+    validation_s: float, fills_gaps: bool, num_points: int
+) -> None:
+    script = Script(validation_s=validation_s)
+    script.codistiller.validations.fills_gaps = fills_gaps
+    script.train(10)
+    budget = script.codistiller.context.judge.time
+    with budget.spending("mean"):
+        script.now_s += 100
+    budget.allows("mean")
+    costs = budget.state_dict()["account"]["credit"] + 490 * TIME_SHARE
+    assert len(script.train(490).evaluations) == num_points
+    assert budget.state_dict()["account"]["credit"] == pytest.approx(costs), (
+        "training decides as without them"
+    )
+
+
 def test_a_function_that_fails_costs_only_the_curve() -> None:
     script = Script(loss=lambda _: 1 / 0)
     script.train(500)
