@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import pytest
 import zmq
 from children.processor import hide_bfloat16
-from helpers import durations, forking, isolation, patience, ports
+from helpers import durations, forking, isolation, patience, ports, variants
 from hypothesis import HealthCheck, settings
 
 from p2pcodistill.core import diagnostics
@@ -50,6 +50,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """On Python 3.14, Hypothesis takes its own generator for garbage, as the collector overlooks frozen objects."""
     config.addinivalue_line("filterwarnings", "ignore:It looks like `register_random` was passed")
+    config.pluginmanager.register(variants)
     if _ISOLATION is None:  # a worker of xdist, which reports to the first process and uses its servers
         return
     config.pluginmanager.register(_ISOLATION)

@@ -21,6 +21,7 @@ import pytest
 import torch
 from core.codistill.scripted import EACH_STEP
 from helpers.tiny_models import save_causal_model
+from helpers.variants import in_soak
 from torch import nn
 from transformers import AutoModelForSequenceClassification
 
@@ -163,12 +164,12 @@ class Script:
         ("architectures", "averaged"),
         ("own_heads", "averaged"),
         ("fedprox", "codistilled"),
-        ("own_heads", "at once"),
+        *in_soak(("own_heads", "at once")),
         ("segmentation", "at once"),
-        ("fedprox", "averaged"),
+        *in_soak(("fedprox", "averaged")),
         ("restarts", "codistilled"),
-        ("restarts", "averaged"),
-        ("segmentation", "averaged"),
+        *in_soak(("restarts", "averaged")),
+        *in_soak(("segmentation", "averaged")),
         ("shared_examples", "codistilled"),
         ("shared_examples", "waiting"),
         ("global_model", "global"),

@@ -48,6 +48,7 @@ def read(capsys: pytest.CaptureFixture[str]) -> list[dict[str, Any]]:
     return findings
 
 
+@pytest.mark.soak  # in CI, `make test-gpu-bundle` runs all of them
 @pytest.mark.parametrize("name", gpu_check.VALUE_CHECKS)
 def test_every_check_passes(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     has_passed, findings = gpu_check.run(name, TINY), read(capsys)

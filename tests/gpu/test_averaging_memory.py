@@ -121,6 +121,7 @@ def test_neighbours_that_do_not_average_get_their_copies_when_they_come(gpu: Mac
     assert 3 <= gpu.peak_bytes["cuda:0"] / ring.num_bytes < 3.3 and ring.told(TeachersWeighed)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("is_foreseen", [True, False])
 @pytest.mark.parametrize(
     ("options", "named"), [({"of_peers": 0.0}, "model of b"), ({"validates": False}, "validate=")]

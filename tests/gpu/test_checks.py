@@ -14,7 +14,7 @@ from p2pcodistill.core.checks import erased_writes
 from p2pcodistill.federated.global_model import vectors
 
 NEED_CUDA = ("process_groups", "cuda_graph", "compiled_term", "side_streams", "room")
-"""They ask NCCL, the compiler or the driver. tests/benchmarks runs their other branches."""
+"""They ask NCCL, the compiler or the driver. `make test-gpu-bundle` runs their other branches."""
 
 
 @pytest.mark.parametrize("name", [name for name in VALUE_CHECKS if name not in NEED_CUDA])

@@ -12,6 +12,7 @@ from p2pcodistill.codistiller import Codistiller
 from p2pcodistill.core.config.codistillation import CodistillationConfig, FramesConfig
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("on_device", [False, True], ids=["host", "device"])
 @pytest.mark.parametrize("max_weights", [2000, 5000], ids=["large", "only-in-float32"])
 def test_the_teacher_has_the_published_weights_wherever_they_are_encoded(

@@ -10,6 +10,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+import psutil
 import pytest
 from helpers.monai_support import MONAI_LOADS
 
@@ -61,10 +62,12 @@ FORKING = {
     ],
     "transformers": [
         "tests/core/strategies/test_written_text.py",
+        "tests/integration/test_cross_site_trainers.py",
         "tests/integration/test_example_files.py",
         "tests/integration/test_fine_tuning.py",
         "tests/integration/test_head_or_steps.py",
         "tests/integration/test_pretraining_tutorial.py",
+        "tests/integration/test_results.py",
         "tests/integration/test_sums.py",
         "tests/integration/test_trainer.py",
         "tests/training/tasks/text_classification/test_stored_run.py",
@@ -72,19 +75,18 @@ FORKING = {
         "tests/transformers/test_resuming_on_ranks.py",
         "tests/transformers/test_saved_model_on_ranks.py",
     ],
-    "frameworks": ["tests/integration/test_cross_site_trainers.py", "tests/integration/test_results.py"],
 }
 """For each server, how the ids of its tests begin."""
 _ALWAYS_IMPORTED = [
     "torch._dynamo",  # every optimizer loads it
+    "torch.distributed.run",
     "sklearn.datasets",  # the digits of the examples
     "p2pcodistill.assembly.joining",
     "p2pcodistill.training.trainer.loop",
 ]
 _IMPORTED = {
     "torch": [],
-    "transformers": ["peft", "transformers.trainer", "bitsandbytes"],
-    "frameworks": ["peft", "transformers.trainer", "bitsandbytes", "lightning", *["monai"] * MONAI_LOADS],
+    "transformers": ["peft", "transformers.trainer", "bitsandbytes", "lightning", *["monai"] * MONAI_LOADS],
 }
 """What each server adds. PEFT loads bitsandbytes with its first adapter."""
 _RUNNING = "TESTS_RUNNING_FORK_SERVER_"
@@ -108,6 +110,15 @@ def serving(*modules: str, variable: str = VARIABLE) -> Iterator[None]:
 def working_pid(pid: int) -> int:
     """The fork of the stand-in with this `pid`; for any other process, `pid` itself."""
     return stand_in.working_pid(os.environ[VARIABLE], pid) if VARIABLE in os.environ else pid
+
+
+def leaves_of(process: psutil.Process) -> list[psutil.Process]:
+    """The ranks below a node, as the processes that do their work."""
+    worker = psutil.Process(working_pid(process.pid))
+    children = worker.children()
+    if worker != process and "p2pcodistill.core.group.torchrun" not in process.cmdline():
+        children = []  # those of a rank
+    return [leaf for child in children for leaf in leaves_of(child)] or [worker]
 
 
 def server_pids() -> list[int]:

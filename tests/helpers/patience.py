@@ -26,9 +26,11 @@ def processor_times() -> dict[int, float]:
     """The processor seconds of each process that this one has started, or that works for it as a fork."""
     times = {}
     children = [child.pid for child in psutil.Process().children(recursive=True)]
-    for pid in children + server_pids():  # before its first fork, the server imports for them
+    for pid in (pids := children + server_pids()):  # before its first fork, the server imports for them
         with contextlib.suppress(psutil.NoSuchProcess, FileNotFoundError, ValueError):
             worker = psutil.Process(working_pid(pid))
+            if worker.pid != pid:  # the children of torchrun's fork are stand-ins, too
+                pids += [child.pid for child in worker.children(recursive=True)]
             times[worker.pid] = sum(worker.cpu_times()[:2])
     return times
 

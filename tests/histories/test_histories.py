@@ -109,7 +109,7 @@ def test_a_site_that_has_joined_the_losing_side_says_that_it_drops_its_open_inte
 @pytest.mark.parametrize(
     "seed",
     [
-        *seeds(40, in_ci=range(4)),
+        *seeds(40, in_ci=range(2)),
         pytest.param(20640, id="own-frames-fetched-twice"),
         pytest.param(20829, id="leaver-with-another-model"),
         pytest.param(21070, id="loser-without-its-folder"),

@@ -15,7 +15,7 @@ from typing import Any
 import psutil
 import pytest
 import tomli_w
-from helpers.forking import working_pid
+from helpers.forking import leaves_of
 from helpers.living import living_descendants
 from helpers.patience import GENEROUS_S, while_working
 from helpers.ports import free_ports
@@ -117,7 +117,7 @@ class Site(WatchedSite):
     async def pause(self) -> list[psutil.Process]:
         """Wait until training has begun, and stop the ranks there (SIGSTOP); these, to be resumed."""
         await self.until("training-started")
-        ranks = [psutil.Process(working_pid(each.pid)) for each in self.tree() if not each.children()]
+        ranks = leaves_of(self.tree()[0])
         for rank in ranks:
             rank.suspend()
         return ranks

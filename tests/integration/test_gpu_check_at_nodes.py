@@ -1,6 +1,6 @@
 """Some checks of `make gpu-check` that start real nodes, on the CPU.
 
-The bundle's test runs a third habit and a cost, and `follow_readme.py` the check `readme`.
+The bundle's test runs another habit and a cost, and `follow_readme.py` the check `readme`.
 """
 
 import json
@@ -11,7 +11,9 @@ from benchmarks.gpu_check import __main__ as gpu_check
 from benchmarks.gpu_check.habits import trial
 
 
-@pytest.mark.parametrize("name", ["quiet", "autocast-cache", pytest.param("readme", marks=pytest.mark.soak)])
+@pytest.mark.parametrize(
+    "name", ["quiet", *(pytest.param(name, marks=pytest.mark.soak) for name in ("autocast-cache", "readme"))]
+)
 def test_a_check_passes(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     status, printed = gpu_check.main(["--tiny", name]), capsys.readouterr()
     assert status == 0, printed

@@ -67,7 +67,9 @@ def result_of(site) -> torch.nn.Module:
     return model
 
 
-@pytest.mark.parametrize("flags", ["", "--average"], ids=["as-printed", "averaging"])
+@pytest.mark.parametrize(
+    "flags", ["", pytest.param("--average", marks=pytest.mark.soak)], ids=["as-printed", "averaging"]
+)
 async def test_the_command_of_the_readme_at_three_sites_with_two_ranks_each(sites, flags: str) -> None:
     made = make(sites, "run", "berlin", "lagos", "lima")
     command = command_in(ROOT / "README.md", "p2pcodistill node").replace("--wait", f"{flags} --wait")
@@ -210,9 +212,10 @@ async def test_sharded_sites_that_average_end_without_a_warning(sites) -> None:
             {"berlin": "lagos lima", "lagos": "berlin lima", "lima": "berlin lagos"},
             marks=pytest.mark.soak,
         ),
-        (
+        pytest.param(
             "--topology ring",
             {"berlin": "lagos tokyo", "lagos": "berlin lima", "lima": "lagos tokyo", "tokyo": "berlin lima"},
+            marks=pytest.mark.soak,
         ),
     ],
     ids=["pair", "full", "ring"],

@@ -23,6 +23,14 @@ EXAMPLE = Path(__file__).parents[2] / "examples" / "monai_segmentation.py"
 WAYS = {"codistil": [], "average": ["--average"], "global": ["--set", "global_model.wait_s=600"]}
 HABITS = ["moving-average", "compiling", "lora", "early-stopping", "divergence", "destroying-test"]
 LOOPS = dict.fromkeys(["plain", "lightning", "trainer", "monai"], HABITS) | {"task": ["moving-average"]}
+IN_CI = {
+    "plain": "average",
+    "lightning": "codistil",
+    "trainer": "global",
+    "monai": "average",
+    "task": "average",
+}
+"""With the usual seed, these have every habit. The other combinations are left to `make soak`."""
 
 
 def draw_cases(seed):
@@ -35,6 +43,7 @@ def draw_cases(seed):
         for way in WAYS:
             habits = [habit for habit in possible if way in ways[habit]]
             marks = [needs_monai] * (loop == "monai")
+            marks += [pytest.mark.soak] * (way != IN_CI[loop])
             yield pytest.param(loop, way, habits, id="+".join([loop, way, *habits]), marks=marks)
 
 

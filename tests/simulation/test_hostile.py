@@ -116,6 +116,7 @@ REASONS: dict[Deed, set[str]] = {
 }
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("has_published", [True, False])
 @pytest.mark.parametrize("does", list(REASONS))
 def test_every_misdeed_is_refused_by_name_until_its_author_is_quarantined(

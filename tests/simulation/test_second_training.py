@@ -104,6 +104,7 @@ def finished(way):
     return sites
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("num_steps", [NUM_STEPS // 2, NUM_STEPS, 2 * NUM_STEPS])
 def test_the_own_store_gives_nothing_however_often_it_is_tried(way, num_steps):
@@ -131,6 +132,7 @@ def test_a_site_with_a_new_folder_is_told_by_a_peer_that_lingers(way):
         assert way not in TEACHERS or ("berlin", "teacher-swapped") not in sites.events
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("way", TEACHERS)
 @pytest.mark.parametrize(("berlins", "lagoss"), [(NUM_STEPS, 1000), (1000, NUM_STEPS)])
 def test_it_is_enough_that_one_of_the_two_has_finished(way, berlins, lagoss):
@@ -176,6 +178,7 @@ def test_a_replacement_machine_rejoins_while_any_teacher_of_its_run_trains(way):
     assert {*sites.copies.students["berlin"].codistiller.teacher_versions} == {"lagos", "tokyo"}
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("way", TEACHERS)
 @pytest.mark.parametrize("begins_anew", [False, True])
 def test_a_site_takes_nothing_while_it_looks_in_vain_for_a_teacher_that_trains(way, begins_anew):
@@ -255,6 +258,7 @@ def test_a_latecomer_learns_from_a_peer_that_has_finished(way):
     assert ("berlin", "teacher-swapped") in sites.events
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("loses_folder", [False, True])
 def test_a_script_begins_again_after_a_crash(way, loses_folder):

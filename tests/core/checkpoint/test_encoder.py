@@ -63,6 +63,7 @@ def assert_same(reference, other):
     assert reference.schema == other.schema
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("keyframe", KEYFRAMES)
 @pytest.mark.parametrize("delta", DELTAS)
 def test_sender_and_receiver_hold_the_same_through_a_long_chain(model, delta, keyframe):

@@ -152,6 +152,7 @@ def test_master_weights_are_reported_once_they_have_erased_a_correction(
     assert sum("'weight'" in each and "master copies" in each for each in warnings) == 2, "once at each site"
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(("interval_steps", "noise"), [(1, 0.0), (2, 0.0), (INTERVAL_STEPS, 0.1)])
 @pytest.mark.parametrize("script", [masters_that_follow, clipped_and_copied, nearly_a_solver])
 def test_sound_scripts_with_a_copy_train_on(

@@ -74,6 +74,7 @@ class Fetch:
         heapq.heappush(self._under_way, (self._last_s, index))
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("round_trip_s", [0.0, 0.02, 0.2, 0.6])
 @pytest.mark.parametrize("rate_mbit", [2, 20, 200, 1000])
 def test_a_link_is_kept_full_and_never_queued_for_long(rate_mbit: float, round_trip_s: float) -> None:

@@ -221,6 +221,7 @@ def test_a_site_with_fitted_weights_learns_the_same_compiled(compiler: Compiler,
     assert compiler.num_runs and not compiler.warnings
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("ruin", [torch.nan, torch.inf, 1e30])
 @pytest.mark.parametrize("fails", [False, True])
 def test_a_ruined_teacher_is_not_copied_and_does_no_harm(

@@ -9,6 +9,7 @@ from typing import Any
 import pytest
 import torch
 from helpers.final_mean import try_final_mean
+from helpers.variants import in_soak
 from torch import Tensor, nn
 from torch.nn import functional
 
@@ -126,7 +127,7 @@ def test_sites_with_seeds_of_their_own_agree_on_a_start_and_gain() -> None:
         assert max(shares) == pytest.approx(1 / (1 + len(line[name])))
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", [0, 1, *in_soak(2, 3)])
 def test_ruined_weights_leave_no_trace(seed: int) -> None:
     board = MemoryBoard()
     site, ruined = Site(board, "a", "b"), Site(board, "b", "", model=network(seed))

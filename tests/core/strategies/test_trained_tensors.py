@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 import torch
 from core.codistill.scripted import descend
+from helpers.variants import in_soak
 from torch import Tensor, nn
 
 from p2pcodistill import CodistillationConfig, Codistiller
@@ -143,6 +144,7 @@ def train(num_steps: int, *sites: Site) -> None:
             site.update()
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("share", ["auto", 0.5])
 @pytest.mark.parametrize(
     "freeze",
@@ -280,7 +282,7 @@ def test_a_buffer_that_training_changes_is_averaged_unless_it_is_the_criterions(
     )
 
 
-@pytest.mark.parametrize("epoch_steps", [2, 5, 7])
+@pytest.mark.parametrize("epoch_steps", [2, *in_soak(5), 7])
 def test_a_constant_that_the_script_sets_for_each_epoch_stays(epoch_steps: int) -> None:
     board = MemoryBoard()
     site, other = Site(board, "a", Network(0, 19.0)), Site(board, "b", Network(0, 1.0))
@@ -336,6 +338,7 @@ def take_turn(site: Site, part: nn.Module, *, switches: bool) -> None:
     descend(part, 0.1)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize(("gap", "known_step"), [(1, 0), (3, 6), (7, 25)])
 @pytest.mark.parametrize(("switches", "make"), [(False, by_hand), (True, by_hand), (True, without_gradient)])
 def test_networks_that_take_turns_are_both_averaged(

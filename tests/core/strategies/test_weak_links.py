@@ -10,6 +10,7 @@ from typing import BinaryIO
 
 import pytest
 from core.strategies.test_waiting import Run
+from helpers.variants import in_soak
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -52,7 +53,7 @@ def num_means(run: Run, site: str) -> int:
     return len(run.told(site, WeightsAveraged)) + len(run.told(site, WeightsKept))
 
 
-@pytest.mark.parametrize("names", ["ab", "abcd"])
+@pytest.mark.parametrize("names", [*in_soak("ab"), "abcd"])
 def test_a_weak_link_makes_exchanges_rarer_and_stops_nobody(names: str) -> None:
     run = Run(dict.fromkeys(names, 150), STEP_S, mbit=WEAK, wait_s=600.0)
     for name in names:

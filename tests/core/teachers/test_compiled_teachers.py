@@ -131,6 +131,7 @@ def runs_in_two_steps(pupil: Pupil, model: nn.Module, backend: Backend) -> int:
     return backend.num_runs - before
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("way", WAYS)
 @pytest.mark.parametrize("is_late", [False, True], ids=["before join", "after join"])
 def test_a_teacher_is_compiled_at_the_first_batch_and_runs_its_own_weights(way: str, is_late: bool) -> None:

@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import torch
+from helpers.variants import in_soak
 from torch import Tensor, nn
 from torch.nn import functional
 
@@ -104,6 +105,7 @@ class Site:
         return self.all(TeachersWeighed)[-1].weights
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("validates", [True, False])
 @pytest.mark.parametrize("kind", ["classes", "multi-label", "numbers"])
 def test_an_equal_teacher_gets_one_a_better_one_more_and_a_wrong_one_nothing(
@@ -128,7 +130,7 @@ def test_nobody_teaches_unmeasured_in_a_loop_that_validates() -> None:
     assert site.weights == {"weak": 0.0}
 
 
-@pytest.mark.parametrize("interval_steps", [50, 125, 250, 313])
+@pytest.mark.parametrize("interval_steps", [50, *in_soak(125, 250), 313])
 def test_a_rare_validation_counts_whenever_it_comes(interval_steps: int) -> None:
     site = Site(model(3), {"weak": model(1)})
     inputs = torch.randn(64, 4)

@@ -8,6 +8,7 @@ import pytest
 import torch
 from federated.global_model import hospitals
 from federated.global_model.consortia import NUM_STEPS, SIZES, WAIT_S, Consortium, Student
+from helpers.variants import in_soak
 from helpers.wording import Naming
 
 from p2pcodistill.core.telemetry.node_events import ContributionSought
@@ -72,7 +73,7 @@ def test_a_dead_member_that_has_trained_on_a_revoked_one_does_not_count() -> Non
     assert [*outcome.finished.steps] == ["a", "b"] and outcome.loss < GOOD_LOSS
 
 
-@pytest.mark.parametrize("topology", ["full", "ring"])
+@pytest.mark.parametrize("topology", [*in_soak("full"), "ring"])
 def test_a_member_that_has_lost_its_disk_fetches_its_contribution(topology: str) -> None:
     consortium = Consortium(topology=topology).run("abcd")
     digest = consortium.agreed("abcd").finished.digest

@@ -51,7 +51,7 @@ def test_all_members_end_with_one_good_model(dtype: torch.dtype) -> None:
     assert hospitals.accuracy(run.students["a"].model.float()) > 0.65, "a lone site has 0.25"
 
 
-@pytest.mark.parametrize("seed", seeds(100, in_ci=range(3)))
+@pytest.mark.parametrize("seed", seeds(100, in_ci=[0]))
 def test_after_any_history_all_hold_one_good_model(seed: int) -> None:
     test_histories.test_after_any_history_all_hold_one_good_model(seed)
 

@@ -14,6 +14,7 @@ from federated.global_model.hospitals import (
     prepare,
     train,
 )
+from helpers.variants import in_soak
 
 from p2pcodistill.core.checkpoint.codec.reference import Reference
 from p2pcodistill.core.telemetry.node_events import FramePublished
@@ -102,7 +103,7 @@ def test_with_a_wait_of_zero_nobody_waits() -> None:
     assert "d" in ending(run).unfinished
 
 
-@pytest.mark.parametrize("topology", ["full", "ring", "star"])
+@pytest.mark.parametrize("topology", [*in_soak("full", "ring"), "star"])
 def test_a_killed_site_neither_loses_nor_repeats_what_it_has_published(topology: str, usual: Run) -> None:
     faults = [
         {"kind": "kill", "sites": ("a",), "at_step": 35},
@@ -133,7 +134,7 @@ def test_a_dead_site_is_waited_for_once_and_keeps_its_part() -> None:
     assert run.differ(["a", "b", "c"]) == []
 
 
-@pytest.mark.parametrize("topology", ["full", "ring", "star"])
+@pytest.mark.parametrize("topology", ["full", *in_soak("ring"), "star"])
 def test_a_site_that_starts_half_way_ends_with_the_others(topology: str) -> None:
     run = train(topology, faults=[{"kind": "join", "sites": ("d",), "at_s": 33.0}])
     assert [event.reason for event in run.of(MembersGivenUp, "a")] == ["start"]

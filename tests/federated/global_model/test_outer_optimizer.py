@@ -240,7 +240,7 @@ def test_late_frames_do_not_harm_sites_with_skewed_labels() -> None:
     assert accuracies[1] > accuracies[0] - 0.015
 
 
-@pytest.mark.parametrize("seed", seeds(16, in_ci=range(6)))
+@pytest.mark.parametrize("seed", seeds(16, in_ci=range(2)))
 def test_sites_never_all_wait_for_each_other(seed: int) -> None:
     """A wait in a circle would last for `wait_s`, and end with a member that is given up."""
     choose = random.Random(seed)

@@ -132,6 +132,7 @@ def test_a_site_that_has_fetched_its_lost_frames_begins_a_new_chain() -> None:
     assert consortium.of(ContributionSought, "b") and first_kinds(consortium, "b")[-1] == "keyframe"
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("is_hub_new", [False, True], ids=["neighbour", "behind-a-new-hub"])
 @pytest.mark.parametrize("is_relaunched", [False, True], ids=["bypassed", "same-versions"])
 def test_members_that_hold_what_a_restored_site_has_lost_come_to_hold_its_new_frames(

@@ -186,6 +186,7 @@ def test_the_versions_of_a_launch_that_has_ended_are_found_in_the_next(site: Sit
     assert site.found_of(received) == [*received]
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("change", [{"stage": 2}, {"rollback": 1}, {"without": ("c",)}], ids=min)
 def test_versions_from_before_a_new_beginning_are_passed_over(site: Site, change: dict[str, Any]) -> None:
     earlier, keyframe = site.train(3), site.chain[0]

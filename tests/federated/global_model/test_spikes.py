@@ -17,6 +17,7 @@ from federated.global_model.language_sites import (
     Site,
     adam,
 )
+from helpers.variants import in_soak
 from schedulefree import AdamWScheduleFree
 
 from p2pcodistill.assembly.state import SiteState
@@ -87,6 +88,7 @@ def status_of(site: Site) -> SiteState:
     return status
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("factor", [8, 100])
 @also_sparse
 def test_a_spike_is_dropped_and_the_others_hear_of_it(factor: int, steps: dict[str, Any]) -> None:
@@ -121,6 +123,7 @@ def test_a_key_turns_the_guard_off(steps: dict[str, Any]) -> None:
     assert not num_dropped(pair.a)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("restarts", [False, True])
 @also_sparse
 def test_garbage_is_dropped_although_it_moves_the_weights_no_farther(
@@ -163,7 +166,7 @@ def test_data_that_look_like_garbage_only_become_the_norm_at_most_sites(
 
 
 @pytest.mark.parametrize(
-    ("num_intervals", "num_other_weights"), [(6, 1), (7, 1), (8, 1), (12, 1), (6, 650_000)]
+    ("num_intervals", "num_other_weights"), [(6, 1), *in_soak((7, 1), (8, 1)), (12, 1), (6, 650_000)]
 )
 @sparse_in_soak
 def test_garbage_is_dropped_while_cosines_drift_and_if_the_output_layer_is_small(
@@ -187,7 +190,9 @@ def test_garbage_is_dropped_while_cosines_drift_and_if_the_output_layer_is_small
 
 
 @pytest.mark.filterwarnings("ignore:`torch.jit.:DeprecationWarning")
-@pytest.mark.parametrize("name", ["Adafactor", "RMSprop", "Adagrad", "Adamax", "schedule-free", "ZeRO"])
+@pytest.mark.parametrize(
+    "name", ["Adafactor", "RMSprop", *in_soak("Adagrad", "Adamax"), "schedule-free", "ZeRO"]
+)
 def test_a_site_recovers_from_an_interval_of_nans(name: str, request: pytest.FixtureRequest) -> None:
     def make(model: Model) -> list[torch.optim.Optimizer]:
         if name == "ZeRO":
@@ -303,6 +308,7 @@ def test_damped_intervals_count_for_few_tokens(steps: dict[str, Any]) -> None:
     assert 0 < pair.a.metadata.work.num_tokens - before.num_tokens < before.last_tokens
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("num_sound", [0, 2])
 @also_sparse
 def test_a_broken_buffer_is_named_and_restored(

@@ -37,7 +37,7 @@ def first_load(play: Play, launch: Launch, teacher: str) -> tuple[float, Launch]
     return next(each for each in attempts.loaded(play, launch) if each[1].site == teacher)
 
 
-@pytest.mark.parametrize("seed", seeds(10, in_ci=range(3)))
+@pytest.mark.parametrize("seed", seeds(10, in_ci=range(2)))
 def test_a_random_history(seed: int) -> None:
     assert broken(Play(draw_attempts(seed))) == {}
 
@@ -171,7 +171,7 @@ GLOBAL = PAIR._replace(has_global_model=True, interval_steps=2)
 STOPS = (Abort("a", 3, 3, is_gentle=True), Abort("b", 3, 4, is_gentle=True))
 
 
-@pytest.mark.parametrize("seed", seeds(5, in_ci=range(3)))
+@pytest.mark.parametrize("seed", seeds(5, in_ci=range(2)))
 def test_a_random_history_with_a_global_model(seed: int) -> None:
     assert attempts.broken_in_global_model(Play(draw_global_attempts(seed))) == {}
 

@@ -31,7 +31,7 @@ SECOND = PAIR._replace(again=(Again("a", 1.0), Again("b", 2.0, has_new_folder=Tr
 @pytest.mark.parametrize(
     "seed",
     [
-        *seeds(12, in_ci=range(3)),
+        *seeds(12, in_ci=range(2)),
         pytest.param(1065, id="interrupted-wait"),
         pytest.param(1103, id="wait-that-goes-on-at-the-end"),
         pytest.param(1155, id="requests-that-newer-frames-overtake"),

@@ -29,6 +29,7 @@ def wards(*, has_prisoner: bool = True) -> pd.DataFrame:
     return frame
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("thresholds", [(5, 10), (10, 5)])
 @pytest.mark.parametrize("num_new", [0, 12])
 def test_no_stage_moves_one_patient_to_another_category(

@@ -99,6 +99,7 @@ def test_a_combination_that_no_site_can_see_by_itself_is_found(num_visits: int) 
     assert sums_before_refusal(frame)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("family", ["binomial", "cox"])
 @pytest.mark.parametrize("num_visits", [1, 5, 60])
 def test_without_the_key_the_site_that_could_read_a_tiny_one_refuses(family: str, num_visits: int) -> None:

@@ -137,6 +137,7 @@ def test_rows_without_a_bearing_on_the_slopes_hide_nobody(options: dict[str, obj
     assert "ward=prison" not in [term.name for term in study_of(frame, **options).design.terms]
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("num_sites", [3, 4])
 @pytest.mark.parametrize("family", ["gaussian", "binomial", "cox"])
 def test_a_baseline_for_each_site_does_not_show_the_value_of_a_sites_only_smoker(

@@ -244,6 +244,7 @@ def test_a_site_takes_a_fold_out_of_the_pooled_fit_without_a_sum(family: str) ->
     assert np.abs(found - expected).max() < 0.03 * np.abs(before - expected).max()
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("family", ["gaussian", "binomial", "multinomial", "poisson"])
 @pytest.mark.parametrize(("shift", "is_adjusted"), [(0.0, False), (0.8, False), (0.8, True)])
 def test_the_own_model_beats_training_alone_and_follows_unlike_sites(

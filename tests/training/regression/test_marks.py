@@ -90,6 +90,7 @@ def test_a_mean_of_mixed_units_fills_no_gap() -> None:
         fitted(frame)
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("excess", [0.2, 0.37])
 @pytest.mark.parametrize(("step", "origin"), GRIDS)
 def test_a_more_precise_value_stops_the_fit_or_is_rounded(step: float, origin: float, excess: float) -> None:

@@ -214,6 +214,7 @@ def test_a_run_that_kept_no_commit_goes_on_with_the_cached_one(hub: Hub, tmp_pat
     assert is_of(start(tmp_path)[1], hub.commits[OLD])
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("files", ["", "tokenizer", "tokenizer_config", "model"])
 @pytest.mark.parametrize("status", [429, 503])
 def test_an_outage_is_worth_another_start(hub: Hub, tmp_path: Path, files: str, status: int) -> None:

@@ -44,6 +44,7 @@ def export(folder: Path, architecture: str, **keys: Any) -> tuple[LanguageModelC
     return config, model
 
 
+@pytest.mark.each_value_once
 @pytest.mark.parametrize("architecture", OPTIONS)
 @pytest.mark.parametrize("tokens", ["bytes", "vocabulary", "tokenizer"])
 def test_the_folder_has_the_model_and_its_tokens(tmp_path: Path, architecture: str, tokens: str) -> None:
