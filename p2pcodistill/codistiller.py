@@ -32,10 +32,11 @@ class Codistiller(CoreCodistiller):
     Add `loss` to the training loss, call `step` after every optimizer step, and call `finish` after the last one.
     Every rank has its own codistiller, and all ranks must call `step` and `load_state_dict` at the same points.
 
-    Memory: each teacher is a copy of the model, which is smaller with a lower `teacher_precision`. With
-    `published_average_decay`, rank 0 keeps another copy for the moving average. Host memory holds the fp16 reference
-    against which each site's checkpoints are delta-coded; for a large model, these references are split across the
-    ranks.
+    Each teacher (a neighbour's frozen model, from which this one distils) takes the memory of one copy of the model,
+    or less if the site's configuration lowers `codistillation.teacher_precision`. If it sets
+    `codistillation.published_average_decay`, rank 0 keeps another copy for the moving average that it publishes.
+    Checkpoints are sent as differences from the previous one, so host memory holds that fp16 reference for this site
+    and for each teacher. For a large model, these references are split across the ranks.
     """
 
     def __init__(

@@ -96,14 +96,14 @@ def join(
     that signal.
 
     `optimizer`, `weight` and `class_counts` matter when the sites train a global model. With differential privacy
-    (`[privacy]`), a global model ignores `weight`, `class_counts` and `num_steps`.
+    (`[privacy]` in the site's configuration), a global model ignores `weight`, `class_counts` and `num_steps`.
 
     Args:
         model: The model to train (the student), already on its device. You may wrap it in DDP before or after this
             call. A sharded model must be sharded before it.
         optimizer: The optimizer, or a list of optimizers. A global model uses its second moments to estimate which
-            parameters matter to this site; without them, sites are weighted by `weight` alone. `Codistiller.updates`
-            sets its learning rates. `private` requires exactly one optimizer.
+            parameters matter to this site; without them, sites are weighted by `weight` alone. If you loop over
+            `Codistiller.updates`, that sets its learning rates. With `private`, pass exactly one optimizer.
         outputs: How to interpret the model's outputs: `"classes"` (logits for a softmax over `class_axis`),
             `"multi-label"` (a sigmoid per logit, also for a single logit), `"numbers"` (regression), or `"none"` (no
             distillation: sites only learn from each other's weights). By default, they are treated as class logits
@@ -113,21 +113,21 @@ def join(
             a recurrent model carries between batches. The default calls `model(inputs)`, or `model(*inputs)` for a
             tuple. The model may return a loss along with its logits.
         criterion: `criterion(logits, targets)` returns a scalar loss. If you pass targets to `Codistiller.loss`, the
-            gate uses it to compare each teacher with the student, and to exclude teachers that would do harm.
-            Without `validate`, the distillation weights are fitted to minimise it. The default is the usual loss for
-            `outputs`.
+            site uses it to compare each teacher with the student, and to exclude teachers that would do harm.
+            Without `validate`, the distillation weights (the teachers' coefficients in the loss) are fitted to
+            minimise it. The default is the usual loss for `outputs`.
         validate: `validate(model)` returns the loss on this site's validation data, which the distillation weights
-            are fitted to minimise. `Codistiller.step` calls it on every rank, in eval mode and without gradients,
-            and spends about 3 % of the training time on it. It receives the unwrapped model, whose predictions are
-            mixed with the teachers' during a fit.
+            are fitted to minimise. `Codistiller.step` calls it on every rank that has passed it, in eval mode and
+            without gradients, and spends about 3 % of the training time on it. It receives the unwrapped model,
+            whose predictions are mixed with the teachers' during a fit.
         test: `test(model)` returns a dictionary of up to eight metrics and the number of test examples, such as
             `({"auc": 0.91}, 200)`. `Codistiller.finish` calls it after the final model is chosen, on every rank, in
             eval mode and without gradients, and uses rank 0's result. With `--cross-site`, it is also called with
             each member's weights and with their mean.
-        published: Which tensors are sent to other sites; use the same value at all sites. `"trained"` sends only the
-            parameters that require gradients and the buffers that belong to them, which suits adapters and frozen
-            layers. Teachers then share the frozen weights of `model`, and a site with different frozen weights is
-            rejected.
+        published: Which tensors are sent to other sites; use the same value at all sites. `"all"` sends frozen
+            tensors, too. `"trained"` sends only the parameters that require gradients and the buffers that belong
+            to them, which suits adapters and frozen layers. Teachers then share the frozen weights of `model`, and
+            a site with different frozen weights is rejected.
         local: Names of tensors, or patterns such as `"head.*"`, that are never sent or overwritten, in addition to
             those in `codistillation.local`. Their shapes may differ between sites. Teachers use this site's values
             for them, and a global model excludes them. Use the keys of `model.state_dict()`, without the prefixes
@@ -140,7 +140,8 @@ def join(
         make_teacher: A function that builds and parallelises an untrained model like `model`. Pass it if `model`
             cannot be copied, as with tensor parallelism.
         write: `write(teacher, num_rows, num_tokens)` samples token ids of shape `(num_rows, num_tokens)` from a
-            teacher, for `codistillation.written_text_weight`. Hugging Face models do not need it.
+            teacher. It is used to distil on generated text, if `codistillation.written_text_weight` is set. Hugging
+            Face models do not need it.
         classes: The class names. Weights are only accepted from sites that passed the same names.
         features: The names of the input columns or channels in the model's order, such as `frame.columns`. Weights
             are only accepted from sites that passed the same names. Only a hash of the names is sent.
@@ -148,8 +149,10 @@ def join(
             same vocabulary.
         strategies: Custom methods (see `Strategy`) to run in addition to the configured training mode.
         weight: This site's aggregation weight: its number of training examples. A weight in `[global_model]` takes
-            precedence. If no site has one, all count equally. A site without one stops if another site has one.
-        class_counts: The number of training examples in each class, which `Codistiller.correct` needs.
+            precedence. Give a weight at all sites, or at none, in which case all count equally. If only some sites
+            have a weight, the others stop.
+        class_counts: The number of training examples in each class, which `Codistiller.correct` needs to adjust
+            the logits for label shift.
         num_steps: The number of optimizer steps that this site will take; with early stopping, your best estimate.
             Averaging, `--wait` and the global model compare sites by the fraction of these steps that they have
             completed. The default burn-in, the phase before distillation starts, is derived from it, too.

@@ -146,7 +146,7 @@ def add_node(commands: Commands) -> None:
     run.add_argument(
         "--run-folder",
         metavar="FOLDER",
-        help="folder for checkpoints, logs and the final model (default: runs/RUN-NAME)",
+        help="folder for checkpoints, logs and the final model (default: runs/RUN-NAME, from --run and --name)",
     )
     run.add_argument(
         "--baseline",
@@ -166,7 +166,7 @@ def add_node(commands: Commands) -> None:
         action="store_true",
         default=None,
         help="publish this site's progress, time left, links, and validation and test metrics to all members, for "
-        "'status --all'; if FILE lists cards.fields, only those",
+        "'status --all'; if FILE sets cards.fields, only those fields are published",
     )
     run.add_argument(
         "--follow",
@@ -189,8 +189,8 @@ def add_node(commands: Commands) -> None:
     instead.add_argument(
         "--describe",
         action="store_true",
-        help="compute summary statistics of all members' tables (a study's Table 1) with masked sums; needs [sums] "
-        "in FILE",
+        help="compute summary statistics of all members' tables (a paper's Table 1) with secure aggregation; "
+        "needs [sums] in FILE",
     )
     instead.add_argument(
         "--evaluate",

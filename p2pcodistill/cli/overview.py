@@ -21,20 +21,20 @@ COMMAND_GROUPS = {
         "predict": "write a trained model's predictions for new data",
         "own-model": "train a personalised model from the global model",
         "vocabulary": "train a subword vocabulary for the built-in language model",
-        "job": "train a site's task on several machines, under torchrun",
+        "job": "run a built-in task on several machines, under torchrun",
     },
     "for the lead of a consortium, the site that signs its settings and member list": {
         "new": "create a run and the invitation for the other sites",
         "admit": "add sites to the member list",
         "revoke": "remove sites from the member list",
-        "invite": "sign the run file again after editing it",
+        "invite": "sign the invitation (the run file) again after editing it",
         "continue": "start the next stage of a run, or roll back to a checkpoint",
         "submit": "queue, repeat or cancel the runs of a study",
         "hand-over": "transfer the lead's role to another key or member",
     },
     "for the other members of a consortium, and for data protection officers": {
         "accept": "accept the invitation to a run",
-        "members": "show the member list, or pin it",
+        "members": "show the member list, or pin it to ignore new members",
         "privacy": "create a differential privacy ledger, and print the guarantee",
     },
 }
